@@ -39,6 +39,10 @@ pub use mainstem_broker_core::{
     tier_status,
 };
 pub use mainstem_broker_groups::{
+    Acknowledgement, ShareCall, ShareConnection, ShareLimits, ShareOffset, ShareOutcome,
+    ShareRequest, ShareResponse, ShareSession, ShareStates, Shares,
+};
+pub use mainstem_broker_groups::{
     CommitPartition, CommitRequest, CommitTopic, CommitTopicAnswer, ConsumerHeartbeat,
     ConsumerHeartbeatAnswer, DeleteOffsetsTopic, DescribedConsumer, DescribedConsumerGroup,
     DescribedGroup, DescribedMember, DescribedTransaction, GroupError, Groups, JoinAnswer,
@@ -135,6 +139,7 @@ pub struct Broker {
     core: Arc<Core>,
     groups: Groups,
     transactions: Transactions,
+    shares: Shares,
     mqtt: Mqtt,
     security: Option<Security>,
     quotas: Quotas,
@@ -153,6 +158,7 @@ impl Broker {
         let core = Core::start(deps).await?;
         let security = Security::start(&core, secrets).await?;
         let quotas = Quotas::start(&core, security.as_ref().map(|on| on.audit().clone()));
+        let shares = Shares::start(&core)?;
         let groups = Groups::start(&core).await?;
         let transactions = Transactions::start(&core, groups.clone())?;
         let mqtt = Mqtt::start(&core, security.clone()).await?;
@@ -162,6 +168,7 @@ impl Broker {
             core,
             groups,
             transactions,
+            shares,
             mqtt,
             security,
             quotas,
@@ -205,6 +212,11 @@ impl Broker {
     /// The transactions that this node coordinates.
     pub fn transactions(&self) -> &Transactions {
         &self.transactions
+    }
+
+    /// The share sessions of this node, and the way to the state of share groups.
+    pub fn shares(&self) -> &Shares {
+        &self.shares
     }
 
     /// The MQTT side.

@@ -1,9 +1,11 @@
-//! The coordinators of consumer groups ([`Groups`]) and of [`Transactions`].
+//! The coordinators of consumer groups ([`Groups`]) and of [`Transactions`], and the data path of share
+//! groups ([`Shares`]).
 //!
 //! They share a crate because they need each other: offsets are committed in transactions, and a
 //! transaction's markers go to the group log.
 
 pub mod groups;
+mod shares;
 mod transactions;
 
 pub use crate::{
@@ -13,6 +15,10 @@ pub use crate::{
         DescribedGroup, DescribedMember, GroupError, Groups, JoinAnswer, JoinMember, JoinRequest,
         LeaveMember, ListedGroup, OffsetPartition, OffsetTopic, ResolvedRegex, SyncAnswer,
         SyncRequest, TopicAssignment, unchecked,
+    },
+    shares::{
+        Acknowledgement, ShareCall, ShareConnection, ShareLimits, ShareOffset, ShareOutcome,
+        ShareRecord, ShareRequest, ShareResponse, ShareSession, ShareStates, Shares,
     },
     transactions::{
         CommitSpans, Commits, DescribedTransaction, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES,

@@ -110,6 +110,8 @@ impl Service {
     pub const DEBUG: Self = Self(DATA_FIRST + 25);
     /// Requests of operators to the node that runs a link.
     pub const LINKS: Self = Self(DATA_FIRST + 32);
+    /// Reads and writes of the state of Kafka's share groups, sent to its coordinator.
+    pub const SHARE_STATE: Self = Self(DATA_FIRST + 40);
 
     /// The lane that carries it.
     pub const fn lane(self) -> Lane {

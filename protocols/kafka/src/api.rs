@@ -9,8 +9,8 @@ use crate::{
     access::Access::{self, Login, Needs, Open},
     bounded::schema::{self, Struct},
     gateway::{
-        Route::{self, Local, Pipeline},
-        relay,
+        Route::{self, Local, Pipeline, Relay},
+        relay, share,
     },
 };
 
@@ -123,6 +123,8 @@ apis! {
         relay::<m::ConsumerGroupDescribeRequest>();
     ListConfigResources 0..=1, 0, LIST_CONFIG_RESOURCES, Needs(DescribeConfigs), Local;
     DescribeTopicPartitions 0..=0, 0, DESCRIBE_TOPIC_PARTITIONS, Needs(Describe), Local;
+    ShareFetch 1..=2, 0, SHARE_FETCH, Needs(Read), Relay(share::serve);
+    ShareAcknowledge 1..=2, 0, SHARE_ACKNOWLEDGE, Needs(Read), Relay(share::serve);
 }
 
 /// The API with this key and its place in [`APIS`].
@@ -175,7 +177,9 @@ mod tests {
         for (index, api) in APIS.iter().enumerate() {
             assert_eq!(find(api.key as i16).map(|(at, _)| at), Some(index));
             let codec = api.key.valid_versions();
-            assert!(codec.min <= api.min && api.max <= codec.max, "{}", api.name);
+            let is_by_hand = matches!(api.key, ApiKey::ShareFetch | ApiKey::ShareAcknowledge);
+            assert!(codec.min <= api.min, "{}", api.name);
+            assert!(api.max <= codec.max || is_by_hand, "{}", api.name);
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use mainstem_broker::{
     Broker, Caller, ClusterInfo, ErrorCode, GatewayFence, GatewayView, GroupError, Origin,
-    TopicError, Tunnels,
+    ShareConnection, TopicError, Tunnels,
 };
 use mainstem_config::Config;
 use mainstem_env::Env;
@@ -60,6 +60,8 @@ pub(crate) struct Call<'a> {
     pub(crate) may_park: bool,
     /// What the last Fetch of its connection has left.
     pub(crate) kept: &'a Kept,
+    /// What ties share sessions to its connection.
+    pub(crate) share: &'a ShareConnection,
     /// See [`Call::view`].
     pub(crate) view: OnceLock<Option<GatewayView>>,
 }

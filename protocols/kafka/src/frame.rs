@@ -158,13 +158,20 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Returns when the client has closed the connection with no further request. Cancel-safe.
     pub(crate) async fn closed(&mut self) {
+        if self.continues().await {
+            std::future::pending().await
+        }
+    }
+
+    /// Waits until a further request begins, or the client closes the connection. Cancel-safe.
+    pub(crate) async fn continues(&mut self) -> bool {
         if self.start == self.end {
             match self.stream.read(&mut self.ahead[..]).await {
-                Ok(0) | Err(_) => return,
+                Ok(0) | Err(_) => return false,
                 Ok(read) => (self.start, self.end) = (0, read),
             }
         }
-        std::future::pending().await
+        true
     }
 
     async fn length(&mut self) -> Result<i32, FrameError> {

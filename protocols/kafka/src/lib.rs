@@ -36,6 +36,7 @@ mod memory;
 mod metrics;
 mod produce;
 mod rejections;
+mod share;
 mod throttle;
 mod wire;
 

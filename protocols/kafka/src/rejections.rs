@@ -103,6 +103,8 @@ fn level(api: ApiKey, code: ErrorCode) -> Level {
         | E::FetchSessionIdNotFound
         | E::InvalidFetchSessionEpoch
         | E::FetchSessionTopicIdError
+        // A share session ends with its connection.
+        | E::ShareSessionNotFound
         // How clients find out whether something exists.
         | E::UnknownTopicOrPartition
         | E::UnknownTopicId

@@ -55,6 +55,8 @@ const APIS: &[(i16, i16, i16)] = &[
     (60, 0, 2),
     (68, 0, 1),
     (69, 0, 1),
+    (78, 1, 2),
+    (79, 1, 2),
 ];
 
 /// What decoding may allocate for small requests, whatever they hold, in bytes.

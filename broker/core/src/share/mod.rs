@@ -14,15 +14,34 @@
 //! Only offsets are kept here; a released record is read from the log again. One that no present member
 //! takes can be set aside with [`Ledger::keep`]: it is not done, and not available either.
 //!
+//! MQTT's shared subscriptions go record by record, as above. Kafka's share groups go by ranges, with
+//! deadlines and a delivery limit (`ranges.rs`). Both share one representation, in which consecutive
+//! records in the same state are one entry.
+//!
 //! I-SHARE-1: a record is acquired by at most one member at a time, and is done only once it is
-//! acknowledged or skipped. [`Ledger::progress`] names every record that is not done.
+//! acknowledged, exhausted or skipped. [`Ledger::progress`] names every record that is not done.
 
+mod ranges;
+mod runs;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
 
 use mainstem_record::{Offset, PartitionId};
+
+use self::runs::Runs;
+pub use self::{
+    ranges::{Available, Pending, Settlement, Snapshot},
+    runs::count,
+};
+
+/// The internal topic with the state of Kafka's share groups.
+pub const STATE_TOPIC: &str = "__share_group_state";
 
 /// A member of a share group. An id is never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,7 +73,7 @@ pub struct Progress {
 #[derive(Debug)]
 pub struct Ledger {
     partitions: BTreeMap<PartitionId, SharePartition>,
-    /// The acquired records, by member and sequence.
+    /// The records that were acquired singly, by member and sequence.
     held: BTreeMap<(MemberId, u64), (PartitionId, Offset)>,
     /// The records that are acquired, released or kept, in all partitions.
     in_flight: usize,
@@ -65,17 +84,32 @@ pub struct Ledger {
 struct SharePartition {
     /// Every record below it is acquired, released, kept or done.
     next: Offset,
-    acquired: BTreeMap<Offset, Acquired>,
-    /// With the members that have declined each.
-    released: BTreeMap<Offset, Vec<MemberId>>,
+    acquired: Runs<Acquired>,
+    released: Runs<History>,
     kept: BTreeSet<Offset>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 struct Acquired {
     member: MemberId,
-    sequence: u64,
+    /// `None` if it was acquired as a range.
+    sequence: Option<u64>,
+    deadline: Duration,
+    history: History,
+}
+
+/// What has happened to a record that is in flight.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct History {
+    /// The deliveries that have ended and count towards a limit.
+    deliveries: i16,
+    /// How many records were acquired together with it at first.
+    cohort: usize,
     declined_by: Vec<MemberId>,
+}
+
+fn single(offset: Offset) -> Range<Offset> {
+    offset..offset.next()
 }
 
 // === impl Progress ===
@@ -104,8 +138,7 @@ impl Ledger {
     pub fn new(progress: &[Progress], in_flight_max: usize) -> Self {
         let restore = |progress: &Progress| {
             let mut partition = SharePartition::new(progress.next);
-            let pending = progress.pending.iter().map(|offset| (*offset, Vec::new()));
-            partition.released = pending.collect();
+            partition.release(progress.pending.iter().copied());
             (progress.partition, partition)
         };
         let partitions: BTreeMap<_, _> = progress.iter().map(restore).collect();
@@ -144,17 +177,20 @@ impl Ledger {
     /// The lowest offset of a partition that may be available.
     pub fn fetch_offset(&self, id: PartitionId) -> Option<Offset> {
         let partition = self.partitions.get(&id)?;
-        let released = partition.released.keys().next();
-        Some(released.map_or(partition.next, |first| partition.next.min(*first)))
+        let released = partition.released.start();
+        Some(released.map_or(partition.next, |first| partition.next.min(first)))
     }
 
     /// The members that have declined a record, if it is available.
     pub fn available(&self, id: PartitionId, offset: Offset) -> Option<&[MemberId]> {
         let partition = self.partitions.get(&id)?;
         let is_new = offset >= partition.next
-            && !partition.acquired.contains_key(&offset)
+            && partition.acquired.get(offset).is_none()
             && !partition.kept.contains(&offset);
-        let released = partition.released.get(&offset).map(Vec::as_slice);
+        let released = partition
+            .released
+            .get(offset)
+            .map(|it| it.declined_by.as_slice());
         released.or(is_new.then_some(&[]))
     }
 
@@ -174,20 +210,21 @@ impl Ledger {
         let Some(partition) = self.partitions.get_mut(&id) else {
             return false;
         };
-        let declined_by = match partition.released.remove(&offset) {
-            Some(declined_by) => declined_by,
+        let history = match partition.released.pop(&single(offset)) {
+            Some((_, history)) => history,
             None if self.in_flight >= self.in_flight_max => return false,
             None => {
                 self.in_flight += 1;
-                Vec::new()
+                History::new(1)
             }
         };
         let acquired = Acquired {
             member,
-            sequence,
-            declined_by,
+            sequence: Some(sequence),
+            deadline: Duration::MAX,
+            history,
         };
-        partition.acquired.insert(offset, acquired);
+        partition.acquired.insert(single(offset), acquired);
         self.held.insert((member, sequence), (id, offset));
         partition.next = partition.next.max(offset.next());
         true
@@ -195,22 +232,13 @@ impl Ledger {
 
     /// Marks the available records below `end` as done.
     pub fn skip_to(&mut self, id: PartitionId, end: Offset) {
-        let Some(partition) = self.partitions.get_mut(&id) else {
-            return;
-        };
-        partition.next = partition.next.max(end);
-        while let Some(first) = partition.released.first_entry()
-            && *first.key() < end
-        {
-            first.remove();
-            self.in_flight -= 1;
-        }
+        self.skip_range(id, &(Offset(i64::MIN)..end));
     }
 
     /// Sets a released record aside, so that the records behind it go on.
     pub fn keep(&mut self, id: PartitionId, offset: Offset) {
         if let Some(partition) = self.partitions.get_mut(&id)
-            && partition.released.remove(&offset).is_some()
+            && partition.released.pop(&single(offset)).is_some()
         {
             partition.kept.insert(offset);
         }
@@ -225,8 +253,8 @@ impl Ledger {
     /// Makes the kept records of a partition available again, to any member.
     pub fn release_kept(&mut self, id: PartitionId) {
         if let Some(partition) = self.partitions.get_mut(&id) {
-            let kept = std::mem::take(&mut partition.kept).into_iter();
-            partition.released.extend(kept.map(|at| (at, Vec::new())));
+            let kept = std::mem::take(&mut partition.kept);
+            partition.release(kept.into_iter());
         }
     }
 
@@ -253,29 +281,29 @@ impl Ledger {
         member: MemberId,
         outcome: Outcome,
     ) -> bool {
-        let Some(partition) = self.partitions.get_mut(&id) else {
+        if !self.holds(member, (id, offset)) {
             return false;
-        };
-        let mut acquired = match partition.acquired.entry(offset) {
-            Entry::Occupied(held) if held.get().member == member => held.remove(),
-            _ => return false,
-        };
-        self.held.remove(&(member, acquired.sequence));
-        if outcome == Outcome::Acknowledged {
-            self.in_flight -= 1;
-            return true;
         }
-        if outcome == Outcome::Declined {
-            acquired.declined_by.push(member);
+        // Single records have no delivery limit, so their deliveries are not counted.
+        let settlement = match outcome {
+            Outcome::Acknowledged => Settlement::Done,
+            Outcome::Released | Outcome::Declined => Settlement::Undelivered,
+        };
+        self.settle_range(id, &single(offset), settlement);
+        if outcome == Outcome::Declined
+            && let Some(partition) = self.partitions.get_mut(&id)
+            && let Some((found, mut history)) = partition.released.pop(&single(offset))
+        {
+            history.declined_by.push(member);
+            partition.released.insert(found, history);
         }
-        partition.released.insert(offset, acquired.declined_by);
         true
     }
 
     /// Whether a member has acquired a record.
     pub fn holds(&self, member: MemberId, (id, offset): (PartitionId, Offset)) -> bool {
         let partition = self.partitions.get(&id);
-        let acquired = partition.and_then(|partition| partition.acquired.get(&offset));
+        let acquired = partition.and_then(|partition| partition.acquired.get(offset));
         acquired.is_some_and(|acquired| acquired.member == member)
     }
 
@@ -288,9 +316,11 @@ impl Ledger {
     /// What a successor needs to deliver every record that is not done, by partition.
     pub fn progress(&self) -> Vec<Progress> {
         let of = |(id, partition): (&PartitionId, &SharePartition)| {
-            let all = partition.acquired.keys().chain(partition.released.keys());
-            let all = all.chain(&partition.kept);
-            let mut pending: Vec<_> = all.copied().filter(|at| *at < partition.next).collect();
+            let all = partition
+                .runs()
+                .flat_map(|run| (run.start.0..run.end.0).map(Offset));
+            let all = all.chain(partition.kept.iter().copied());
+            let mut pending: Vec<_> = all.filter(|at| *at < partition.next).collect();
             pending.sort_unstable();
             Progress {
                 partition: *id,
@@ -308,13 +338,40 @@ impl SharePartition {
     fn new(next: Offset) -> Self {
         Self {
             next,
-            acquired: BTreeMap::new(),
-            released: BTreeMap::new(),
+            acquired: Runs::new(),
+            released: Runs::new(),
             kept: BTreeSet::new(),
         }
     }
 
     fn in_flight(&self) -> usize {
-        self.acquired.len() + self.released.len() + self.kept.len()
+        self.runs().map(|run| count(&run)).sum::<usize>() + self.kept.len()
+    }
+
+    /// The acquired and the released records.
+    fn runs(&self) -> impl Iterator<Item = Range<Offset>> {
+        let acquired = self.acquired.iter().map(|(run, _)| run);
+        acquired.chain(self.released.iter().map(|(run, _)| run))
+    }
+
+    /// Makes records available to any member.
+    fn release(&mut self, offsets: impl Iterator<Item = Offset>) {
+        for offset in offsets {
+            if self.released.get(offset).is_none() {
+                self.released.insert(single(offset), History::new(1));
+            }
+        }
+    }
+}
+
+// === impl History ===
+
+impl History {
+    fn new(cohort: usize) -> Self {
+        Self {
+            deliveries: 0,
+            cohort,
+            declined_by: Vec::new(),
+        }
     }
 }

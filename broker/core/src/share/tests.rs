@@ -105,3 +105,86 @@ proptest! {
         }
     }
 }
+
+fn offsets(start: i64, end: i64) -> Range<Offset> {
+    Offset(start)..Offset(end)
+}
+
+#[test]
+fn skipping_a_range_leaves_what_was_released_below_it() {
+    let mut ledger = Ledger::restore(P, &Snapshot::at(Offset(0)));
+    ledger.acquire_range(P, &offsets(0, 4), A);
+    ledger.settle_range(P, &offsets(0, 4), Settlement::Released(5));
+    ledger.skip_range(P, &offsets(3, 1 << 32));
+    // New records are not passed over from a distance.
+    ledger.skip_range(P, &offsets(1 << 33, 1 << 34));
+    let snapshot = ledger.snapshot(P).unwrap();
+    assert_eq!(snapshot.next, Offset(1 << 32));
+    assert_eq!(snapshot.pending[0].offsets, offsets(0, 3));
+    assert_eq!(ledger.in_flight(), 3);
+}
+
+#[test]
+fn a_renewed_lock_outlasts_its_neighbours() {
+    let until = |seconds| Settlement::LockedUntil(Duration::from_secs(seconds));
+    let mut ledger = Ledger::restore(P, &Snapshot::at(Offset(0)));
+    ledger.acquire_range(P, &offsets(0, 10), A);
+    assert_eq!(ledger.snapshot(P), Some(Snapshot::at(Offset(0))));
+    ledger.settle_range(P, &offsets(0, 10), until(1));
+    ledger.settle_range(P, &offsets(4, 5), until(2));
+    assert_eq!(ledger.deadline(), Duration::from_secs(1));
+    let expired = ledger.locks(P, |_, deadline| deadline.as_secs() <= 1);
+    assert_eq!(expired, [offsets(0, 4), offsets(5, 10)]);
+    assert!(ledger.holds_range(P, &offsets(0, 10), A));
+    assert!(!ledger.holds_range(P, &offsets(0, 11), A));
+    assert!(!ledger.holds_range(P, &offsets(4, 5), B));
+}
+
+proptest! {
+    /// I-SHARE-1 for ranges, against the delivery count and the holder of each open record.
+    #[test]
+    fn ranges_behave_as_their_single_records(
+        steps in prop::collection::vec((0..7u8, 0..2u64, 0..60i64, 1..9i64), 0..200),
+    ) {
+        let mut ledger = Ledger::restore(P, &Snapshot::at(Offset(0)));
+        let mut open: BTreeMap<i64, (i16, Option<MemberId>)> =
+            (0..2000).map(|offset| (offset, (0, None))).collect();
+        for (step, member, start, length) in steps {
+            let (member, range) = (MemberId(member), offsets(start, start + length));
+            let holds = |at| open.get(&at).is_some_and(|it| it.1 == Some(member));
+            let holds = (start..start + length).all(holds);
+            prop_assert_eq!(ledger.holds_range(P, &range, member), holds);
+            if step < 3 {
+                let found = ledger.first_available(P, Offset(0)).unwrap();
+                let first = found.offsets.start.0;
+                let end = found.offsets.end.0.min(first + length);
+                ledger.acquire_range(P, &offsets(first, end), member);
+                for at in first..end {
+                    let before = open.insert(at, (found.deliveries, Some(member)));
+                    prop_assert_eq!(before, Some((found.deliveries, None)));
+                }
+            } else if step < 6 {
+                let settlement = [Settlement::Released(3), Settlement::Done][usize::from(step == 3)];
+                ledger.settle_range(P, &range, settlement);
+                open.retain(|at, record| {
+                    if !range.contains(&Offset(*at)) || record.1.take().is_none() {
+                        return true;
+                    }
+                    record.0 += 1;
+                    step != 3 && record.0 < 3
+                });
+            } else if length == 1 {
+                ledger = Ledger::restore(P, &ledger.snapshot(P).unwrap());
+                open.values_mut().for_each(|record| record.1 = None);
+            }
+            let Snapshot { next, pending } = ledger.snapshot(P).unwrap();
+            let pending = pending.iter().flat_map(|it| {
+                (it.offsets.start.0..it.offsets.end.0).map(|at| (at, it.deliveries))
+            });
+            let all = pending.chain((next.0..2000).map(|at| (at, 0)));
+            prop_assert!(all.eq(open.iter().map(|(at, record)| (*at, record.0))));
+            let new = ledger.window(P).unwrap().end.0;
+            prop_assert_eq!(ledger.in_flight(), open.range(..new).count());
+        }
+    }
+}

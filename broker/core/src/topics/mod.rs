@@ -393,8 +393,9 @@ fn check_name(name: &str) -> Result<(), TopicError> {
 
 fn check_new_name(image: &Image, name: &str) -> Result<(), TopicError> {
     check_name(name)?;
-    // The broker creates the transaction log when it is first needed.
-    if name == KRAFT_TOPIC || (name == STATE_TOPIC && image.topic(name).is_none()) {
+    // The broker creates these when they are first needed.
+    let is_state = [STATE_TOPIC, crate::share::STATE_TOPIC].contains(&name);
+    if name == KRAFT_TOPIC || (is_state && image.topic(name).is_none()) {
         let message = format!("the topic name '{name}' is reserved");
         return Err(TopicError::new(ErrorCode::InvalidRequest, message));
     }

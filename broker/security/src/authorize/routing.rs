@@ -222,7 +222,7 @@ pub(super) fn has_own_topic_name(name: &str) -> bool {
     is_legal_topic_name(name)
         && !matches!(
             name,
-            OVERFLOW_TOPIC | "__consumer_offsets" | "__transaction_state"
+            OVERFLOW_TOPIC | "__consumer_offsets" | "__transaction_state" | "__share_group_state"
         )
         && !super::is_protected_topic(name)
 }

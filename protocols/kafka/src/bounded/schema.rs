@@ -104,6 +104,32 @@ pub(crate) static METADATA: Struct = plain(&[
     from(8, One(Bool)),
 ]);
 
+static ACKNOWLEDGEMENT: Struct = plain(&[all(One(I64)), all(One(I64)), all(Many(I8))]);
+static SHARE_PARTITION: Struct = plain(&[all(One(I32)), all(Structs(&ACKNOWLEDGEMENT))]);
+static SHARE_TOPIC: Struct = plain(&[all(One(Uuid)), all(Structs(&SHARE_PARTITION))]);
+static SHARE_FORGOTTEN: Struct = plain(&[all(One(Uuid)), all(Many(I32))]);
+pub(crate) static SHARE_FETCH: Struct = plain(&[
+    all(One(Str)),
+    all(One(Str)),
+    all(One(I32)),
+    all(One(I32)),
+    all(One(I32)),
+    all(One(I32)),
+    all(One(I32)),
+    all(One(I32)),
+    from(2, One(I8)),
+    from(2, One(Bool)),
+    all(Structs(&SHARE_TOPIC)),
+    all(Structs(&SHARE_FORGOTTEN)),
+]);
+pub(crate) static SHARE_ACKNOWLEDGE: Struct = plain(&[
+    all(One(Str)),
+    all(One(Str)),
+    all(One(I32)),
+    from(2, One(Bool)),
+    all(Structs(&SHARE_TOPIC)),
+]);
+
 static PRODUCE_PARTITION: Struct = plain(&[all(One(I32)), all(One(Bytes))]);
 static PRODUCE_TOPIC: Struct = plain(&[
     until(12, One(Str)),

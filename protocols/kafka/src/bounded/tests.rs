@@ -39,6 +39,7 @@ fn round_trip(key: ApiKey, version: i16, body: Bytes) -> Result<BytesMut, String
         };
     }
     by_key! {
+        ShareFetch ShareFetchRequest, ShareAcknowledge ShareAcknowledgeRequest,
         Produce ProduceRequest, Fetch FetchRequest, ListOffsets ListOffsetsRequest,
         Metadata MetadataRequest, OffsetCommit OffsetCommitRequest,
         OffsetFetch OffsetFetchRequest, FindCoordinator FindCoordinatorRequest,
@@ -237,6 +238,12 @@ proptest! {
         for (api, version) in every_version() {
             let body = generated(api, version, &dice);
             prop_assert!(check(api, version, &body).is_ok(), "{} {version}", api.name);
+            if matches!(api.key, ApiKey::ShareFetch | ApiKey::ShareAcknowledge) {
+                prop_assert!(crate::share::decode_request(api.key, version, &body).is_ok());
+            }
+            if version > api.key.valid_versions().max {
+                continue;
+            }
             let again = round_trip(api.key, version, body.clone());
             prop_assert_eq!(
                 again.as_ref().map(|again| &again[..]),

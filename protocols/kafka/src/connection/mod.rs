@@ -16,6 +16,7 @@
 mod in_flight;
 mod login;
 mod session;
+mod share_fetch;
 mod writer;
 
 use std::{
@@ -28,7 +29,7 @@ use std::{
 use bytes::Bytes;
 use kafka_protocol::messages::ApiKey;
 use mainstem_broker::{
-    Caller, ErrorCode, Origin, Protocol,
+    Caller, ErrorCode, Origin, Protocol, ShareConnection,
     security::{LoginError, Revocation, TooManyConnections},
 };
 use mainstem_config::SaslMechanism;
@@ -170,6 +171,7 @@ struct Shared {
     drain: CancellationToken,
     in_flight: InFlight,
     kept: Kept,
+    share: ShareConnection,
 }
 
 /// The reading half.
@@ -217,6 +219,10 @@ pub(crate) fn serve_gateways(context: &Arc<Context>) {
                 pipeline(&shared, channel.id(), halves, &mut client, None).await;
             });
         }));
+}
+
+fn is_fetch(key: ApiKey) -> bool {
+    matches!(key, ApiKey::Fetch | ApiKey::ShareFetch)
 }
 
 /// Runs both halves. A relayed connection has no `pending` login.
@@ -347,7 +353,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
             let frame_bytes = bytes.len();
             let (body, cost) = request.body(bytes)?;
             memory.grow(cost).await;
-            call.may_park = key == ApiKey::Fetch && memory.try_park();
+            call.may_park = is_fetch(key) && memory.try_park();
             let (correlation, began) = (request.correlation, request.began);
             if let Some(upstreams) = &self.client.upstreams {
                 let job = Job {
@@ -374,6 +380,14 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
                 ));
                 let pending = call.throttle.timed(&context.env, begun).await?;
                 pending.into_served(call.throttle.time_ms())
+            } else if key == ApiKey::ShareFetch {
+                Box::pin(share_fetch::serve(
+                    &mut self.frames,
+                    &call,
+                    correlation,
+                    body,
+                ))
+                .await?
             } else {
                 Box::pin(handlers::serve(&call, correlation, body)).await?
             }
@@ -381,7 +395,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         shared.in_flight.add(memory.bytes());
         place.send(Waiting::new(request, served, memory));
         let pause = call.throttle.time();
-        self.client.has_fetched |= key == ApiKey::Fetch;
+        self.client.has_fetched |= is_fetch(key);
         Ok(pause)
     }
 
@@ -434,6 +448,7 @@ impl Shared {
             drain: drain.child_token(),
             in_flight: InFlight::default(),
             kept: Kept::default(),
+            share: ShareConnection::default(),
         }
     }
 
@@ -451,6 +466,7 @@ impl Shared {
             has_fetched: client.has_fetched,
             may_park: false,
             kept: &self.kept,
+            share: &self.share,
             view: OnceLock::new(),
         }
     }

@@ -16,6 +16,7 @@
 mod order;
 mod produce;
 mod ranks;
+pub(crate) mod share;
 mod split;
 mod upstream;
 
@@ -66,7 +67,10 @@ pub(crate) const fn relay<R: Relayed>() -> Route {
 
 /// Whether requests of the API wait for other clients. They end when their own client disconnects.
 pub(crate) fn waits(key: ApiKey) -> bool {
-    matches!(key, ApiKey::Fetch | ApiKey::JoinGroup | ApiKey::SyncGroup)
+    matches!(
+        key,
+        ApiKey::Fetch | ApiKey::ShareFetch | ApiKey::JoinGroup | ApiKey::SyncGroup
+    )
 }
 
 /// Serves a request that has passed the gate.

@@ -9,7 +9,7 @@ use mainstem_record::BrokerId;
 use parking_lot::Mutex;
 use tokio::io::AsyncReadExt;
 
-use super::order::ProduceOrder;
+use super::{order::ProduceOrder, share::Sessions};
 use crate::{chain::Chain, context::Call, frame::LENGTH_BYTES};
 
 /// The most memory that is reserved for a response before its bytes arrive.
@@ -22,6 +22,7 @@ pub(crate) struct Upstreams {
     pub(super) generation: u64,
     channels: Mutex<BTreeMap<(BrokerId, Traffic), Arc<Channel>>>,
     pub(super) order: Arc<ProduceOrder>,
+    pub(super) shares: tokio::sync::Mutex<Sessions>,
 }
 
 // === impl Upstreams ===
@@ -32,6 +33,7 @@ impl Upstreams {
             generation,
             channels: Mutex::default(),
             order: Arc::default(),
+            shares: tokio::sync::Mutex::default(),
         }
     }
 
@@ -52,16 +54,26 @@ impl Upstreams {
         if let Some(channel) = known.filter(|channel| !channel.ending().is_cancelled()) {
             return Some(channel);
         }
+        let channel = self.open(call, key.0, traffic).await?;
+        self.channels.lock().insert(key, channel.clone());
+        Some(channel)
+    }
+
+    /// A new channel, which no other request uses.
+    pub(super) async fn open(
+        &self,
+        call: &Call<'_>,
+        broker: BrokerId,
+        traffic: Traffic,
+    ) -> Option<Arc<Channel>> {
         let opening = call.context.tunnels.open_from(
-            key.0,
+            broker,
             traffic,
             call.caller,
             call.listener,
             self.generation,
         );
-        let channel = Arc::new(Box::pin(opening).await?);
-        self.channels.lock().insert(key, channel.clone());
-        Some(channel)
+        Box::pin(opening).await.map(Arc::new)
     }
 }
 

@@ -16,6 +16,7 @@ pub(crate) mod produce;
 mod quorum;
 mod reassignments;
 mod security;
+pub(crate) mod share;
 mod topic_partitions;
 mod topics;
 mod transactions;
@@ -118,6 +119,9 @@ pub(crate) async fn serve(call: &Call<'_>, correlation: i32, body: Bytes) -> Res
                     let chain = response.encode(call.version, correlation);
                     Ok(Served { lease, ..Served::send(chain) })
                 }
+                ApiKey::ShareFetch | ApiKey::ShareAcknowledge => {
+                    Box::pin(share::handle(call, call.drain, correlation, body)).await
+                }
                 // These responses have no throttle time.
                 ApiKey::DescribeQuorum => {
                     let request = decode::<m::DescribeQuorumRequest>(call.version, body)?;
@@ -170,6 +174,9 @@ pub(crate) fn decode_only(frame: Bytes) -> Result<(), DecodeError> {
                 ApiKey::SaslHandshake => decode::<m::SaslHandshakeRequest>(version, body).map(drop),
                 ApiKey::SaslAuthenticate => {
                     decode::<m::SaslAuthenticateRequest>(version, body).map(drop)
+                }
+                ApiKey::ShareFetch | ApiKey::ShareAcknowledge => {
+                    crate::share::decode_request(api.key, version, &body).map(drop)
                 }
                 ApiKey::Produce => {
                     crate::produce::ProduceRequest::decode(version, &body).map(drop)

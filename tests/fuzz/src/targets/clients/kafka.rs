@@ -71,6 +71,9 @@ async fn set_up(server: &Server) -> Ids {
     ] {
         connection.send(&request).await;
     }
+    let earliest = "[ 32i8 'pool [ 'share.auto.offset.reset 0i8 'earliest ] ] 0i8";
+    let request = ids.encode(ApiKey::IncrementalAlterConfigs, 0, earliest);
+    connection.send(&request).await;
     ids
 }
 
@@ -95,6 +98,11 @@ fn seeds() -> Vec<Vec<u8>> {
                 let handshake = ids.request(ApiKey::SaslHandshake, 1);
                 vec![handshake, request, ids.request(ApiKey::Metadata, 12)]
             })),
+            // A share session ends with its connection.
+            ApiKey::ShareAcknowledge => {
+                let fetch = ids.request(ApiKey::ShareFetch, 1);
+                seeds.push([fetch].into_iter().chain(requests).collect());
+            }
             _ => seeds.push(requests.collect()),
         }
     }

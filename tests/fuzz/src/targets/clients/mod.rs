@@ -55,6 +55,7 @@ const FLAGS: &[(&str, &str)] = &[
     // The node is small, and so is what a valid request may ask of it.
     ("offsets.topic.num.partitions", "1"),
     ("transaction.state.log.num.partitions", "1"),
+    ("share.coordinator.state.topic.num.partitions", "1"),
     ("mqtt.sessions.partitions", "1"),
     ("mqtt.retained.partitions", "1"),
     ("mainstem.partitions.max", "32"),

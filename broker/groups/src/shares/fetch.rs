@@ -1,0 +1,275 @@
+//! The reads of a ShareFetch, and its wait for records.
+
+use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
+
+use mainstem_broker_core::{ErrorCode, FetchPartition, rights::Resource};
+use mainstem_log::Chunk;
+use mainstem_metadata::security::Operation;
+use mainstem_record::{LeaderEpoch, Offset, PartitionId};
+
+use super::{
+    ShareLimits, ShareOutcome,
+    partition::{BEGINNING, SharePartition},
+    select::{Batches, Selection},
+    turn::Turn,
+};
+
+/// The reads of one partition in one fetch. It bounds the work on a long run of aborted records.
+const READS_MAX: u32 = 12;
+/// A read may take so much if the node has no memory for more.
+const SMALL_READ_BYTES: usize = 64 << 10;
+
+/// The partitions of a fetch. Dropping them passes on the wake-up that the fetch may have taken.
+struct Sources {
+    all: Vec<(FetchPartition, Arc<SharePartition>)>,
+    locks_max: usize,
+}
+
+/// What a fetch may still take.
+struct Budget {
+    limits: ShareLimits,
+    records_left: usize,
+    bytes_taken: usize,
+    /// It has records, or another reason not to wait. It then reads from no other node.
+    is_answered: bool,
+}
+
+fn size(limit: i32) -> usize {
+    usize::try_from(limit).unwrap_or(0)
+}
+
+// === impl Sources ===
+
+impl Sources {
+    /// Whether about `bytes_min` can be acquired, and at least one record.
+    fn have(&self, bytes_min: usize) -> bool {
+        let mut bytes = 0_u64;
+        self.all.iter().any(|(source, partition)| {
+            partition
+                .available(source, self.locks_max)
+                .is_some_and(|from| {
+                    bytes = bytes.saturating_add(source.available_bytes(from));
+                    bytes_min <= 1
+                        || bytes >= bytes_min as u64
+                        || source.is_before_open_segment(from)
+                })
+        })
+    }
+
+    async fn woken(&self) {
+        let all = self.all.iter();
+        let mut all: Vec<_> = all.map(|it| Box::pin(it.1.wake.notified())).collect();
+        poll_fn(|context| {
+            match all
+                .iter_mut()
+                .any(|it| it.as_mut().poll(context).is_ready())
+            {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            }
+        })
+        .await;
+    }
+}
+
+impl Drop for Sources {
+    fn drop(&mut self) {
+        for (source, partition) in &self.all {
+            partition.pass_on(source, self.locks_max);
+        }
+    }
+}
+
+// === impl Turn ===
+
+impl Turn<'_> {
+    /// Acquires records of the `wanted` partitions, and waits if there are none.
+    pub(super) async fn fetch(&mut self, mut wanted: Vec<PartitionId>, limits: ShareLimits) {
+        let mut sources = Sources {
+            all: Vec::new(),
+            locks_max: self.settings.locks_max,
+        };
+        let (mut is_last, mut deadline) = (limits.wait_ms <= 0, None);
+        let bytes_min = size(limits.bytes_min.min(limits.bytes_max));
+        loop {
+            // Again after each wait, which a right or the leadership may not have outlasted.
+            let count = wanted.len();
+            self.look_up(&mut wanted, &mut sources);
+            is_last |= wanted.is_empty() || (deadline.is_some() && wanted.len() < count);
+            let is_answered = match limits.records_max > 0 {
+                true if is_last || bytes_min <= 1 || sources.have(bytes_min) => {
+                    self.acquire(&sources, limits).await
+                }
+                true => false,
+                false => sources.have(bytes_min),
+            };
+            if is_answered || is_last {
+                return;
+            }
+            (self.call.reserve)(0);
+            let wait = Duration::from_millis(limits.wait_ms.unsigned_abs().into());
+            let sleep = deadline.get_or_insert_with(|| self.group.core.env.sleep(wait));
+            is_last = tokio::select! {
+                biased;
+                () = self.call.hurry.cancelled() => true,
+                () = sleep => true,
+                () = sources.woken() => false,
+            };
+        }
+    }
+
+    /// Finds the partitions. Those that fail are answered, and no longer wanted.
+    fn look_up(&mut self, wanted: &mut Vec<PartitionId>, sources: &mut Sources) {
+        let before = std::mem::take(&mut sources.all);
+        let rights = self.group.core.rights(self.call.caller);
+        let may_read = rights.allows(Operation::Read, Resource::Group(&self.group.id));
+        wanted.retain(|id| {
+            // Clients know no other denial for a partition. The next request gets that of the group.
+            let source = self.source(*id).and_then(|source| {
+                may_read
+                    .then_some(source)
+                    .ok_or(ErrorCode::TopicAuthorizationFailed)
+            });
+            let found = source.and_then(|source| {
+                let partition = self.group.partition(&source, self.settings.offset_reset)?;
+                sources.all.push((source, partition));
+                Ok(())
+            });
+            if let Err(code) = found {
+                self.outcomes.entry(*id).or_default().error = Some(code);
+            }
+            found.is_ok()
+        });
+        // Other fetches may wait for a partition that this one leaves behind.
+        let has_failed = before.len() > sources.all.len();
+        for (_, partition) in before.iter().filter(|it| has_failed || it.1.is_lost()) {
+            partition.wake.notify_one();
+        }
+    }
+
+    /// Returns whether the fetch is to be answered.
+    async fn acquire(&mut self, sources: &Sources, limits: ShareLimits) -> bool {
+        let mut budget = Budget {
+            limits,
+            records_left: size(limits.records_max),
+            bytes_taken: 0,
+            is_answered: false,
+        };
+        for (source, partition) in &sources.all {
+            if budget.records_left == 0 {
+                break;
+            }
+            if partition.available(source, sources.locks_max).is_none() {
+                continue;
+            }
+            let selection = Selection {
+                id: partition.id,
+                member: self.member,
+                deliveries_max: self.settings.delivery_count_max,
+                locks_max: sources.locks_max,
+                is_exact: limits.is_exact,
+                records_left: budget.records_left,
+                batches_end: BEGINNING,
+                taken: ShareOutcome::default(),
+            };
+            self.selections.push((partition.clone(), selection));
+            let window = partition.with_ledger(|ledger| ledger.window(partition.id));
+            let read = self.acquire_in(source, partition, &mut budget).await;
+            let empty = self.selections.pop_if(|it| it.1.taken.acquired.is_empty());
+            if empty.is_none() {
+                continue;
+            }
+            if let Err(code) = read {
+                self.outcomes.entry(partition.id).or_default().error = Some(code);
+                budget.is_answered = true;
+            }
+            // No acknowledgement will store what was only skipped.
+            if window != partition.with_ledger(|ledger| ledger.window(partition.id)) {
+                self.group.write(partition);
+            }
+        }
+        budget.is_answered
+    }
+
+    /// Reads one partition into the last selection.
+    async fn acquire_in(
+        &mut self,
+        source: &FetchPartition,
+        partition: &SharePartition,
+        budget: &mut Budget,
+    ) -> Result<(), ErrorCode> {
+        let deleted = BEGINNING..source.log_start();
+        partition.with_ledger(|ledger| ledger.skip_range(partition.id, &deleted));
+        let (mut from, locks_max) = (BEGINNING, self.settings.locks_max);
+        for doublings in 0..READS_MAX {
+            let Some(mut reading) = partition.begin_read(source, from, locks_max) else {
+                return Ok(());
+            };
+            let (record_bytes, batch_bytes) = reading.mean_bytes;
+            let bytes = budget
+                .records_left
+                .min(locks_max)
+                .saturating_mul(record_bytes);
+            let bytes = bytes.saturating_add(batch_bytes << doublings);
+            let Some(chunk) = self.read(source, reading.from, bytes, budget).await? else {
+                return Ok(());
+            };
+            let batches = Batches::of(&chunk, reading.from).ok_or(ErrorCode::KafkaStorageError)?;
+            reading.mean_bytes = batches.mean_bytes().unwrap_or(reading.mean_bytes);
+            let Some((_, selection)) = self.selections.last_mut() else {
+                return Ok(());
+            };
+            let before = selection.taken.bytes();
+            let goes_on = partition.with_ledger(|ledger| selection.take(ledger, &batches));
+            budget.bytes_taken += selection.taken.bytes() - before;
+            budget.records_left = selection.records_left;
+            budget.is_answered |= budget.bytes_taken > 0;
+            if goes_on != Some(true) {
+                return Ok(());
+            }
+            from = chunk.next;
+        }
+        budget.is_answered = true;
+        Ok(())
+    }
+
+    /// About `bytes` from `from` on. `None` if nothing can be had for this response.
+    async fn read(
+        &mut self,
+        source: &FetchPartition,
+        from: Offset,
+        bytes: usize,
+        budget: &mut Budget,
+    ) -> Result<Option<Chunk>, ErrorCode> {
+        let bytes_left = size(budget.limits.bytes_max).saturating_sub(budget.bytes_taken);
+        let (mut bytes, is_first) = (bytes.min(bytes_left), budget.bytes_taken == 0);
+        if bytes == 0 || !(self.call.reserve)(budget.bytes_taken + bytes) {
+            if !is_first {
+                budget.records_left = 0;
+                return Ok(None);
+            }
+            bytes = bytes.min(SMALL_READ_BYTES);
+        }
+        let chunk = match source.read(from, LeaderEpoch::NONE, bytes, true).await {
+            Ok(None) if budget.is_answered => return Ok(None),
+            Ok(None) => {
+                let chunk = source.read_remote(from, bytes).await;
+                // The store is late. Its download goes on, and the next fetch finds the records.
+                budget.is_answered = chunk.as_ref().is_ok_and(|it| it.next <= from);
+                chunk
+            }
+            Ok(Some(chunk)) => Ok(chunk),
+            Err(error) => Err(error),
+        };
+        match chunk {
+            Ok(chunk) if !is_first && chunk.bytes > bytes_left => {
+                budget.records_left = 0;
+                Ok(None)
+            }
+            Ok(chunk) => Ok(Some(chunk).filter(|it| it.next > from)),
+            // Retention has just passed it. The move of the log start wakes a fetch.
+            Err(error) if error.code == ErrorCode::OffsetOutOfRange => Ok(None),
+            Err(error) => Err(error.code),
+        }
+    }
+}

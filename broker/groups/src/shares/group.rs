@@ -1,0 +1,347 @@
+//! The share partitions of one group at one leader. One task writes their state, ends their locks, and
+//! drops them with the leadership. It ends when the last session has closed and all is written.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use mainstem_broker_core::{
+    Core, ErrorCode, FetchPartition, Isolation, OffsetQuery, TopicRef,
+    rights::{UNCHECKED, op},
+    share::{MemberId, Settlement, count},
+    topics::configs::share::{OffsetReset, ShareSettings},
+};
+use mainstem_record::{LeaderEpoch, Offset, PartitionId, TimestampMs};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::{
+    ShareStates,
+    metrics::{Counts, Metrics},
+    partition::SharePartition,
+    state::Request,
+};
+
+/// The partitions in one write, so that the largest states fit into a call.
+const WRITE_PARTITIONS_MAX: usize = 128;
+/// The pause after the coordinator could not be reached.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// How long the task sleeps while no lock is due; a new one wakes it.
+const IDLE_SLEEP: Duration = Duration::from_secs(3600);
+
+pub(super) struct Group {
+    pub(super) id: Arc<str>,
+    pub(super) core: Arc<Core>,
+    pub(super) metrics: Metrics,
+    states: ShareStates,
+    state: Mutex<State>,
+    has_writes: Notify,
+    is_due_earlier: Notify,
+}
+
+struct State {
+    sessions: usize,
+    has_ended: bool,
+    partitions: BTreeMap<PartitionId, Arc<SharePartition>>,
+    writes: VecDeque<Arc<SharePartition>>,
+    /// No lock expires earlier.
+    due: Duration,
+}
+
+// === impl Group ===
+
+impl Group {
+    /// A group with one session.
+    pub(super) fn start(
+        id: Arc<str>,
+        core: &Arc<Core>,
+        states: ShareStates,
+        metrics: Metrics,
+    ) -> Arc<Self> {
+        let group = Arc::new(Self {
+            id,
+            core: core.clone(),
+            metrics,
+            states,
+            state: Mutex::new(State {
+                sessions: 1,
+                has_ended: false,
+                partitions: BTreeMap::new(),
+                writes: VecDeque::new(),
+                due: Duration::MAX,
+            }),
+            has_writes: Notify::new(),
+            is_due_earlier: Notify::new(),
+        });
+        core.spawn("share group", group.clone().run());
+        group
+    }
+
+    /// Counts another session, unless the group has ended.
+    pub(super) fn enter(&self) -> bool {
+        let mut state = self.state.lock();
+        state.sessions += usize::from(!state.has_ended);
+        !state.has_ended
+    }
+
+    /// Ends a member's session, and releases its records.
+    pub(super) fn leave(&self, member: MemberId) {
+        let counts = self.release(|holder, _| holder == member);
+        self.metrics.count(counts);
+        self.state.lock().sessions -= 1;
+        self.has_writes.notify_one();
+    }
+
+    pub(super) fn settings(&self) -> ShareSettings {
+        ShareSettings::of(&self.core.config.group, &self.core.image(), &self.id)
+    }
+
+    pub(super) fn find(&self, id: PartitionId) -> Option<Arc<SharePartition>> {
+        self.state.lock().partitions.get(&id).cloned()
+    }
+
+    /// The group's state in a partition that this node leads. If it is new, it begins to open.
+    pub(super) fn partition(
+        self: &Arc<Self>,
+        source: &FetchPartition,
+        reset: OffsetReset,
+    ) -> Result<Arc<SharePartition>, ErrorCode> {
+        let mut state = self.state.lock();
+        if state.has_ended {
+            return Err(ErrorCode::NotLeaderOrFollower);
+        }
+        if let Some(known) = state.partitions.get(&source.id()) {
+            return Ok(known.clone());
+        }
+        let partition = Arc::new(SharePartition::new(source, self.core.env.random_u64()));
+        state.partitions.insert(partition.id, partition.clone());
+        drop(state);
+        let start = match reset {
+            OffsetReset::Earliest => source.log_start(),
+            OffsetReset::Latest | OffsetReset::ByDuration(_) => source.high_watermark(),
+        };
+        let open = self.clone().open(partition.clone(), reset, start);
+        self.core.spawn("share partition opening", open);
+        Ok(partition)
+    }
+
+    /// Has the partition's state written by a write that begins after now. Returns its version.
+    pub(super) fn write(&self, partition: &Arc<SharePartition>) -> u64 {
+        let (version, is_new) = partition.request_write();
+        if is_new {
+            self.state.lock().writes.push_back(partition.clone());
+            self.has_writes.notify_one();
+        }
+        version
+    }
+
+    /// Makes sure that the locks are looked at by `deadline`.
+    pub(super) fn schedule(&self, deadline: Duration) {
+        let mut state = self.state.lock();
+        if deadline < state.due {
+            state.due = deadline;
+            self.is_due_earlier.notify_one();
+        }
+    }
+
+    /// Counts what has become of records of a partition.
+    pub(super) fn report(&self, id: PartitionId, counts: Counts) {
+        self.metrics.count(counts);
+        self.log_exhausted(id, counts.exhausted);
+    }
+
+    fn log_exhausted(&self, id: PartitionId, records: usize) {
+        if records > 0 {
+            tracing::warn!(
+                group = %self.id,
+                partition = %self.core.partition_name(id),
+                records,
+                reason = "exhausted",
+                "gave up on records that have reached share.delivery.count.limit"
+            );
+        }
+    }
+
+    fn partitions(&self) -> Vec<Arc<SharePartition>> {
+        self.state.lock().partitions.values().cloned().collect()
+    }
+
+    /// Releases the delivered records whose member and deadline `select` accepts.
+    fn release(&self, select: impl Fn(MemberId, Duration) -> bool) -> Counts {
+        let settlement = Settlement::Released(self.settings().delivery_count_max);
+        // A lock without a deadline belongs to a fetch that is not answered yet.
+        let select = |member: MemberId, deadline: Duration| {
+            deadline < Duration::MAX && select(member, deadline)
+        };
+        let mut counts = Counts::default();
+        for partition in self.partitions() {
+            let (mut released, mut exhausted) = (0, 0);
+            partition.with_ledger(|ledger| {
+                for offsets in ledger.locks(partition.id, select) {
+                    released += count(&offsets);
+                    exhausted += ledger.settle_range(partition.id, &offsets, settlement);
+                }
+            });
+            if released > 0 {
+                self.write(&partition);
+                partition.wake.notify_one();
+            }
+            self.log_exhausted(partition.id, exhausted);
+            counts.released += released;
+            counts.exhausted += exhausted;
+        }
+        counts
+    }
+
+    fn lose(&self, partition: &Arc<SharePartition>) {
+        let mut state = self.state.lock();
+        if (state.partitions.get(&partition.id)).is_some_and(|it| Arc::ptr_eq(it, partition)) {
+            state.partitions.remove(&partition.id);
+        }
+        drop(state);
+        partition.lose();
+    }
+
+    async fn run(self: Arc<Self>) {
+        tokio::select! {
+            biased;
+            () = self.core.stop.cancelled() => {}
+            () = self.write_all() => {}
+            () = self.watch() => {}
+        }
+        self.state.lock().has_ended = true;
+        self.partitions().iter().for_each(|it| self.lose(it));
+    }
+
+    /// Writes whatever has changed during the last write. Returns when the group has ended.
+    async fn write_all(&self) {
+        while let Some(queued) = self.take_writes() {
+            let (mut written, mut entries) = (Vec::new(), Vec::new());
+            for partition in &queued {
+                if let Some(entry) = partition.begin_write() {
+                    written.push((partition, entry.version));
+                    entries.push((partition.id, entry));
+                }
+            }
+            if queued.is_empty() {
+                self.has_writes.notified().await;
+            }
+            if entries.is_empty() {
+                continue;
+            }
+            let answer = self.states.call(&self.id, &Request::Write(entries)).await;
+            for (partition, version) in written {
+                match &answer {
+                    Ok(fenced) if fenced.iter().any(|it| it.0 == partition.id) => {
+                        self.lose(partition);
+                    }
+                    Ok(_) => partition.end_write(version),
+                    Err(_) => {
+                        self.write(partition);
+                    }
+                }
+            }
+            if let Err(code) = answer {
+                self.pause_after(code).await;
+            }
+        }
+    }
+
+    /// `None` ends the group. Its successor reads the stored state, so nothing may be left to write.
+    fn take_writes(&self) -> Option<Vec<Arc<SharePartition>>> {
+        let mut state = self.state.lock();
+        state.has_ended = state.sessions == 0 && state.writes.is_empty();
+        let count = state.writes.len().min(WRITE_PARTITIONS_MAX);
+        (!state.has_ended).then(|| state.writes.drain(..count).collect())
+    }
+
+    async fn pause_after(&self, code: ErrorCode) {
+        self.metrics.state_failures.inc();
+        tracing::warn!(
+            group = %self.id,
+            reason = code.name(),
+            "failed to store the state of a share group; its consumers wait"
+        );
+        self.core.env.sleep(RETRY_PAUSE).await;
+    }
+
+    /// Ends the locks that expire, and drops the partitions that this node no longer leads.
+    async fn watch(&self) {
+        let (env, mut changes) = (&self.core.env, self.core.led_changes());
+        loop {
+            let due = self.state.lock().due;
+            let Some(wait) = due.checked_sub(env.now()).filter(|it| !it.is_zero()) else {
+                self.expire();
+                continue;
+            };
+            tokio::select! {
+                biased;
+                Ok(()) = changes.changed() => {
+                    let all = self.partitions();
+                    let moved = all.iter().filter(|it| self.core.partition(it.id).is_err());
+                    moved.for_each(|partition| self.lose(partition));
+                }
+                () = self.is_due_earlier.notified() => {}
+                () = env.sleep(wait.min(IDLE_SLEEP)) => {}
+            }
+        }
+    }
+
+    fn expire(&self) {
+        self.state.lock().due = Duration::MAX;
+        let now = self.core.env.now();
+        let mut counts = self.release(|_, deadline| deadline <= now);
+        counts.expired = std::mem::take(&mut counts.released);
+        self.metrics.count(counts);
+        for partition in self.partitions() {
+            let deadline = partition.with_ledger(|ledger| ledger.deadline());
+            self.schedule(deadline.unwrap_or(Duration::MAX));
+        }
+    }
+
+    /// Becomes the owner of the stored state, and loads it. `start` is where a new state begins, unless a
+    /// record of the time that `reset` names is found.
+    async fn open(
+        self: Arc<Self>,
+        partition: Arc<SharePartition>,
+        reset: OffsetReset,
+        start: Offset,
+    ) {
+        let (mut age, mut first) = match reset {
+            OffsetReset::ByDuration(age) => (Some(age), None),
+            OffsetReset::Earliest | OffsetReset::Latest => (None, Some(start)),
+        };
+        while !partition.is_lost() && !self.core.stop.is_cancelled() {
+            let request = Request::Open {
+                leader: self.core.node_id(),
+                partition: partition.id,
+                owner: partition.owner,
+                start: first,
+            };
+            let answer = self.states.call(&self.id, &request).await;
+            let found = match (answer.as_deref(), age) {
+                (Ok([(_, snapshot), ..]), _) => return partition.open(snapshot),
+                (Ok([]), Some(age)) => self.offset_at(partition.id, age).await,
+                (Ok([]), None) => Err(ErrorCode::UnknownServerError),
+                (Err(code), _) => Err(*code),
+            };
+            match found {
+                Ok(found) => (age, first) = (None, Some(found.unwrap_or(start))),
+                Err(_) if self.core.partition(partition.id).is_err() => self.lose(&partition),
+                Err(code) => self.pause_after(code).await,
+            }
+        }
+    }
+
+    /// The first record that is at most so old.
+    async fn offset_at(&self, id: PartitionId, age: Duration) -> Result<Option<Offset>, ErrorCode> {
+        let age_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
+        let time = TimestampMs(self.core.env.wall_ms().saturating_sub(age_ms).max(0));
+        let topic = UNCHECKED.topic(op::Describe, TopicRef::Id(id.topic))?;
+        let (level, query) = (Isolation::ReadUncommitted, OffsetQuery::Timestamp(time));
+        let found = (self.core).list_offset((topic, id.index), LeaderEpoch::NONE, level, query);
+        Ok(Some(Box::pin(found).await?.offset).filter(|offset| *offset >= Offset::ZERO))
+    }
+}

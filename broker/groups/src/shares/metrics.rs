@@ -1,0 +1,71 @@
+//! What an operator sees of the share partitions that this node leads.
+
+use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+
+#[derive(Clone)]
+pub(super) struct Metrics {
+    pub(super) sessions: IntGauge,
+    pub(super) acquired: IntCounter,
+    pub(super) state_failures: IntCounter,
+    /// In the order of the fields of [`Counts`].
+    ended: [IntCounter; 5],
+}
+
+/// How the deliveries of some records have ended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Counts {
+    pub(super) accepted: usize,
+    pub(super) released: usize,
+    pub(super) rejected: usize,
+    pub(super) expired: usize,
+    /// Those of the released and the expired ones that have reached the delivery limit.
+    pub(super) exhausted: usize,
+}
+
+// === impl Metrics ===
+
+impl Metrics {
+    pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let ended = Opts::new(
+            "mainstem_share_group_records_total",
+            "Deliveries to share consumers that have ended, by result. A released or expired record \
+             that has reached its delivery limit also counts as exhausted.",
+        );
+        let ended = IntCounterVec::new(ended, &["result"])?;
+        let results = ["accepted", "released", "rejected", "expired", "exhausted"];
+        let metrics = Self {
+            sessions: IntGauge::new(
+                "mainstem_share_group_sessions",
+                "Share sessions that are open at this broker.",
+            )?,
+            acquired: IntCounter::new(
+                "mainstem_share_group_acquired_records_total",
+                "Records that share consumers have acquired, including repeated deliveries.",
+            )?,
+            state_failures: IntCounter::new(
+                "mainstem_share_group_state_failures_total",
+                "Reads and writes of a share group's state that have failed; each is retried.",
+            )?,
+            ended: results.map(|result| ended.with_label_values(&[result])),
+        };
+        registry.register(Box::new(ended))?;
+        registry.register(Box::new(metrics.sessions.clone()))?;
+        registry.register(Box::new(metrics.acquired.clone()))?;
+        registry.register(Box::new(metrics.state_failures.clone()))?;
+        Ok(metrics)
+    }
+
+    pub(super) fn count(&self, counts: Counts) {
+        let Counts {
+            accepted,
+            released,
+            rejected,
+            expired,
+            exhausted,
+        } = counts;
+        let all = [accepted, released, rejected, expired, exhausted];
+        for (counter, count) in self.ended.iter().zip(all).filter(|it| it.1 > 0) {
+            counter.inc_by(count as u64);
+        }
+    }
+}

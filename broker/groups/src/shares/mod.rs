@@ -1,0 +1,277 @@
+//! The data path of Kafka's share groups: sessions, acquisition and acknowledgement, at the leader of
+//! each data partition.
+//!
+//! ```text
+//!   Shares (this file)   sessions ── messages.rs
+//!      ▼
+//!   turn.rs              one request ── acknowledge.rs, and fetch.rs ── select.rs
+//!      ▼
+//!   group.rs             one task for each group: writes, lock expiry ── partition.rs   a ledger
+//!      ▼
+//!   state/               the coordinator of `__share_group_state`, on any node
+//! ```
+//!
+//! - I-SHARE-2: an acknowledgement is confirmed only when a state that includes it is durable.
+//! - I-SHARE-3: a fetch returns records only after a write that began during it has succeeded. So a
+//!   leader that has been replaced without knowing it delivers nothing that its successor has finished.
+
+mod acknowledge;
+mod fetch;
+mod group;
+mod messages;
+mod metrics;
+mod partition;
+mod planted;
+mod select;
+mod state;
+#[cfg(test)]
+mod tests;
+mod turn;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock, Weak},
+};
+
+use mainstem_broker_core::{
+    BrokerError, Caller, Core, ErrorCode,
+    rights::op,
+    share::MemberId,
+    topics::configs::share::{ShareSettings, has_share_groups},
+};
+use mainstem_record::PartitionId;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use self::{group::Group, metrics::Metrics, turn::Turn};
+pub use self::{
+    messages::{
+        Acknowledgement, ShareLimits, ShareOutcome, ShareRequest, ShareResponse, ShareSession,
+    },
+    state::{ShareOffset, ShareRecord, ShareStates},
+};
+
+/// The share sessions of this node. Cheap to clone.
+#[derive(Clone)]
+pub struct Shares(Arc<Shared>);
+
+/// A client's connection. Dropping it closes the sessions that it has used last, which releases their
+/// records.
+#[derive(Default)]
+pub struct ShareConnection(OnceLock<(Weak<Shared>, u64)>);
+
+/// Who sends a request, and what its protocol does for it.
+pub struct ShareCall<'a> {
+    /// The client.
+    pub caller: &'a Caller,
+    /// Its connection.
+    pub connection: &'a ShareConnection,
+    /// Ends the wait for records.
+    pub hurry: &'a CancellationToken,
+    /// Sets the memory that the response's records may take, and returns whether there is so much.
+    pub reserve: &'a mut (dyn FnMut(usize) -> bool + Send + Sync),
+}
+
+struct Shared {
+    core: Arc<Core>,
+    states: ShareStates,
+    metrics: Metrics,
+    table: Mutex<Table>,
+}
+
+#[derive(Default)]
+struct Table {
+    /// By group id and member id.
+    sessions: BTreeMap<(Arc<str>, Arc<str>), Member>,
+    groups: BTreeMap<Arc<str>, Weak<Group>>,
+    /// The last number that a member or a connection has got.
+    last_number: u64,
+}
+
+struct Member {
+    id: MemberId,
+    group: Arc<Group>,
+    connection: u64,
+    session: ShareSession,
+}
+
+/// A request that its session has admitted.
+struct Admitted {
+    member: MemberId,
+    group: Arc<Group>,
+    added: Vec<PartitionId>,
+    wanted: Vec<PartitionId>,
+}
+
+// === impl Shares ===
+
+impl Shares {
+    /// The longest id of a share group. It is part of each stored state.
+    pub const GROUP_ID_BYTES_MAX: usize = 1024;
+    /// The longest member id, as in Kafka.
+    pub const MEMBER_ID_BYTES_MAX: usize = 36;
+
+    /// Starts the coordinator of the state as soon as its topic exists.
+    pub fn start(core: &Arc<Core>) -> Result<Self, BrokerError> {
+        Ok(Self(Arc::new(Shared {
+            core: core.clone(),
+            metrics: Metrics::register(&core.registry)?,
+            states: ShareStates::start(core),
+            table: Mutex::default(),
+        })))
+    }
+
+    /// The stored positions of all share groups.
+    pub fn states(&self) -> &ShareStates {
+        &self.0.states
+    }
+
+    /// Checks a request as far as that needs no session, and the right to its group. Returns the group's
+    /// configs.
+    pub fn check(
+        &self,
+        caller: &Caller,
+        request: &ShareRequest,
+    ) -> Result<ShareSettings, ErrorCode> {
+        let (core, image) = (&self.0.core, self.0.core.image());
+        if !has_share_groups(&image) {
+            return Err(ErrorCode::UnsupportedVersion);
+        }
+        let opens_unnamed = request.group.is_empty() && request.epoch == ShareSession::OPEN;
+        if opens_unnamed || request.group.len() > Self::GROUP_ID_BYTES_MAX {
+            return Err(ErrorCode::InvalidRequest);
+        }
+        core.rights(caller).group(op::Read, &request.group)?;
+        if !(1..=Self::MEMBER_ID_BYTES_MAX).contains(&request.member.len()) {
+            return Err(ErrorCode::InvalidRequest);
+        }
+        request.check()?;
+        Ok(ShareSettings::of(
+            &core.config.group,
+            &image,
+            &request.group,
+        ))
+    }
+
+    /// ShareFetch and ShareAcknowledge. The acknowledgements take effect when it is first polled.
+    pub async fn serve(
+        &self,
+        call: ShareCall<'_>,
+        request: &ShareRequest,
+    ) -> Result<ShareResponse, ErrorCode> {
+        let settings = self.check(call.caller, request)?;
+        let admitted = self.admit(call.connection, request)?;
+        let mut turn = Turn {
+            call,
+            group: admitted.group,
+            member: admitted.member,
+            settings,
+            outcomes: BTreeMap::new(),
+            acknowledged: BTreeMap::new(),
+            selections: Vec::new(),
+        };
+        turn.acknowledge(request);
+        if request.epoch == ShareSession::CLOSE {
+            turn.group.leave(turn.member);
+        }
+        // A write finds out whether an operator has changed the offsets since the partition was opened.
+        for partition in admitted.added.iter().filter_map(|id| turn.group.find(*id)) {
+            turn.group.write(&partition);
+        }
+        if let Some(limits) = request.limits() {
+            turn.fetch(admitted.wanted, limits).await;
+        }
+        Ok(turn.confirm().await)
+    }
+
+    /// Opens, continues or removes the request's session.
+    fn admit(
+        &self,
+        connection: &ShareConnection,
+        request: &ShareRequest,
+    ) -> Result<Admitted, ErrorCode> {
+        let key = (request.group.clone(), request.member.clone());
+        let mut table = self.0.table.lock();
+        let connection = (connection.0).get_or_init(|| (Arc::downgrade(&self.0), table.number()));
+        if request.epoch == ShareSession::OPEN && !table.sessions.contains_key(&key) {
+            if table.sessions.len() >= self.0.core.config.group.share_sessions_max {
+                return Err(ErrorCode::ShareSessionLimitReached);
+            }
+            let member = Member {
+                id: MemberId(table.number()),
+                group: self.0.enter(&mut table, &request.group),
+                connection: connection.1,
+                session: ShareSession::default(),
+            };
+            table.sessions.insert(key.clone(), member);
+            self.0.metrics.sessions.inc();
+        }
+        let member = table.sessions.get_mut(&key);
+        let member = member.ok_or(ErrorCode::ShareSessionNotFound)?;
+        if request.epoch == ShareSession::OPEN {
+            // As in Kafka, the member keeps the records of the session that this one replaces.
+            member.session = ShareSession::default();
+        }
+        let added = member.session.advance(request)?;
+        member.connection = connection.1;
+        let admitted = Admitted {
+            member: member.id,
+            group: member.group.clone(),
+            added,
+            wanted: request
+                .limits()
+                .map_or_else(Vec::new, |_| member.session.wanted()),
+        };
+        if request.epoch == ShareSession::CLOSE {
+            table.sessions.remove(&key);
+            self.0.metrics.sessions.dec();
+        }
+        Ok(admitted)
+    }
+}
+
+// === impl Shared ===
+
+impl Shared {
+    /// The group of a new session.
+    fn enter(&self, table: &mut Table, id: &Arc<str>) -> Arc<Group> {
+        let known = table.groups.get(id).and_then(Weak::upgrade);
+        known.filter(|group| group.enter()).unwrap_or_else(|| {
+            let (states, metrics) = (self.states.clone(), self.metrics.clone());
+            let group = Group::start(id.clone(), &self.core, states, metrics);
+            table.groups.retain(|_, group| group.strong_count() > 0);
+            table.groups.insert(id.clone(), Arc::downgrade(&group));
+            group
+        })
+    }
+}
+
+// === impl Table ===
+
+impl Table {
+    fn number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+}
+
+// === impl ShareConnection ===
+
+impl Drop for ShareConnection {
+    fn drop(&mut self) {
+        let used = self.0.get();
+        let Some((shared, number)) = used.and_then(|it| Some((it.0.upgrade()?, it.1))) else {
+            return;
+        };
+        let mut closed = Vec::new();
+        shared.table.lock().sessions.retain(|_, member| {
+            let is_closed = member.connection == number;
+            closed.extend(is_closed.then(|| (member.group.clone(), member.id)));
+            !is_closed
+        });
+        for (group, member) in closed {
+            group.leave(member);
+            shared.metrics.sessions.dec();
+        }
+    }
+}

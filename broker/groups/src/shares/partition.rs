@@ -1,0 +1,207 @@
+//! One group's state in one partition, at the partition's leader.
+//!
+//! ```text
+//!   opening ──> open ──> lost: another node leads, or the stored state has another owner
+//! ```
+//!
+//! Waiting fetches are woken one at a time. Each passes the turn on if records are left.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{
+    ErrorCode, FetchPartition, FetchSubscription,
+    share::{Ledger, Snapshot},
+};
+use mainstem_record::{Offset, PartitionId};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use super::state::Entry;
+
+/// The size of a record and of a batch that the first read assumes.
+const FIRST_MEAN_BYTES: (usize, usize) = (128, 16 << 10);
+
+/// Below every record.
+pub(super) const BEGINNING: Offset = Offset(i64::MIN);
+
+pub(super) struct SharePartition {
+    pub(super) id: PartitionId,
+    /// What the coordinator knows this opening by; never 0.
+    pub(super) owner: u64,
+    pub(super) wake: Arc<Notify>,
+    _subscription: FetchSubscription,
+    state: Mutex<State>,
+    stored: watch::Sender<Stored>,
+}
+
+struct State {
+    /// `None` unless it is open.
+    ledger: Option<Ledger>,
+    /// Rises with each request for a write.
+    version: u64,
+    /// Whether it is in its group's queue of writes.
+    is_queued: bool,
+    /// Only one fetch reads at a time, since a second one would read the same records.
+    is_reading: bool,
+    /// The mean size of a record and of a batch in the last read.
+    mean_bytes: (usize, usize),
+}
+
+#[derive(Clone, Copy, Default)]
+struct Stored {
+    version: u64,
+    is_lost: bool,
+}
+
+/// The right to read the log for an acquisition.
+pub(super) struct Reading<'a> {
+    partition: &'a SharePartition,
+    pub(super) from: Offset,
+    pub(super) mean_bytes: (usize, usize),
+}
+
+// === impl SharePartition ===
+
+impl SharePartition {
+    pub(super) fn new(source: &FetchPartition, random: u64) -> Self {
+        let wake = Arc::new(Notify::new());
+        Self {
+            id: source.id(),
+            owner: random | 1,
+            _subscription: source.subscribe(&wake),
+            wake,
+            state: Mutex::new(State {
+                ledger: None,
+                version: 0,
+                is_queued: false,
+                is_reading: false,
+                mean_bytes: FIRST_MEAN_BYTES,
+            }),
+            stored: watch::Sender::new(Stored::default()),
+        }
+    }
+
+    pub(super) fn open(&self, snapshot: &Snapshot) {
+        let mut state = self.state.lock();
+        if !self.is_lost() {
+            state.ledger = Some(Ledger::restore(self.id, snapshot));
+        }
+        drop(state);
+        self.wake.notify_one();
+    }
+
+    pub(super) fn lose(&self) {
+        self.stored.send_modify(|stored| stored.is_lost = true);
+        self.state.lock().ledger = None;
+        self.wake.notify_one();
+    }
+
+    pub(super) fn is_lost(&self) -> bool {
+        self.stored.borrow().is_lost
+    }
+
+    /// `None` unless it is open.
+    pub(super) fn with_ledger<T>(&self, work: impl FnOnce(&mut Ledger) -> T) -> Option<T> {
+        self.state.lock().ledger.as_mut().map(work)
+    }
+
+    /// The first offset that a fetch could acquire now.
+    pub(super) fn available(&self, source: &FetchPartition, locks_max: usize) -> Option<Offset> {
+        let end = source.readable_end();
+        self.state
+            .lock()
+            .available(self.id, BEGINNING..end, locks_max)
+    }
+
+    /// Wakes the next waiting fetch if it has something to do.
+    pub(super) fn pass_on(&self, source: &FetchPartition, locks_max: usize) {
+        if self.available(source, locks_max).is_some() || self.is_lost() {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Begins a read at the first available record from `from` on, if there is one.
+    pub(super) fn begin_read(
+        &self,
+        source: &FetchPartition,
+        from: Offset,
+        locks_max: usize,
+    ) -> Option<Reading<'_>> {
+        let end = source.readable_end();
+        let mut state = self.state.lock();
+        let from = state.available(self.id, from..end, locks_max)?;
+        state.is_reading = true;
+        Some(Reading {
+            partition: self,
+            from,
+            mean_bytes: state.mean_bytes,
+        })
+    }
+
+    /// Asks for a write. Returns its version, and whether the partition is to be queued for it.
+    pub(super) fn request_write(&self) -> (u64, bool) {
+        let mut state = self.state.lock();
+        state.version += 1;
+        (
+            state.version,
+            !std::mem::replace(&mut state.is_queued, true),
+        )
+    }
+
+    /// What to write, when it leaves the queue.
+    pub(super) fn begin_write(&self) -> Option<Entry> {
+        let mut state = self.state.lock();
+        state.is_queued = false;
+        Some(Entry {
+            owner: self.owner,
+            version: state.version,
+            snapshot: state.ledger.as_ref()?.snapshot(self.id)?,
+        })
+    }
+
+    pub(super) fn end_write(&self, version: u64) {
+        self.stored.send_modify(|stored| stored.version = version);
+    }
+
+    /// Waits until that version is durable, or never will be.
+    pub(super) async fn settled(&self, version: u64) {
+        let mut stored = self.stored.subscribe();
+        let is_settled = |stored: &Stored| stored.version >= version || stored.is_lost;
+        // The sender lives as long as the partition.
+        let _ = stored.wait_for(is_settled).await;
+    }
+
+    /// Why that version is not durable.
+    pub(super) fn failure(&self, version: u64) -> Option<ErrorCode> {
+        let stored = *self.stored.borrow();
+        (stored.version < version).then_some(match stored.is_lost {
+            true => ErrorCode::NotLeaderOrFollower,
+            false => ErrorCode::CoordinatorNotAvailable,
+        })
+    }
+}
+
+// === impl State ===
+
+impl State {
+    fn available(
+        &self,
+        id: PartitionId,
+        within: std::ops::Range<Offset>,
+        locks_max: usize,
+    ) -> Option<Offset> {
+        let ledger = self.ledger.as_ref().filter(|_| !self.is_reading)?;
+        let found = ledger.first_available(id, within.start)?;
+        let has_room = found.cohort.is_some() || ledger.in_flight() < locks_max;
+        (has_room && found.offsets.start < within.end).then_some(found.offsets.start)
+    }
+}
+
+// === impl Reading ===
+
+impl Drop for Reading<'_> {
+    fn drop(&mut self) {
+        let mut state = self.partition.state.lock();
+        (state.is_reading, state.mean_bytes) = (false, self.mean_bytes);
+    }
+}

@@ -1,0 +1,25 @@
+//! A bug that the simulation plants, to show that it would be found. It exists only with debug assertions.
+
+#[cfg(debug_assertions)]
+thread_local! {
+    static IS_ACK_EARLY: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+#[cfg(debug_assertions)]
+impl super::Shares {
+    /// Has every node of this thread confirm acknowledgements before they are durable.
+    #[doc(hidden)]
+    pub fn plant_early_acknowledgement(is_planted: bool) {
+        IS_ACK_EARLY.set(is_planted);
+    }
+}
+
+#[cfg(debug_assertions)]
+pub(super) fn is_ack_early() -> bool {
+    IS_ACK_EARLY.get()
+}
+
+#[cfg(not(debug_assertions))]
+pub(super) const fn is_ack_early() -> bool {
+    false
+}

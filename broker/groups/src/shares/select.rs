@@ -1,0 +1,192 @@
+//! Which records of a chunk a member acquires, and which batches carry them. No I/O.
+//!
+//! The ledger knows only offsets. So it does not matter if compaction or repacking has changed the
+//! batches since an earlier delivery.
+
+use std::ops::Range;
+
+use mainstem_broker_core::share::{Available, Ledger, MemberId, count};
+use mainstem_log::Chunk;
+use mainstem_record::{BatchHeader, Offset, PartitionId};
+
+use super::ShareOutcome;
+
+/// To finish a batch, so many records may be in flight beyond the group's limit. It bounds the size of
+/// a stored state.
+const OVERSHOOT_MAX: usize = 10_000;
+
+/// One member's acquisition in one partition, over one chunk or several.
+#[derive(Debug)]
+pub(super) struct Selection {
+    pub(super) id: PartitionId,
+    pub(super) member: MemberId,
+    pub(super) deliveries_max: i16,
+    pub(super) locks_max: usize,
+    pub(super) is_exact: bool,
+    /// How many more records it may acquire.
+    pub(super) records_left: usize,
+    /// The end of the last batch in `taken`.
+    pub(super) batches_end: Offset,
+    pub(super) taken: ShareOutcome,
+}
+
+/// A batch with records to deliver, and its place in the chunk.
+#[derive(Debug)]
+struct Batch {
+    offsets: Range<Offset>,
+    run: usize,
+    bytes: Range<usize>,
+}
+
+/// A chunk without its markers, empty batches and aborted records.
+#[derive(Debug)]
+pub(super) struct Batches<'a> {
+    chunk: &'a Chunk,
+    /// The offsets that the chunk accounts for.
+    covered: Range<Offset>,
+    all: Vec<Batch>,
+}
+
+// === impl Batches ===
+
+impl<'a> Batches<'a> {
+    /// Indexes what a read at `from` has found. `None` if that is not a sequence of whole batches: no
+    /// record must be taken for a gap.
+    pub(super) fn of(chunk: &'a Chunk, from: Offset) -> Option<Self> {
+        let mut all = Vec::with_capacity(chunk.batches.len());
+        for (run, bytes) in chunk.batches.iter().enumerate() {
+            let mut at = 0;
+            while at != bytes.len() {
+                let header = BatchHeader::parse(bytes.get(at..)?).ok()?;
+                let end = at + header.size_bytes();
+                let is_data = header.record_count > 0 && !header.attributes.is_control();
+                if is_data && !chunk.is_aborted(&header) {
+                    all.push(Batch {
+                        offsets: header.base_offset..header.next_offset(),
+                        run,
+                        bytes: at..end,
+                    });
+                }
+                at = end;
+            }
+        }
+        let covered = from..chunk.next;
+        Some(Self {
+            chunk,
+            covered,
+            all,
+        })
+    }
+
+    /// The mean size of a record and of a batch, if there is one.
+    pub(super) fn mean_bytes(&self) -> Option<(usize, usize)> {
+        let bytes: usize = self.all.iter().map(|it| it.bytes.len()).sum();
+        let records: usize = self.all.iter().map(|it| count(&it.offsets)).sum();
+        (records > 0).then(|| (bytes.div_ceil(records), bytes.div_ceil(self.all.len())))
+    }
+}
+
+// === impl Selection ===
+
+impl Selection {
+    /// Acquires in offset order, and passes the offsets without a record to deliver. Returns whether it
+    /// can go on behind the chunk.
+    pub(super) fn take(&mut self, ledger: &mut Ledger, batches: &Batches<'_>) -> bool {
+        // Repacking has moved a boundary since the last chunk, and a response must not repeat a record.
+        if (batches.all.first()).is_some_and(|first| first.offsets.start < self.batches_end) {
+            return false;
+        }
+        let (mut at, end) = (batches.covered.start, batches.covered.end);
+        while let Some(available) = ledger.first_available(self.id, at)
+            && available.offsets.start < end
+        {
+            at = available.offsets.start;
+            let rest = &batches.all[batches.all.partition_point(|it| it.offsets.end <= at)..];
+            let data = rest
+                .first()
+                .map_or(end, |first| first.offsets.start.min(end));
+            if at < data {
+                ledger.skip_range(self.id, &(at..data));
+                at = data;
+                continue;
+            }
+            let throttled = self.throttled(&available);
+            let (wanted, most) = self.bounds(ledger, &available, throttled);
+            if wanted == 0 {
+                return false;
+            }
+            let plus = |records: usize| at.plus(i64::try_from(records).unwrap_or(i64::MAX));
+            let goal = available.offsets.end.min(plus(wanted));
+            let joined = rest.windows(2).take_while(|pair| {
+                pair[0].offsets.end < goal && pair[0].offsets.end == pair[1].offsets.start
+            });
+            let last = joined.count();
+            let offsets = at..rest[last]
+                .offsets
+                .end
+                .min(available.offsets.end)
+                .min(plus(most));
+            ledger.acquire_range(self.id, &offsets, self.member);
+            at = offsets.end;
+            self.add(offsets, available.deliveries.saturating_add(1));
+            self.attach(batches.chunk, &rest[..=last]);
+            if throttled.is_some() {
+                return false;
+            }
+        }
+        self.records_left > 0
+    }
+
+    /// How many of these records may be delivered together, if they are near their delivery limit. As in
+    /// Kafka, the number halves with each delivery from half of the limit on, and the last delivery is
+    /// of one record. So a record that crashes its consumer does not exhaust its neighbours.
+    fn throttled(&self, available: &Available) -> Option<usize> {
+        let threshold = (self.deliveries_max - self.deliveries_max / 2).max(2);
+        let halvings = u32::try_from(available.deliveries - threshold).ok()? + 1;
+        let share = available.cohort?.checked_shr(halvings).unwrap_or(0);
+        let is_last = available.deliveries >= self.deliveries_max - 1;
+        Some(if is_last { 1 } else { share.max(1) })
+    }
+
+    /// How many of these records it wants, and how many it may take to finish a batch.
+    fn bounds(
+        &self,
+        ledger: &Ledger,
+        available: &Available,
+        throttled: Option<usize>,
+    ) -> (usize, usize) {
+        let room = match available.cohort {
+            Some(_) => usize::MAX,
+            None => self.locks_max.saturating_sub(ledger.in_flight()),
+        };
+        let wanted = self.records_left.min(room);
+        match throttled {
+            Some(_) if !self.taken.acquired.is_empty() => (0, 0),
+            Some(most) if self.is_exact => (wanted.min(most), wanted.min(most)),
+            Some(most) => (wanted.min(most), most),
+            None if self.is_exact => (wanted, wanted),
+            None => (wanted, room.saturating_add(OVERSHOOT_MAX)),
+        }
+    }
+
+    fn add(&mut self, offsets: Range<Offset>, deliveries: i16) {
+        self.records_left = self.records_left.saturating_sub(count(&offsets));
+        match self.taken.acquired.last_mut() {
+            Some(last) if last.0.end == offsets.start && last.1 == deliveries => {
+                last.0.end = offsets.end;
+            }
+            _ => self.taken.acquired.push((offsets, deliveries)),
+        }
+    }
+
+    /// Adds slices of the chunk for those of `batches` that the response lacks.
+    fn attach(&mut self, chunk: &Chunk, batches: &[Batch]) {
+        let new = &batches[batches.partition_point(|it| it.offsets.end <= self.batches_end)..];
+        for adjacent in new.chunk_by(|a, b| a.run == b.run && a.bytes.end == b.bytes.start) {
+            let (first, last) = (&adjacent[0], &adjacent[adjacent.len() - 1]);
+            let slice = chunk.batches[first.run].slice(first.bytes.start..last.bytes.end);
+            self.taken.batches.push(slice);
+            self.batches_end = last.offsets.end;
+        }
+    }
+}

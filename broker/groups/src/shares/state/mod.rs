@@ -1,0 +1,223 @@
+//! The durable state of share groups: the way to its coordinator, from any node.
+//!
+//! All states of a group lie in one partition of `__share_group_state`, so one call writes them.
+
+mod coordinator;
+mod rpc;
+mod store;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    sync::{Arc, OnceLock, Weak},
+    time::Duration,
+};
+
+use mainstem_broker_core::{
+    Core, ErrorCode,
+    calls::{Endpoint, Incoming, Reply, malformed, stopping},
+    coordinator::{InternalTopic, follow_leadership},
+    share::{STATE_TOPIC, Snapshot, count},
+    topics::configs::share::has_share_groups,
+};
+use mainstem_peers::Service;
+use mainstem_record::{Offset, PartitionId, TopicId};
+
+pub use self::store::ShareRecord;
+use self::{coordinator::Coordinator, rpc::Answer};
+pub(super) use self::{rpc::Request, store::Entry};
+
+/// How long one call to another node may take: a little longer than its append.
+const CALL_LIMIT: Duration = Duration::from_secs(6);
+/// How long a client waits for the coordinator. It outlasts a failover.
+pub(super) const PATIENCE: Duration = Duration::from_secs(10);
+/// The first and the longest pause before a call is repeated.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// The stored positions of share groups. No method checks rights. Cheap to clone.
+#[derive(Clone)]
+pub struct ShareStates(Arc<Shared>);
+
+struct Shared {
+    core: Arc<Core>,
+    /// Empty until the topic exists.
+    coordinator: OnceLock<Arc<Coordinator>>,
+    /// Held while this node creates the topic.
+    creating: tokio::sync::Mutex<()>,
+}
+
+/// The position of a share group in a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ShareOffset {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The lowest offset that is not done.
+    pub start: Offset,
+    /// No record at or above it is done.
+    pub next: Offset,
+    /// How many records below `next` are not done.
+    pub pending: u64,
+}
+
+async fn reply(shared: Weak<Shared>, call: Incoming) -> Reply {
+    let (group, request) = rpc::decode_call(&call.body).ok_or_else(malformed)?;
+    let shared = shared.upgrade().ok_or_else(stopping)?;
+    let answer = match shared.coordinator() {
+        Some(coordinator) => coordinator.serve(group, request).await,
+        None => Err(ErrorCode::NotCoordinator),
+    };
+    Ok(rpc::encode_answer(&answer))
+}
+
+// === impl ShareStates ===
+
+impl ShareStates {
+    /// Serves other nodes, and starts the coordinator as soon as its topic exists.
+    pub(super) fn start(core: &Arc<Core>) -> Self {
+        let shared = Arc::new(Shared {
+            core: core.clone(),
+            coordinator: OnceLock::new(),
+            creating: tokio::sync::Mutex::default(),
+        });
+        Endpoint::calls(Arc::downgrade(&shared), reply).serve(core, Service::SHARE_STATE);
+        core.spawn("share state topic", shared.clone().await_topic());
+        Self(shared)
+    }
+
+    /// The group's position in each partition that it has one in.
+    pub async fn read(&self, group: &str) -> Result<Vec<ShareOffset>, ErrorCode> {
+        let states = self.call_if_any(group, Request::Read).await?;
+        let image = self.0.core.image();
+        let states = states.into_iter();
+        let offset = |(partition, state): (PartitionId, Snapshot)| ShareOffset {
+            partition,
+            start: state.start(),
+            next: state.next,
+            pending: (state.pending.iter().map(|it| count(&it.offsets) as u64)).sum(),
+        };
+        let known = states.filter(|(id, _)| image.partition(*id).is_some());
+        Ok(known.map(offset).collect())
+    }
+
+    /// Sets start offsets, and forgets what was in flight. The leaders read the state again.
+    pub async fn alter(
+        &self,
+        group: &str,
+        starts: &[(PartitionId, Offset)],
+    ) -> Result<(), ErrorCode> {
+        let request = Request::Alter(starts.to_vec());
+        self.call(&Arc::from(group), &request).await.map(drop)
+    }
+
+    /// Deletes the group's state in these topics, or in all. Returns the topics that had one.
+    pub async fn delete(
+        &self,
+        group: &str,
+        topics: Option<&[TopicId]>,
+    ) -> Result<Vec<TopicId>, ErrorCode> {
+        let request = Request::Delete(topics.map(<[TopicId]>::to_vec));
+        let deleted = self.call_if_any(group, request).await?;
+        let mut topics: Vec<_> = deleted.iter().map(|(id, _)| id.topic).collect();
+        topics.dedup();
+        Ok(topics)
+    }
+
+    /// As [`ShareStates::call`], but it does not create the topic.
+    async fn call_if_any(&self, group: &str, request: Request) -> Answer {
+        match self.0.coordinator() {
+            Some(_) => self.call(&Arc::from(group), &request).await,
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// Asks the group's coordinator, and repeats that for up to [`PATIENCE`].
+    pub(super) async fn call(&self, group: &Arc<str>, request: &Request) -> Answer {
+        let core = &self.0.core;
+        let (began, mut pause) = (core.env.now(), PAUSE_MIN);
+        loop {
+            match self.0.call_once(group, request).await {
+                Err(code) if code.is_retriable() => {}
+                answer => return answer,
+            }
+            if core.env.now().saturating_sub(began) >= PATIENCE || core.stop.is_cancelled() {
+                return Err(ErrorCode::CoordinatorNotAvailable);
+            }
+            core.env.sleep(pause).await;
+            pause = PAUSE_MAX.min(pause * 2);
+        }
+    }
+}
+
+// === impl Shared ===
+
+impl Shared {
+    /// `None` while this node does not know the topic.
+    fn coordinator(&self) -> Option<&Arc<Coordinator>> {
+        if let Some(coordinator) = self.coordinator.get() {
+            return Some(coordinator);
+        }
+        let log = InternalTopic::find(&self.core, STATE_TOPIC)?;
+        Some(self.coordinator.get_or_init(|| {
+            let coordinator = Arc::new(Coordinator::new(log));
+            follow_leadership(&coordinator);
+            coordinator
+        }))
+    }
+
+    async fn await_topic(self: Arc<Self>) {
+        let mut changes = self.core.metadata.changes();
+        while self.coordinator().is_none() {
+            tokio::select! {
+                biased;
+                () = self.core.stop.cancelled() => return,
+                changed = changes.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    async fn create_topic(&self) -> Result<&Arc<Coordinator>, ErrorCode> {
+        if !has_share_groups(&self.core.image()) {
+            return Err(ErrorCode::UnsupportedVersion);
+        }
+        let _creating = self.creating.lock().await;
+        let partitions = self.core.config.group.share_state_partitions;
+        match InternalTopic::create(&self.core, STATE_TOPIC, partitions).await {
+            Ok(topic) if topic.internal => {}
+            // Earlier releases let clients create it.
+            Ok(_) => tracing::error!(
+                topic = STATE_TOPIC,
+                reason = "topic_exists",
+                "share groups are unavailable until this topic, which a client created, is deleted"
+            ),
+            Err(error) => tracing::warn!(
+                topic = STATE_TOPIC,
+                reason = error.code.name(),
+                %error,
+                "failed to create internal topic"
+            ),
+        }
+        self.coordinator().ok_or(ErrorCode::CoordinatorNotAvailable)
+    }
+
+    async fn call_once(&self, group: &Arc<str>, request: &Request) -> Answer {
+        let coordinator = match self.coordinator() {
+            Some(coordinator) => coordinator,
+            None => self.create_topic().await?,
+        };
+        let node = coordinator.runtime.coordinator_of(group)?;
+        if node == self.core.node_id() {
+            return coordinator.serve(group.clone(), request.clone()).await;
+        }
+        let access = self.core.access();
+        let peers = access.ok_or(ErrorCode::CoordinatorNotAvailable)?.peers();
+        let body = rpc::encode_call(group, request);
+        let answer = peers.call_when_free(node, Service::SHARE_STATE, body, CALL_LIMIT);
+        let answer = answer.await.inspect_err(|error| {
+            tracing::debug!(%node, %error, "share state call failed");
+        });
+        let answer = answer.ok().and_then(|answer| rpc::decode_answer(&answer));
+        answer.unwrap_or(Err(ErrorCode::CoordinatorNotAvailable))
+    }
+}

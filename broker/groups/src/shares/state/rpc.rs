@@ -1,0 +1,131 @@
+//! The calls to the coordinator of a group's state, and their bodies in `Service::SHARE_STATE`.
+//!
+//! ```text
+//! call    1, group id, 0, leader, partition, owner, optional start offset    open
+//!         1, group id, 1, (partition, owner, version, snapshot)s             write
+//!         1, group id, 2                                                     read
+//!         1, group id, 3, (partition, start offset)s                         alter
+//!         1, group id, 4, optional topic ids                                 delete
+//! answer  1, error code, (partition, snapshot)s
+//! ```
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mainstem_broker_core::{
+    ErrorCode,
+    codec::{Reader, Writer},
+    share::Snapshot,
+};
+use mainstem_record::{BrokerId, Offset, PartitionId, TopicId};
+use uuid::Uuid;
+
+use super::store::{Entry, read_entry, read_snapshot, write_entry, write_snapshot};
+
+/// The version of all bodies.
+const VERSION: u8 = 1;
+
+/// What is asked about one group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::shares) enum Request {
+    /// Makes `owner` the only writer, and answers with the state. If there is none, it is created at
+    /// `start`; without that, the answer is empty.
+    Open {
+        leader: BrokerId,
+        partition: PartitionId,
+        owner: u64,
+        start: Option<Offset>,
+    },
+    /// Stores states. Answers with the partitions whose writer is no longer the owner.
+    Write(Vec<(PartitionId, Entry)>),
+    /// Answers with all states.
+    Read,
+    /// Replaces states and their owners.
+    Alter(Vec<(PartitionId, Offset)>),
+    /// Deletes the states in these topics, or all, and answers with their partitions.
+    Delete(Option<Vec<TopicId>>),
+}
+
+/// Partitions, with their states where the [`Request`] says so.
+pub(in crate::shares) type Answer = Result<Vec<(PartitionId, Snapshot)>, ErrorCode>;
+
+fn list<T>(out: &mut Writer, items: &[T], write: impl Fn(&mut Writer, &T)) {
+    out.varint(items.len() as u64);
+    for item in items {
+        write(out, item);
+    }
+}
+
+pub(super) fn encode_call(group: &str, request: &Request) -> Bytes {
+    let mut out = Writer::new(VERSION);
+    out.text(group);
+    match request {
+        Request::Open {
+            leader,
+            partition,
+            owner,
+            start,
+        } => {
+            out.u8(0).u32(leader.0.cast_unsigned());
+            out.partition(*partition).u64(*owner);
+            out.optional(*start, |out, start| {
+                out.offset(start);
+            });
+        }
+        Request::Write(entries) => list(out.u8(1), entries, |out, (id, entry)| {
+            write_entry(out.partition(*id), entry);
+        }),
+        Request::Read => {
+            out.u8(2);
+        }
+        Request::Alter(starts) => list(out.u8(3), starts, |out, (id, start)| {
+            out.partition(*id).offset(*start);
+        }),
+        Request::Delete(topics) => {
+            out.u8(4).optional(topics.as_deref(), |out, topics| {
+                list(out, topics, |out, topic| {
+                    out.raw(topic.0.as_bytes());
+                });
+            });
+        }
+    }
+    out.finish()
+}
+
+pub(super) fn decode_call(body: &[u8]) -> Option<(Arc<str>, Request)> {
+    let mut reader = Reader::versioned(body, VERSION)?;
+    let group = Arc::from(reader.text()?);
+    let topic = |reader: &mut Reader<'_>| Some(TopicId(Uuid::from_bytes(reader.id()?)));
+    let request = match reader.u8()? {
+        0 => Request::Open {
+            leader: BrokerId(reader.u32()?.cast_signed()),
+            partition: reader.partition()?,
+            owner: reader.u64()?,
+            start: reader.optional(Reader::offset)?,
+        },
+        1 => Request::Write(reader.list(|it| Some((it.partition()?, read_entry(it)?)))?),
+        2 => Request::Read,
+        3 => Request::Alter(reader.list(|it| Some((it.partition()?, it.offset()?)))?),
+        4 => Request::Delete(reader.optional(|it| it.list(topic))?),
+        _ => return None,
+    };
+    Some((group, request))
+}
+
+pub(super) fn encode_answer(answer: &Answer) -> Bytes {
+    let mut out = Writer::new(VERSION);
+    let code = answer.as_ref().err().copied().unwrap_or(ErrorCode::None);
+    out.u16(code.code().cast_unsigned());
+    let states = answer.as_deref().unwrap_or_default();
+    list(&mut out, states, |out, (id, snapshot)| {
+        write_snapshot(out.partition(*id), snapshot);
+    });
+    out.finish()
+}
+
+pub(super) fn decode_answer(body: &[u8]) -> Option<Answer> {
+    let mut reader = Reader::versioned(body, VERSION)?;
+    let code = ErrorCode::from_code(reader.u16()?.cast_signed())?;
+    let states = reader.list(|it| Some((it.partition()?, read_snapshot(it)?)))?;
+    Some(if code.is_ok() { Ok(states) } else { Err(code) })
+}

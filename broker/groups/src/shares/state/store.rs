@@ -1,0 +1,143 @@
+//! The records of `__share_group_state`. Each holds the whole state of one group in one partition.
+//!
+//! ```text
+//! key       0, group id, partition
+//! value     0, owner, version, snapshot
+//! snapshot  start offset, runs (distance from the run before, length, deliveries), distance to `next`
+//! ```
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{
+    codec::{Reader, Writer},
+    coordinator::KeyValue,
+    share::{Pending, Snapshot},
+};
+use mainstem_record::{Offset, PartitionId};
+
+/// The version of keys and values.
+const VERSION: u8 = 0;
+
+/// The owner of a state that no leader has opened.
+const NO_OWNER: u64 = 0;
+
+/// A group and a partition.
+pub(super) type Key = (Arc<str>, PartitionId);
+
+/// The stored state of a share partition.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(in crate::shares) struct Entry {
+    /// The random number of the last opening. Only its writes count.
+    pub(in crate::shares) owner: u64,
+    /// Orders the owner's writes, since one that has timed out may arrive after the next.
+    pub(in crate::shares) version: u64,
+    pub(in crate::shares) snapshot: Snapshot,
+}
+
+/// A record of `__share_group_state`, for a backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShareRecord {
+    /// The group.
+    pub group: Arc<str>,
+    /// The partition that it consumes.
+    pub partition: PartitionId,
+    /// `None` for a tombstone.
+    pub state: Option<Snapshot>,
+}
+
+pub(super) fn encode((group, partition): &Key, entry: Option<&Entry>) -> KeyValue {
+    let mut key = Writer::new(VERSION);
+    key.text(group).partition(*partition);
+    let value = entry.map(|entry| {
+        let mut value = Writer::new(VERSION);
+        write_entry(&mut value, entry);
+        value.finish()
+    });
+    let key = key.finish();
+    KeyValue { key, value }
+}
+
+pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> Option<(Key, Option<Entry>)> {
+    let mut key = Reader::versioned(key, VERSION)?;
+    let key = (Arc::from(key.text()?), key.partition()?);
+    let entry = match value {
+        Some(value) => Some(read_entry(&mut Reader::versioned(value, VERSION)?)?),
+        None => None,
+    };
+    Some((key, entry))
+}
+
+pub(super) fn write_entry(out: &mut Writer, entry: &Entry) {
+    out.u64(entry.owner).varint(entry.version);
+    write_snapshot(out, &entry.snapshot);
+}
+
+pub(super) fn read_entry(reader: &mut Reader<'_>) -> Option<Entry> {
+    Some(Entry {
+        owner: reader.u64()?,
+        version: reader.varint()?,
+        snapshot: read_snapshot(reader)?,
+    })
+}
+
+pub(super) fn write_snapshot(out: &mut Writer, snapshot: &Snapshot) {
+    let mut at = snapshot.start();
+    out.offset(at).varint(snapshot.pending.len() as u64);
+    let mut distance = |to: Offset| to.0.abs_diff(std::mem::replace(&mut at, to).0);
+    for pending in &snapshot.pending {
+        out.varint(distance(pending.offsets.start));
+        out.varint(distance(pending.offsets.end));
+        out.varint(pending.deliveries.unsigned_abs().into());
+    }
+    out.varint(distance(snapshot.next));
+}
+
+pub(super) fn read_snapshot(reader: &mut Reader<'_>) -> Option<Snapshot> {
+    let mut at = reader.offset()?;
+    let mut advance = |distance: u64| {
+        at = Offset(at.0.checked_add_unsigned(distance)?);
+        Some(at)
+    };
+    let pending = reader.list(|reader| {
+        let offsets = advance(reader.varint()?)?..advance(reader.varint()?)?;
+        let deliveries = i16::try_from(reader.varint()?).ok()?;
+        (!offsets.is_empty()).then_some(Pending {
+            offsets,
+            deliveries,
+        })
+    })?;
+    let next = advance(reader.varint()?)?;
+    Some(Snapshot { next, pending })
+}
+
+// === impl Entry ===
+
+impl Entry {
+    pub(super) fn unowned(snapshot: Snapshot) -> Self {
+        Self {
+            owner: NO_OWNER,
+            version: 0,
+            snapshot,
+        }
+    }
+}
+
+// === impl ShareRecord ===
+
+impl ShareRecord {
+    /// `None` if the record has an unknown format.
+    pub fn decode(key: &[u8], value: Option<&[u8]>) -> Option<Self> {
+        let ((group, partition), entry) = decode(key, value)?;
+        Some(Self {
+            group,
+            partition,
+            state: entry.map(|entry| entry.snapshot),
+        })
+    }
+
+    /// The record, without an owner.
+    pub fn encode(&self) -> KeyValue {
+        let entry = self.state.clone().map(Entry::unowned);
+        encode(&(self.group.clone(), self.partition), entry.as_ref())
+    }
+}

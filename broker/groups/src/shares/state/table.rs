@@ -1,0 +1,148 @@
+//! The states in one partition of `__share_group_state`, and what requests do to them. No I/O.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_broker_core::{ErrorCode, share::Snapshot};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
+use uuid::Uuid;
+
+use super::{
+    rpc::{Answer, Request},
+    store::{Entry, Key},
+};
+
+/// The states in one partition of the topic, so that made-up group ids cannot fill the memory.
+const STATES_MAX: usize = 100_000;
+
+#[derive(Default)]
+pub(super) struct Table {
+    /// What is in the log.
+    stored: BTreeMap<Key, Entry>,
+    /// What the requests of this round have changed; `None` deletes.
+    pub(super) staged: BTreeMap<Key, Option<Entry>>,
+    /// Whether no other node can have become the coordinator. If one can, even a write that changes
+    /// nothing is appended, because its success is the proof that its owner is still the owner.
+    pub(super) is_only_replica: bool,
+}
+
+/// A partition in an answer that needs no state.
+fn named(id: PartitionId) -> (PartitionId, Snapshot) {
+    (id, Snapshot::at(Offset::ZERO))
+}
+
+// === impl Table ===
+
+impl Table {
+    /// Applies a record of the log.
+    pub(super) fn commit(&mut self, key: Key, entry: Option<Entry>) {
+        match entry {
+            Some(entry) => self.stored.insert(key, entry),
+            None => self.stored.remove(&key),
+        };
+    }
+
+    /// Stages the changes of a request. The answer holds once all that is staged is committed.
+    pub(super) fn stage(&mut self, group: &Arc<str>, request: Request) -> Answer {
+        let mut states = Vec::new();
+        match request {
+            Request::Open {
+                partition,
+                owner,
+                start,
+                ..
+            } => {
+                let key = (group.clone(), partition);
+                let known = self.get(&key).cloned();
+                self.check_room(usize::from(known.is_none()))?;
+                let new = || start.map(Snapshot::at).map(Entry::unowned);
+                if let Some(mut entry) = known.or_else(new) {
+                    states.push((partition, entry.snapshot.clone()));
+                    // A repeated opening may arrive behind its owner's writes.
+                    if entry.owner != owner {
+                        (entry.owner, entry.version) = (owner, 0);
+                    }
+                    self.staged.insert(key, Some(entry));
+                }
+            }
+            Request::Write(entries) => {
+                for (id, entry) in entries {
+                    if !self.write((group.clone(), id), entry) {
+                        states.push(named(id));
+                    }
+                }
+            }
+            Request::Read => {
+                let all = self.of_group(group).into_iter();
+                states.extend(all.map(|(id, entry)| (id, entry.snapshot.clone())));
+            }
+            Request::Alter(starts) => {
+                let new = starts.iter();
+                let new = new.filter(|(id, _)| self.get(&(group.clone(), *id)).is_none());
+                self.check_room(new.count())?;
+                for (id, start) in starts {
+                    let entry = Entry::unowned(Snapshot::at(start));
+                    self.staged.insert((group.clone(), id), Some(entry));
+                }
+            }
+            Request::Delete(mut topics) => {
+                topics.iter_mut().for_each(|topics| topics.sort_unstable());
+                let is_named = |id: &PartitionId| {
+                    let topics = topics.as_ref();
+                    topics.is_none_or(|topics| topics.binary_search(&id.topic).is_ok())
+                };
+                states.extend(self.of_group(group).into_keys().filter(is_named).map(named));
+                let keys = states.iter().map(|(id, _)| ((group.clone(), *id), None));
+                self.staged.extend(keys);
+            }
+        }
+        Ok(states)
+    }
+
+    /// Stages the deletion of the states whose partition is gone.
+    pub(super) fn sweep(&mut self, exists: impl Fn(PartitionId) -> bool) {
+        let gone = self.stored.keys().filter(|(_, id)| !exists(*id));
+        self.staged.extend(gone.map(|key| (key.clone(), None)));
+    }
+
+    /// Returns whether the writer is the owner.
+    fn write(&mut self, key: Key, entry: Entry) -> bool {
+        let Some(known) = self.get(&key).filter(|known| known.owner == entry.owner) else {
+            return false;
+        };
+        let newest = if entry.version < known.version {
+            known.clone()
+        } else {
+            entry
+        };
+        let is_stored = known.snapshot == newest.snapshot && !self.staged.contains_key(&key);
+        match is_stored && self.is_only_replica {
+            true => self.commit(key, Some(newest)),
+            false => drop(self.staged.insert(key, Some(newest))),
+        }
+        true
+    }
+
+    fn get(&self, key: &Key) -> Option<&Entry> {
+        let staged = self.staged.get(key);
+        staged.map_or_else(|| self.stored.get(key), Option::as_ref)
+    }
+
+    fn of_group(&self, group: &Arc<str>) -> BTreeMap<PartitionId, &Entry> {
+        let key = |topic, index| {
+            let (topic, index) = (TopicId(topic), PartitionIndex(index));
+            (group.clone(), PartitionId { topic, index })
+        };
+        let all = key(Uuid::nil(), 0)..=key(Uuid::max(), i32::MAX);
+        let stored = self.stored.range(all.clone()).map(|(key, _)| key);
+        let keys = stored.chain(self.staged.range(all).map(|(key, _)| key));
+        keys.filter_map(|key| Some((key.1, self.get(key)?)))
+            .collect()
+    }
+
+    fn check_room(&self, new: usize) -> Result<(), ErrorCode> {
+        match new > 0 && self.stored.len() + self.staged.len() + new > STATES_MAX {
+            true => Err(ErrorCode::PolicyViolation),
+            false => Ok(()),
+        }
+    }
+}

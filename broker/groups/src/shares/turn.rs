@@ -1,0 +1,171 @@
+//! One request of a member: its acknowledgements, its acquisition, and the wait for both to be confirmed.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use mainstem_broker_core::{
+    ErrorCode, FetchPartition, Isolation, TopicRef,
+    rights::op,
+    share::{Ledger, MemberId, Settlement},
+    topics::configs::share::ShareSettings,
+};
+use mainstem_record::{LeaderEpoch, PartitionId};
+
+use super::{
+    Acknowledgement, ShareCall, ShareOutcome, ShareRequest, ShareResponse,
+    acknowledge::{Acknowledger, check_form},
+    group::Group,
+    partition::SharePartition,
+    planted,
+    select::Selection,
+    state::PATIENCE,
+};
+
+/// If it is dropped before [`Turn::confirm`] ends, what it has acquired is available again, and the
+/// delivery does not count.
+pub(super) struct Turn<'a> {
+    pub(super) call: ShareCall<'a>,
+    pub(super) group: Arc<Group>,
+    pub(super) member: MemberId,
+    pub(super) settings: ShareSettings,
+    pub(super) outcomes: BTreeMap<PartitionId, ShareOutcome>,
+    /// The version that holds the acknowledgements of each partition.
+    pub(super) acknowledged: BTreeMap<PartitionId, (Arc<SharePartition>, u64)>,
+    pub(super) selections: Vec<(Arc<SharePartition>, Selection)>,
+}
+
+/// Settles what a member has acquired and not been sent.
+fn settle_unsent(ledger: &mut Ledger, id: PartitionId, member: MemberId, settlement: Settlement) {
+    let unsent = ledger.locks(id, |holder, deadline| {
+        holder == member && deadline == Duration::MAX
+    });
+    for offsets in unsent {
+        ledger.settle_range(id, &offsets, settlement);
+    }
+}
+
+// === impl Turn ===
+
+impl Turn<'_> {
+    /// A partition that the caller may read, and that this node leads.
+    pub(super) fn source(&self, id: PartitionId) -> Result<FetchPartition, ErrorCode> {
+        let core = &self.group.core;
+        let rights = core.rights(self.call.caller);
+        let topic = rights.topic(op::Read, TopicRef::Id(id.topic))?;
+        let isolation = match self.settings.is_read_committed {
+            true => Isolation::ReadCommitted,
+            false => Isolation::ReadUncommitted,
+        };
+        if core.is_gateway() {
+            return Err(ErrorCode::NotLeaderOrFollower);
+        }
+        core.fetch_partition(topic, id.index, LeaderEpoch::NONE, isolation)
+    }
+
+    /// Applies the acknowledgements of a request, and has them written.
+    pub(super) fn acknowledge(&mut self, request: &ShareRequest) {
+        for (id, all) in &request.partitions {
+            let applied = match all.is_empty() {
+                true => Ok(()),
+                false => self.acknowledge_in(*id, all, request.is_renewal),
+            };
+            self.outcomes.entry(*id).or_default().acknowledge_error = applied.err();
+        }
+    }
+
+    fn acknowledge_in(
+        &mut self,
+        id: PartitionId,
+        all: &[Acknowledgement],
+        is_renewal: bool,
+    ) -> Result<(), ErrorCode> {
+        check_form(all, is_renewal)?;
+        let source = self.source(id)?;
+        let partition = self.group.find(id).ok_or(ErrorCode::InvalidRecordState)?;
+        let may_renew = is_renewal && self.settings.allows_renew;
+        let acknowledger = Acknowledger {
+            member: self.member,
+            deliveries_max: self.settings.delivery_count_max,
+            renewed_until: may_renew.then(|| self.lock_deadline()),
+        };
+        let applied = partition.with_ledger(|ledger| acknowledger.apply(ledger, id, all));
+        let counts = applied.ok_or(ErrorCode::InvalidRecordState)??;
+        let version = self.group.write(&partition);
+        if let Some(deadline) = acknowledger.renewed_until {
+            self.group.schedule(deadline);
+        }
+        self.group.report(id, counts);
+        partition.pass_on(&source, self.settings.locks_max);
+        let version = if planted::is_ack_early() { 0 } else { version };
+        self.acknowledged.insert(id, (partition, version));
+        Ok(())
+    }
+
+    fn lock_deadline(&self) -> Duration {
+        let lock = Duration::from_millis(self.settings.lock_ms.unsigned_abs().into());
+        self.group.core.env.now().saturating_add(lock)
+    }
+
+    /// Waits for a write of each partition that has begun during this request: I-SHARE-2 and I-SHARE-3.
+    pub(super) async fn confirm(mut self) -> ShareResponse {
+        self.selections.retain(|it| !it.1.taken.acquired.is_empty());
+        let version = |partition: &Arc<SharePartition>| match self.acknowledged.get(&partition.id) {
+            Some((same, version)) if Arc::ptr_eq(same, partition) => *version,
+            _ => self.group.write(partition),
+        };
+        let versions: Vec<u64> = self.selections.iter().map(|it| version(&it.0)).collect();
+        let mut awaited: Vec<_> = self.acknowledged.values().cloned().collect();
+        let acquired = self.selections.iter().map(|it| it.0.clone());
+        awaited.extend(acquired.zip(versions.iter().copied()));
+        awaited.retain(|(partition, version)| partition.failure(*version).is_some());
+        if !awaited.is_empty() {
+            let all = async {
+                for (partition, version) in &awaited {
+                    partition.settled(*version).await;
+                }
+            };
+            // Each partition says below how far it has got.
+            let _ = self.group.core.env.timeout(PATIENCE, all).await;
+        }
+        for (id, (partition, version)) in &self.acknowledged {
+            self.outcomes.entry(*id).or_default().acknowledge_error = partition.failure(*version);
+        }
+        let selections = std::mem::take(&mut self.selections);
+        for ((partition, selection), version) in selections.into_iter().zip(versions) {
+            match partition.failure(version) {
+                None => self.deliver(&partition, selection.taken),
+                Some(_) => self.undo(&partition),
+            }
+        }
+        ShareResponse {
+            lock_ms: self.settings.lock_ms,
+            partitions: std::mem::take(&mut self.outcomes),
+        }
+    }
+
+    /// Starts the locks. They do not run while the coordinator is awaited.
+    fn deliver(&mut self, partition: &SharePartition, taken: ShareOutcome) {
+        let (id, deadline) = (partition.id, self.lock_deadline());
+        let locked = Settlement::LockedUntil(deadline);
+        let started = partition.with_ledger(|it| settle_unsent(it, id, self.member, locked));
+        if started.is_some() {
+            self.group.schedule(deadline);
+            self.group.metrics.acquired.inc_by(taken.records() as u64);
+            let outcome = self.outcomes.entry(id).or_default();
+            (outcome.batches, outcome.acquired) = (taken.batches, taken.acquired);
+        }
+    }
+
+    fn undo(&self, partition: &SharePartition) {
+        let (id, undelivered) = (partition.id, Settlement::Undelivered);
+        partition.with_ledger(|it| settle_unsent(it, id, self.member, undelivered));
+        partition.wake.notify_one();
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        for (partition, _) in &self.selections {
+            self.undo(partition);
+        }
+    }
+}
