@@ -47,8 +47,8 @@ pub use mainstem_broker_groups::{
     ConsumerHeartbeatAnswer, DeleteOffsetsTopic, DescribedConsumer, DescribedConsumerGroup,
     DescribedGroup, DescribedMember, DescribedTransaction, GroupError, Groups, JoinAnswer,
     JoinMember, JoinRequest, LeaveMember, ListedGroup, OffsetPartition, OffsetTopic, ResolvedRegex,
-    SyncAnswer, SyncRequest, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES, TopicAssignment,
-    TransactionFilter, Transactions,
+    ShareHeartbeat, SyncAnswer, SyncRequest, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES,
+    TopicAssignment, TransactionFilter, Transactions,
 };
 pub use mainstem_broker_mapping::{
     Message, MessageProperties, QoS, USER_PROPERTIES_MAX, topic::has_control_character,
@@ -160,6 +160,7 @@ impl Broker {
         let quotas = Quotas::start(&core, security.as_ref().map(|on| on.audit().clone()));
         let shares = Shares::start(&core)?;
         let groups = Groups::start(&core).await?;
+        groups.use_share_states(shares.states().clone());
         let transactions = Transactions::start(&core, groups.clone())?;
         let mqtt = Mqtt::start(&core, security.clone()).await?;
         mainstem_broker_core::partition::maintenance::start(&core)?;

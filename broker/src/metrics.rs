@@ -12,7 +12,7 @@ use mainstem_broker_core::{
     Core,
     gauges::{REFRESH_INTERVAL, TOPIC_LABELS_MAX, count},
 };
-use mainstem_broker_groups::Groups;
+use mainstem_broker_groups::{Groups, ShareOffset};
 use mainstem_record::{Offset, PartitionId};
 use prometheus::{GaugeVec, IntGauge, IntGaugeVec, Opts};
 
@@ -97,15 +97,30 @@ pub(crate) fn start(core: &Arc<Core>, groups: Option<&Groups>) -> Result<(), pro
 /// Apart from the other gauges, which must not wait for other nodes.
 async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_topic: IntGaugeVec) {
     loop {
+        let (ids, mut shares) = (groups.share_group_ids(), Vec::new());
+        let share_count = ids.len();
+        let reading = Box::pin(read_shares(&groups, ids, &mut shares));
+        let _ = core.env.timeout(REFRESH_INTERVAL, reading).await;
         let mut remote = groups.committed_partitions();
+        for (_, offsets) in &shares {
+            remote.extend(offsets.iter().map(|offset| offset.partition));
+        }
+        remote.sort_unstable();
+        remote.dedup();
         remote.retain(|id| !core.reads_here(*id));
-        let asked = u32::try_from(remote.len()).unwrap_or(u32::MAX);
+        let asked = u32::try_from(remote.len() + share_count).unwrap_or(u32::MAX);
         let pause = REFRESH_INTERVAL + END_REQUEST_PAUSE * asked;
         let mut ends = BTreeMap::new();
         // A leader that hangs must not freeze the lag of every group.
         let asking = Box::pin(ask_ends(&core, remote, &mut ends));
         let _ = core.env.timeout(pause, asking).await;
-        let lags = groups.lag_by_topic(&ends);
+        let mut lags = groups.lag_by_topic(&ends);
+        lags.extend(
+            shares
+                .into_iter()
+                .map(|(id, offsets)| groups.lag_of(&id, offsets, &ends)),
+        );
+        lags.sort_unstable();
         total.reset();
         by_topic.reset();
         let mut room = TOPIC_LAGS_MAX;
@@ -119,6 +134,24 @@ async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_top
             room = room.saturating_sub(topics.len());
         }
         core.env.sleep(pause).await;
+    }
+}
+
+/// Adds the groups that have start offsets to `shares` as they are read, so that it can be cancelled.
+async fn read_shares(
+    groups: &Groups,
+    ids: Vec<String>,
+    shares: &mut Vec<(String, Vec<ShareOffset>)>,
+) {
+    let requests = stream::iter(ids).map(|id| async move {
+        let offsets = groups.stored_share_offsets(&id).await;
+        (id, offsets.unwrap_or_default())
+    });
+    let mut responses = requests.buffer_unordered(END_REQUESTS_MAX);
+    while let Some((id, offsets)) = responses.next().await {
+        if !offsets.is_empty() {
+            shares.push((id, offsets));
+        }
     }
 }
 
@@ -236,7 +269,7 @@ impl Gauges {
             group_lag: vector(
                 "mainstem_consumer_group_lag_records",
                 "Consumer lag: records after a group's committed offsets, summed over its \
-                 partitions.",
+                 partitions. For a share group, the records that it is not done with.",
                 "group",
             )?,
             groups: gauge(

@@ -1780,8 +1780,8 @@ components:
       type: object
       required: [id, node, state, group_type, protocol_type, members, lag]
       properties: {id: {type: string}, node: {type: integer}, state: {type: string},
-        group_type: {type: string, enum: [classic, consumer]}, protocol_type: {type: string}, members: {type: integer},
-        lag: {type: [integer, 'null']}, uncommitted_partitions: {type: integer}}
+        group_type: {type: string, enum: [classic, consumer, share]}, protocol_type: {type: string},
+        members: {type: integer}, lag: {type: [integer, 'null']}, uncommitted_partitions: {type: integer}}
     GroupPage:
       allOf: [{$ref: '#/components/schemas/Page'}]
       required: [items]
@@ -1796,7 +1796,9 @@ components:
       required: [items]
       properties: {items: {type: array, items: {$ref: '#/components/schemas/Member'}}}
     GroupOffset:
-      description: A partition that the group has committed in or is assigned. Its lag is null without a commit.
+      description: >-
+        A partition that the group has committed in or is assigned. Its lag is null without a commit. In a share group,
+        `committed` is the group's start offset, `lag` omits the records that are done, and `member_id` is null.
       type: object
       required: [topic, partition, committed, start_offset, end_offset, lag, member_id]
       properties: {topic: {type: string}, partition: {type: integer}, committed: {type: [integer, 'null']},
@@ -2215,7 +2217,7 @@ components:
       required: [topic, restored, partitions, replicas, tier_bytes]
       properties: {topic: {type: string}, restored: {type: boolean}, partitions: {type: integer},
         replicas: {type: integer}, tier_bytes: {type: integer}}
-    Store: {type: string, enum: [users, offsets, sessions, retained, delayed]}
+    Store: {type: string, enum: [users, offsets, sessions, retained, delayed, shares]}
     Catalog:
       description: Pass it on unchanged. Its other keys belong to the backup format.
       type: object

@@ -98,12 +98,17 @@ impl Summary {
     fn show(&self, options: &ConnectionOptions, verb: &str) -> Result<ExitCode, CommandError> {
         let [users, offsets, sessions, retained] =
             Store::ALL.map(|store| self.counts.get(&store).copied().unwrap_or(0));
-        let delayed = self.counts.get(&Store::Delayed);
-        let delayed = delayed.map_or_else(String::new, |count| format!(" delayed={count}"));
+        let optional = [(Store::Delayed, "delayed"), (Store::Shares, "shares")];
+        let optional = optional
+            .map(|(store, name)| {
+                let count = self.counts.get(&store);
+                count.map_or_else(String::new, |count| format!(" {name}={count}"))
+            })
+            .concat();
         output::show(options, self, |summary| {
             vec![format!(
                 "{verb} topics={} users={users} offsets={offsets} sessions={sessions} \
-                 retained={retained}{delayed}",
+                 retained={retained}{optional}",
                 summary.topics
             )]
         })
@@ -172,8 +177,13 @@ impl BackupArguments {
             Ok(())
         };
         Store::ALL.into_iter().try_for_each(&mut copy)?;
-        let catalog: Box<Catalog> = client.post("/backup/catalog", &())?;
-        // An older node does not know this store. Its records name no offsets, so they may be newer.
+        let mut catalog: Box<Catalog> = client.post("/backup/catalog", &())?;
+        // An older node does not know this store. Its offsets must not lie beyond the catalog's ends.
+        if catalog.has(Store::Shares) {
+            copy(Store::Shares)?;
+            catalog = client.post("/backup/catalog", &())?;
+        }
+        // Nor does it know this one. Its records name no offsets, so they may be newer.
         if catalog.has(Store::Delayed) {
             copy(Store::Delayed)?;
         }

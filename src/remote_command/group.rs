@@ -23,7 +23,7 @@ use crate::escape;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupAction {
-    /// List the consumer groups of all nodes, with their state and lag.
+    /// List the consumer groups and share groups of all nodes, with their state and lag.
     ///
     /// On a terminal, a + marks a lag that omits partitions without a commit.
     List {
@@ -34,6 +34,8 @@ pub(crate) enum GroupAction {
         page: PageArguments,
     },
     /// Show a group's members, and its committed offset and lag in each partition.
+    ///
+    /// For a share group, `committed` is its start offset: it is done with all records before that.
     Describe {
         /// The group id.
         group: String,
@@ -45,13 +47,14 @@ pub(crate) enum GroupAction {
     /// Prints the offsets that are lost. A consumer without an offset starts where its
     /// auto.offset.reset says. Needs Delete on the group, and with --topic Read on the topic.
     Delete(super::group_delete::DeleteArguments),
-    /// Show or change the session timeout and heartbeat interval of a group of the consumer protocol.
+    /// Show or change the configs of a share group, or of a group of the consumer protocol.
     Config(super::configs::GroupConfigArguments),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct ResetArguments {
-    /// The group id. With --topic, a group that does not exist is created after a warning.
+    /// The group id. With --topic, a group that does not exist is created as a consumer group, after
+    /// a warning.
     group: String,
     /// Where to: earliest, latest, an offset, an age (90s, 15m, 2h, 7d), an RFC 3339 time, a date
     /// in UTC, or @MILLISECONDS since the Unix epoch.

@@ -13,8 +13,8 @@ pub use crate::{
         CommitPartition, CommitRequest, CommitTopic, CommitTopicAnswer, ConsumerHeartbeat,
         ConsumerHeartbeatAnswer, DeleteOffsetsTopic, DescribedConsumer, DescribedConsumerGroup,
         DescribedGroup, DescribedMember, GroupError, Groups, JoinAnswer, JoinMember, JoinRequest,
-        LeaveMember, ListedGroup, OffsetPartition, OffsetTopic, ResolvedRegex, SyncAnswer,
-        SyncRequest, TopicAssignment, unchecked,
+        LeaveMember, ListedGroup, OffsetPartition, OffsetTopic, ResolvedRegex, ShareHeartbeat,
+        SyncAnswer, SyncRequest, TopicAssignment, unchecked,
     },
     shares::{
         Acknowledgement, ShareCall, ShareConnection, ShareLimits, ShareOffset, ShareOutcome,

@@ -251,8 +251,9 @@ impl Broker {
             retention: Some(Retention::of(&self.core.topic_config(topic))),
         });
         let stores = Store::ALL.map(|store| (store, store.partition_count(&self.core)));
-        let delayed = (Store::Delayed, Store::Delayed.partition_count(&self.core));
-        let delayed = (delayed.1 > 0).then_some(delayed);
+        let optional =
+            [Store::Delayed, Store::Shares].map(|it| (it, it.partition_count(&self.core)));
+        let optional = optional.into_iter().filter(|(_, count)| *count > 0);
         let groups = image.group_configs.clone().into_iter();
         let routes = image.mqtt_routes.with_closures();
         Ok(Catalog {
@@ -260,7 +261,7 @@ impl Broker {
             cluster_id: image.cluster_id.clone(),
             time_ms: self.core.env.wall_ms(),
             topics: topics.collect(),
-            stores: stores.into_iter().chain(delayed).collect(),
+            stores: stores.into_iter().chain(optional).collect(),
             next_producer_id: image.next_producer_id,
             broker_configs: image.broker_configs.clone().into_iter().collect(),
             group_configs: (groups.map(|(group, it)| (group, it.into_iter().collect()))).collect(),

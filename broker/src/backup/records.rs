@@ -6,8 +6,9 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use mainstem_broker_core::{
     Caller, Core, TopicError,
     coordinator::{BatchKind, InternalTopic, ReplayRecord},
+    share::STATE_TOPIC,
 };
-use mainstem_broker_groups::groups::OFFSETS_TOPIC;
+use mainstem_broker_groups::groups::{OFFSETS_TOPIC, is_share_group_key};
 use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_broker_security::USERS_TOPIC;
 use mainstem_record::{ControlType, Offset, PartitionIndex};
@@ -27,7 +28,7 @@ const PAGE_WAIT_MAX: Duration = Duration::from_secs(20);
 pub enum Store {
     /// Users, whom sessions and retained messages refer to.
     Users,
-    /// Committed offsets of groups.
+    /// Committed offsets of groups, and the ids of Kafka's share groups.
     Offsets,
     /// MQTT sessions and share groups.
     Sessions,
@@ -35,6 +36,8 @@ pub enum Store {
     Retained,
     /// Delayed messages. Only a cluster that has had `mqtt.emqx.topics` has this topic.
     Delayed,
+    /// How far Kafka's share groups have got. Only a cluster that has had one has this topic.
+    Shares,
 }
 
 /// Bytes, which JSON holds in base64.
@@ -102,6 +105,7 @@ impl Store {
             Self::Sessions => mqtt::SESSIONS_TOPIC,
             Self::Retained => mqtt::RETAINED_TOPIC,
             Self::Delayed => mqtt::DELAYED_TOPIC,
+            Self::Shares => STATE_TOPIC,
         }
     }
 
@@ -128,8 +132,8 @@ impl Store {
     /// of background work do not.
     fn is_kept(self, key: &[u8]) -> bool {
         match self {
-            Self::Users | Self::Retained => key.first() == Some(&0),
-            Self::Offsets => matches!(key, [0, 0 | 1, ..]),
+            Self::Users | Self::Retained | Self::Shares => key.first() == Some(&0),
+            Self::Offsets => matches!(key, [0, 0 | 1, ..]) || is_share_group_key(key),
             Self::Sessions => mqtt::is_portable(key),
             Self::Delayed => mqtt::is_delayed_message(key),
         }
@@ -210,7 +214,11 @@ impl Newest {
 impl Chunk {
     /// How many users, offsets, sessions or messages it holds.
     pub fn count(&self) -> usize {
-        let is_counted = |key: &Blob| self.store != Store::Sessions || mqtt::is_session(&key.0);
+        let is_counted = |key: &Blob| match self.store {
+            Store::Sessions => mqtt::is_session(&key.0),
+            Store::Offsets => !is_share_group_key(&key.0),
+            _ => true,
+        };
         self.records
             .iter()
             .filter(|(key, _)| is_counted(key))

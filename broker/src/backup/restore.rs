@@ -168,7 +168,19 @@ impl Broker {
             InternalTopic::create(&self.core, mqtt::DELAYED_TOPIC, mqtt::DELAYED_PARTITIONS)
                 .await?;
         }
+        self.create_share_states(catalog).await?;
         Ok(Restored { run, warnings })
+    }
+
+    /// The state of a group is found by its partition, so the topic needs as many as it had.
+    async fn create_share_states(&self, catalog: &Catalog) -> Result<(), TopicError> {
+        let store = Store::Shares;
+        match catalog.stores.get(&store) {
+            Some(count) => InternalTopic::create(&self.core, store.topic_name(), *count)
+                .await
+                .map(drop),
+            None => Ok(()),
+        }
     }
 
     /// Deletes the presence topic that this cluster has created at its start, if the backup has another one:
@@ -228,6 +240,15 @@ impl Broker {
             if count != store.partition_count(&self.core) {
                 return Err(invalid(format!("create this cluster with {key}={count}")));
             }
+        }
+        let present = Store::Shares.partition_count(&self.core);
+        if present > 0
+            && catalog
+                .stores
+                .get(&Store::Shares)
+                .is_some_and(|count| *count != present)
+        {
+            return Err(not_empty("it has had share groups"));
         }
         for topic in &catalog.topics {
             let (name, present) = (&topic.name, image.topics.get(&topic.name));
@@ -353,6 +374,7 @@ impl Broker {
                 Store::Sessions => mqtt::restored_session(&key, value, users, now),
                 Store::Retained => mqtt::restored_retained(&value, users),
                 Store::Delayed => mqtt::restored_delayed(value, users),
+                Store::Shares => Some(value.into()),
             };
             let (key, value) = (key.into(), Some(value?));
             Some(KeyValue { key, value })

@@ -158,7 +158,8 @@ impl Broker {
         ))
     }
 
-    /// Writes the records that must not be ahead of the cut: a session's cursors are among them.
+    /// Writes the records that must not be ahead of the cut: a session's cursors and a share group's
+    /// start offsets are among them.
     async fn begin_state(
         &self,
         data: &dyn ObjectStore,
@@ -174,6 +175,7 @@ impl Broker {
             Store::Sessions,
             Store::Retained,
             Store::Delayed,
+            Store::Shares,
         ] {
             for partition in 0..store.partition_count(&self.core) {
                 for chunk in self.chunks(store, partition).await? {

@@ -349,7 +349,7 @@ pub struct Position {
     pub offset: i64,
 }
 
-/// A consumer group.
+/// A consumer group or a share group.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Group {
     /// The group id.
@@ -358,7 +358,7 @@ pub struct Group {
     pub node: i32,
     /// In Kafka's words: `Empty`, `Stable`, `PreparingRebalance`, …
     pub state: String,
-    /// `classic` or `consumer`.
+    /// `classic`, `consumer` or `share`.
     pub group_type: String,
     /// `consumer`, `connect`, …; empty if it only holds offsets.
     pub protocol_type: String,
@@ -393,13 +393,14 @@ pub struct GroupOffset {
     pub topic: String,
     /// The partition.
     pub partition: i32,
-    /// The committed offset.
+    /// The committed offset, or the start offset of a share group.
     pub committed: Option<i64>,
     /// The high watermark; `None` if the leader has not answered.
     pub end_offset: Option<i64>,
-    /// The offsets from the commit, or from the log start if that is later, up to the end.
+    /// The offsets from the commit, or from the log start if that is later, up to the end. The
+    /// records that a share group is done with do not count.
     pub lag: Option<i64>,
-    /// The member that it is assigned to.
+    /// The member that it is assigned to; `None` in a share group.
     pub member_id: Option<String>,
     /// The log start offset; `None` if the leader has not answered.
     pub start_offset: Option<i64>,

@@ -121,6 +121,16 @@ apis! {
         relay::<m::ConsumerGroupHeartbeatRequest>();
     ConsumerGroupDescribe 0..=1, 0, CONSUMER_GROUP_DESCRIBE, Needs(Describe),
         relay::<m::ConsumerGroupDescribeRequest>();
+    ShareGroupHeartbeat 1..=1, 0, SHARE_GROUP_HEARTBEAT, Needs(Read),
+        relay::<m::ShareGroupHeartbeatRequest>();
+    ShareGroupDescribe 1..=1, 0, SHARE_GROUP_DESCRIBE, Needs(Describe),
+        relay::<m::ShareGroupDescribeRequest>();
+    DescribeShareGroupOffsets 0..=1, 0, DESCRIBE_SHARE_GROUP_OFFSETS, Needs(Describe),
+        crate::gateway::SHARE_OFFSETS;
+    AlterShareGroupOffsets 0..=0, 0, ALTER_SHARE_GROUP_OFFSETS, Needs(Read),
+        relay::<m::AlterShareGroupOffsetsRequest>();
+    DeleteShareGroupOffsets 0..=0, 0, DELETE_SHARE_GROUP_OFFSETS, Needs(Delete),
+        relay::<m::DeleteShareGroupOffsetsRequest>();
     ListConfigResources 0..=1, 0, LIST_CONFIG_RESOURCES, Needs(DescribeConfigs), Local;
     DescribeTopicPartitions 0..=0, 0, DESCRIBE_TOPIC_PARTITIONS, Needs(Describe), Local;
     ShareFetch 1..=2, 0, SHARE_FETCH, Needs(Read), Relay(share::serve);
@@ -177,7 +187,10 @@ mod tests {
         for (index, api) in APIS.iter().enumerate() {
             assert_eq!(find(api.key as i16).map(|(at, _)| at), Some(index));
             let codec = api.key.valid_versions();
-            let is_by_hand = matches!(api.key, ApiKey::ShareFetch | ApiKey::ShareAcknowledge);
+            let is_by_hand = matches!(
+                api.key,
+                ApiKey::ShareFetch | ApiKey::ShareAcknowledge | ApiKey::DescribeShareGroupOffsets
+            );
             assert!(codec.min <= api.min, "{}", api.name);
             assert!(api.max <= codec.max || is_by_hand, "{}", api.name);
         }

@@ -77,7 +77,7 @@ fn level(api: ApiKey, code: ErrorCode) -> Level {
             Level::INFO
         }
         E::FencedMemberEpoch => Level::INFO,
-        E::GroupIdNotFound if matches!(api, ApiKey::OffsetCommit | ApiKey::ConsumerGroupHeartbeat) => Level::INFO,
+        E::GroupIdNotFound if matches!(api, ApiKey::OffsetCommit | ApiKey::ConsumerGroupHeartbeat | ApiKey::ShareGroupHeartbeat) => Level::INFO,
         // Leader changes.
         E::LeaderNotAvailable
         | E::NotLeaderOrFollower

@@ -7,7 +7,7 @@ use std::{
 
 use mainstem_broker_core::{
     Caller, ErrorCode,
-    rights::{Resource, op},
+    rights::{Resource, UNCHECKED, op},
 };
 use mainstem_env::BoxFuture;
 use mainstem_metadata::security::Operation;
@@ -20,11 +20,14 @@ use super::{
     group::Group,
     machine::{CONSUMER_PROTOCOL_TYPE, GroupState},
     requests::{DescribedGroup, ListedGroup},
+    share_groups::unfinished,
 };
+use crate::{ShareOffset, Shares};
 
 /// The types of groups.
 const CLASSIC: &str = "classic";
 const CONSUMER: &str = "consumer";
+const SHARE: &str = "share";
 
 /// Groups whose lag is computed: each becomes a time series.
 const LAG_GROUPS_MAX: usize = 1000;
@@ -81,6 +84,7 @@ impl Groups {
             let data = group.data.lock();
             let machine = &data.machine;
             let (group_type, state, protocol_type) = match &data.consumer {
+                Some(group) if group.is_share() => (SHARE, group.state_name(), Some(SHARE)),
                 Some(group) => (CONSUMER, group.state_name(), Some(CONSUMER_PROTOCOL_TYPE)),
                 None => (CLASSIC, machine.state().name(), machine.protocol_type()),
             };
@@ -126,20 +130,24 @@ impl Groups {
         }
     }
 
-    /// Deletes a group without members, and its offsets.
+    /// Deletes a group without members, and its offsets or its state as a share group.
     pub fn delete<'a>(&'a self, caller: &'a Caller, group: &'a str) -> BoxFuture<'a, ErrorCode> {
         Box::pin(async move {
             let coordinator = &self.coordinator;
             let permit = self.rights(caller).group(op::Delete, group);
-            let group = match permit.and_then(|permit| coordinator.served_group(permit)) {
-                Ok(Some(group)) => group,
-                Ok(None) => return ErrorCode::GroupIdNotFound,
+            let found = match permit.and_then(|permit| coordinator.served_group(permit)) {
+                Ok(None) => coordinator.owner_of_leftovers(caller, group).await,
+                found => found.and_then(|group| group.ok_or(ErrorCode::GroupIdNotFound)),
+            };
+            let group = match found {
+                Ok(group) => group,
                 Err(error) => return error,
             };
             let (sender, receiver) = oneshot::channel();
             let task = coordinator.clone();
             let run = async move {
                 let result = task.delete(&group).await;
+                task.drop_if_vacant(&group);
                 let _ = sender.send(result.err().unwrap_or(ErrorCode::None));
             };
             coordinator.world.spawn("group delete", Box::pin(run));
@@ -161,25 +169,51 @@ impl Groups {
         &self,
         remote_ends: &BTreeMap<PartitionId, Offset>,
     ) -> Vec<(String, BTreeMap<String, i64>)> {
-        let world = &self.coordinator.world;
-        let catalog = world.catalog();
-        let behind = |(id, committed): (PartitionId, Offset)| {
-            let end = remote_ends.get(&id).copied();
-            let end = end.or_else(|| world.readable_end(id))?;
-            Some((
-                catalog.name(id.topic)?,
-                catalog.count_offsets(id, committed..end),
-            ))
-        };
         let lags = self.commits().map(|(group, commits)| {
-            let mut topics = BTreeMap::<String, i64>::new();
-            for (topic, lag) in commits.into_iter().filter_map(behind) {
-                let sum = topics.entry(topic.to_owned()).or_default();
-                *sum = sum.saturating_add(lag);
-            }
-            (label(&group.name), topics)
+            let offsets = commits.into_iter().map(|(partition, start)| ShareOffset {
+                partition,
+                start,
+                next: start,
+                pending: 0,
+            });
+            self.lag_of(&group.name, offsets, remote_ends)
         });
         lags.collect()
+    }
+
+    /// One item of [`Groups::lag_by_topic`], for a group that has these offsets.
+    pub fn lag_of(
+        &self,
+        group: &str,
+        offsets: impl IntoIterator<Item = ShareOffset>,
+        remote_ends: &BTreeMap<PartitionId, Offset>,
+    ) -> (String, BTreeMap<String, i64>) {
+        let world = &self.coordinator.world;
+        let (catalog, mut topics) = (world.catalog(), BTreeMap::<String, i64>::new());
+        for offset in offsets {
+            let id = offset.partition;
+            let end = remote_ends.get(&id).copied();
+            if let Some(end) = end.or_else(|| world.readable_end(id))
+                && let Some(topic) = catalog.name(id.topic)
+            {
+                let sum = topics.entry(topic.to_owned()).or_default();
+                *sum = sum.saturating_add(unfinished(&*catalog, &offset, end));
+            }
+        }
+        (label(group), topics)
+    }
+
+    /// The ids of the share groups whose lag is reported: the first 1000.
+    pub fn share_group_ids(&self) -> Vec<String> {
+        let groups = self.coordinator.all().into_iter();
+        let shares = groups.filter(|group| group.data.lock().is_share());
+        let ids = shares.map(|group| group.name.to_string());
+        ids.take(LAG_GROUPS_MAX).collect()
+    }
+
+    /// The offsets of a share group for [`Groups::lag_of`].
+    pub async fn stored_share_offsets(&self, group: &str) -> Result<Vec<ShareOffset>, ErrorCode> {
+        self.coordinator.starts()?.share_offsets(group).await
     }
 
     /// The partitions whose ends [`Groups::lag`] needs, each once.
@@ -223,21 +257,42 @@ impl Groups {
 // === impl Coordinator ===
 
 impl Coordinator {
+    /// A ShareFetch can leave state behind under an id that has no group. Returns an empty group that
+    /// keeps members out while that state is deleted.
+    async fn owner_of_leftovers(&self, caller: &Caller, id: &str) -> Result<Arc<Group>, ErrorCode> {
+        if !(1..=Shares::GROUP_ID_BYTES_MAX).contains(&id.len())
+            || self.starts()?.share_offsets(id).await?.is_empty()
+        {
+            return Err(ErrorCode::GroupIdNotFound);
+        }
+        self.group_or_new(caller, UNCHECKED.group(op::Read, id)?)
+    }
+
     /// Deletes a group without members: nobody can come in from here on, and it comes back only if
     /// the log refuses.
     pub(super) async fn delete(self: &Arc<Self>, group: &Arc<Group>) -> Result<(), ErrorCode> {
         let _alone = group.order.write().await;
-        let (places, was_stored) = {
+        let (places, was_stored, may_have_state) = {
             let mut data = group.data.lock();
             if data.is_dead() {
                 return Err(ErrorCode::GroupIdNotFound);
             }
+            let may_have_state = data.is_share() || data.is_vacant();
             if !data.kill() {
                 return Err(ErrorCode::NonEmptyGroup);
             }
-            (data.offsets.places(), data.was_stored())
+            (data.offsets.places(), data.was_stored(), may_have_state)
         };
-        if let Err(error) = self.bury(group, places, was_stored).await {
+        let deleting = async {
+            // First, so that a later group with this id does not inherit it.
+            if may_have_state {
+                self.starts()?
+                    .delete_share_offsets(&group.name, None)
+                    .await?;
+            }
+            self.bury(group, places, was_stored).await
+        };
+        if let Err(error) = deleting.await {
             group.data.lock().machine.revive();
             return Err(error);
         }

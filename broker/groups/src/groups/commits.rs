@@ -100,7 +100,7 @@ impl Groups {
         let group = coordinator.served_group(rights.group(op::Describe, group)?)?;
         let data = group.as_ref().map(|group| group.data.lock());
         let consumer = data.as_ref().and_then(|data| data.consumer.as_ref());
-        if let (Some(consumer), Some((id, epoch))) = (consumer, member) {
+        if let Some((consumer, (id, epoch))) = consumer.filter(|it| !it.is_share()).zip(member) {
             consumer.check_fetch(id, epoch)?;
         }
         let none = OffsetTable::default();
@@ -216,11 +216,11 @@ impl Coordinator {
     ) -> Vec<CommitTopicAnswer> {
         let _shared = group.order.read().await;
         let checked = self.act(group, |data, now| {
+            data.check_has_commits()?;
             if let Some(consumer) = data.live_consumer() {
                 return consumer.check_commit(&*self.world.catalog(), request, false);
             }
-            let instance = request.instance_id.as_deref();
-            let member = &request.member_id;
+            let (member, instance) = (&request.member_id, request.instance_id.as_deref());
             data.machine
                 .check_commit(now, request.generation, member, instance)
         });
@@ -378,6 +378,7 @@ impl Coordinator {
         let mut answers = Vec::with_capacity(topics.len());
         {
             let data = group.data.lock();
+            data.check_has_commits()?;
             let machine = &data.machine;
             let in_use = match machine.state() {
                 GroupState::Dead => return Err(ErrorCode::GroupIdNotFound),
@@ -424,7 +425,10 @@ impl Coordinator {
 }
 
 /// The topic, if it has this partition.
-fn existing(view: Option<TopicView>, index: PartitionIndex) -> Result<TopicView, ErrorCode> {
+pub(super) fn existing(
+    view: Option<TopicView>,
+    index: PartitionIndex,
+) -> Result<TopicView, ErrorCode> {
     view.filter(|view| (0..view.partitions).contains(&index.0))
         .ok_or(ErrorCode::UnknownTopicOrPartition)
 }

@@ -5,8 +5,11 @@ use std::{sync::Arc, time::Duration};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use mainstem_broker_core::{
     Caller, ErrorCode,
-    rights::op,
-    topics::configs::group_keys::{HEARTBEAT_INTERVAL, SESSION_TIMEOUT},
+    rights::{GroupId, Permit, op},
+    topics::configs::{
+        group_keys::{HEARTBEAT_INTERVAL, SESSION_TIMEOUT},
+        share,
+    },
 };
 use mainstem_config::Assignor;
 use mainstem_env::BoxFuture;
@@ -22,6 +25,7 @@ use super::{
     journal::{durable, fits_classic, fits_consumer},
     machine::{Clocks, GroupState},
     membership::truncate,
+    share_groups::share_group,
 };
 
 // === impl Groups ===
@@ -31,35 +35,63 @@ impl Groups {
     pub fn consumer_heartbeat<'a>(
         &'a self,
         caller: &'a Caller,
-        mut request: ConsumerHeartbeat,
+        request: ConsumerHeartbeat,
     ) -> BoxFuture<'a, Result<ConsumerHeartbeatAnswer, GroupError>> {
         Box::pin(async move {
-            let coordinator = &self.coordinator;
             self.check_consumer_protocol()?;
-            let permit = self.rights(caller).group(op::Read, &request.group)?;
-            for topic in request.topics.iter().flatten() {
-                self.rights(caller).topic(op::Describe, topic.as_str())?;
-            }
-            request.check(&coordinator.config.consumer_assignors)?;
-            let group = match request.is_join() {
-                true => coordinator.group_or_new(caller, permit)?,
-                false => coordinator.group(permit)?.ok_or_else(not_found)?,
-            };
-            if request.member_id.is_empty() {
-                request.member_id = URL_SAFE_NO_PAD.encode(coordinator.world.env().random_uuid());
-            }
-            request.sort();
-            truncate(&mut request.client_id);
-            truncate(&mut request.client_host);
-            let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
-                coordinator.consumer_heartbeat(&group, data, now, &request)
-            });
-            if answer.is_err() {
-                coordinator.drop_if_vacant(&group);
-            }
-            durable(&group, ticket).await?;
-            answer
+            let id = request.group.clone();
+            let permit = self.authorize_member(caller, &id, request.topics.as_deref())?;
+            request.check(&self.coordinator.config.consumer_assignors)?;
+            self.answer_heartbeat(caller, permit, request, false).await
         })
+    }
+
+    /// A member must be allowed to read its group, and to describe its topics.
+    pub(super) fn authorize_member<'a>(
+        &self,
+        caller: &Caller,
+        group: &'a str,
+        topics: Option<&[String]>,
+    ) -> Result<Permit<op::Read, GroupId<'a>>, ErrorCode> {
+        let permit = self.rights(caller).group(op::Read, group)?;
+        for topic in topics.unwrap_or_default() {
+            self.rights(caller).topic(op::Describe, topic.as_str())?;
+        }
+        Ok(permit)
+    }
+
+    /// Handles a checked heartbeat for a consumer group or a share group.
+    pub(super) async fn answer_heartbeat(
+        &self,
+        caller: &Caller,
+        permit: Permit<op::Read, GroupId<'_>>,
+        mut request: ConsumerHeartbeat,
+        is_share: bool,
+    ) -> Result<ConsumerHeartbeatAnswer, GroupError> {
+        let coordinator = &self.coordinator;
+        let group = match request.is_join() {
+            true => coordinator.group_or_new(caller, permit)?,
+            false => coordinator.group(permit)?.ok_or_else(not_found)?,
+        };
+        if request.member_id.is_empty() {
+            request.member_id = URL_SAFE_NO_PAD.encode(coordinator.world.env().random_uuid());
+        }
+        request.sort();
+        truncate(&mut request.client_id);
+        truncate(&mut request.client_host);
+        let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
+            if !is_share {
+                return coordinator.consumer_heartbeat(&group, data, now, &request);
+            }
+            let context = coordinator.context_of(&group.name, now, true);
+            share_group(&group, data, request.is_join().then_some(&context))?
+                .heartbeat(&context, &request)
+        });
+        if answer.is_err() {
+            coordinator.drop_if_vacant(&group);
+        }
+        durable(&group, ticket).await?;
+        answer
     }
 
     /// The regular expression that the caller must resolve for this heartbeat: the member's, unless
@@ -103,17 +135,27 @@ impl Groups {
         caller: &Caller,
         group: &str,
     ) -> Result<DescribedConsumerGroup, GroupError> {
-        let coordinator = &self.coordinator;
         self.check_consumer_protocol()?;
+        self.describe_members(caller, group, false).await
+    }
+
+    /// Describes a consumer group or a share group.
+    pub(super) async fn describe_members(
+        &self,
+        caller: &Caller,
+        group: &str,
+        is_share: bool,
+    ) -> Result<DescribedConsumerGroup, GroupError> {
+        let coordinator = &self.coordinator;
         let permit = self.rights(caller).group(op::Describe, group)?;
         coordinator.check_request(group)?;
         let group = coordinator.group(permit)?.ok_or_else(not_found)?;
         let (described, ticket) = coordinator.act_durably(&group, |data, now| {
-            let consumer = data.live_consumer();
+            let consumer = data.live(is_share);
             consumer.map(|consumer| consumer.describe(&coordinator.context(&group.name, now)))
         });
         durable(&group, ticket).await?;
-        let described = described.ok_or_else(classic_group)?;
+        let described = described.ok_or_else(|| other_type(is_share))?;
         for member in &described.members {
             for topic in member.assignment.iter().chain(&member.target) {
                 self.rights(caller).topic(op::Describe, &*topic.name)?;
@@ -138,15 +180,29 @@ impl Groups {
 impl Coordinator {
     /// What a consumer group needs to handle an event.
     pub(super) fn context(&self, group: &str, now: Clocks) -> Context {
+        self.context_of(group, now, false)
+    }
+
+    /// The same for either type. Only heartbeats and the start of sessions depend on the type.
+    pub(super) fn context_of(&self, group: &str, now: Clocks, is_share: bool) -> Context {
         let (config, catalog) = (&self.config, self.world.catalog());
-        let value = |name| catalog.group_config(group, name);
-        let session_ms = SESSION_TIMEOUT.in_force(config, value(SESSION_TIMEOUT.name));
-        let interval_ms = HEARTBEAT_INTERVAL.in_force(config, value(HEARTBEAT_INTERVAL.name));
+        let (keys, size_max) = match is_share {
+            true => (
+                [share::SESSION_TIMEOUT, share::HEARTBEAT_INTERVAL],
+                config.share_size_max,
+            ),
+            false => (
+                [SESSION_TIMEOUT, HEARTBEAT_INTERVAL],
+                config.consumer_size_max,
+            ),
+        };
+        let [session_ms, interval_ms] =
+            keys.map(|key| key.in_force(config, catalog.group_config(group, key.name)));
         Context {
             now: now.mono,
             session_timeout: Duration::from_millis(session_ms.unsigned_abs().into()),
             heartbeat_interval_ms: interval_ms,
-            size_max: config.consumer_size_max.min(MEMBERS_MAX),
+            size_max: size_max.min(MEMBERS_MAX),
             assignor: *(config.consumer_assignors.first()).unwrap_or(&Assignor::Uniform),
             catalog,
         }
@@ -164,11 +220,11 @@ impl Coordinator {
             return Err(ErrorCode::CoordinatorNotAvailable.into());
         }
         let context = self.context(&group.name, now);
-        if let Some(consumer) = &mut data.consumer {
+        if let Some(consumer) = data.live_consumer() {
             return consumer.heartbeat(&context, request);
         }
-        if !request.is_join() {
-            return Err(classic_group());
+        if !request.is_join() || data.is_share() {
+            return Err(other_type(false));
         }
         let has_members = data.machine.state() != GroupState::Empty;
         let mut consumer = if !has_members {
@@ -218,7 +274,11 @@ fn not_found() -> GroupError {
     ErrorCode::GroupIdNotFound.into()
 }
 
-fn classic_group() -> GroupError {
-    let message = "the group does not use the consumer protocol";
+/// The error for a group that is not of the type that the request is for.
+pub(super) fn other_type(wants_share: bool) -> GroupError {
+    let message = match wants_share {
+        true => "the id belongs to a group that is not a share group",
+        false => "the group does not use the consumer protocol",
+    };
     GroupError::new(ErrorCode::GroupIdNotFound, message)
 }

@@ -1,6 +1,9 @@
 //! The coordinator: all groups, and the carrying out of what their machines ask for.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use dashmap::{DashMap, Entry};
 use mainstem_broker_core::{
@@ -22,7 +25,7 @@ use super::{
     replay::StoredGroup,
     store,
     transactional::OpenTransactions,
-    world::World,
+    world::{StartOffsets, World},
 };
 
 /// The longest group id that the records can hold: strings have 16-bit lengths.
@@ -37,6 +40,8 @@ pub(super) const BATCH_RECORDS_MAX: usize = 4096;
 /// All groups of this node.
 pub(crate) struct Coordinator {
     pub(super) world: Arc<dyn World>,
+    /// Set while the broker starts.
+    pub(super) starts: OnceLock<Arc<dyn StartOffsets>>,
     pub(super) config: GroupConfig,
     pub(super) metrics: Metrics,
     pub(super) timers: Timers<Arc<Group>>,
@@ -67,6 +72,7 @@ impl Coordinator {
         Self {
             runtime: Runtime::new(OFFSETS_TOPIC, world.clone()),
             world,
+            starts: OnceLock::new(),
             config,
             metrics,
             timers: Timers::default(),
@@ -88,7 +94,10 @@ impl Coordinator {
         };
         let mut group = Group::new(name, term.clone(), machine, offsets);
         if let Some(state) = consumer {
-            let (data, context) = (group.data.get_mut(), self.context(name, self.now()));
+            let (data, context) = (
+                group.data.get_mut(),
+                self.context_of(name, self.now(), state.is_share),
+            );
             data.journal = Journal::new(Some(state.clone()));
             data.consumer = Some(Box::new(ConsumerGroup::restore(&context, state)));
         }

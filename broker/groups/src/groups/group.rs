@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use mainstem_broker_core::coordinator::Term;
+use mainstem_broker_core::{ErrorCode, coordinator::Term};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, oneshot};
 
@@ -30,6 +30,7 @@ pub(crate) struct GroupData {
     /// The classic group. While there is a consumer group, it has no members and only says whether
     /// the group is deleted.
     pub(crate) machine: Machine,
+    /// The consumer group or the share group.
     pub(crate) consumer: Option<Box<ConsumerGroup>>,
     pub(super) journal: Journal,
     pub(crate) offsets: OffsetTable,
@@ -105,9 +106,13 @@ impl GroupData {
         self.machine.is_vacant() && self.offsets.is_empty() && !self.was_stored()
     }
 
-    /// Whether the group has no members and no offsets, and nobody is about to come in.
+    /// Whether the group has no members and no offsets, and nobody is about to come in. As in
+    /// Kafka, a share group stays until it is deleted.
     pub(crate) fn is_unused(&self) -> bool {
-        self.offsets.is_empty() && self.machine.can_be_forgotten() && !self.has_consumers()
+        !self.is_share()
+            && self.offsets.is_empty()
+            && self.machine.can_be_forgotten()
+            && !self.has_consumers()
     }
 
     /// Whether a record of the group may be in the log.
@@ -126,8 +131,25 @@ impl GroupData {
 
     /// The consumer group, unless it is deleted.
     pub(crate) fn live_consumer(&mut self) -> Option<&mut ConsumerGroup> {
-        let is_dead = self.is_dead();
-        self.consumer.as_deref_mut().filter(|_| !is_dead)
+        self.live(false)
+    }
+
+    /// The share group or else the consumer group, unless it is deleted.
+    pub(crate) fn live(&mut self, is_share: bool) -> Option<&mut ConsumerGroup> {
+        let is_found = !self.is_dead() && self.is_share() == is_share;
+        self.consumer.as_deref_mut().filter(|_| is_found)
+    }
+
+    pub(crate) fn is_share(&self) -> bool {
+        (self.consumer.as_ref()).is_some_and(|group| group.is_share())
+    }
+
+    /// A share group has no committed offsets, so requests for them do not find it.
+    pub(crate) fn check_has_commits(&self) -> Result<(), ErrorCode> {
+        match self.is_share() {
+            true => Err(ErrorCode::GroupIdNotFound),
+            false => Ok(()),
+        }
     }
 
     pub(crate) fn is_dead(&self) -> bool {

@@ -240,7 +240,7 @@ impl Coordinator {
             data.consumer = None;
             return;
         };
-        let context = self.context(&group.name, now);
+        let context = self.context_of(&group.name, now, stored.is_share);
         if let Some(consumer) = &mut data.consumer {
             consumer.revert(&context, stored);
         } else {

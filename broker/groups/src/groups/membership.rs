@@ -70,6 +70,14 @@ impl Groups {
             let new_member_id = format!("{prefix}-{random}");
             let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
                 let (token, answer) = data.await_join();
+                if data.is_share() {
+                    let error = ErrorCode::InconsistentGroupProtocol;
+                    data.answer_join(
+                        token,
+                        JoinAnswer::rejected(error, request.member_id.clone()),
+                    );
+                    return answer;
+                }
                 match data.live_consumer().map(|group| (group.is_empty(), group)) {
                     Some((false, consumer)) => {
                         let context = coordinator.context(&group.name, now);

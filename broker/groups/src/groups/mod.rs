@@ -3,13 +3,14 @@
 //! ```text
 //!   Groups (this file) ─── membership.rs  join, sync, heartbeat, leave
 //!      │                   consumers.rs   the consumer protocol (KIP-848), conversions
+//!      │                   share_groups.rs  share groups (KIP-932) and their start offsets
 //!      │                   commits.rs     commit, fetch, delete offsets
 //!      │                   transactional.rs  offsets in transactions
 //!      │                   admin.rs       list, describe, delete, lag
 //!      ▼
 //!   Coordinator (coordinator.rs) ─ one Group (group.rs) per group: a lock around
 //!      │                                machine/   the classic state machine, without I/O
-//!      │                                consumer/  that of the consumer protocol
+//!      │                                consumer/  that of the consumer protocol and of share groups
 //!      │                                journal.rs what is stored of them
 //!      │                                offsets.rs the committed offsets
 //!      ├─ upkeep.rs       retention of offsets, topics that are gone
@@ -41,6 +42,7 @@ mod offsets;
 mod replay;
 mod requests;
 mod rights;
+mod share_groups;
 mod store;
 mod subscription;
 mod transactional;
@@ -63,7 +65,7 @@ use mainstem_record::BrokerId;
 pub use self::{
     consumer::{
         ConsumerHeartbeat, ConsumerHeartbeatAnswer, DescribedConsumer, DescribedConsumerGroup,
-        GroupError, ResolvedRegex, TopicAssignment,
+        GroupError, ResolvedRegex, ShareHeartbeat, TopicAssignment, records::is_share_group_key,
     },
     requests::{
         CommitPartition, CommitRequest, CommitTopic, CommitTopicAnswer, DeleteOffsetsTopic,

@@ -197,7 +197,7 @@ pub struct ListedGroup {
     pub protocol_type: String,
     /// Its state in Kafka's words: `Empty`, `PreparingRebalance`, …
     pub state: &'static str,
-    /// `classic` or `consumer`.
+    /// `classic`, `consumer` or `share`.
     pub group_type: &'static str,
 }
 

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! Written are these versions; read are also the older ones. A key without value is a tombstone.
-//! The records of the consumer protocol are in [`records`].
+//! The records of the consumer protocol and of share groups are in [`records`].
 
 use bytes::Bytes;
 use mainstem_broker_core::coordinator::wire::{FormatError, Reader, Writer};
@@ -58,7 +58,7 @@ pub(crate) enum Entry {
         group: String,
         value: Option<Snapshot>,
     },
-    /// A part of a consumer group, or the end of one.
+    /// A part of a consumer group or a share group, or the end of one.
     Consumer {
         group: String,
         record: records::Record,
@@ -417,10 +417,10 @@ mod tests {
         };
         assert_eq!(value.members[0].rebalance_timeout_ms, 9);
         assert_eq!(
-            decode(b"\0\x0b\0\x01g", None),
+            decode(b"\0\x11\0\x01g", None),
             Err(FormatError::Version {
                 what: "key",
-                version: 11
+                version: 17
             })
         );
         assert_eq!(

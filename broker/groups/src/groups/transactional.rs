@@ -241,6 +241,7 @@ impl Coordinator {
         let mut names = self.open.lock(&group.term, producer).await?;
         let _shared = group.order.read().await;
         self.act(group, |data, _| {
+            data.check_has_commits()?;
             let (member, instance) = (&request.member_id, request.instance_id.as_deref());
             match data.live_consumer() {
                 Some(consumer) => consumer.check_commit(&*self.world.catalog(), request, true)?,

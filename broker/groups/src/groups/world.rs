@@ -3,10 +3,20 @@
 
 use std::{ops::Range, sync::Arc};
 
-use mainstem_broker_core::coordinator::{InternalTopic, StateLog};
+use mainstem_broker_core::{
+    ErrorCode,
+    coordinator::{InternalTopic, StateLog},
+    topics::configs::share::has_share_groups,
+};
+use mainstem_env::BoxFuture;
 use mainstem_metadata::{FeatureLevel, Image};
 use mainstem_record::{Offset, PartitionId, TopicId};
 use tokio::sync::watch;
+
+use crate::{ShareOffset, ShareStates};
+
+/// The outcome of a call to the coordinator of a share group's state.
+pub(crate) type StateCall<'a, T> = BoxFuture<'a, Result<T, ErrorCode>>;
 
 /// A topic as commits need to know it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +35,8 @@ pub(crate) trait Catalog: Send + Sync {
     fn group_config(&self, group: &str, name: &str) -> Option<&str>;
     /// Whether every node can read the records of consumer groups.
     fn has_consumer_groups(&self) -> bool;
+    /// The same for share groups.
+    fn has_share_groups(&self) -> bool;
     /// How many offsets of `range` lie neither below the partition's log start nor in a gap.
     fn count_offsets(&self, partition: PartitionId, range: Range<Offset>) -> i64;
 }
@@ -41,6 +53,24 @@ pub(crate) trait World: StateLog {
     fn topic_changes(&self) -> watch::Receiver<u64>;
     /// The end of what consumers of a partition may read, where this node knows it.
     fn readable_end(&self, partition: PartitionId) -> Option<Offset>;
+}
+
+/// The start offsets of share groups, which another coordinator stores.
+pub(crate) trait StartOffsets: Send + Sync {
+    /// As [`ShareStates::read`].
+    fn share_offsets<'a>(&'a self, group: &'a str) -> StateCall<'a, Vec<ShareOffset>>;
+    /// As [`ShareStates::alter`].
+    fn alter_share_offsets<'a>(
+        &'a self,
+        group: &'a str,
+        starts: &'a [(PartitionId, Offset)],
+    ) -> StateCall<'a, ()>;
+    /// As [`ShareStates::delete`].
+    fn delete_share_offsets<'a>(
+        &'a self,
+        group: &'a str,
+        topics: Option<&'a [TopicId]>,
+    ) -> StateCall<'a, Vec<TopicId>>;
 }
 
 // === impl Image ===
@@ -70,6 +100,10 @@ impl Catalog for Image {
         self.feature_level >= FeatureLevel::V2
     }
 
+    fn has_share_groups(&self) -> bool {
+        has_share_groups(self)
+    }
+
     fn count_offsets(&self, partition: PartitionId, range: Range<Offset>) -> i64 {
         let record = self.partition(partition);
         let start = record.map_or(range.start, |it| it.log_start.max(range.start));
@@ -91,5 +125,29 @@ impl World for InternalTopic {
     fn readable_end(&self, partition: PartitionId) -> Option<Offset> {
         let partition = self.core.log.partition(partition)?;
         Some(partition.ends().committed_end)
+    }
+}
+
+// === impl ShareStates ===
+
+impl StartOffsets for ShareStates {
+    fn share_offsets<'a>(&'a self, group: &'a str) -> StateCall<'a, Vec<ShareOffset>> {
+        Box::pin(self.read(group))
+    }
+
+    fn alter_share_offsets<'a>(
+        &'a self,
+        group: &'a str,
+        starts: &'a [(PartitionId, Offset)],
+    ) -> StateCall<'a, ()> {
+        Box::pin(self.alter(group, starts))
+    }
+
+    fn delete_share_offsets<'a>(
+        &'a self,
+        group: &'a str,
+        topics: Option<&'a [TopicId]>,
+    ) -> StateCall<'a, Vec<TopicId>> {
+        Box::pin(self.delete(group, topics))
     }
 }

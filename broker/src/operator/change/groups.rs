@@ -11,7 +11,7 @@ use super::{
 };
 use crate::operator::{
     Operator,
-    groups::{Commit, error_of},
+    groups::{Commit, SHARE, error_of},
 };
 
 fn rejection(code: ErrorCode) -> Error {
@@ -73,6 +73,16 @@ impl Operator {
         self.authorize(caller, Operation::Delete, Resource::Group(&id))?;
         self.authorize(caller, Operation::Read, Resource::Topic(&topic))?;
         let snapshot = self.find_group(caller, &id).await?;
+        if snapshot.group.group_type == SHARE {
+            if delete.partition.is_some() {
+                let text =
+                    "the offsets of a share group are deleted for a whole topic: name no partition";
+                return Err(Error::Invalid(text.to_owned()));
+            }
+            if snapshot.group.members > 0 {
+                return Err(rejection(ErrorCode::NonEmptyGroup));
+            }
+        }
         if (snapshot.members.iter()).any(|member| member.assignment.contains_key(&topic)) {
             return Err(rejection(ErrorCode::GroupSubscribedToTopic));
         }
@@ -114,9 +124,14 @@ impl Operator {
         name: String,
         partitions: Vec<i32>,
     ) -> Result<(), Error> {
+        let groups = unchecked(self.0.broker.groups());
+        if groups.is_share_group(id) {
+            let results = groups.delete_share_offsets(caller, id, &[name]).await;
+            let result = results.and_then(|results| results.into_iter().collect());
+            return result.map_err(|error| rejection(error.code));
+        }
         let partitions = partitions.into_iter().map(PartitionIndex).collect();
         let topics = vec![DeleteOffsetsTopic { name, partitions }];
-        let groups = unchecked(self.0.broker.groups());
         let answers = groups.delete_offsets(caller, id, topics).await;
         let answers = answers.map_err(rejection)?;
         let mut codes = answers.iter().flat_map(|topic| &topic.partitions);

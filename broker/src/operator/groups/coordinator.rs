@@ -32,13 +32,20 @@ pub(crate) struct Snapshot {
     pub(in crate::operator) uncommitted: BTreeMap<String, usize>,
 }
 
-/// The committed offset of a partition.
+/// The committed offset of a partition, or the start offset of a share group.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Commit {
     pub(in crate::operator) topic: String,
     pub(in crate::operator) partition: i32,
     pub(in crate::operator) offset: i64,
+    /// Of a share group: the first offset that it has not delivered, and how many records below that
+    /// are not done.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(in crate::operator) delivered: Option<(Offset, u64)>,
 }
+
+/// The type of a share group.
+pub(in crate::operator) const SHARE: &str = "share";
 
 impl Item for Snapshot {
     fn key(&self) -> String {
@@ -52,7 +59,8 @@ pub(in crate::operator) fn error_of(code: ErrorCode) -> Error {
         // What a commit from outside gets while there are members.
         ErrorCode::UnknownMemberId
         | ErrorCode::IllegalGeneration
-        | ErrorCode::RebalanceInProgress => in_use(),
+        | ErrorCode::RebalanceInProgress
+        | ErrorCode::NonEmptyGroup => in_use(),
         _ if code.is_retriable() => Error::Unavailable(code.text().to_owned()),
         _ => Error::Invalid(code.text().to_owned()),
     }
@@ -85,11 +93,11 @@ fn uncommitted(image: &Image, members: &[Member], commits: &[Commit]) -> BTreeMa
             *missing = missing.saturating_sub(1);
         }
     }
-    for (topic, partitions) in members.iter().flat_map(|member| &member.assignment) {
-        let missing = partitions
-            .iter()
-            .filter(|index| !committed.contains(&(topic, **index)));
-        *counts.entry(topic.clone()).or_default() += missing.count();
+    // The members of a share group may have the same partition.
+    let topics = members.iter().flat_map(|member| &member.assignment);
+    let assigned = topics.flat_map(|(topic, all)| all.iter().map(move |index| (topic, *index)));
+    for (topic, _) in assigned.collect::<BTreeSet<_>>().difference(&committed) {
+        *counts.entry((*topic).clone()).or_default() += 1;
     }
     counts
 }
@@ -135,23 +143,50 @@ impl Operator {
         id: &str,
     ) -> Result<Snapshot, Error> {
         let (group, members) = self.membership(caller, id).await.map_err(error_of)?;
-        let groups = unchecked(self.0.broker.groups());
-        let topics = groups.fetch_offsets(caller, id, None, None, false);
-        let mut commits = Vec::new();
-        for topic in topics.await.map_err(error_of)? {
-            let committed = topic.partitions.iter().filter(|it| it.offset.0 >= 0);
-            commits.extend(committed.map(|it| Commit {
-                topic: topic.name.clone(),
-                partition: it.index.0,
-                offset: it.offset.0,
-            }));
-        }
+        let commits = match group.group_type == SHARE {
+            true => self.start_offsets(caller, id).await,
+            false => self.commits(caller, id).await,
+        };
+        let commits = commits.map_err(error_of)?;
         Ok(Snapshot {
             uncommitted: uncommitted(&self.core().image(), &members, &commits),
             group,
             members,
             commits,
         })
+    }
+
+    async fn commits(&self, caller: &Caller, id: &str) -> Result<Vec<Commit>, ErrorCode> {
+        let groups = unchecked(self.0.broker.groups());
+        let mut commits = Vec::new();
+        for topic in groups.fetch_offsets(caller, id, None, None, false).await? {
+            let committed = topic.partitions.iter().filter(|it| it.offset.0 >= 0);
+            commits.extend(committed.map(|it| Commit {
+                topic: topic.name.clone(),
+                partition: it.index.0,
+                offset: it.offset.0,
+                delivered: None,
+            }));
+        }
+        Ok(commits)
+    }
+
+    async fn start_offsets(&self, caller: &Caller, id: &str) -> Result<Vec<Commit>, ErrorCode> {
+        let groups = unchecked(self.0.broker.groups());
+        let offsets = groups
+            .share_offsets(caller, id)
+            .await
+            .map_err(|error| error.code)?;
+        let image = self.core().image();
+        let commits = offsets.into_values().flatten().filter_map(|it| {
+            Some(Commit {
+                topic: image.topic_by_id(it.partition.topic)?.name.clone(),
+                partition: it.partition.index.0,
+                offset: it.start.0,
+                delivered: Some((it.next, it.pending)),
+            })
+        });
+        Ok(commits.collect())
     }
 
     async fn membership(
@@ -188,14 +223,12 @@ impl Operator {
         }
         let is_supported = groups.check_consumer_protocol();
         is_supported.map_err(|_| ErrorCode::GroupIdNotFound)?;
-        let described = groups.describe_consumer_group(caller, id).await;
+        let (kind, described) = match groups.is_share_group(id) {
+            true => (SHARE, groups.describe_share_group(caller, id).await),
+            false => ("consumer", groups.describe_consumer_group(caller, id).await),
+        };
         let described = described.map_err(|error| error.code)?;
-        let group = group(
-            described.state,
-            "consumer",
-            "consumer",
-            described.members.len(),
-        );
+        let group = group(described.state, kind, kind, described.members.len());
         let members = described.members.into_iter().map(|member| Member {
             member_id: member.member_id,
             instance_id: member.instance_id,
@@ -211,7 +244,8 @@ impl Operator {
         Ok((group, members.collect()))
     }
 
-    /// Commits from outside the group, as AlterConsumerGroupOffsets does.
+    /// Commits from outside the group, as AlterConsumerGroupOffsets does, or sets the start offsets of a
+    /// share group.
     pub(in crate::operator) async fn commit(
         &self,
         caller: &Caller,
@@ -237,7 +271,13 @@ impl Operator {
             topics: topics.collect(),
         };
         let groups = unchecked(self.0.broker.groups());
-        let answers = groups.commit(caller, request).await;
+        let answers = match groups.is_share_group(&request.group) {
+            true => {
+                let altering = groups.alter_share_offsets(caller, &request.group, request.topics);
+                altering.await.map_err(|error| error_of(error.code))?
+            }
+            false => groups.commit(caller, request).await,
+        };
         let mut codes = answers.iter().flat_map(|topic| &topic.partitions);
         let failed = codes.find(|(_, code)| *code != ErrorCode::None);
         failed.map_or(Ok(()), |(_, code)| Err(error_of(*code)))

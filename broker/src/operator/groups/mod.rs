@@ -1,4 +1,4 @@
-//! Consumer groups and their lag. Topics that the caller may not describe are left out of both.
+//! Consumer groups, share groups and their lag. Topics that the caller may not describe are left out.
 
 mod coordinator;
 
@@ -11,13 +11,14 @@ use mainstem_broker_core::{
         fanout, page,
     },
 };
+use mainstem_broker_groups::ShareOffset;
 use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
 
-pub(super) use self::coordinator::error_of;
 use self::coordinator::in_use;
 pub(crate) use self::coordinator::{Commit, Snapshot};
+pub(super) use self::coordinator::{SHARE, error_of};
 use super::{
     Operator,
     api::{Group, GroupOffset, GroupReset, Member, MovedOffset, ResetGroup},
@@ -33,10 +34,17 @@ fn id_of(image: &Image, topic: &str, partition: i32) -> Option<PartitionId> {
     })
 }
 
-fn lag(image: &Image, ends: &Ends, topic: &str, partition: i32, committed: i64) -> Option<i64> {
-    let id = id_of(image, topic, partition)?;
-    let bounds = ends.get(&id)?;
-    Some(image.count_offsets(id, Offset(committed).max(bounds.start)..bounds.end))
+fn lag(image: &Image, ends: &Ends, commit: &Commit) -> Option<i64> {
+    let partition = id_of(image, &commit.topic, commit.partition)?;
+    let bounds = ends.get(&partition)?;
+    let (next, pending) = commit.delivered.unwrap_or((Offset(commit.offset), 0));
+    let offset = ShareOffset {
+        partition,
+        start: Offset(commit.offset).max(bounds.start),
+        next: next.max(bounds.start),
+        pending,
+    };
+    Some(offset.unfinished(image, bounds.end))
 }
 
 impl Operator {
@@ -105,18 +113,19 @@ impl Operator {
         paging: &Paging,
     ) -> Result<Page<GroupOffset>, Error> {
         let snapshot = self.find_group(caller, id).await?;
-        let mut rows = BTreeMap::<(String, i32), (Option<i64>, Option<String>)>::new();
+        let mut rows = BTreeMap::<(String, i32), (Option<Commit>, Option<String>)>::new();
         for commit in snapshot.commits {
             rows.insert(
-                (commit.topic, commit.partition),
-                (Some(commit.offset), None),
+                (commit.topic.clone(), commit.partition),
+                (Some(commit), None),
             );
         }
+        let has_owners = snapshot.group.group_type != SHARE;
         for member in snapshot.members {
             for (topic, partitions) in member.assignment {
                 for partition in partitions {
                     let row = rows.entry((topic.clone(), partition)).or_default();
-                    row.1 = Some(member.member_id.clone());
+                    row.1 = has_owners.then(|| member.member_id.clone());
                 }
             }
         }
@@ -129,13 +138,13 @@ impl Operator {
         let ids = ids.collect();
         let ends = self.ends(ids).await;
         Ok(
-            page.filter_map(|((topic, partition), (committed, member_id))| {
+            page.filter_map(|((topic, partition), (commit, member_id))| {
                 let bounds = id_of(&image, &topic, partition).and_then(|id| ends.get(&id));
                 Some(GroupOffset {
-                    lag: committed.and_then(|at| lag(&image, &ends, &topic, partition, at)),
+                    lag: commit.as_ref().and_then(|it| lag(&image, &ends, it)),
                     topic,
                     partition,
-                    committed,
+                    committed: commit.map(|it| it.offset),
                     start_offset: bounds.map(|it| it.start.0),
                     end_offset: bounds.map(|it| it.end.0),
                     member_id,
@@ -184,6 +193,7 @@ impl Operator {
                 topic: moved.topic.clone(),
                 partition: moved.partition,
                 offset: moved.offset,
+                delivered: None,
             });
             let request = Request::Commit(reset.id.clone(), commits.collect());
             self.ask_coordinator(&reset.id, request).await?;
@@ -272,7 +282,7 @@ impl Operator {
             .into_iter()
             .map(|Snapshot { group, commits, .. }| {
                 let total = commits.iter().try_fold(0_i64, |total, it| {
-                    let lag = lag(&image, &ends, &it.topic, it.partition, it.offset)?;
+                    let lag = lag(&image, &ends, it)?;
                     Some(total.saturating_add(lag))
                 });
                 let lag = total.filter(|_| !commits.is_empty());

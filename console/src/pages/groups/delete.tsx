@@ -8,10 +8,10 @@ import { Notice } from "../../ui/notices";
 import { Affected, Previewed } from "../../ui/previewed";
 import { Text } from "../../ui/text";
 
-const RESTART =
-  "A consumer without an offset starts where its auto.offset.reset says, and so repeats or skips records.";
+const restart = (type: Group["group_type"]) =>
+  `A consumer without an offset starts where ${type === "share" ? "the group's share." : "its "}auto.offset.reset says, and so repeats or skips records.`;
 
-export function DeleteOffsets({ id }: { id: string }) {
+export function DeleteOffsets({ group: { id, group_type } }: { group: Group }) {
   const body = (fields: Fields) => ({ id, topic: fields.text("topic"), partition: fields.number("partition") });
   const preview = ({ offsets }: Changed<"/groups/offsets/delete">) => (
     <Affected
@@ -33,16 +33,16 @@ export function DeleteOffsets({ id }: { id: string }) {
       preview={preview}
       done={({ offsets }) => `Deleted ${plural(offsets.length, "offset")}.`}
     >
-      <p>This deletes the group's committed offsets in one topic. {RESTART}</p>
+      <p>This deletes the group's committed offsets in one topic. {restart(group_type)}</p>
       <div class="fields">
         <Input label="Topic" name="topic" required />
-        <Input label="Partition" name="partition" kind="number" placeholder="All" />
+        {group_type !== "share" && <Input label="Partition" name="partition" kind="number" placeholder="All" />}
       </div>
     </Previewed>
   );
 }
 
-export function DeleteGroup({ group: { id, members } }: { group: Group }) {
+export function DeleteGroup({ group: { id, members, group_type } }: { group: Group }) {
   const run = async () => {
     await change("/groups/delete", { id });
     go("/groups");
@@ -64,7 +64,7 @@ export function DeleteGroup({ group: { id, members } }: { group: Group }) {
         <strong>
           <Text of={id} />
         </strong>{" "}
-        with all its committed offsets. It cannot be undone, but the records stay. {RESTART}
+        with all its committed offsets. It cannot be undone, but the records stay. {restart(group_type)}
       </p>
     </Change>
   );

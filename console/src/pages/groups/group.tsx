@@ -6,17 +6,24 @@ import { link, type Place } from "../../lib/router";
 import { ConfigTable } from "../../ui/configs";
 import { Card, Figures, Heading } from "../../ui/layout";
 import { Empty, Failure, Loading, Notice } from "../../ui/notices";
-import { Listing } from "../../ui/table";
+import { type Column, Listing } from "../../ui/table";
 import { Code, Text } from "../../ui/text";
 import { TopicLink } from "../topics/list";
 import { DeleteGroup, DeleteOffsets } from "./delete";
 import { GroupState, Lag } from "./list";
 import { Reset } from "./reset";
 
-function Offsets({ id }: { id: string }) {
+function Offsets({ id, isShare }: { id: string; isShare: boolean }) {
   const offsets = useListing("/groups/offsets", { id });
   const unread = ({ topic, partition, committed, lag }: Item<"/groups/offsets">) =>
     !!lag && <a href={link("/messages", { topic, partition, from: "offset", at: committed })}>Unread</a>;
+  const owned: Column<Item<"/groups/offsets">>[] = [
+    ["Member", (it) => <Code of={it.member_id} max={32} />],
+    ["Committed", (it) => (it.committed === null ? "No commit" : count(it.committed)), "number"],
+  ];
+  const shared: typeof owned = [
+    ["First unfinished", (it) => (it.committed === null ? "Not started" : count(it.committed)), "number"],
+  ];
   const none = session.value
     ? "The group has no commits and no assigned partitions in topics that you may describe."
     : "The group has not committed, and has no partitions assigned.";
@@ -30,8 +37,7 @@ function Offsets({ id }: { id: string }) {
         columns={[
           ["Topic", (it) => <TopicLink name={it.topic} />],
           ["Partition", (it) => it.partition],
-          ["Member", (it) => <Code of={it.member_id} max={32} />],
-          ["Committed", (it) => (it.committed === null ? "No commit" : count(it.committed)), "number"],
+          ...(isShare ? shared : owned),
           ["Start offset", (it) => count(it.start_offset), "number"],
           ["End offset", (it) => count(it.end_offset), "number"],
           ["Lag", (it) => <Lag lag={it.lag} among={offsets.data?.items} />, "number"],
@@ -90,7 +96,7 @@ export function GroupPage({ query }: Place) {
     <>
       <Heading title={<Text of={id} max={200} />} parent={["Consumer groups", link("/groups")]}>
         {group && <Reset group={group} />}
-        {group && <DeleteOffsets id={id} />}
+        {group && <DeleteOffsets group={group} />}
         {group && <DeleteGroup group={group} />}
       </Heading>
       <Failure error={error} isStale={!!group} />
@@ -113,9 +119,9 @@ export function GroupPage({ query }: Place) {
               The lag omits {plural(group.uncommitted_partitions, "partition")} without a commit.
             </Notice>
           )}
-          <Offsets id={id} />
+          <Offsets id={id} isShare={group.group_type === "share"} />
           <Members id={id} />
-          {group.group_type === "consumer" && <Configs id={id} />}
+          {group.group_type !== "classic" && <Configs id={id} />}
         </>
       )}
     </>

@@ -52,7 +52,7 @@ export function Groups({ query }: Place) {
     <>
       <Heading
         title="Consumer groups"
-        about="Lag is the number of offsets that the log still has after a group's commits. Partitions without a commit do not count."
+        about="Lag is the number of offsets that the log still has after a group's commits, or that a share group has not finished. Partitions without a commit do not count."
       />
       <Card tools={<Search label="Search groups" />}>
         <Listing

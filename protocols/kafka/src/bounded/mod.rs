@@ -9,6 +9,7 @@
 
 pub(crate) mod responses;
 pub(crate) mod schema;
+mod share_groups;
 
 use schema::{Scalar, Struct, Type};
 

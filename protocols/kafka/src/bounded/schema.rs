@@ -4,6 +4,11 @@
 //! length matters, so nullability, names and defaults are left to the codec. The table is checked
 //! against the codec by a round trip of generated requests, see the tests of [`super`].
 
+pub(crate) use super::share_groups::{
+    ALTER_SHARE_GROUP_OFFSETS, DELETE_SHARE_GROUP_OFFSETS, DESCRIBE_SHARE_GROUP_OFFSETS,
+    SHARE_GROUP_DESCRIBE, SHARE_GROUP_HEARTBEAT,
+};
+
 /// A type that holds no other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scalar {
@@ -430,7 +435,7 @@ pub(crate) static INIT_PRODUCER_ID: Struct = plain(&[
 ]);
 
 /// A topic's name with partition indexes.
-static TOPIC_INDEXES: Struct = plain(&[all(One(Str)), all(Many(I32))]);
+pub(super) static TOPIC_INDEXES: Struct = plain(&[all(One(Str)), all(Many(I32))]);
 static TXN_TO_ADD_TO: Struct = plain(&[
     all(One(Str)),
     all(One(I64)),

@@ -17,6 +17,7 @@ mod order;
 mod produce;
 mod ranks;
 pub(crate) mod share;
+mod share_offsets;
 mod split;
 mod upstream;
 
@@ -31,7 +32,7 @@ use mainstem_broker::Traffic;
 use mainstem_env::BoxFuture;
 
 use self::split::Relayed;
-pub(crate) use self::upstream::Upstreams;
+pub(crate) use self::{share_offsets::SHARE_OFFSETS, upstream::Upstreams};
 use crate::{
     connection::{Answer, End, Outcome, Served},
     context::{Call, Context},

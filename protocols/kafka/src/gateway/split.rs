@@ -117,6 +117,9 @@ to_coordinator! {
     HeartbeatRequest: group(group_id);
     LeaveGroupRequest: group(group_id);
     ConsumerGroupHeartbeatRequest: group(group_id);
+    ShareGroupHeartbeatRequest: group(group_id);
+    AlterShareGroupOffsetsRequest: group(group_id);
+    DeleteShareGroupOffsetsRequest: group(group_id);
     OffsetCommitRequest: group(group_id);
     OffsetDeleteRequest: group(group_id);
     TxnOffsetCommitRequest: group(group_id);
@@ -149,6 +152,7 @@ macro_rules! to_coordinators {
 to_coordinators! {
     DescribeGroupsRequest: group(groups) -> groups.group_id;
     ConsumerGroupDescribeRequest: group(group_ids) -> groups.group_id;
+    ShareGroupDescribeRequest: group(group_ids) -> groups.group_id;
     DeleteGroupsRequest: group(groups_names) -> results.group_id;
     DescribeTransactionsRequest: transaction(transactional_ids) -> transaction_states.transactional_id;
 }

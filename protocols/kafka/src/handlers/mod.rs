@@ -30,6 +30,7 @@ use kafka_protocol::{
 };
 use mainstem_broker::{ErrorCode, TopicError};
 
+pub(crate) use self::groups::share_offsets;
 use crate::{
     api,
     chain::Chain,
@@ -59,6 +60,10 @@ macro_rules! for_each_api {
             ListGroups ListGroupsRequest groups::list,
             ConsumerGroupHeartbeat ConsumerGroupHeartbeatRequest groups::consumers::heartbeat,
             ConsumerGroupDescribe ConsumerGroupDescribeRequest groups::consumers::describe,
+            ShareGroupHeartbeat ShareGroupHeartbeatRequest groups::shares::heartbeat,
+            ShareGroupDescribe ShareGroupDescribeRequest groups::shares::describe,
+            AlterShareGroupOffsets AlterShareGroupOffsetsRequest groups::shares::alter_offsets,
+            DeleteShareGroupOffsets DeleteShareGroupOffsetsRequest groups::shares::delete_offsets,
             ApiVersions ApiVersionsRequest api_versions::handle,
             CreateTopics CreateTopicsRequest topics::create,
             DeleteTopics DeleteTopicsRequest topics::delete,
@@ -111,6 +116,12 @@ pub(crate) async fn serve(call: &Call<'_>, correlation: i32, body: Bytes) -> Res
                     response.throttle_time_ms = call.throttle.time_ms();
                     encode(call.version, correlation, &response).map(Served::send)
                 })*
+                ApiKey::DescribeShareGroupOffsets => {
+                    let groups = share_offsets::decode(body)?;
+                    let mut handler = Box::pin(share_offsets::describe(call, &groups));
+                    let described = call.throttle.timed(env, handler.as_mut()).await;
+                    Ok(Served::send(described.into_frame(correlation, call.throttle.time_ms())))
+                }
                 ApiKey::Fetch => {
                     let request = decode::<m::FetchRequest>(call.version, body)?;
                     let mut handler = Box::pin(fetch::handle(call, request));
@@ -166,6 +177,7 @@ pub(crate) fn decode_only(frame: Bytes) -> Result<(), DecodeError> {
         ($($key:ident $request:ident $($handler:ident)::+,)*) => {
             match api.key {
                 $(ApiKey::$key => decode::<m::$request>(version, body).map(drop),)*
+                ApiKey::DescribeShareGroupOffsets => share_offsets::decode(body).map(drop),
                 ApiKey::Fetch => decode::<m::FetchRequest>(version, body).map(drop),
                 ApiKey::WriteTxnMarkers => {
                     decode::<m::WriteTxnMarkersRequest>(version, body).map(drop)

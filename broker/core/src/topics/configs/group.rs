@@ -49,7 +49,8 @@ impl Core {
         let words = WORD_KEYS.iter().map(|key| {
             let own = image.group_config(group, key.name);
             let set = own.map(|it| (it, ConfigSource::DynamicGroup));
-            let (value, source) = set.unwrap_or((key.default, ConfigSource::Default));
+            let default = (key.default, ConfigSource::Default);
+            let (value, source) = set.unwrap_or(default);
             let synonym =
                 |(it, source): (&str, _)| (key.name.to_owned(), Some(it.to_owned()), source);
             ConfigEntry {
@@ -60,7 +61,7 @@ impl Core {
                 sensitive: false,
                 kind: key.kind.code(),
                 doc: key.doc,
-                synonyms: set.into_iter().map(synonym).collect(),
+                synonyms: set.into_iter().chain([default]).map(synonym).collect(),
             }
         });
         let mut entries: Vec<_> = entries.chain(words).collect();

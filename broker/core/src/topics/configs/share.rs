@@ -15,7 +15,8 @@ pub(super) const DELIVERIES: GroupKey = GroupKey {
     bounds: |config| config.share_deliveries_min..=config.share_deliveries_max,
 };
 
-pub(super) const HEARTBEAT_INTERVAL: GroupKey = GroupKey {
+/// How often a member of a share group sends a heartbeat.
+pub const HEARTBEAT_INTERVAL: GroupKey = GroupKey {
     name: "share.heartbeat.interval.ms",
     broker_key: "group.share.heartbeat.interval.ms",
     doc: "Milliseconds between the heartbeats of a member of a share group.",
@@ -39,7 +40,8 @@ pub(super) const LOCK_DURATION: GroupKey = GroupKey {
     bounds: |config| config.share_lock_ms_min..=config.share_lock_ms_max,
 };
 
-pub(super) const SESSION_TIMEOUT: GroupKey = GroupKey {
+/// How long a member of a share group may be silent.
+pub const SESSION_TIMEOUT: GroupKey = GroupKey {
     name: "share.session.timeout.ms",
     broker_key: "group.share.session.timeout.ms",
     doc: "Milliseconds without a heartbeat after which a member of a share group is removed.",
@@ -100,7 +102,7 @@ pub enum OffsetReset {
     ByDuration(Duration),
 }
 
-/// The configs in force for one share group.
+/// The configs by which one share group gets its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareSettings {
     /// `share.record.lock.duration.ms`.
@@ -109,10 +111,6 @@ pub struct ShareSettings {
     pub delivery_count_max: i16,
     /// `share.partition.max.record.locks`.
     pub locks_max: usize,
-    /// `share.session.timeout.ms`.
-    pub session_ms: i32,
-    /// `share.heartbeat.interval.ms`.
-    pub heartbeat_ms: i32,
     /// `share.auto.offset.reset`.
     pub offset_reset: OffsetReset,
     /// Whether `share.isolation.level` is `read_committed`.
@@ -139,8 +137,6 @@ impl ShareSettings {
             lock_ms: number(LOCK_DURATION),
             delivery_count_max: i16::try_from(number(DELIVERIES)).unwrap_or(i16::MAX),
             locks_max: usize::try_from(number(LOCKS)).unwrap_or_default(),
-            session_ms: number(SESSION_TIMEOUT),
-            heartbeat_ms: number(HEARTBEAT_INTERVAL),
             offset_reset: reset.unwrap_or(OffsetReset::Latest),
             is_read_committed: own(ISOLATION.name) == Some("read_committed"),
             allows_renew: own(RENEW.name) != Some("false"),

@@ -43,7 +43,7 @@ pub(super) fn assign(assignor: Assignor, input: &Input<'_>) -> Vec<Vec<Partition
 }
 
 /// Each topic with its partition count, and the subscriptions that have it, in ascending order.
-fn topics(input: &Input<'_>) -> BTreeMap<(TopicId, i32), Vec<usize>> {
+pub(super) fn topics(input: &Input<'_>) -> BTreeMap<(TopicId, i32), Vec<usize>> {
     let mut topics = BTreeMap::<_, Vec<usize>>::new();
     for (subscription, subscribed) in input.subscriptions.iter().enumerate() {
         for topic in subscribed {

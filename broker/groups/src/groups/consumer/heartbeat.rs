@@ -9,6 +9,7 @@ use mainstem_config::Assignor;
 
 use super::{
     ConsumerGroup, ConsumerHeartbeat, ConsumerHeartbeatAnswer, Context, GroupError, ResolvedRegex,
+    ShareHeartbeat,
     state::{Member, MemberAssignment, Profile, Progress, since, sorted},
 };
 use crate::groups::membership::TEXT_BYTES_MAX;
@@ -29,6 +30,43 @@ const REGEXES_MAX: usize = 1000;
 /// The most topics, named or matched, summed over a group's distinct subscriptions. It bounds the work
 /// of an assignment.
 const GROUP_TOPICS_MAX: usize = 200_000;
+
+/// The longest id of a member of a share group, as in Kafka: the text of a UUID.
+const SHARE_MEMBER_ID_BYTES_MAX: usize = 36;
+
+// === impl ShareHeartbeat ===
+
+impl ShareHeartbeat {
+    /// The checked heartbeat of a member that owns nothing, and so never revokes anything.
+    pub(crate) fn checked(self) -> Result<ConsumerHeartbeat, GroupError> {
+        let invalid = |message: String| Err(GroupError::new(ErrorCode::InvalidRequest, message));
+        if !(1..=SHARE_MEMBER_ID_BYTES_MAX).contains(&self.member_id.len()) {
+            return invalid(format!(
+                "the member id must have 1 to {SHARE_MEMBER_ID_BYTES_MAX} bytes"
+            ));
+        }
+        if self.epoch < LEAVE_EPOCH {
+            return invalid(format!("invalid member epoch {}", self.epoch));
+        }
+        if self.epoch == JOIN_EPOCH && self.topics.as_ref().is_none_or(Vec::is_empty) {
+            return invalid(format!("member epoch {JOIN_EPOCH} requires topic names"));
+        }
+        let request = ConsumerHeartbeat {
+            group: self.group,
+            member_id: self.member_id,
+            epoch: self.epoch,
+            rack_id: self.rack_id,
+            rebalance_timeout_ms: Some(0),
+            topics: self.topics,
+            owned: Some(Vec::new()),
+            client_id: self.client_id,
+            client_host: self.client_host,
+            ..ConsumerHeartbeat::default()
+        };
+        request.check(&[])?;
+        Ok(request)
+    }
+}
 
 // === impl ConsumerHeartbeat ===
 

@@ -36,6 +36,25 @@ pub struct ConsumerHeartbeat {
     pub client_host: String,
 }
 
+/// ShareGroupHeartbeat. A field that is `None` has not changed since the last heartbeat.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ShareHeartbeat {
+    /// The group.
+    pub group: String,
+    /// The id that the member has chosen.
+    pub member_id: String,
+    /// The member epoch; 0 joins and -1 leaves.
+    pub epoch: i32,
+    /// `client.rack`.
+    pub rack_id: Option<String>,
+    /// The subscribed topics.
+    pub topics: Option<Vec<String>>,
+    /// The client's name, from the request header.
+    pub client_id: String,
+    /// The client's address, as people are shown it.
+    pub client_host: String,
+}
+
 /// The topics that a regular expression matches and that its member may describe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResolvedRegex {
@@ -47,7 +66,7 @@ pub struct ResolvedRegex {
     pub stamp: u64,
 }
 
-/// The answer to a [`ConsumerHeartbeat`].
+/// The answer to a [`ConsumerHeartbeat`] or a [`ShareHeartbeat`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumerHeartbeatAnswer {
     /// The member's id.
@@ -69,7 +88,7 @@ pub struct GroupError {
     pub message: String,
 }
 
-/// The answer to ConsumerGroupDescribe for one group.
+/// The answer to ConsumerGroupDescribe or ShareGroupDescribe for one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DescribedConsumerGroup {
     /// `Empty`, `Assigning`, `Reconciling` or `Stable`.

@@ -14,6 +14,9 @@
 //! A partition is assigned only while no other member holds it, assigned or pending revocation.
 //! Everything durable is in one immutable [`State`]. The shell writes the difference between two
 //! states, and holds every response back until the state that produced it is durable.
+//!
+//! A **share group** (KIP-932) is the same machine with the [`simple`] assignor. Its members own no
+//! partition, so each enters its target at once, even if others have those partitions.
 
 mod assignor;
 mod classic;
@@ -22,6 +25,7 @@ mod messages;
 mod migration;
 mod reconcile;
 pub(super) mod records;
+mod simple;
 mod state;
 
 use std::{
@@ -36,7 +40,7 @@ use mainstem_record::{PartitionId, PartitionIndex};
 
 pub use self::messages::{
     ConsumerHeartbeat, ConsumerHeartbeatAnswer, DescribedConsumer, DescribedConsumerGroup,
-    GroupError, ResolvedRegex, TopicAssignment,
+    GroupError, ResolvedRegex, ShareHeartbeat, TopicAssignment,
 };
 #[cfg(test)]
 pub(super) use self::reconcile::IGNORES_REVOCATIONS;
@@ -103,6 +107,13 @@ impl ConsumerGroup {
         Self::restore(context, Arc::new(state))
     }
 
+    /// A share group without members.
+    pub(crate) fn new_share(context: &Context) -> Self {
+        let mut group = Self::new(context);
+        group.edit().is_share = true;
+        group
+    }
+
     /// A group as it was stored.
     pub(crate) fn restore(context: &Context, state: Arc<State>) -> Self {
         let mut group = Self {
@@ -158,6 +169,16 @@ impl ConsumerGroup {
         std::mem::take(&mut self.out)
     }
 
+    pub(crate) fn is_share(&self) -> bool {
+        self.state.is_share
+    }
+
+    /// The partitions in the target assignment. Some may occur twice.
+    pub(crate) fn targets(&self) -> impl Iterator<Item = PartitionId> {
+        let members = self.state.members.values();
+        members.flat_map(|member| member.target.iter().copied())
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.state.members.is_empty()
     }
@@ -175,6 +196,8 @@ impl ConsumerGroup {
         };
         if members.is_empty() {
             "Empty"
+        } else if self.is_share() {
+            "Stable"
         } else if epoch > assignment_epoch {
             "Assigning"
         } else if members.values().all(is_reconciled) {
@@ -193,10 +216,10 @@ impl ConsumerGroup {
     /// Whether this is a member that uses the consumer protocol.
     pub(crate) fn has_consumer(&self, member_id: &str) -> bool {
         let member = self.state.members.get(member_id);
-        member.is_some_and(|member| !member.is_classic())
+        !self.is_share() && member.is_some_and(|member| !member.is_classic())
     }
 
-    /// The group as ConsumerGroupDescribe reports it.
+    /// The group as ConsumerGroupDescribe or ShareGroupDescribe reports it.
     pub(crate) fn describe(&self, context: &Context) -> DescribedConsumerGroup {
         let named = |partitions: &[PartitionId]| messages::by_topic(partitions, &*context.catalog);
         let members = self.state.members.iter().map(|(id, member)| {
@@ -219,7 +242,10 @@ impl ConsumerGroup {
             state: self.state_name(),
             epoch: self.state.epoch,
             assignment_epoch: self.state.assignment_epoch,
-            assignor: self.assignor(context).name(),
+            assignor: match self.is_share() {
+                true => simple::NAME,
+                false => self.assignor(context).name(),
+            },
             members: members.collect(),
         }
     }

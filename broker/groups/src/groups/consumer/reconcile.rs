@@ -13,6 +13,7 @@ use mainstem_record::PartitionId;
 use super::{
     ConsumerGroup, Context,
     assignor::{self, Input, Subscriber},
+    simple,
     state::{Member, MemberAssignment, OwnedPartitions, Progress, since, sorted},
 };
 
@@ -93,7 +94,10 @@ impl ConsumerGroup {
                 previous: &member.target,
             });
         }
-        let targets = assignor::assign(self.assignor(context), &input);
+        let targets = match state.is_share {
+            true => simple::assign(&input),
+            false => assignor::assign(self.assignor(context), &input),
+        };
         let state = self.edit();
         state.assignment_epoch = state.epoch;
         for (member, target) in state.members.values_mut().zip(targets) {
@@ -188,7 +192,7 @@ impl ConsumerGroup {
             .collect();
         let count = lacking.len();
         for (other_id, other) in &self.state.members {
-            if lacking.is_empty() {
+            if lacking.is_empty() || self.is_share() {
                 break;
             }
             #[cfg(test)]

@@ -9,6 +9,13 @@
 //!  7  group, member                 target partitions
 //!  8  group, member                 epoch | previous epoch | state | assigned | pending revocation
 //! 16  group, regex                  matching topics | i64 version | i64 time (both unused)
+//!
+//! A share group has these types instead:
+//! 10  group, member                 rack? | client id | host | topics
+//! 11  group                         epoch | hash of the subscribed topics
+//! 12, 13                            as 6 and 7
+//! 14  group, member                 epoch | previous epoch | state | assigned
+//!
 //! partitions: count x (topic id | indexes | in type 8, tag 0: assignment epochs)
 //! ```
 //!
@@ -36,6 +43,15 @@ const TARGET: i16 = 7;
 const CURRENT: i16 = 8;
 const REGEX: i16 = 16;
 
+/// Each type of a consumer group, with the type that takes its place in a share group.
+const SHARE_KINDS: [(i16, i16); 5] = [
+    (PROFILE, 10),
+    (GROUP, 11),
+    (ASSIGNMENT_EPOCH, 12),
+    (TARGET, 13),
+    (CURRENT, 14),
+];
+
 const VALUE_VERSION: i16 = 0;
 
 /// The tagged fields that end a struct.
@@ -44,7 +60,9 @@ type Tags = Vec<(u32, Vec<u8>)>;
 /// One decoded record.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Record {
+    /// The type of a consumer group, also for a share group.
     kind: i16,
+    is_share: bool,
     /// The member id or regular expression.
     name: Arc<str>,
     /// `None` for a tombstone.
@@ -63,10 +81,14 @@ enum Value {
 
 /// Whether a key of this type is decoded by [`decode`].
 pub(crate) fn is_kind(kind: i16) -> bool {
-    matches!(
-        kind,
-        GROUP | PROFILE | ASSIGNMENT_EPOCH | TARGET | CURRENT | REGEX
-    )
+    kind == REGEX || SHARE_KINDS.iter().any(|it| it.0 == kind || it.1 == kind)
+}
+
+/// Whether this is the key of a share group itself, which exists as long as that has a value.
+pub fn is_share_group_key(key: &[u8]) -> bool {
+    Reader::new(key)
+        .i16()
+        .is_ok_and(|kind| SHARE_KINDS.contains(&(GROUP, kind)))
 }
 
 /// The records that turn `before` into `after`. `None` is no group.
@@ -75,19 +97,20 @@ pub(crate) fn changes(
     before: Option<&State>,
     after: Option<&State>,
 ) -> Result<Vec<KeyValue>, FormatError> {
+    let is_share = after.or(before).is_some_and(|state| state.is_share);
     let (mut before, after) = (values(before), values(after));
     let mut records = Vec::new();
     for (key, value) in after {
         if before.remove(&key).as_ref() != Some(&value) {
             records.push(KeyValue {
-                key: encode_key(group, key)?,
-                value: Some(encode_value(&value)?),
+                key: encode_key(group, key, is_share)?,
+                value: Some(encode_value(&value, is_share)?),
             });
         }
     }
     // As in Kafka, the tombstones of the parts precede that of the whole.
     for key in before.into_keys().rev() {
-        let key = encode_key(group, key)?;
+        let key = encode_key(group, key, is_share)?;
         records.push(KeyValue { key, value: None });
     }
     Ok(records)
@@ -116,9 +139,14 @@ fn values(state: Option<&State>) -> BTreeMap<(i16, &str), Value> {
     group.into_iter().chain(members).chain(regexes).collect()
 }
 
-fn encode_key(group: &str, (kind, name): (i16, &str)) -> Result<Bytes, FormatError> {
+fn encode_key(
+    group: &str,
+    (kind, name): (i16, &str),
+    is_share: bool,
+) -> Result<Bytes, FormatError> {
     let mut writer = Writer::default();
-    writer.i16(kind);
+    let share = SHARE_KINDS.iter().find(|it| is_share && it.0 == kind);
+    writer.i16(share.map_or(kind, |it| it.1));
     writer.string(group)?;
     if !matches!(kind, GROUP | ASSIGNMENT_EPOCH) {
         writer.string(name)?;
@@ -126,15 +154,19 @@ fn encode_key(group: &str, (kind, name): (i16, &str)) -> Result<Bytes, FormatErr
     Ok(writer.finish())
 }
 
-fn encode_value(value: &Value) -> Result<Bytes, FormatError> {
+fn encode_value(value: &Value, is_share: bool) -> Result<Bytes, FormatError> {
     let (mut writer, mut tags) = (Writer::default(), Tags::new());
     writer.i16(VALUE_VERSION);
     match value {
         Value::Group { epoch, topics_hash } => {
             writer.i32(*epoch);
-            tags.push((0, topics_hash.to_be_bytes().to_vec()));
+            match is_share {
+                true => writer.i64(*topics_hash),
+                false => tags.push((0, topics_hash.to_be_bytes().to_vec())),
+            }
         }
         Value::AssignmentEpoch(epoch) => writer.i32(*epoch),
+        Value::Profile(profile) if is_share => write_member(&mut writer, profile)?,
         Value::Profile(profile) => tags = write_profile(&mut writer, profile)?,
         Value::Target(target) => {
             let target: OwnedPartitions = target.iter().map(|id| (*id, 0)).collect();
@@ -144,8 +176,10 @@ fn encode_value(value: &Value) -> Result<Bytes, FormatError> {
             writer.i32(current.epoch);
             writer.i32(current.previous_epoch);
             writer.i8(current.progress as i8);
-            write_partitions(&mut writer, &current.assigned, true)?;
-            write_partitions(&mut writer, &current.revoking, true)?;
+            write_partitions(&mut writer, &current.assigned, !is_share)?;
+            if !is_share {
+                write_partitions(&mut writer, &current.revoking, true)?;
+            }
         }
         Value::Regex(topics) => {
             write_names(&mut writer, topics)?;
@@ -157,12 +191,17 @@ fn encode_value(value: &Value) -> Result<Bytes, FormatError> {
     Ok(writer.finish())
 }
 
-fn write_profile(writer: &mut Writer, profile: &Profile) -> Result<Tags, FormatError> {
-    writer.compact_nullable_string(profile.instance_id.as_deref())?;
+/// What both types of groups store of a member.
+fn write_member(writer: &mut Writer, profile: &Profile) -> Result<(), FormatError> {
     writer.compact_nullable_string(profile.rack_id.as_deref())?;
     writer.compact_string(&profile.client_id)?;
     writer.compact_string(&profile.client_host)?;
-    write_names(writer, &profile.topics)?;
+    write_names(writer, &profile.topics)
+}
+
+fn write_profile(writer: &mut Writer, profile: &Profile) -> Result<Tags, FormatError> {
+    writer.compact_nullable_string(profile.instance_id.as_deref())?;
+    write_member(writer, profile)?;
     writer.compact_string(&profile.regex)?;
     writer.i32(profile.rebalance_timeout_ms);
     writer.compact_nullable_string(profile.assignor.map(Assignor::name))?;
@@ -218,15 +257,24 @@ pub(crate) fn decode(
     key: &mut Reader<'_>,
     value: Option<&[u8]>,
 ) -> Result<Record, FormatError> {
+    let share = SHARE_KINDS.iter().find(|it| it.1 == kind);
+    let (kind, is_share) = share.map_or((kind, false), |it| (it.0, true));
     let name = match kind {
         GROUP | ASSIGNMENT_EPOCH => Arc::default(),
         _ => key.string()?.into(),
     };
-    let value = value.map(|value| decode_value(kind, value)).transpose()?;
-    Ok(Record { kind, name, value })
+    let value = value
+        .map(|value| decode_value(kind, is_share, value))
+        .transpose()?;
+    Ok(Record {
+        kind,
+        is_share,
+        name,
+        value,
+    })
 }
 
-fn decode_value(kind: i16, value: &[u8]) -> Result<Value, FormatError> {
+fn decode_value(kind: i16, is_share: bool, value: &[u8]) -> Result<Value, FormatError> {
     let mut reader = Reader::new(value);
     let version = reader.i16()?;
     if version != VALUE_VERSION {
@@ -236,15 +284,16 @@ fn decode_value(kind: i16, value: &[u8]) -> Result<Value, FormatError> {
     let mut value = match kind {
         GROUP => Value::Group {
             epoch: reader.i32()?,
-            topics_hash: 0,
+            topics_hash: if is_share { reader.i64()? } else { 0 },
         },
         ASSIGNMENT_EPOCH => Value::AssignmentEpoch(reader.i32()?),
+        PROFILE if is_share => Value::Profile(Arc::new(read_member(&mut reader)?)),
         PROFILE => Value::Profile(Arc::new(read_profile(&mut reader)?)),
         TARGET => {
             let target = read_partitions(&mut reader, 0)?.into_iter();
             Value::Target(Arc::new(sorted(target.map(|(id, _)| id).collect())))
         }
-        CURRENT => Value::Current(Arc::new(read_current(&mut reader)?)),
+        CURRENT => Value::Current(Arc::new(read_current(&mut reader, is_share)?)),
         _ => {
             let topics = read_names(&mut reader)?;
             reader.array::<16>()?;
@@ -253,6 +302,7 @@ fn decode_value(kind: i16, value: &[u8]) -> Result<Value, FormatError> {
     };
     reader.tags(|tag, field| {
         match (tag, &mut value) {
+            _ if is_share => {}
             (0, Value::Group { topics_hash, .. }) => *topics_hash = field.i64()?,
             (0, Value::Profile(profile)) => Arc::make_mut(profile).classic = read_classic(field)?,
             _ => {}
@@ -263,17 +313,25 @@ fn decode_value(kind: i16, value: &[u8]) -> Result<Value, FormatError> {
     Ok(value)
 }
 
-fn read_profile(reader: &mut Reader<'_>) -> Result<Profile, FormatError> {
+fn read_member(reader: &mut Reader<'_>) -> Result<Profile, FormatError> {
     Ok(Profile {
-        instance_id: reader.compact_nullable_string()?.map(str::to_owned),
         rack_id: reader.compact_nullable_string()?.map(str::to_owned),
         client_id: reader.compact_string()?.to_owned(),
         client_host: reader.compact_string()?.to_owned(),
         topics: read_names(reader)?,
+        ..Profile::default()
+    })
+}
+
+fn read_profile(reader: &mut Reader<'_>) -> Result<Profile, FormatError> {
+    let instance_id = reader.compact_nullable_string()?.map(str::to_owned);
+    let member = read_member(reader)?;
+    Ok(Profile {
+        instance_id,
         regex: reader.compact_string()?.into(),
         rebalance_timeout_ms: reader.i32()?,
         assignor: Assignor::from_name(reader.compact_string()?),
-        classic: None,
+        ..member
     })
 }
 
@@ -294,7 +352,7 @@ fn read_classic(reader: &mut Reader<'_>) -> Result<Option<Classic>, FormatError>
     }))
 }
 
-fn read_current(reader: &mut Reader<'_>) -> Result<MemberAssignment, FormatError> {
+fn read_current(reader: &mut Reader<'_>, is_share: bool) -> Result<MemberAssignment, FormatError> {
     let epoch = reader.i32()?;
     Ok(MemberAssignment {
         epoch,
@@ -306,7 +364,10 @@ fn read_current(reader: &mut Reader<'_>) -> Result<MemberAssignment, FormatError
             _ => Progress::Unrevoked,
         },
         assigned: read_partitions(reader, epoch)?,
-        revoking: read_partitions(reader, epoch)?,
+        revoking: match is_share {
+            true => Vec::new(),
+            false => read_partitions(reader, epoch)?,
+        },
     })
 }
 
@@ -352,10 +413,17 @@ fn list<T>(
 
 impl State {
     /// Applies the next record of the log. After compaction, a member's records come in any order.
-    pub(crate) fn replay(&mut self, Record { kind, name, value }: Record) {
+    pub(crate) fn replay(&mut self, record: Record) {
+        let Record {
+            kind,
+            is_share,
+            name,
+            value,
+        } = record;
         match (value, kind) {
             (Some(Value::Group { epoch, topics_hash }), _) => {
                 (self.epoch, self.topics_hash) = (epoch, topics_hash);
+                self.is_share = is_share;
             }
             (Some(Value::AssignmentEpoch(epoch)), _) => self.assignment_epoch = epoch,
             (Some(Value::Profile(profile)), _) => self.replayed(name).profile = profile,

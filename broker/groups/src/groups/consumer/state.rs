@@ -14,9 +14,11 @@ use mainstem_record::PartitionId;
 /// Partitions in ascending order, each with the member epoch at which it was assigned.
 pub(super) type OwnedPartitions = Vec<(PartitionId, i32)>;
 
-/// A consumer group.
+/// A consumer group or a share group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct State {
+    /// Whether it is a share group. That never changes.
+    pub(crate) is_share: bool,
     /// Raised whenever the target assignment is out of date.
     pub(super) epoch: i32,
     /// A hash of the ids and partition counts of the subscribed topics at that epoch.

@@ -4,6 +4,7 @@ mod clients;
 mod consumers;
 mod leading;
 mod ownership;
+mod share_groups;
 mod transactional;
 mod world;
 

@@ -27,6 +27,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use crate::ShareOffset;
 use crate::groups::{
     Groups,
     coordinator::Coordinator,
@@ -37,7 +38,7 @@ use crate::groups::{
         OffsetPartition, SyncRequest,
     },
     store::{self, Entry},
-    world::{Catalog, TopicView, World},
+    world::{Catalog, StartOffsets, StateCall, TopicView, World},
 };
 
 /// Partitions of the group log.
@@ -77,6 +78,8 @@ pub(super) struct TestWorld {
     pub(super) topics: Mutex<HashMap<String, TopicView>>,
     changes: watch::Sender<u64>,
     pub(super) ends: Mutex<HashMap<PartitionId, Offset>>,
+    /// The start offsets of share groups.
+    starts: Mutex<BTreeMap<String, BTreeMap<PartitionId, Offset>>>,
     /// Since when this broker leads the partitions of the log; none while another does.
     led: Mutex<BTreeMap<PartitionIndex, Option<LeaderEpoch>>>,
     epoch: AtomicI32,
@@ -128,6 +131,7 @@ impl TestWorld {
             topics: Mutex::default(),
             changes: watch::channel(0).0,
             ends: Mutex::default(),
+            starts: Mutex::default(),
             led: Mutex::new(
                 (0..PARTITIONS)
                     .map(|index| (PartitionIndex(index), Some(LeaderEpoch(0))))
@@ -182,6 +186,7 @@ impl TestWorld {
 
     pub(super) fn start(self: &Arc<Self>, config: GroupConfig) -> Groups {
         let groups = Groups::with_world(self.clone(), config, Metrics::new());
+        groups.coordinator.starts.get_or_init(|| self.clone());
         for (index, epoch) in self.led() {
             let term = groups.coordinator.runtime.terms.begin(index, epoch);
             let term = term.expect("nothing is loaded yet");
@@ -411,6 +416,10 @@ impl Catalog for TestCatalog {
         None
     }
 
+    fn has_share_groups(&self) -> bool {
+        true
+    }
+
     fn has_consumer_groups(&self) -> bool {
         true
     }
@@ -430,6 +439,49 @@ impl World for TestWorld {
 
     fn readable_end(&self, partition: PartitionId) -> Option<Offset> {
         self.ends.lock().get(&partition).copied()
+    }
+}
+
+impl StartOffsets for TestWorld {
+    fn share_offsets<'a>(&'a self, group: &'a str) -> StateCall<'a, Vec<ShareOffset>> {
+        let starts = self.starts.lock().get(group).cloned().unwrap_or_default();
+        let offsets = starts.into_iter().map(|(partition, start)| ShareOffset {
+            partition,
+            start,
+            next: start,
+            pending: 0,
+        });
+        Box::pin(std::future::ready(Ok(offsets.collect())))
+    }
+
+    fn alter_share_offsets<'a>(
+        &'a self,
+        group: &'a str,
+        starts: &'a [(PartitionId, Offset)],
+    ) -> StateCall<'a, ()> {
+        let mut all = self.starts.lock();
+        all.entry(group.to_owned())
+            .or_default()
+            .extend(starts.iter().copied());
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn delete_share_offsets<'a>(
+        &'a self,
+        group: &'a str,
+        topics: Option<&'a [TopicId]>,
+    ) -> StateCall<'a, Vec<TopicId>> {
+        let mut all = self.starts.lock();
+        let starts = all.entry(group.to_owned()).or_default();
+        let is_named = |id: &PartitionId| topics.is_none_or(|topics| topics.contains(&id.topic));
+        let deleted = starts
+            .keys()
+            .copied()
+            .filter(is_named)
+            .map(|id| id.topic)
+            .collect();
+        starts.retain(|id, _| !is_named(id));
+        Box::pin(std::future::ready(Ok(deleted)))
     }
 }
 

@@ -1,9 +1,11 @@
 //! Consumer groups: classic membership here, the consumer protocol in [`consumers`], committed
-//! offsets in [`commits`], administration in [`admin`].
+//! offsets in [`commits`], administration in [`admin`], share groups in [`shares`] and [`share_offsets`].
 
 mod admin;
 mod commits;
 pub(crate) mod consumers;
+pub(crate) mod share_offsets;
+pub(crate) mod shares;
 
 use bytes::Bytes;
 use kafka_protocol::{

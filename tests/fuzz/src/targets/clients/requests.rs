@@ -87,6 +87,11 @@ const TEMPLATES: &[(ApiKey, &str)] = &[
     (ApiKey::ListTransactions, "( 'Ongoing ) ( 0i64 ) v1+ -1i64 v2+ 't.*"),
     (ApiKey::ConsumerGroupHeartbeat, "'c 'm 0 null 'rack 30000 ( 't ) v1+ 't.* 'uniform []"),
     (ApiKey::ConsumerGroupDescribe, "( 'c ) 1i8"),
+    (ApiKey::ShareGroupHeartbeat, "'s 'm 0 'rack ( 't )"),
+    (ApiKey::ShareGroupDescribe, "( 's ) 1i8"),
+    (ApiKey::AlterShareGroupOffsets, "'idle [ 't [ 0 0i64 ] ]"),
+    (ApiKey::DescribeShareGroupOffsets, "[ 'idle [ 't ( 0 ) ] ]"),
+    (ApiKey::DeleteShareGroupOffsets, "'idle [ 't ]"),
     (ApiKey::ListConfigResources, "v1+ ( 2i8 )"),
     (ApiKey::DescribeTopicPartitions, "[ 't ] 100 -1i8"),
     (ApiKey::ShareFetch, "'pool 'm 0 500 1 65536 2 2 v2+ 1i8 v2+ 0i8 \

@@ -1,0 +1,265 @@
+//! Share groups: heartbeats, descriptions, and the requests about their start offsets.
+//!
+//! Only the members are stored here. The start offsets and the records in flight belong to the leaders
+//! of the partitions, which keep them in `__share_group_state`.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_broker_core::{
+    Caller, ErrorCode,
+    rights::{Resource, op},
+};
+use mainstem_env::BoxFuture;
+use mainstem_metadata::{Image, security::Operation};
+use mainstem_record::{Offset, PartitionId};
+
+use super::{
+    Groups,
+    commits::existing,
+    consumer::{
+        ConsumerGroup, ConsumerHeartbeatAnswer, Context, DescribedConsumerGroup, GroupError,
+        ShareHeartbeat,
+    },
+    consumers::other_type,
+    coordinator::Coordinator,
+    group::{Group, GroupData},
+    journal::durable,
+    requests::{CommitPartition, CommitTopic, CommitTopicAnswer},
+    rights::take_denied,
+    world::{Catalog, StartOffsets},
+};
+use crate::{ShareOffset, ShareStates, Shares};
+
+/// The share group of `data`. With `creating`, an id that no group has becomes one.
+pub(super) fn share_group<'a>(
+    group: &Group,
+    data: &'a mut GroupData,
+    creating: Option<&Context>,
+) -> Result<&'a mut ConsumerGroup, GroupError> {
+    if data.is_dead() {
+        return Err(ErrorCode::CoordinatorNotAvailable.into());
+    }
+    if let Some(context) = creating.filter(|_| data.is_vacant()) {
+        if group.name.len() > Shares::GROUP_ID_BYTES_MAX {
+            let message = format!(
+                "the id of a share group has at most {} bytes",
+                Shares::GROUP_ID_BYTES_MAX
+            );
+            return Err(GroupError::new(ErrorCode::InvalidRequest, message));
+        }
+        // A commit that holds the order is about to make it a classic group.
+        if group.order.try_write().is_err() {
+            return Err(ErrorCode::CoordinatorLoadInProgress.into());
+        }
+        data.consumer = Some(Box::new(ConsumerGroup::new_share(context)));
+    }
+    data.live(true).ok_or_else(|| other_type(true))
+}
+
+/// As [`ShareOffset::unfinished`].
+pub(super) fn unfinished(catalog: &dyn Catalog, offset: &ShareOffset, end: Offset) -> i64 {
+    let count = |range| catalog.count_offsets(offset.partition, range);
+    let pending = i64::try_from(offset.pending).unwrap_or(i64::MAX);
+    let pending = pending.min(count(offset.start..offset.next));
+    pending.saturating_add(count(offset.next..end))
+}
+
+// === impl ShareOffset ===
+
+impl ShareOffset {
+    /// The lag: how many offsets below `end` the partition still has, and the group is not done with.
+    pub fn unfinished(&self, image: &Image, end: Offset) -> i64 {
+        unfinished(image, self, end)
+    }
+}
+
+// === impl Groups ===
+
+impl Groups {
+    /// Connects share groups to their start offsets. Requests that need those fail until then.
+    pub fn use_share_states(&self, states: ShareStates) {
+        self.coordinator.starts.get_or_init(|| Arc::new(states));
+    }
+
+    /// Joins or leaves a share group, or keeps a member in it. The answer is durable.
+    pub fn share_heartbeat<'a>(
+        &'a self,
+        caller: &'a Caller,
+        request: ShareHeartbeat,
+    ) -> BoxFuture<'a, Result<ConsumerHeartbeatAnswer, GroupError>> {
+        Box::pin(async move {
+            self.check_share_groups()?;
+            let id = request.group.clone();
+            let permit = self.authorize_member(caller, &id, request.topics.as_deref())?;
+            let request = request.checked()?;
+            self.answer_heartbeat(caller, permit, request, true).await
+        })
+    }
+
+    /// As [`Groups::describe_consumer_group`], for a share group.
+    pub async fn describe_share_group(
+        &self,
+        caller: &Caller,
+        group: &str,
+    ) -> Result<DescribedConsumerGroup, GroupError> {
+        self.check_share_groups()?;
+        self.describe_members(caller, group, true).await
+    }
+
+    /// Whether this node coordinates a share group with this id.
+    pub fn is_share_group(&self, group: &str) -> bool {
+        let group = self.coordinator.group_unchecked(group).ok().flatten();
+        group.is_some_and(|group| group.data.lock().is_share())
+    }
+
+    /// The partitions in which a group has a start offset, and as `None` the other assigned ones.
+    /// Topics that the caller may not describe are left out. An unknown group is not an error.
+    pub fn share_offsets<'a>(
+        &'a self,
+        caller: &'a Caller,
+        id: &'a str,
+    ) -> BoxFuture<'a, Result<BTreeMap<PartitionId, Option<ShareOffset>>, GroupError>> {
+        Box::pin(async move {
+            let (coordinator, rights) = (&self.coordinator, self.rights(caller));
+            self.check_share_groups()?;
+            let permit = rights.group(op::Describe, id)?;
+            coordinator.check_request(id)?;
+            let mut offsets = BTreeMap::new();
+            if let Some(group) = coordinator.group(permit)?
+                && let Some(share) = group.data.lock().live(true)
+            {
+                offsets.extend(share.targets().map(|partition| (partition, None)));
+            }
+            let stored = coordinator.starts()?.share_offsets(id).await?;
+            offsets.extend(stored.into_iter().map(|it| (it.partition, Some(it))));
+            let catalog = coordinator.world.catalog();
+            let is_shown = |name: &str| rights.allows(Operation::Describe, Resource::Topic(name));
+            offsets.retain(|partition, _| catalog.name(partition.topic).is_some_and(is_shown));
+            Ok(offsets)
+        })
+    }
+
+    /// Sets start offsets of a share group without members, which is created if there is none. Topics
+    /// that the caller may not read are answered first.
+    pub fn alter_share_offsets<'a>(
+        &'a self,
+        caller: &'a Caller,
+        id: &'a str,
+        mut topics: Vec<CommitTopic>,
+    ) -> BoxFuture<'a, Result<Vec<CommitTopicAnswer>, GroupError>> {
+        Box::pin(async move {
+            let (coordinator, rights) = (&self.coordinator, self.rights(caller));
+            self.check_share_groups()?;
+            let permit = rights.group(op::Read, id)?;
+            coordinator.check_request(id)?;
+            let (mut answers, mut starts) = (take_denied(rights, &mut topics), BTreeMap::new());
+            for CommitTopic { name, partitions } in topics {
+                let view = coordinator.world.topic(&name);
+                let check = |CommitPartition { index, offset, .. }: CommitPartition| {
+                    let code = match existing(view, index) {
+                        Err(code) => code,
+                        Ok(_) if offset < Offset::ZERO => ErrorCode::InvalidRequest,
+                        Ok(view) => {
+                            let topic = view.id;
+                            starts.insert(PartitionId { topic, index }, offset);
+                            ErrorCode::None
+                        }
+                    };
+                    (index, code)
+                };
+                let partitions = partitions.into_iter().map(check).collect();
+                answers.push(CommitTopicAnswer { name, partitions });
+            }
+            let group = coordinator.group_or_new(caller, permit)?;
+            coordinator.check_empty_share(&group, true).await?;
+            let starts = Vec::from_iter(starts);
+            if !starts.is_empty() {
+                coordinator
+                    .starts()?
+                    .alter_share_offsets(id, &starts)
+                    .await?;
+            }
+            Ok(answers)
+        })
+    }
+
+    /// Deletes what a share group without members has stored of these topics. Has a result for each.
+    pub fn delete_share_offsets<'a>(
+        &'a self,
+        caller: &'a Caller,
+        id: &'a str,
+        topics: &'a [String],
+    ) -> BoxFuture<'a, Result<Vec<Result<(), GroupError>>, GroupError>> {
+        Box::pin(async move {
+            let (coordinator, rights) = (&self.coordinator, self.rights(caller));
+            self.check_share_groups()?;
+            let permit = rights.group(op::Delete, id)?;
+            coordinator.check_request(id)?;
+            let group = coordinator.group(permit)?;
+            let group = group.ok_or(ErrorCode::GroupIdNotFound)?;
+            coordinator.check_empty_share(&group, false).await?;
+            let mut found = Vec::with_capacity(topics.len());
+            for name in topics {
+                let view = coordinator.world.topic(name);
+                let topic = view
+                    .map(|it| it.id)
+                    .ok_or(ErrorCode::UnknownTopicOrPartition);
+                found.push(rights.topic(op::Read, name.as_str()).and(topic));
+            }
+            let ids: Vec<_> = found.iter().flatten().copied().collect();
+            let mut deleted = coordinator
+                .starts()?
+                .delete_share_offsets(id, Some(&ids))
+                .await?;
+            deleted.sort_unstable();
+            let results = found.into_iter().map(|topic| match topic {
+                Ok(topic) if deleted.binary_search(&topic).is_ok() => Ok(()),
+                Ok(_) => {
+                    let message = "the group has no start offset in this topic";
+                    Err(GroupError::new(ErrorCode::UnknownTopicOrPartition, message))
+                }
+                Err(code) => Err(GroupError::from(code)),
+            });
+            Ok(results.collect())
+        })
+    }
+
+    /// Until all nodes support share groups, fails as Kafka does when they are disabled.
+    fn check_share_groups(&self) -> Result<(), GroupError> {
+        if self.coordinator.world.catalog().has_share_groups() {
+            return Ok(());
+        }
+        let message = "share groups need all nodes of the cluster to be upgraded";
+        Err(GroupError::new(ErrorCode::UnsupportedVersion, message))
+    }
+}
+
+// === impl Coordinator ===
+
+impl Coordinator {
+    pub(super) fn starts(&self) -> Result<&dyn StartOffsets, ErrorCode> {
+        let starts = self
+            .starts
+            .get()
+            .ok_or(ErrorCode::CoordinatorLoadInProgress)?;
+        Ok(&**starts)
+    }
+
+    /// Fails unless this is a share group without members, and durably so.
+    async fn check_empty_share(
+        self: &Arc<Self>,
+        group: &Arc<Group>,
+        creates: bool,
+    ) -> Result<(), GroupError> {
+        let (is_empty, ticket) = self.act_durably(group, |data, now| {
+            let context = creates.then(|| self.context_of(&group.name, now, true));
+            share_group(group, data, context.as_ref()).map(|share| share.is_empty())
+        });
+        self.drop_if_vacant(group);
+        durable(group, ticket).await?;
+        match is_empty? {
+            true => Ok(()),
+            false => Err(ErrorCode::NonEmptyGroup.into()),
+        }
+    }
+}
