@@ -585,6 +585,8 @@ tests:
         values: 0+1x100
       - series: mainstem_link_skipped_total{job="mainstem", instance="a", link="centre", reason="retention"}
         values: 0x89 500x10
+      - series: mainstem_link_skipped_total{job="mainstem", instance="b", link="moved", reason="retention"}
+        values: _x10 7x90
     alert_rule_test:
       - {eval_time: 15m, alertname: MainstemLinkDown, exp_alerts: []}
       - eval_time: 25m
@@ -602,6 +604,14 @@ tests:
           - exp_labels: {severity: warning, job: mainstem, link: centre}
             exp_annotations:
               summary: "Link centre of mainstem is over an hour behind."
+              description: See "Links" in Mainstem's docs/reference/alerts.md.
+              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
+      - eval_time: 20m
+        alertname: MainstemLinkSkipped
+        exp_alerts:
+          - exp_labels: {severity: critical, job: mainstem, link: moved, reason: retention}
+            exp_annotations:
+              summary: "Link moved of mainstem has skipped records: retention."
               description: See "Links" in Mainstem's docs/reference/alerts.md.
               runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
       - {eval_time: 85m, alertname: MainstemLinkSkipped, exp_alerts: []}

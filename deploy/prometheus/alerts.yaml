@@ -327,9 +327,13 @@ groups:
           description: See "Links" in Mainstem's docs/reference/alerts.md.
           runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
 
+      # A link can skip records as it starts at a node, before the first scrape of its counter.
       - alert: MainstemLinkSkipped
         expr: |
-          sum by (job, namespace, link, reason) (increase(mainstem_link_skipped_total{reason!~"expired|operator"}[1h])) > 0
+          sum by (job, namespace, link, reason) (
+            increase(mainstem_link_skipped_total{reason!~"expired|operator"}[1h]) > 0
+            or (mainstem_link_skipped_total{reason!~"expired|operator"} > 0 unless mainstem_link_skipped_total offset 1h)
+          )
         labels:
           severity: critical
         annotations:

@@ -41,15 +41,15 @@ def wait_blocked(node, name):
 
 @contextmanager
 def scripted(answer):
-    """A remote of MQTT 3.1.1 whose `answer(first_byte, body)` gives the bytes to send, or None to close."""
+    """A remote of packets below 16 KiB whose `answer(first_byte, body)` gives the bytes to send, or None to close."""
 
     def serve(listener):
         with suppress(OSError):
             while True:
                 with listener.accept()[0] as peer, peer.makefile("rb") as stream, suppress(ConnectionError):
-                    while head := stream.read(2):
-                        assert head[1] < 128, "the packets of these tests are short"
-                        if (reply := answer(head[0], stream.read(head[1]))) is None:
+                    while len(head := stream.read(2)) == 2:
+                        length = head[1] if head[1] < 128 else head[1] - 128 + 128 * stream.read(1)[0]
+                        if (reply := answer(head[0], stream.read(length))) is None:
                             break
                         peer.sendall(reply)
 
@@ -188,6 +188,8 @@ def test_add_says_what_is_wrong(broker, cli, tmp_path):
         return cli.error("link", "add", "bad", "--url", address, "--out", "a/#", *options, code=code)
 
     assert "failed to connect" in error(f"mqtt://127.0.0.1:{free_ports(1)[0]}")
+    # No resolver is asked for a label of over 63 characters.
+    assert "failed to resolve the name" in error(f"mqtt://{'x' * 70}")
     assert "hunter2" not in error("mqtt://ann:hunter2@127.0.0.1", code=2)
     with scripted(lambda *_: b"HTTP/1.1 400 Bad Request\r\n\r\n" * 9) as address:
         assert "violates MQTT" in error(address, "--protocol", "3.1.1")
@@ -226,6 +228,7 @@ def test_logins_and_rights_bind_both_ends(make_secured, tmp_path):
         Api(node).post("/mqtt/publish", topic=topic, payload={"text": text}, qos=1)
 
     assert "needs --as" in site.cli(*base, code=1).stderr
+    site.add_user("link")
     assert "not allowed to read up/#" in add()
     site.allow("User:link", "read", "--mqtt", "up/#")
     site.deny("User:link", "read", "--mqtt", "up/secret")
