@@ -15,6 +15,7 @@ from harness.mqtt_operator import Operator
 from harness.operations import ask
 from harness.packet_client import PUBREC, PacketClient
 from harness.records import Message
+from harness.ruled import Site
 from harness.secured import ADMIN, basic
 from harness.wait import until
 
@@ -206,6 +207,57 @@ def test_the_rights_are_those_to_the_topic(secured):
     api.post("/users/remove", name="timer")
     until(lambda: secured.metric("mainstem_mqtt_dropped_total", reason="delayed"), "the drop", 30)
     assert api.records(topic="mine") == []
+
+
+def test_a_message_needs_write_again_when_it_is_due(secured):
+    with closing(Site(secured, "again")) as site:
+        user, watcher = site.user("timer", "write", "again/#"), site.subscriber(ADMIN, "again/#")
+        sender, api = site.connect(user), Api(secured)
+        # One due time, and one lane: the denied message is judged first.
+        due = int(time.time()) + 5
+        for rest in ("revoked", "kept"):
+            sender.store(f"$delayed/{due}/again/{rest}")
+        site.deny(user, "write", "again/revoked")
+        is_in_time = bool(api.items("/mqtt/delayed", filter="again/revoked")) and time.time() < due
+        assert watcher.topics_until("again/kept") == [] or not is_in_time
+
+
+def test_what_was_accepted_without_security_is_published_with_it(make_broker, make_secured, tmp_path):
+    old = make_broker("delayed-open", SETTINGS)
+    with client(old) as sender:
+        assert sender.publish("$delayed/5/open/a", b"x") == 0
+    assert ask(old, "backup", tmp_path / "backup")["delayed"] == 1
+    old.stop()
+    node = make_secured("delayed-closed", SETTINGS)
+    node.cli("restore", tmp_path / "backup")
+    until(lambda: Api(node).records(topic="open"), "the message", 30)
+    node.stop()
+
+
+def test_a_restore_gives_nothing_of_a_removed_user_to_its_successor(make_secured, tmp_path):
+    old = make_secured("successor-old", SETTINGS)
+    with closing(Site(old, "heir")) as site:
+        user, admin = site.user("timer", "read,write", "heir/#"), site.connect()
+        sender = site.connect(user, "kept", clean=False)
+        sender.store("heir/retained", retain=True)
+        admin.store("heir/zz", retain=True)
+        due = int(time.time()) + 8
+        sender.store(f"$delayed/{due}/heir/delayed")
+        admin.store(f"$delayed/{due + 1}/heir/last")
+        Api(old).post("/users/remove", name=user)
+        password = old.add_user(user)
+        old.cli("backup", tmp_path / "backup")
+    old.stop()
+
+    new = make_secured("successor-new", SETTINGS)
+    new.cli("restore", tmp_path / "backup")
+    with closing(Site(new, "heir")) as site:
+        site.passwords[user] = password
+        assert site.retained(ADMIN, "heir/#", "heir/zz") == []
+        assert not site.connect(user, "kept", clean=False).session_present
+        until(lambda: not waiting(new), "all are due", 60)
+        assert {"text": "delayed"} not in [it["key"] for it in Api(new).records(topic="heir")]
+    new.stop()
 
 
 def check_ten_thousand(target, entry, kill):

@@ -170,6 +170,26 @@ def test_switching_it_on_reports_who_is_connected_and_offline_clients_expire(mak
     node.stop()
 
 
+def test_the_retained_limits_neither_bind_nor_count_presence(make_broker):
+    limits = {"mqtt.retained.max.messages": 2, "mqtt.retained.max.payload.bytes": 10}
+    node = make_broker("presence-limit", SETTINGS | limits)
+    api, clients = Api(node), []
+
+    def join(name):
+        clients.append(Device(node, name).start())
+        assert api.get("/mqtt/presence", client=name)["event"] == "connected"
+
+    for name in "abc":
+        join(name)
+    assert [clients[0].publish(f"own/{number}", b"x", retain=True) for number in range(3)] == [0, 0, 0x97]
+    join("d")
+    clients[0].subscribe("$presence/#", qos=1)
+    assert [one.topic for one in clients[0].expect(4)] == [f"$presence/{name}" for name in "abcd"]
+    for client in clients:
+        client.drop()
+    node.stop()
+
+
 def test_a_node_does_not_start_with_a_users_topic_of_that_name(make_broker):
     node = make_broker("presence-taken")
     Api(node).post("/topics/create", name=TOPIC)
@@ -240,6 +260,31 @@ def test_a_logins_denial_keeps_it_out_of_a_share_group_of_aliases(make_secured):
         filters = [f"$share/g/{EMQX.format(level)}" for level in ("+", "pump", "valve")]
         assert site.connect("member").subscribe(*filters, qos=1) == [NOT_AUTHORIZED, NOT_AUTHORIZED, 1]
     service.stop()
+    node.stop()
+
+
+@pytest.mark.parametrize("key", ["mqtt.allow.denied.subscription", "mqtt.allow.without.acl"])
+def test_a_denied_member_neither_gets_nor_swallows_a_shared_alias(make_secured, key):
+    """As under `$presence`, one key lets it join, and the other does not."""
+    node = make_secured(f"presence-{key}", {**SETTINGS, key: "true"})
+    share, joins = f"$share/g/{EMQX.format('+')}", key == "mqtt.allow.denied.subscription"
+    with closing(Site(node, "m")) as site:
+        user = site.user("member")
+        node.allow(f"User:{user}", "read", "--topic", TOPIC)
+        node.allow(f"User:{user}", "read", "--group", "*")
+        for hidden in ("pump", "owner"):
+            site.deny(user, "read", f"$presence/{hidden}")
+        site.subscriber(ADMIN, share, client_id="owner", clean=False).leave()
+        member = site.connect(user, "")
+        assert member.subscribe("$share/own/$presence/pump", share) == [1 if joins else NOT_AUTHORIZED] * 2
+        site.connect(ADMIN, "pump")
+        withheld = Api(node).get("/mqtt/presence", client="pump")
+        site.connect(ADMIN, "valve")
+        if joins:
+            assert json.loads(member.message().payload)["clientid"] == "valve"
+        owner = site.connect(ADMIN, "owner", clean=False)
+        while json.loads(owner.message().payload) != withheld:
+            pass
     node.stop()
 
 

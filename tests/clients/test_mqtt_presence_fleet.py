@@ -3,7 +3,9 @@
 import json
 import random
 import socket
+import subprocess
 import threading
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
@@ -72,18 +74,29 @@ class Fleet:
             one.close()
 
 
+def output(*command):
+    return map(json.loads, subprocess.check_output(list(map(str, command)), timeout=LIMIT_S).splitlines())
+
+
 def online(last_records):
     return {(one["clientid"], one["node"], one["connected_at"]) for one in last_records if one["event"] == "connected"}
 
 
-def check_table(target, node, count):
-    """The folded topic equals `mainstem mqtt clients` and the retained messages. Returns the reasons in it."""
-    found = {}
+def check_table(target, node, fleet):
+    """The topic has each CONNACK. Folded, it equals `mainstem mqtt clients` and the retained messages.
+
+    Returns the reasons in it.
+    """
+    found, count = defaultdict(list), len(fleet.accepted)
+
+    def unreported():
+        reported = (story(found[f"d{number}"]).count("connected") for number in range(count))
+        return [number for number, records in enumerate(reported) if records < fleet.accepted[number]]
 
     def difference():
         found.update(history(target))
         listed = {(one["client_id"], one["node"], one["connected_at_ms"]) for one in Operator(node).items("clients")}
-        return online(values[-1] for values in found.values()) ^ listed
+        return unreported() or online(values[-1] for values in found.values()) ^ listed
 
     until(lambda: not difference(), lambda: f"a true table: {difference()}", LIMIT_S, every_s=0.5)
     table = {f"$presence/{client_id}": values[-1] for client_id, values in found.items()}
@@ -93,6 +106,10 @@ def check_table(target, node, count):
     until(lambda: sum(one.retain for one in watcher.received) >= count, "the retained messages", LIMIT_S)
     assert {one.topic: json.loads(one.payload) for one in watcher.take() if one.retain} == table
     watcher.stop()
+    printed = output("mosquitto_sub", "-h", node.host, "-p", node.mqtt_port, "-t", "$presence/#", "-q", 1, "-C", count)
+    assert {one["clientid"]: one for one in printed} == {one["clientid"]: one for one in table.values()}
+    printed = output("kcat", "-b", target.bootstrap, "-C", "-t", TOPIC, "-e", "-q")
+    assert {f"$presence/{one['clientid']}": one for one in printed} == table
     return {reason for values in found.values() for reason in story(values)}
 
 
@@ -105,13 +122,11 @@ def test_the_table_is_true_after_the_only_node_was_killed(make_broker, count):
     node = make_broker(f"presence-fleet-{count}", SETTINGS, restartable=True)
     with closing(Fleet([node], count)) as fleet:
         fleet.wait_for(2 * count)
-        # What is not stored at the kill has no record.
-        until(lambda: len(history(node)) == count, "a record of each device", LIMIT_S)
         node.kill()
         node.start()
         fleet.wait_for(count // 2)
         fleet.rest()
-        assert check_table(node, node, count) >= {"client", "connection_lost", "taken_over", "node_lost"}
+        assert check_table(node, node, fleet) >= {"client", "connection_lost", "taken_over", "node_lost"}
     node.stop()
 
 
@@ -136,7 +151,7 @@ def test_the_table_is_true_after_one_node_was_killed_and_another_frozen(make_clu
         fleet.wait_for(count // 4)
         fleet.rest()
         cluster.wait_formed()
-        assert check_table(cluster, spared, count) >= {"client", "connection_lost", "taken_over", "node_lost"}
+        assert check_table(cluster, spared, fleet) >= {"client", "connection_lost", "taken_over", "node_lost"}
     end_cluster(cluster)
 
 
@@ -158,6 +173,7 @@ def test_events_wait_uncompacted_while_the_topic_is_down(make_cluster, end_clust
         return sum(one.metric(name) for one in cluster.running())
 
     until(lambda: total(LAG) > rounds, "the lag", LIMIT_S)
+    assert api.get_status("/mqtt/presence", client="pump") == 503
     stopped.start()
     cluster.wait_whole(TOPIC)
     wait_story(cluster, "pump", *["connected", "client"] * rounds)

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from confluent_kafka import KafkaError, Producer
 
+from harness.api import Api
 from harness.device import V5, V311, Device
 from harness.kafka_connection import Closed, KafkaConnection
 from harness.login_service import PASSWORD, LoginService, rule
@@ -208,6 +209,30 @@ def test_the_service_speaks_for_no_known_user_and_bans_hold(node, service, site)
     assert connect(node, "guest", user="guest", password=PASSWORD).reason == BAD_PASSWORD, "despite the cache"
 
 
+def test_a_user_that_is_stored_later_gives_the_services_login_no_role(node, site, device):
+    at = site.level
+    node.allow(f"Role:{at}", "write", "--mqtt", f"{at}/#")
+    site.allow(at, "read,write", f"{at}/own/#")
+    watcher = site.subscriber(ADMIN, f"{at}/#")
+    client = device(client_id=at, clean=False, will=(f"{at}/own/will", 0))
+    client.store(f"{at}/own/retained", retain=True)
+    site.connect().store(f"{at}/zz", retain=True)
+    assert watcher.topics_until(f"{at}/zz") == [f"{at}/own/retained"]
+    site.revoke(at, "write", f"{at}/own/#")
+    dropped = node.metric("mainstem_mqtt_dropped_total", reason="will")
+    site.passwords[at] = node.add_user(at, roles=[at])
+    assert last_words(client) == NOT_AUTHORIZED
+    node.wait_metric(dropped + 1, "mainstem_mqtt_dropped_total", reason="will")
+    assert site.retained(ADMIN, f"{at}/#", f"{at}/zz") == []
+    shown = Api(node).get("/mqtt/device", client_id=at)
+    assert (shown["by_service"], shown["login_rights"], shown["rights"]["roles"]) == (True, None, [])
+
+    stored = site.connect(at, at, clean=False)
+    assert stored.session_present
+    stored.store(f"{at}/role")
+    assert watcher.topics_until(f"{at}/role") == []
+
+
 def test_a_dead_connection_is_replaced_and_a_hanging_service_delays_no_stored_user(node, service, site):
     for name in ("first", "second", "waiting"):
         service.allow(name)
@@ -315,6 +340,8 @@ def test_the_rules_bind_delayed_publishes_queues_and_presence(node, site, device
     assert delayed == [NOT_AUTHORIZED, NOT_AUTHORIZED, 0]
     assert watcher.message().topic == f"{at}/a"
     assert site.subscriber(ADMIN, f"{at}/a").message().topic == f"{at}/a"
+    client.store(f"$delayed/0/{at}/b")
+    assert watcher.message().topic == f"{at}/b"
     assert client.subscribe(f"$queue/{at}/a", f"$queue/{at}/#") == [1, NOT_AUTHORIZED]
     assert client.subscribe("$presence/other", "$SYS/brokers/+/clients/+/connected") == [NOT_AUTHORIZED] * 2
     assert client.subscribe("$presence/+") == [1]

@@ -4,12 +4,13 @@ import json
 import resource
 import socket
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 from confluent_kafka import Producer
 
-from harness.device import Device
+from harness.device import V5, V311, Device
 from harness.gateways import Gateways
 from harness.kafka_connection import errors, logged_in
 from harness.login_service import PASSWORD, LoginService
@@ -18,6 +19,7 @@ from harness.ruled import LIMIT_S, NOT_AUTHORIZED, RuledClient, Site
 from harness.secured import ADMIN
 from harness.secured_cluster import SecuredCluster
 from harness.wait import let_pass, until
+from test_security_service import ALLOWED, FAILED, RESPONSES, UNAVAILABLE, code, kafka_code, paho_code
 
 pytestmark = pytest.mark.long
 FLEET = 10_000
@@ -67,6 +69,34 @@ def test_real_clients_use_their_rights_at_different_nodes(cluster, service):
     reader.stop()
     command = ["kcat", *(f"-X{key}={value}" for key, value in settings.items()), "-C", "-t", "real", "-e", "-q"]
     assert sorted(subprocess.check_output(command, timeout=LIMIT_S).split()) == [b"1", b"2"]
+
+
+def test_real_clients_get_the_outcome_of_each_response_at_any_node(cluster, service):
+    run = {"capture_output": True, "timeout": LIMIT_S, "check": False}
+    for number, (status, body, expected) in enumerate(RESPONSES):
+        user, node = f"row-{number}", cluster.members[number % 3]
+        service.responses[user] = status, body
+        login = ["-p", str(node.mqtt_port), "-u", user, "-P", PASSWORD]
+        mosquitto = subprocess.run(["mosquitto_pub", *login, "-V", "311", "-t", "rows", "-n"], **run).returncode
+        assert (paho_code(node, user, V5), mosquitto, kafka_code(node, user)) == expected, (status, body[:40])
+        assert paho_code(node, user, V311) == expected[0]
+        settings = [f"-X{key}={value}" for key, value in node.librdkafka(user, PASSWORD, "PLAIN").items()]
+        listed = subprocess.run(["kcat", *settings, "-L", "-m", "15" if expected == ALLOWED else "1"], **run)
+        assert (listed.returncode == 0) == (expected == ALLOWED), listed.stderr
+        assert expected != FAILED or b"invalid user name or password" not in listed.stderr
+
+
+def test_a_hanging_service_delays_no_stored_user_at_any_node(cluster, service):
+    service.allow("waiting")
+    service.open.clear()
+    with ThreadPoolExecutor(3) as pool:
+        waiting = [pool.submit(code, node, "waiting") for node in cluster.members]
+        until(lambda: len(service.calls("waiting")) == 3, "each node calls the service")
+        assert [code(node, *cluster.login) for node in cluster.members] == [0] * 3
+        assert not any(one.done() for one in waiting)
+        assert [one.result() for one in waiting] == [UNAVAILABLE] * 3
+    service.open.set()
+    assert [code(node, "waiting") for node in cluster.members] == [0] * 3
 
 
 def test_a_session_that_moves_has_the_rules_of_its_new_login(cluster, service):
