@@ -256,7 +256,7 @@ def test_a_restore_gives_nothing_of_a_removed_user_to_its_successor(make_secured
         assert site.retained(ADMIN, "heir/#", "heir/zz") == []
         assert not site.connect(user, "kept", clean=False).session_present
         until(lambda: not waiting(new), "all are due", 60)
-        assert {"text": "delayed"} not in [it["key"] for it in Api(new).records(topic="heir")]
+        assert [it["kafka"]["key"]["text"] for it in Api(new).records(topic="heir")] in ([], ["last"])
     new.stop()
 
 

@@ -214,7 +214,8 @@ def test_a_user_that_is_stored_later_gives_the_services_login_no_role(node, site
     node.allow(f"Role:{at}", "write", "--mqtt", f"{at}/#")
     site.allow(at, "read,write", f"{at}/own/#")
     watcher = site.subscriber(ADMIN, f"{at}/#")
-    client = device(client_id=at, clean=False, will=(f"{at}/own/will", 0))
+    device(client_id=f"{at}-gone", clean=False, will=(f"{at}/own/will", 600)).close()
+    client = device(client_id=at, clean=False)
     client.store(f"{at}/own/retained", retain=True)
     site.connect().store(f"{at}/zz", retain=True)
     assert watcher.topics_until(f"{at}/zz") == [f"{at}/own/retained"]
@@ -222,6 +223,8 @@ def test_a_user_that_is_stored_later_gives_the_services_login_no_role(node, site
     dropped = node.metric("mainstem_mqtt_dropped_total", reason="will")
     site.passwords[at] = node.add_user(at, roles=[at])
     assert last_words(client) == NOT_AUTHORIZED
+    # A clean start makes the will due.
+    site.connect(at, f"{at}-gone")
     node.wait_metric(dropped + 1, "mainstem_mqtt_dropped_total", reason="will")
     assert site.retained(ADMIN, f"{at}/#", f"{at}/zz") == []
     shown = Api(node).get("/mqtt/device", client_id=at)

@@ -96,7 +96,7 @@ impl MqttMetrics {
             Dropped::Delayed => (
                 &self.dropped_delayed,
                 "delayed",
-                "a delayed message is due, but its publisher is removed or banned, or its topic rejects it",
+                "a delayed message is due, but its publisher is removed, is banned or lacks Write, or its topic rejects it",
             ),
             Dropped::Takeover => (
                 &self.dropped_takeover,
