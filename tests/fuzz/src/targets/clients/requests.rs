@@ -94,7 +94,7 @@ const TEMPLATES: &[(ApiKey, &str)] = &[
     (ApiKey::DeleteShareGroupOffsets, "'idle [ 't ]"),
     (ApiKey::ListConfigResources, "v1+ ( 2i8 )"),
     (ApiKey::DescribeTopicPartitions, "[ 't ] 100 -1i8"),
-    (ApiKey::ShareFetch, "'pool 'm 0 500 1 65536 2 2 v2+ 1i8 v2+ 0i8 \
+    (ApiKey::ShareFetch, "'pool 'm 0 40 1 65536 2 2 v2+ 1i8 v2+ 0i8 \
         [ $topic [ 0 [] ] ] [ $topic ( 1 ) ]"),
     (ApiKey::ShareAcknowledge, "'pool 'm v1-1 1 v2+ 2 v2+ 1i8 \
         [ $topic [ 0 [ v1-1 0i64 v1-1 0i64 v2+ 1i64 v2+ 1i64 ( v1-1 1i8 v2+ 4i8 ) ] ] ]"),

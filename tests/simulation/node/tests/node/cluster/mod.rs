@@ -11,6 +11,7 @@ mod placement;
 mod presence;
 mod scenes;
 mod security;
+mod shares;
 mod tier;
 mod transactions;
 mod watch;
