@@ -13,6 +13,7 @@ from test_links_kafka import (  # noqa: F401 pytest collects them here too
     local,
     node,
     numbered,
+    test_a_backlog_of_many_windows_arrives_once_and_in_order_across_a_cut,
     test_a_missing_topic_is_created_only_on_request,
     test_a_record_that_is_too_large_is_skipped_and_the_others_stay_in_order,
     test_a_record_that_the_topic_rejects_blocks_until_it_is_skipped,

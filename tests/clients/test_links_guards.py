@@ -99,6 +99,7 @@ def test_the_unsent_records_of_a_deleted_topic_are_counted(broker, other, cli, k
     assert stored(other, name) == ["new"] * recreates
 
 
+@pytest.mark.long
 def test_a_remote_topic_that_is_recreated_between_two_fetches_is_read_from_its_start(broker, other):
     local, remote = Side(broker.librdkafka()), Side(other.librdkafka())
     old, new = ([b"%s %d" % (age, number) for number in range(count)] for age, count in ((b"old", 30), (b"new", 35)))

@@ -80,6 +80,18 @@ def test_batches_whose_acknowledgements_were_lost_are_stored_once(node, local, r
     assert remote.values("once") == numbered(4)
 
 
+def test_a_backlog_of_many_windows_arrives_once_and_in_order_across_a_cut(node, local, remote):
+    remote.create("backlog")
+    local.create("backlog")
+    values = [number + os.urandom(4000) for number in numbered(4000)]
+    local.write("backlog", values)
+    with linked(node, "backlog", *remote.options, "--out", "backlog", "--from", "earliest") as link:
+        link.wait("it sends", lambda shown: shown["sent"])
+        remote.line.cut()
+        link.wait("all are acknowledged", lambda shown: shown["sent"] == len(values))
+    assert remote.values("backlog") == values
+
+
 def test_committed_records_keep_their_fields_and_are_partitioned_by_key(node, way):
     option, source, target = way
     name = f"fields{option}"
