@@ -12,6 +12,8 @@ const PUBLISH: u8 = 3;
 const PUBACK: u8 = 4;
 /// They publish a millisecond apart, so each one pauses for longer than 100 ms.
 const DEVICES: u32 = 120;
+/// These begin the passes, however slow the machine is.
+const DEVICES_AT_ONCE: usize = 8;
 
 /// Sends one request or burst, and waits for everything that it causes.
 pub(crate) type Step = Box<dyn FnMut()>;
@@ -124,11 +126,15 @@ fn fleet_step(node: &CountedNode, mut consumer: kafka::Connection, topic: String
         1,
         PAYLOAD,
     );
-    let mut offset = 0;
+    let (mut offset, threads) = (0, node.threads);
     Box::new(move || {
-        for device in &mut devices {
+        for (number, device) in devices.iter_mut().enumerate() {
             device.send(&publish);
-            std::thread::sleep(Duration::from_millis(1));
+            if number >= DEVICES_AT_ONCE {
+                std::thread::sleep(Duration::from_millis(1));
+                // A node that falls behind shares its wake-ups even without passes.
+                threads.wait_until_asleep();
+            }
         }
         for device in &mut devices {
             assert_eq!(device.receive().expect("a PUBACK").kind(), PUBACK);

@@ -41,11 +41,30 @@ pub(crate) struct Counts {
 pub(crate) struct CountedNode {
     pub(crate) kafka: SocketAddr,
     pub(crate) mqtt: SocketAddr,
+    pub(crate) threads: Threads,
     child: Child,
     reports: BufReader<ChildStdout>,
     trace: File,
     system_calls: u64,
     _files: (TempDir, NamedTempFile),
+}
+
+/// The threads of the process with this id.
+#[derive(Clone, Copy)]
+pub(crate) struct Threads(u32);
+
+impl Threads {
+    /// Returns once the node has done all that it does for now.
+    pub(crate) fn wait_until_asleep(self) {
+        let is_awake = |thread: std::io::Result<std::fs::DirEntry>| {
+            let stat = thread.and_then(|it| std::fs::read_to_string(it.path().join("stat")));
+            stat.is_ok_and(|stat| !stat.contains(") S "))
+        };
+        let threads = || std::fs::read_dir(format!("/proc/{}/task", self.0));
+        while threads().expect("the node runs").any(is_awake) {
+            std::thread::sleep(Duration::from_micros(200));
+        }
+    }
 }
 
 impl CountedNode {
@@ -75,6 +94,7 @@ impl CountedNode {
         Self {
             kafka: report(&mut reports).parse().expect("an address"),
             mqtt: report(&mut reports).parse().expect("an address"),
+            threads: Threads(report(&mut reports).parse().expect("a process id")),
             child,
             reports,
             trace: trace.reopen().expect("the trace"),
@@ -110,7 +130,7 @@ fn report(reports: &mut impl BufRead) -> String {
     found.expect("the node's report")
 }
 
-/// Reports the node's addresses, and then its allocations for each line of standard input.
+/// Reports the node's addresses and process id, and then its allocations for each line of standard input.
 #[test]
 #[ignore = "the child process of the budget test"]
 fn child() {
@@ -163,5 +183,6 @@ async fn serve(env: Env, data_dir: &str) -> Node {
     node.serve(listeners).expect("its protocols");
     println!("{REPORT}127.0.0.1:{kafka_port}");
     println!("{REPORT}{}", mqtt.expect("an MQTT listener"));
+    println!("{REPORT}{}", std::process::id());
     node
 }
