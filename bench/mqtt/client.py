@@ -18,7 +18,9 @@ NARROW_RECEIVE_BYTES, NARROW_SEGMENT_BYTES = 4096, 1460
 class Client:
     """A connection that has sent CONNECT. `is_narrow` keeps its kernel buffers as small as on a slow link."""
 
-    def __init__(self, port: int, client_id: str, clean: bool = True, is_narrow: bool = False) -> None:
+    def __init__(
+        self, port: int, client_id: str, clean: bool = True, is_narrow: bool = False, login: tuple[str, ...] = ()
+    ) -> None:
         self.socket = socket.socket()
         self.socket.settimeout(LIMIT_S)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -27,8 +29,7 @@ class Client:
             self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, NARROW_SEGMENT_BYTES)
         self.socket.connect(("127.0.0.1", port))
         self.packets = self._packets()
-        head = wire.mqtt_string("MQTT") + struct.pack(">BBH", 4, 2 * clean, wire.KEEP_ALIVE_S)
-        self.socket.sendall(wire.mqtt_packet(0x10, head + wire.mqtt_string(client_id)))
+        self.socket.sendall(wire.mqtt_connect(client_id, *login, clean=clean))
 
     def _packets(self) -> Iterator[tuple[int, bytes]]:
         decoder = wire.MqttPackets()

@@ -8,11 +8,13 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from typing import Any
 
-from ..core import process, targets
+from ..core import process, targets, wire
 from ..core.context import ClientError, Context, say
 from ..core.results import Section
-from ..security.brokers import Node
+from ..mqtt.client import Client, subscribe
+from ..security.brokers import Node, admin_password
 
 LIMIT_S = 120
 CHANGES = 50
@@ -56,7 +58,8 @@ SECTION = Section(
     "CPU-ms for one change of the metadata",
     ("Little metadata", "Much metadata"),
     tuple(KINDS),
-    "One node of a cluster, with security. Much is 5,000 each of topics, ACLs, quotas and bans, and 500 routes.",
+    "One node of a cluster, with security. Much is 5,000 each of topics, ACLs, quotas and bans, and 500 routes. "
+    "Each of those topics has a retained message, and an MQTT subscriber follows all topics.",
 )
 
 
@@ -81,16 +84,17 @@ class Admin:
             self.post(*KINDS[kind](f"{prefix}-{number}"))
 
 
-def fill(node: Node, admin: Admin, count: int) -> None:
+def fill(node: Node, admin: Admin, device: Client, count: int) -> None:
     say(f"adding {count} topics, ACLs, quotas and bans")
     admin.post("acls/add", {"acls": [acl(f"base-{number}") for number in range(count)]})
     admin.repeat("add a route", "base", count // 10)
+    each = count // CONNECTIONS
     for kind in ("set a quota", "add a ban", "create a topic"):
-        each = count // CONNECTIONS
         with ThreadPoolExecutor(CONNECTIONS) as pool:
             shares = [pool.submit(Admin(node).repeat, kind, f"base{n}", each) for n in range(CONNECTIONS)]
         for share in shares:
             share.result()
+    device.publish(((f"base{n}-{m}/state", b"on") for n in range(CONNECTIONS) for m in range(each)), retain=True)
     time.sleep(SETTLE_S)
 
 
@@ -104,12 +108,14 @@ def cpu_ms(node: Node, admin: Admin, kind: str, prefix: str) -> float:
 def measure(context: Context) -> dict[str, dict[str, float]]:
     (port,) = targets.free_ports(1)
     settings = {"cluster.listen": f"127.0.0.1:{port}", "cluster.secret": secrets.token_hex()}
-    node = Node(context, "changes", is_secured=True, overrides=settings)
+    node: Any = Node(context, "changes", is_secured=True, overrides=settings)
     node.start()
     try:
         admin, (little, much) = Admin(node), SECTION.columns
+        device = Client(node.mqtt_port, "device", login=("admin", admin_password(context))).accepted()
+        device.exchange([subscribe("+/alarm", 0)], wire.SUBACK)
         values = {little: {kind: cpu_ms(node, admin, kind, "first") for kind in KINDS}}
-        fill(node, admin, int(MUCH * context.scale))
+        fill(node, admin, device, int(MUCH * context.scale))
         return {**values, much: {kind: cpu_ms(node, admin, kind, "second") for kind in KINDS}}
     finally:
         node.stop()
