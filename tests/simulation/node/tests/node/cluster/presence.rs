@@ -7,7 +7,10 @@ use mainstem_broker::{
     Caller, Protocol,
     mqtt_api::{Paging, Presence, PresenceEvent, Selection},
 };
-use mainstem_broker_core::coordinator::{InternalTopic, KeyValue};
+use mainstem_broker_core::{
+    codec::Writer,
+    coordinator::{InternalTopic, KeyValue},
+};
 use mainstem_log::Read;
 use mainstem_metadata::PRESENCE_TOPIC;
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
@@ -171,27 +174,29 @@ async fn check(node: &Node, devices: &[Device]) -> Result<History, String> {
 }
 
 /// Stores an old event again without a claim, as a former owner would if nothing fenced it.
-async fn plant_stale_event(node: &Node, history: &History) {
+async fn plant_stale_event(node: &Node, devices: &[Device], history: &History) {
     let sessions = InternalTopic::find(node.broker.core(), "__mqtt_sessions").expect("the topic");
-    let (index, mut stale) = (PartitionIndex(0), None);
-    let mut find = |record: mainstem_broker_core::coordinator::ReplayRecord<'_>| {
-        let value = record
-            .value
-            .filter(|_| record.key == [12])
-            .unwrap_or_default();
-        let json = value.windows(8).position(|it| it == b"{\"event\"");
-        let event = json.and_then(|at| serde_json::from_slice::<Presence>(&value[at..]).ok());
-        let last = |it: &Presence| history[&it.clientid].last().map(|last| last.node);
-        if event.is_some_and(|event| last(&event) != Some(event.node)) {
-            stale = Some(Bytes::copy_from_slice(value));
-        }
-    };
-    let read = sessions.read_page((index, Offset::ZERO), &mut find).await;
-    read.expect("readable");
+    // From the history, because compaction may have removed the event itself.
+    let stale = devices.iter().find_map(|device| {
+        let records = history.get(&device.id)?;
+        let last = records.last()?;
+        records.iter().find(|it| {
+            it.node != last.node
+                && it
+                    .keepalive
+                    .is_some_and(|number| device.accepted.contains(&number))
+        })
+    });
+    let stale = stale.expect("a connection at a former owner");
+    // The format, the node, its incarnation and the connection's number.
+    let mut value = Writer::new(1);
+    value.u32(stale.node.cast_unsigned()).varint(1).varint(1);
+    value.raw(&serde_json::to_vec(stale).expect("JSON"));
     let record = KeyValue {
         key: Bytes::from_static(&[12]),
-        value: Some(stale.expect("an event of a former owner")),
+        value: Some(value.finish()),
     };
+    let index = sessions.partition_of(stale.clientid.as_bytes());
     let ticket = sessions.append_anywhere(index, vec![record]).await;
     ticket.expect("a leader").await.expect("stored");
 }
@@ -247,7 +252,7 @@ fn run(seed: u64, plants: bool) -> Result<History, String> {
             }
         };
         if plants {
-            Box::pin(plant_stale_event(&node, &history)).await;
+            Box::pin(plant_stale_event(&node, &devices, &history)).await;
             env.sleep(PATIENCE).await;
         }
         Box::pin(check(&node, &devices)).await
