@@ -96,6 +96,7 @@ SUITE = Suite(
         "fleet-all": FLEET,
         "mqtt-cost": ("mqtt-qos0", "mqtt-qos1", "mqtt-qos2", "mqtt-defaults"),
         "kafka-cost": ("kafka-produce", "kafka-consume", "kafka-defaults"),
+        "share": ("share-1", "share-16"),
         "footprint": tuple(section.name for section in SECTIONS),
     },
     tables=tables,

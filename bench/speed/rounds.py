@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ..core import machine
 from ..core.context import Context, say
-from . import fleet, kafka, logins
+from . import fleet, kafka, logins, share
 from .apache import SharedKafka
 from .brokers import BRIDGED, BRIDGED_TLS, BRIDGED_ZSTD, KAFKA, Setup, Target, Values, binary_of, is_available, running
 from .rows import ROWS, Row
@@ -54,7 +54,8 @@ class Runner:
         if setup != KAFKA:
             return stack.enter_context(running(self.context, setup, binary, self.seconds))
         target = Target(self.context, [self.kafka.node()], seconds=self.seconds)
-        kafka.warm_up(target, self.kafka.warm_up_s(setup.kind) * self.context.scale)
+        load, warm_up = ("share", share.warm_up) if row.name.startswith("share") else (setup.kind, kafka.warm_up)
+        warm_up(target, self.kafka.warm_up_s(load) * self.context.scale)
         return target
 
     def measure(self, row: Row) -> None:

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from . import fleet, history, kafka, logins, mqtt, readings
+from . import fleet, history, kafka, logins, mqtt, readings, share
 from .brokers import (
     BRIDGED,
     BRIDGED_CLUSTER,
@@ -197,6 +197,16 @@ ROWS = (
         (Figure("Kafka produce, one 100 B record per request", "cpu_us", "CPU-µs per request", 0.15),),
     ),
     Row("kafka-defaults", kafka.produce, MAINSTEM_DEFAULT, KAFKA, per_gb("Kafka produce, default settings", None)),
+    *(
+        Row(
+            f"share-{count}",
+            share.Workers(count),
+            MAINSTEM,
+            KAFKA,
+            (Figure(f"Kafka share group, {title}", "cpu_us", "CPU-µs per record", 0.5),),
+        )
+        for count, title in ((1, "one worker"), (16, "16 workers"))
+    ),
     Row(
         "cluster-mqtt",
         mqtt.across_nodes,

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from harness import operations, share_workers
+
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 LIMIT_S = 120
 READINGS = 17_518
@@ -86,3 +88,13 @@ def test_the_readme_names_every_example():
     text = (EXAMPLES / "README.md").read_text()
     scripts = {path.name for path in EXAMPLES.glob("*.py")} - {"readings.py"}
     assert not [name for name in scripts if name not in text]
+
+
+def test_the_workers_do_each_job_once_and_give_up_the_malformed_one(broker):
+    operations.run("group", "config", "thumbnails", "share.auto.offset.reset=earliest", *operations.at(broker))
+    assert run("job_queue.py", "publish", "--port", str(broker.mqtt_port), "--count", "60") == [{"published": 60}]
+    workers = run("job_queue.py", "work", "--bootstrap", broker.bootstrap, "--idle", "5")
+    assert sum(worker["done"] for worker in workers) == 59
+    assert sum(worker["sum"] for worker in workers) == sum(range(60)) - 13
+    assert sorted(attempt for worker in workers for attempt in worker["failed_attempts"]) == [1, 2, 3, 4, 5]
+    assert share_workers.lag([broker], "thumbnails") == 0

@@ -29,6 +29,9 @@ SINGLE = {
     # So that a heartbeat is answered with the target of its own epoch, whenever it comes.
     "group.consumer.assignment.interval.ms": "0",
     "group.consumer.assignor.offload.enable": "false",
+    "group.share.assignment.interval.ms": "0",
+    "group.share.assignor.offload.enable": "false",
+    "share.coordinator.state.topic.num.partitions": "1",
 }
 
 

@@ -18,7 +18,7 @@ KEYS = (
     "batch_index", "node_id", "broker_id", "api_key", "base_offset", "topic_id", "user", "entity", "entity_type",
 )  # fmt: skip
 # Text for people: recorded, since it explains Kafka's answer, but not compared.
-PROSE = ("error_message", "batch_index_error_message")
+PROSE = ("error_message", "batch_index_error_message", "acknowledge_error_message")
 # Values that differ from run to run. Only whether there is one is compared.
 CHOSEN = ("port", "cluster_id", "session_id", "producer_id", "log_append_time_ms", "documentation")
 RANDOM = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")

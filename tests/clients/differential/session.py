@@ -3,6 +3,7 @@
 import socket
 import struct
 from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 
 from harness.wait import until
@@ -29,14 +30,15 @@ def request(text: str) -> Codec:
 
 
 class Pending(NamedTuple):
-    """A request in flight, on a connection of its own."""
+    """A request in flight. Its connection is closed after the response, unless it is `kept`."""
 
     codec: Codec
     connection: socket.socket
+    kept: bool = False
 
     def response(self) -> Message | str:
         """The response, or what happened instead."""
-        with self.connection, self.connection.makefile("rb") as stream:
+        with nullcontext() if self.kept else self.connection, self.connection.makefile("rb") as stream:
             try:
                 prefix = stream.read(4)
             except ConnectionResetError:
@@ -59,18 +61,22 @@ class Session:
         self.answers: dict[str, Any] = {}
         self.aliases: dict[Any, str] = {}
 
+    def connect(self) -> socket.socket:
+        return socket.create_connection(("127.0.0.1", self.port), LIMIT_S)
+
     def send(
         self, what: str, /, client_id: str | bytes | None = CLIENT_ID, cut: int | None = None, **fields: Any
     ) -> Pending:
-        """Sends a request, or its first `cut` bytes as a whole frame, and does not wait."""
+        """Sends a request, or its first `cut` bytes as a whole frame, and does not wait. `on=` gives a connection."""
+        kept = fields.pop("on", None)
         codec = request(what)
         frames = [codec.request(1, client_id, fields)[:cut]]
         if fields.get("acks") == 0:
             # The answer to this one shows that the first has none.
             frames.append(Codec("ApiVersions", 0).request(2, client_id, {}))
-        connection = socket.create_connection(("127.0.0.1", self.port), LIMIT_S)
+        connection = kept or self.connect()
         connection.sendall(b"".join(struct.pack(">i", len(frame)) + frame for frame in frames))
-        return Pending(codec, connection)
+        return Pending(codec, connection, bool(kept))
 
     def call(self, what: str, /, **fields: Any) -> Message:
         """A request that is no case: it prepares one."""

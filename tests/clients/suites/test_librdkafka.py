@@ -1,4 +1,4 @@
-"""librdkafka's own tests against three nodes, once with each group protocol.
+"""librdkafka's own tests against three nodes, once with each group protocol, and those of share groups.
 
 LIBRDKAFKA_TESTS=0030,0081_admin/do_test_ListOffsets  runs the tests whose names begin so, even if they are left out.
 LIBRDKAFKA_BROKER=kafka  runs them against Apache Kafka. Without LIBRDKAFKA_TESTS it runs the tests in
@@ -20,7 +20,7 @@ from suites.librdkafka.clusters import Setup
 from suites.librdkafka.runner import Runner, jobs
 
 SOFTWARE = f"librdkafka {build.VERSION}"
-CHECKS = "[Its own tests](#librdkafkas-tests) that use a broker, on three nodes, with each group protocol"
+CHECKS = "[Its own tests](#librdkafkas-tests) that use a broker, on three nodes, with each type of group"
 
 SELECTED = tuple(filter(None, os.environ.get("LIBRDKAFKA_TESTS", "").split(",")))
 BROKER = os.environ.get("LIBRDKAFKA_BROKER", "mainstem")
@@ -60,24 +60,28 @@ def setup_of(job):
     return SETUPS.get(job.subtest) or SETUPS.get(job.number, usual)
 
 
+def protocols_of(test):
+    return ("share",) if "_share_" in test else ("classic", "consumer")
+
+
 def left_out(protocol):
     """Test name -> its section of left_out.toml."""
     return {
         name: section
         for section, tests in LEFT_OUT.items()
         for name, entry in tests.items()
-        if entry.get("protocol", protocol) == protocol
+        if entry.get("protocol", protocol) == protocol and protocol in protocols_of(name)
     }
 
 
 def expectations(every_job, protocol):
     """Test name -> how it must end, for the tests to run."""
-    names = [name for job in every_job for name in job.tests]
+    names = [name for job in every_job for name in job.tests if protocol in protocols_of(name)]
     omitted = left_out(protocol)
     assert omitted.keys() <= set(names), "left_out.toml names unknown tests"
     if SELECTED:
         selected = [name for name in names if name.startswith(SELECTED)]
-        assert selected, "LIBRDKAFKA_TESTS matches no test"
+        assert any(name.startswith(SELECTED) for job in every_job for name in job.tests), "no such LIBRDKAFKA_TESTS"
         return {name: "skipped" if omitted.get(name) == "skips_itself" else "passed" for name in selected}
     if BROKER == "kafka":
         return {name: ON_KAFKA[section] for name, section in omitted.items() if section in ON_KAFKA}
@@ -122,7 +126,7 @@ def closed_port():
         yield
 
 
-@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+@pytest.mark.parametrize("protocol", ["classic", "consumer", "share"])
 def test_librdkafka_passes_its_own_tests(request, source, summary, protocol):
     directory = request.session.directory / f"librdkafka-{protocol}"
     expected = expectations(jobs(source), protocol)
@@ -131,7 +135,7 @@ def test_librdkafka_passes_its_own_tests(request, source, summary, protocol):
 
     outcomes = {}
     for attempt in range(1 + REPEATS_MAX):
-        runner = Runner(source, directory / str(attempt), protocol)
+        runner = Runner(source, directory / str(attempt), "consumer" if protocol == "share" else protocol)
         for wave in waves(chosen):
             outcomes |= {name: outcome for name, outcome in run_all(runner, wave).items() if name in expected}
         unexpected = {name for name, outcome in outcomes.items() if outcome.state != expected[name]}

@@ -322,6 +322,31 @@ def test_transactions(cluster, kafka, topic):
     assert described()["TransactionState"] != "Ongoing"
 
 
+def test_share_groups(cluster, kafka, topic):
+    group = ("--group", "workers")
+    sent = fill(cluster, topic, 10)
+    kafka("configs", "--alter", *group, "--add-config", "share.auto.offset.reset=earliest")
+
+    def work(count):
+        reading = ("--topic", topic, *group, "--max-messages", count, "--timeout-ms", 60_000)
+        return sorted(kafka("console-share-consumer", *reading).lines)
+
+    def positions():
+        return [(row["START-OFFSET"], row["LAG"]) for row in kafka("share-groups", "--describe", *group).table]
+
+    assert work(30) == sorted(sent)
+    eventually(positions, lambda rows: rows == [("10", "0")] * 3)
+    assert "workers" in kafka("share-groups", "--list").lines
+    assert {"GROUP": "workers", "TYPE": "Share", "PROTOCOL": "share"} in kafka("groups", "--list").table
+    eventually(lambda: kafka("share-groups", "--describe", *group, "--state").out, lambda out: "Empty" in out)
+    kafka("share-groups", "--reset-offsets", *group, "--topic", topic, "--to-earliest", "--execute")
+    assert positions() == [("0", "10")] * 3
+    assert work(30) == sorted(sent)
+    assert "Successful" in kafka("share-groups", "--delete-offsets", *group, "--topic", topic).out
+    assert "was successful" in kafka("share-groups", "--delete", *group).out
+    assert "workers" not in kafka("share-groups", "--list").lines
+
+
 # === the cluster ===
 
 
@@ -331,17 +356,17 @@ def test_cluster_and_broker_api_versions(cluster, kafka):
     assert endpoints == {str(number): node.bootstrap for number, node in cluster.nodes.items()}
     assert "stop it first" in kafka.fails("cluster", "unregister", "--id", 2)
     versions = kafka("broker-api-versions").out
-    for api in ("Produce(0): 0 to 13 [usable: 13]", "Fetch(1): 4 to 18 [usable: 18]", "ShareFetch(78): UNSUPPORTED"):
+    for api in ("Produce(0): 0 to 13 [usable: 13]", "Fetch(1): 4 to 18 [usable: 18]", "ShareFetch(78): 1 to 2"):
         assert versions.count(api) == 3
 
 
 def test_features(kafka):
     levels = dict(re.findall(r"Feature: (\S+).*FinalizedVersionLevel: (\S+)", kafka("features", "describe").out))
     assert levels.pop("metadata.version") == "4.0-IV3"
-    assert levels == {"group.version": "1", "mainstem.version": "3", "transaction.version": "2"}
+    assert levels == {"group.version": "1", "mainstem.version": "3", "share.version": "1", "transaction.version": "2"}
     assert "was upgraded to 2" in kafka("features", "upgrade", "--feature", "transaction.version=2").out
     assert "never downgrades" in kafka.fails("features", "disable", "--feature", "transaction.version")
-    assert "does not have this feature" in kafka.fails("features", "upgrade", "--feature", "share.version=1")
+    assert "does not have this feature" in kafka.fails("features", "upgrade", "--feature", "streams.version=1")
 
 
 def test_metadata_quorum(cluster, kafka):
@@ -421,17 +446,14 @@ def test_reassign_partitions(cluster, kafka):
 # === what Mainstem does not have ===
 
 
-def test_tools_of_missing_features_say_so(cluster, kafka, topic):
+def test_tools_of_missing_features_say_so(kafka):
     voter = ("--controller-id", 3, "--controller-directory-id", "AAAAAAAAAAAAAAAAAAAAAg")
     calls = {
         "REMOVE_RAFT_VOTER": ("metadata-quorum", "remove-controller", *voter),
-        "SHARE_GROUP_DESCRIBE": ("share-groups", "--describe", "--group", "g", "--state"),
         "STREAMS_GROUP_DESCRIBE": ("streams-groups", "--describe", "--group", "g", "--state"),
     }
     for api, call in calls.items():
         assert f"does not support {api}" in kafka.attempt(*call).text
-    shared = kafka.attempt("console-share-consumer", "--topic", topic, "--timeout-ms", 15_000)
-    assert "does not support SHARE_GROUP_HEARTBEAT" in shared.text
     metrics = ("--alter", "--name", "m", "--interval", 1000)
     assert "unsupported config resource type 16" in kafka.fails("client-metrics", *metrics)
     assert kafka("client-metrics", "--list").lines == []

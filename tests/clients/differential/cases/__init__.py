@@ -19,12 +19,15 @@ from . import (
     produce,
     reads,
     security,
+    share_groups,
+    share_records,
     topics,
     transactions,
 )
 
 MODULES = (
     cluster, produce, reads, groups, offsets, topics, configs, security, transactions, isolation, operating, consumers,
+    share_groups, share_records,
 )  # fmt: skip
 SCENARIOS: dict[str, Callable[[Session], None]] = {
     name: function

@@ -1,4 +1,4 @@
-"""Builds librdkafka and its tests from the crate `rdkafka-sys`, which contains both."""
+"""Builds librdkafka and its tests from Confluent's npm package of its JavaScript client, which contains both."""
 
 import hashlib
 import os
@@ -10,9 +10,9 @@ from pathlib import Path
 from harness.process import CLIENTS
 from suites.install import stamped
 
-VERSION = "2.12.1"
-CRATE_VERSION = f"4.10.0+{VERSION}"
-CRATE_SHA256 = "e234cf318915c1059d4921ef7f75616b5219b10b46e9f3a511a15eb4b56a3f77"
+VERSION = "2.15.1"
+PACKAGE = "@confluentinc/kafka-javascript@1.10.1"
+PACKAGE_SHA256 = "ada7d703bb1d3237e2292bfabf438d663b6160c9f1ac2a2406b5dc4257c81b66"
 JARS = CLIENTS / "java" / "jars"
 # Without RapidJSON the build succeeds, but the test of transactional consumers skips itself.
 PACKAGES = {"zlib.h": "zlib1g-dev", "openssl/ssl.h": "libssl-dev", "rapidjson/schema.h": "rapidjson-dev"}
@@ -30,9 +30,9 @@ def installed() -> Path:
 
 def build(directory: Path) -> None:
     install_packages()
-    with tarfile.open(fetch(directory)) as crate:
-        crate.extractall(directory, filter="data")
-    source = (directory / f"rdkafka-sys-{CRATE_VERSION}" / "librdkafka").rename(directory / "librdkafka")
+    with tarfile.open(fetch(directory)) as package:
+        package.extractall(directory, filter="data")
+    source = (directory / "package" / "deps" / "librdkafka").rename(directory / "librdkafka")
     programs = ["TransactionProducerCli.java", "IncrementalRebalanceCli.java"]
     for command in (
         ["./configure", *CONFIGURE],
@@ -44,14 +44,12 @@ def build(directory: Path) -> None:
 
 
 def fetch(directory: Path) -> Path:
-    """Returns the verified archive in Cargo's cache. `cargo info` downloads a crate without its dependencies."""
-    command = ["cargo", "info", "--quiet", "--registry", "crates-io", f"rdkafka-sys@{CRATE_VERSION}"]
-    subprocess.run(command, cwd=directory, stdout=subprocess.DEVNULL, check=True)
-    home = Path(os.environ.get("CARGO_HOME") or Path.home() / ".cargo")
-    for archive in home.glob(f"registry/cache/*/rdkafka-sys-{CRATE_VERSION}.crate"):
-        if hashlib.sha256(archive.read_bytes()).hexdigest() == CRATE_SHA256:
-            return archive
-    raise RuntimeError(f"{home} has no rdkafka-sys {CRATE_VERSION} with the SHA-256 checksum {CRATE_SHA256}")
+    """Returns the verified archive. `npm pack` downloads a package without its dependencies, and runs nothing of it."""
+    subprocess.run(["npm", "pack", "--silent", PACKAGE], cwd=directory, stdout=subprocess.DEVNULL, check=True)
+    (archive,) = directory.glob("*.tgz")
+    if hashlib.sha256(archive.read_bytes()).hexdigest() != PACKAGE_SHA256:
+        raise RuntimeError(f"{archive} does not have the SHA-256 checksum {PACKAGE_SHA256}")
+    return archive
 
 
 def install_packages() -> None:

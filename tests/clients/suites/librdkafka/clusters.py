@@ -19,8 +19,14 @@ from .build import JARS
 Settings = dict[str, str]
 
 CLUSTER_ID = "bGlicmRrYWZrYS10ZXN0cw"
-COMMON = {"num.partitions": "4", "default.replication.factor": "3", "connections.max.reauth.ms": "10000"}
-KAFKA_REPLICAS = [f"{of}.replication.factor" for of in ("default", "offsets.topic", "transaction.state.log")]
+COMMON = {
+    "num.partitions": "4",
+    "default.replication.factor": "3",
+    "connections.max.reauth.ms": "10000",
+    "group.share.min.record.lock.duration.ms": "1000",
+}
+INTERNAL_TOPICS = ("offsets.topic", "transaction.state.log", "share.coordinator.state.topic")
+KAFKA_REPLICAS = [f"{of}.replication.factor" for of in ("default", *INTERNAL_TOPICS)]
 
 
 @dataclass(frozen=True)
@@ -95,6 +101,7 @@ def kafka(directory: Path, setup: Setup) -> Iterator[Settings]:
         settings = setup.settings() | {
             **dict.fromkeys(KAFKA_REPLICAS, str(len(nodes))),
             "transaction.state.log.min.isr": "1",
+            "share.coordinator.state.topic.min.isr": "1",
             "listeners": f"PLAINTEXT://{plain},SASL://{sasl},CONTROLLER://{controller}",
             "advertised.listeners": f"PLAINTEXT://{plain},SASL://{sasl}",
             "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,SASL:SASL_PLAINTEXT,CONTROLLER:SASL_PLAINTEXT",
