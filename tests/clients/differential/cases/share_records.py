@@ -154,7 +154,7 @@ def share_fetch_limits(k: Session) -> None:
         a.call(ACKNOWLEDGE, ack(1, 119, ACCEPT))
         a.ask(f"{FETCH}: the first record holds the window", max_wait_ms=BRIEF_MS)
         a.call(ACKNOWLEDGE, ack(0, 0, ACCEPT))
-        a.ask(f"{FETCH}: the window has moved", only=NO_RECORDS)
+        a.ask(f"{FETCH}: the window has moved", only=NO_RECORDS, max_wait_ms=1000)
 
 
 def share_delivery_limit(k: Session) -> None:
