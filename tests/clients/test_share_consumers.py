@@ -8,12 +8,12 @@ from types import SimpleNamespace
 import pytest
 from confluent_kafka import AcknowledgeType, KafkaError, KafkaException
 
+from differential.cases.shapes import GROUP, named, pairs
 from differential.cases.share_member import acknowledging, joining
-from harness import tier, transactional
+from harness import operations, tier, transactional
 from harness.device import Device
 from harness.gateways import Gateways
-from harness.kafka_connection import KafkaConnection, create_topic, errors
-from harness.operations import ask
+from harness.kafka_connection import KafkaConnection, create_topic, errors, values
 from harness.share_workers import LIMIT_S, SHORT, Consumer, Pool, configure, lag
 from harness.wait import until
 
@@ -92,6 +92,30 @@ def test_a_group_starts_at_the_end_and_gets_what_devices_publish(broker):
         assert device.publish("doors/front", b"open") == 0
         assert [(message.key(), message.value()) for message in consumer.accept(1)] == [(b"front", b"open")]
     device.stop()
+
+
+@pytest.mark.long
+def test_a_lagging_leader_starts_a_group_with_its_latest_configs(make_cluster, end_cluster):
+    cluster = make_cluster("share-lagging", 3, relayed=True)
+    controller = cluster.nodes[cluster.controller()]
+    leader = next(node for node in cluster.brokers() if node is not controller)
+    operations.create(controller, "jobs", [leader.number])
+    producer = transactional.Librdkafka(cluster.bootstrap, "jobs")
+    for value, end in (("aborted", producer.abort), ("committed", producer.commit)):
+        producer.write("jobs", [(0, value)])
+        end()
+    transactional.expect(cluster.bootstrap, "jobs", 1, [(0, "committed")])
+    (topic,) = values(operations.call(leader, "Metadata v12", topics=named("jobs")), "topic_id")
+    configs = pairs({"share.auto.offset.reset": "earliest", "share.isolation.level": "read_committed"})
+    resources = [{"resource_type": GROUP, "resource_name": "g", "configs": configs}]
+    fields = {"group_id": "g", "member_id": "a", "max_records": 10, "max_wait_ms": 15_000, **acknowledging(topic)}
+    cluster.delay(0.2, 0.2)
+    with KafkaConnection(leader.ports["kafka"]) as connection:
+        assert not errors(operations.call(controller, "IncrementalAlterConfigs v1", resources=resources))
+        response = connection.call("ShareFetch v2", **fields)
+    assert list(values(response, "acquired_records")) == [[{"first_offset": 2, "last_offset": 2, "delivery_count": 1}]]
+    cluster.delay(0.0, 0.0)
+    end_cluster(cluster)
 
 
 @pytest.mark.parametrize("client", ["librdkafka", pytest.param("java", marks=pytest.mark.long)])
@@ -193,10 +217,10 @@ def test_a_restored_group_goes_on_where_it_was(make_broker, make_store):
     node, url = make_broker("share-source", SHORT), f"file://{make_store('share-backup').root}"
     name = queue(node, 6, {"share.delivery.count.limit": "10"})
     left = finish_some(node, name)
-    ask(node, "backup", "--to", url)
+    operations.ask(node, "backup", "--to", url)
     node.stop()
     restored = make_broker("share-restored", SHORT)
-    ask(restored, "restore", "--from", url)
+    operations.ask(restored, "restore", "--from", url)
     tier.produce(restored, name, [b"after the gap"])
     with Consumer(restored, name) as consumer:
         *old, new = consumer.accept(4)

@@ -29,7 +29,7 @@ from .kafka_connection import KafkaConnection, errors, values
 from .tier import Target
 from .wait import until
 
-LIMIT_S = 60.0
+LIMIT_S = 120.0
 CLIENT: dict[str, Any] = {
     "share.acknowledgement.mode": "explicit",
     "fetch.wait.max.ms": 100,

@@ -18,8 +18,8 @@ from .clusters import Settings
 KAFKA_VERSION = "4.3.1"
 LIMIT_S = 720.0
 # Each subtest of these gets a process: 0081 covers every admin API and would end at its first failure, and
-# 0113 takes 11 minutes in one piece.
-SPLIT = {"0081", "0113"}
+# 0113 and 0174 each take over 10 minutes in one piece.
+SPLIT = {"0081", "0113", "0174"}
 # The runner reports a test that returns at once, as quick mode makes some do, as passed.
 SHORTEST_TEST_S = 0.01
 TOOLS = {
