@@ -123,7 +123,7 @@ def test_offsets_are_reset_and_deleted(cluster, gateway):
     assert work(gateway, "moved") == list(range(COUNT))
 
 
-@pytest.mark.parametrize("has_records", [True, False])
+@pytest.mark.parametrize("has_records", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_a_restored_group_continues_across_the_gap(cluster, gateway, make_cluster, end_cluster, tmp_path, has_records):
     name = f"kept-{has_records}"
     queue(cluster, gateway, name)
