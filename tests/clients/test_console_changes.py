@@ -12,6 +12,8 @@ from playwright.sync_api import expect
 from harness.admin_wire import BROKER, TOPIC, Wire
 from harness.api import Api, commit, committed, values
 from harness.browser import NARROW, cell
+from harness.kafka_connection import errors
+from harness.operations import call
 from harness.secured import ADMIN, basic
 from harness.wait import until
 
@@ -117,6 +119,23 @@ def test_a_group_loses_offsets_and_is_deleted(console, broker):
     finish(console, "Delete")
     expect(console.main.get_by_role("heading", level=1)).to_have_text("Consumer groups")
     assert Api(broker).get_status("/groups/show", id="billing") == 404
+
+
+@pytest.mark.long
+def test_a_share_group_shows_its_lag_and_loses_its_offsets(console, broker):
+    Api(broker).post("/records/produce", topic="jobs", records=FIVE)
+    start = [{"topic_name": "jobs", "partitions": [{"partition_index": 0, "start_offset": 3}]}]
+    assert not errors(call(broker, "AlterShareGroupOffsets v0", group_id="workers", topics=start))
+    console.open("/groups/show", id="workers")
+    expect(cell(console.rows("Offsets"), "First unfinished")).to_have_text("3")
+    expect(cell(console.rows("Offsets"), "Lag")).to_have_text("2")
+    expect(console.main).to_contain_text("share.delivery.count.limit")
+    expect(console.main).not_to_contain_text("consumer.session.timeout.ms")
+    look(console, "share-group")
+    console.press("Delete offsets")
+    console.submit("Preview", {"Topic": "jobs"})
+    finish(console, "Delete")
+    assert Api(broker).get("/groups/offsets", id="workers")["items"] == []
 
 
 def test_a_broker_config_and_a_quota_are_set(console, broker):

@@ -342,6 +342,37 @@ def test_groups_and_offsets_are_filtered_by_group_and_by_topic(admin, user):
     assert "group-hidden" in values(user.call("ListGroups v5"), "group_id")
 
 
+def test_members_and_offsets_of_a_share_group_need_rights_to_its_topics(admin, user):
+    def starts(offset):
+        partitions = [{"partition_index": 0, "start_offset": offset}]
+        return {"group_id": "pool", "topics": [{"topic_name": name, "partitions": partitions} for name in expected]}
+
+    def offsets(who, topics=None):
+        response = who.call("DescribeShareGroupOffsets v1", groups=[{"group_id": "pool", "topics": topics}])
+        found = zip(values(response, "topic_name"), values(response, "start_offset"), strict=True)
+        return errors(response), dict(found)
+
+    def by_topic(response):
+        return {topic["topic_name"]: errors(topic) for topic in response["responses"]}
+
+    expected = {"pool-seen": set(), "pool-hidden": {TOPIC_DENIED}}
+    for name in expected:
+        create_topic(admin, name)
+    assert not errors(admin.call("AlterShareGroupOffsets v0", **starts(7)))
+    user.allow(ALL, GROUP, "pool")
+    user.allow(READ, TOPIC, "pool-seen")
+    assert by_topic(user.call("AlterShareGroupOffsets v0", **starts(8))) == expected
+    assert offsets(user) == (set(), {"pool-seen": 8})
+    assert offsets(user, [{"topic_name": "pool-hidden", "partitions": [0]}]) == ({TOPIC_DENIED}, {"pool-hidden": -1})
+    both = [{"topic_name": name} for name in expected]
+    assert by_topic(user.call("DeleteShareGroupOffsets v0", group_id="pool", topics=both)) == expected
+    assert offsets(admin) == (set(), {"pool-hidden": 7})
+    member = {"group_id": "pool", "member_id": "m", "subscribed_topic_names": list(expected)}
+    assert errors(user.call("ShareGroupHeartbeat v1", **member)) == {TOPIC_DENIED}
+    assert not errors(admin.call("ShareGroupHeartbeat v1", **member))
+    assert errors(user.call("ShareGroupDescribe v1", group_ids=["pool"])) == {TOPIC_DENIED}
+
+
 def test_write_on_any_topic_allows_idempotence_but_no_transaction(user):
     user.allow(WRITE, TOPIC, "idempotent")
     assert not errors(user.call("InitProducerId v4", transactional_id=None))

@@ -1,6 +1,6 @@
 import { change, session } from "../../api/client";
 import { useListing, useRead } from "../../api/hooks";
-import type { Item } from "../../api/types";
+import type { Group, Item } from "../../api/types";
 import { count, plural } from "../../lib/format";
 import { link, type Place } from "../../lib/router";
 import { ConfigTable } from "../../ui/configs";
@@ -73,14 +73,14 @@ function Members({ id }: { id: string }) {
   );
 }
 
-function Configs({ id }: { id: string }) {
+function Configs({ group: { id, group_type } }: { group: Group }) {
   const { data: configs, error } = useRead("/groups/configs", { id });
   return (
     <Card title="Configs">
       <Failure error={error} isStale={!!configs} />
       {configs && (
         <ConfigTable
-          configs={configs}
+          configs={configs.filter((config) => config.name.startsWith(`${group_type}.`))}
           own="group"
           alter={(edit) => change("/groups/configs/alter", { ...edit, name: id })}
         />
@@ -121,7 +121,7 @@ export function GroupPage({ query }: Place) {
           )}
           <Offsets id={id} isShare={group.group_type === "share"} />
           <Members id={id} />
-          {group.group_type !== "classic" && <Configs id={id} />}
+          {group.group_type !== "classic" && <Configs group={group} />}
         </>
       )}
     </>

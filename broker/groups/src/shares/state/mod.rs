@@ -18,7 +18,7 @@ use mainstem_broker_core::{
     Core, ErrorCode,
     calls::{Endpoint, Incoming, Reply, malformed, stopping},
     coordinator::{InternalTopic, follow_leadership},
-    share::{STATE_TOPIC, Snapshot, count},
+    share::{STATE_TOPIC, Snapshot},
     topics::configs::share::has_share_groups,
 };
 use mainstem_peers::Service;
@@ -57,7 +57,7 @@ pub struct ShareOffset {
     pub start: Offset,
     /// No record at or above it is done.
     pub next: Offset,
-    /// How many records below `next` are not done.
+    /// How many records below `next` are not done, and still in the partition.
     pub pending: u64,
 }
 
@@ -90,15 +90,22 @@ impl ShareStates {
     pub async fn read(&self, group: &str) -> Result<Vec<ShareOffset>, ErrorCode> {
         let states = self.call_if_any(group, Request::Read).await?;
         let image = self.0.core.image();
-        let states = states.into_iter();
-        let offset = |(partition, state): (PartitionId, Snapshot)| ShareOffset {
-            partition,
-            start: state.start(),
-            next: state.next,
-            pending: (state.pending.iter().map(|it| count(&it.offsets) as u64)).sum(),
+        let offset = |(partition, state): (PartitionId, Snapshot)| {
+            // Retention may have deleted records since a leader has stored the state.
+            let log_start = image.partition(partition)?.log_start;
+            let kept = state
+                .pending
+                .iter()
+                .map(|it| it.offsets.start.max(log_start)..it.offsets.end);
+            let counts = kept.map(|offsets| image.count_offsets(partition, offsets));
+            Some(ShareOffset {
+                partition,
+                start: state.start(),
+                next: state.next,
+                pending: counts.map(i64::unsigned_abs).sum(),
+            })
         };
-        let known = states.filter(|(id, _)| image.partition(*id).is_some());
-        Ok(known.map(offset).collect())
+        Ok(states.into_iter().filter_map(offset).collect())
     }
 
     /// Sets start offsets, and forgets what was in flight. The leaders read the state again.
