@@ -18,7 +18,7 @@ pub use crate::{
     },
     shares::{
         Acknowledgement, ShareCall, ShareConnection, ShareLimits, ShareOffset, ShareOutcome,
-        ShareRecord, ShareRequest, ShareResponse, ShareSession, ShareStates, Shares,
+        ShareRequest, ShareResponse, ShareSession, ShareStates, Shares,
     },
     transactions::{
         CommitSpans, Commits, DescribedTransaction, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES,

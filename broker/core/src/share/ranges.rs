@@ -187,16 +187,20 @@ impl Ledger {
         rest.is_empty()
     }
 
-    /// The acquired records whose member and deadline `select` accepts.
+    /// The acquired records among `offsets` whose member and deadline `select` accepts.
     pub fn locks(
         &self,
         id: PartitionId,
+        offsets: &Range<Offset>,
         select: impl Fn(MemberId, Duration) -> bool,
     ) -> Vec<Range<Offset>> {
+        let (mut rest, mut selected) = (offsets.clone(), Vec::new());
         let partition = self.partitions.get(&id);
-        let all = partition.into_iter().flat_map(|it| it.acquired.iter());
-        let selected = all.filter(|(_, it)| select(it.member, it.deadline));
-        selected.map(|(offsets, _)| offsets).collect()
+        while let Some((found, acquired)) = partition.and_then(|it| it.acquired.first_in(&rest)) {
+            rest.start = found.end;
+            selected.extend(select(acquired.member, acquired.deadline).then_some(found));
+        }
+        selected
     }
 
     /// When the first lock expires; [`Duration::MAX`] if none does.

@@ -133,7 +133,7 @@ fn a_renewed_lock_outlasts_its_neighbours() {
     ledger.settle_range(P, &offsets(0, 10), until(1));
     ledger.settle_range(P, &offsets(4, 5), until(2));
     assert_eq!(ledger.deadline(), Duration::from_secs(1));
-    let expired = ledger.locks(P, |_, deadline| deadline.as_secs() <= 1);
+    let expired = ledger.locks(P, &offsets(0, 99), |_, deadline| deadline.as_secs() <= 1);
     assert_eq!(expired, [offsets(0, 4), offsets(5, 10)]);
     assert!(ledger.holds_range(P, &offsets(0, 10), A));
     assert!(!ledger.holds_range(P, &offsets(0, 11), A));

@@ -6,6 +6,7 @@ use mainstem_broker_core::{ErrorCode, FetchPartition, rights::Resource};
 use mainstem_log::Chunk;
 use mainstem_metadata::security::Operation;
 use mainstem_record::{LeaderEpoch, Offset, PartitionId};
+use tokio::sync::Notify;
 
 use super::{
     ShareLimits, ShareOutcome,
@@ -56,7 +57,24 @@ impl Sources {
         })
     }
 
-    async fn woken(&self) {
+    fn pass_on(&self) {
+        for (source, partition) in &self.all {
+            partition.pass_on(source, self.locks_max);
+        }
+    }
+
+    /// Waits for a change. `awaited` is the number of bytes that the fetch has not found.
+    async fn woken(&self, awaited: Option<usize>) {
+        // What is too little for this fetch may do for the next one, so this one leaves the queue.
+        if let Some(bytes_min) = awaited.filter(|_| self.have(1)) {
+            let own = Arc::new(Notify::new());
+            let _subscriptions: Vec<_> = self.all.iter().map(|it| it.0.subscribe(&own)).collect();
+            self.pass_on();
+            if !self.have(bytes_min) {
+                own.notified().await;
+            }
+            return;
+        }
         let all = self.all.iter();
         let mut all: Vec<_> = all.map(|it| Box::pin(it.1.wake.notified())).collect();
         poll_fn(|context| {
@@ -74,9 +92,7 @@ impl Sources {
 
 impl Drop for Sources {
     fn drop(&mut self) {
-        for (source, partition) in &self.all {
-            partition.pass_on(source, self.locks_max);
-        }
+        self.pass_on();
     }
 }
 
@@ -95,25 +111,24 @@ impl Turn<'_> {
             // Again after each wait, which a right or the leadership may not have outlasted.
             let count = wanted.len();
             self.look_up(&mut wanted, &mut sources);
-            is_last |= wanted.is_empty() || (deadline.is_some() && wanted.len() < count);
+            is_last |= wanted.is_empty() || (self.has_waited && wanted.len() < count);
+            let is_short = !is_last && bytes_min > 1 && !sources.have(bytes_min);
             let is_answered = match limits.records_max > 0 {
-                true if is_last || bytes_min <= 1 || sources.have(bytes_min) => {
-                    self.acquire(&sources, limits).await
-                }
-                true => false,
+                true => !is_short && self.acquire(&sources, limits).await,
                 false => sources.have(bytes_min),
             };
             if is_answered || is_last {
                 return;
             }
             (self.call.reserve)(0);
+            self.has_waited = true;
             let wait = Duration::from_millis(limits.wait_ms.unsigned_abs().into());
             let sleep = deadline.get_or_insert_with(|| self.group.core.env.sleep(wait));
             is_last = tokio::select! {
                 biased;
                 () = self.call.hurry.cancelled() => true,
                 () = sleep => true,
-                () = sources.woken() => false,
+                () = sources.woken(is_short.then_some(bytes_min)) => false,
             };
         }
     }
@@ -121,6 +136,11 @@ impl Turn<'_> {
     /// Finds the partitions. Those that fail are answered, and no longer wanted.
     fn look_up(&mut self, wanted: &mut Vec<PartitionId>, sources: &mut Sources) {
         let before = std::mem::take(&mut sources.all);
+        let image_version = self.group.core.image().version;
+        if std::mem::replace(&mut self.image_version, image_version) != image_version {
+            self.settings = self.group.settings();
+            sources.locks_max = self.settings.locks_max;
+        }
         let rights = self.group.core.rights(self.call.caller);
         let may_read = rights.allows(Operation::Read, Resource::Group(&self.group.id));
         wanted.retain(|id| {
@@ -131,7 +151,7 @@ impl Turn<'_> {
                     .ok_or(ErrorCode::TopicAuthorizationFailed)
             });
             let found = source.and_then(|source| {
-                let partition = self.group.partition(&source, self.settings.offset_reset)?;
+                let partition = self.group.partition(&source)?;
                 sources.all.push((source, partition));
                 Ok(())
             });
@@ -159,7 +179,10 @@ impl Turn<'_> {
             if budget.records_left == 0 {
                 break;
             }
-            if partition.available(source, sources.locks_max).is_none() {
+            // If it has just opened under newer configs, its wake-up leads to a look at those.
+            if partition.available(source, sources.locks_max).is_none()
+                || partition.opened_at() > self.image_version
+            {
                 continue;
             }
             let selection = Selection {
@@ -227,7 +250,10 @@ impl Turn<'_> {
             if goes_on != Some(true) {
                 return Ok(());
             }
-            from = chunk.next;
+            // Another fetch may have been woken in vain for a record that was released meanwhile.
+            if !selection.taken.acquired.is_empty() {
+                from = chunk.next;
+            }
         }
         budget.is_answered = true;
         Ok(())

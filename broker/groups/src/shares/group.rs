@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    ops::Range,
     sync::Arc,
     time::Duration,
 };
@@ -10,7 +11,7 @@ use std::{
 use mainstem_broker_core::{
     Core, ErrorCode, FetchPartition, Isolation, OffsetQuery, TopicRef,
     rights::{UNCHECKED, op},
-    share::{MemberId, Settlement, count},
+    share::{MemberId, Settlement, Snapshot, count},
     topics::configs::share::{OffsetReset, ShareSettings},
 };
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, TimestampMs};
@@ -20,7 +21,7 @@ use tokio::sync::Notify;
 use super::{
     ShareStates,
     metrics::{Counts, Metrics},
-    partition::SharePartition,
+    partition::{BEGINNING, SharePartition},
     state::Request,
 };
 
@@ -106,23 +107,19 @@ impl Group {
     pub(super) fn partition(
         self: &Arc<Self>,
         source: &FetchPartition,
-        reset: OffsetReset,
     ) -> Result<Arc<SharePartition>, ErrorCode> {
         let mut state = self.state.lock();
         if state.has_ended {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         if let Some(known) = state.partitions.get(&source.id()) {
-            return Ok(known.clone());
+            return known.rejection().map_or_else(|| Ok(known.clone()), Err);
         }
         let partition = Arc::new(SharePartition::new(source, self.core.env.random_u64()));
         state.partitions.insert(partition.id, partition.clone());
         drop(state);
-        let start = match reset {
-            OffsetReset::Earliest => source.log_start(),
-            OffsetReset::Latest | OffsetReset::ByDuration(_) => source.high_watermark(),
-        };
-        let open = self.clone().open(partition.clone(), reset, start);
+        let ends = source.log_start()..source.high_watermark();
+        let open = self.clone().open(partition.clone(), ends);
         self.core.spawn("share partition opening", open);
         Ok(partition)
     }
@@ -179,7 +176,7 @@ impl Group {
         for partition in self.partitions() {
             let (mut released, mut exhausted) = (0, 0);
             partition.with_ledger(|ledger| {
-                for offsets in ledger.locks(partition.id, select) {
+                for offsets in ledger.locks(partition.id, &(BEGINNING..Offset(i64::MAX)), select) {
                     released += count(&offsets);
                     exhausted += ledger.settle_range(partition.id, &offsets, settlement);
                 }
@@ -301,38 +298,59 @@ impl Group {
         }
     }
 
-    /// Becomes the owner of the stored state, and loads it. `start` is where a new state begins, unless a
-    /// record of the time that `reset` names is found.
-    async fn open(
-        self: Arc<Self>,
-        partition: Arc<SharePartition>,
-        reset: OffsetReset,
-        start: Offset,
-    ) {
-        let (mut age, mut first) = match reset {
-            OffsetReset::ByDuration(age) => (Some(age), None),
-            OffsetReset::Earliest | OffsetReset::Latest => (None, Some(start)),
-        };
-        while !partition.is_lost() && !self.core.stop.is_cancelled() {
-            let request = Request::Open {
-                leader: self.core.node_id(),
-                partition: partition.id,
-                owner: partition.owner,
-                start: first,
+    /// Opens a partition whose log had these `ends` at the first fetch.
+    async fn open(self: Arc<Self>, partition: Arc<SharePartition>, ends: Range<Offset>) {
+        loop {
+            let loaded = tokio::select! {
+                biased;
+                // A late opening would take the state from the successor.
+                () = partition.settled(u64::MAX) => return,
+                loaded = Box::pin(self.load(&partition, &ends)) => loaded,
             };
-            let answer = self.states.call(&self.id, &request).await;
-            let found = match (answer.as_deref(), age) {
-                (Ok([(_, snapshot), ..]), _) => return partition.open(snapshot),
-                (Ok([]), Some(age)) => self.offset_at(partition.id, age).await,
-                (Ok([]), None) => Err(ErrorCode::UnknownServerError),
-                (Err(code), _) => Err(*code),
-            };
-            match found {
-                Ok(found) => (age, first) = (None, Some(found.unwrap_or(start))),
+            match loaded {
+                Ok(snapshot) => return partition.open(&snapshot, self.core.image().version),
                 Err(_) if self.core.partition(partition.id).is_err() => self.lose(&partition),
-                Err(code) => self.pause_after(code).await,
+                Err(code) if code.is_retriable() => self.pause_after(code).await,
+                Err(code) => {
+                    partition.reject(code);
+                    self.pause_after(code).await;
+                    self.lose(&partition);
+                }
             }
         }
+    }
+
+    /// Becomes the owner of the stored state, and creates it if there is none.
+    async fn load(
+        &self,
+        partition: &SharePartition,
+        ends: &Range<Offset>,
+    ) -> Result<Snapshot, ErrorCode> {
+        let opening = |start| Request::Open {
+            leader: self.core.node_id(),
+            partition: partition.id,
+            owner: partition.owner,
+            start,
+        };
+        if let Some((_, known)) = self.states.call(&self.id, &opening(None)).await?.pop() {
+            return Ok(known);
+        }
+        // The start is chosen once, so not by configs that another node has changed already.
+        let current = self.core.metadata.barrier().await;
+        current.map_err(|_| ErrorCode::NotController)?;
+        let start = match self.settings().offset_reset {
+            OffsetReset::Earliest => ends.start,
+            OffsetReset::Latest => ends.end,
+            OffsetReset::ByDuration(age) => {
+                self.offset_at(partition.id, age).await?.unwrap_or(ends.end)
+            }
+        };
+        let created = self
+            .states
+            .call(&self.id, &opening(Some(start)))
+            .await?
+            .pop();
+        Ok(created.ok_or(ErrorCode::UnknownServerError)?.1)
     }
 
     /// The first record that is at most so old.

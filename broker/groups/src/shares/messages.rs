@@ -106,6 +106,7 @@ impl ShareRequest {
         }
         let is_invalid = (opens && self.partitions.values().any(|it| !it.is_empty()))
             || (self.is_renewal && self.fetch.is_some_and(fetches))
+            || self.forgotten.len() > ShareSession::FORGOTTEN_MAX
             || self.partitions.len() > ShareSession::PARTITIONS_MAX;
         match is_invalid {
             true => Err(ErrorCode::InvalidRequest),
@@ -139,6 +140,10 @@ impl ShareSession {
     pub const CLOSE: i32 = -1;
     /// The most partitions in a session.
     pub const PARTITIONS_MAX: usize = 10_000;
+    /// The most sessions that a connection opens. Clients open one.
+    pub const PER_CONNECTION_MAX: usize = 16;
+    /// The most partitions that a request forgets: those of the session, and those that it names.
+    pub const FORGOTTEN_MAX: usize = 2 * Self::PARTITIONS_MAX;
 
     /// The epoch that follows `epoch`.
     pub fn next_epoch(epoch: i32) -> i32 {

@@ -12,7 +12,7 @@
 //! ```
 //!
 //! - I-SHARE-2: an acknowledgement is confirmed only when a state that includes it is durable.
-//! - I-SHARE-3: a fetch returns records only after a write that began during it has succeeded. So a
+//! - I-SHARE-3: a fetch returns records only after a write has succeeded that began after its wait. So a
 //!   leader that has been replaced without knowing it delivers nothing that its successor has finished.
 
 mod acknowledge;
@@ -39,7 +39,7 @@ use mainstem_broker_core::{
     share::MemberId,
     topics::configs::share::{ShareSettings, has_share_groups},
 };
-use mainstem_record::PartitionId;
+use mainstem_record::{BrokerId, PartitionId};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
@@ -48,7 +48,7 @@ pub use self::{
     messages::{
         Acknowledgement, ShareLimits, ShareOutcome, ShareRequest, ShareResponse, ShareSession,
     },
-    state::{ShareOffset, ShareRecord, ShareStates},
+    state::{ShareOffset, ShareStates},
 };
 
 /// The share sessions of this node. Cheap to clone.
@@ -66,6 +66,8 @@ pub struct ShareCall<'a> {
     pub caller: &'a Caller,
     /// Its connection.
     pub connection: &'a ShareConnection,
+    /// The gateway that relays it.
+    pub gateway: Option<BrokerId>,
     /// Ends the wait for records.
     pub hurry: &'a CancellationToken,
     /// Sets the memory that the response's records may take, and returns whether there is so much.
@@ -79,10 +81,13 @@ struct Shared {
     table: Mutex<Table>,
 }
 
+/// The group id, the member id and the gateway. A member has a session at each gateway that it uses, and
+/// several of those may lead to this broker.
+type SessionKey = (Arc<str>, Arc<str>, Option<BrokerId>);
+
 #[derive(Default)]
 struct Table {
-    /// By group id and member id.
-    sessions: BTreeMap<(Arc<str>, Arc<str>), Member>,
+    sessions: BTreeMap<SessionKey, Member>,
     groups: BTreeMap<Arc<str>, Weak<Group>>,
     /// The last number that a member or a connection has got.
     last_number: u64,
@@ -159,13 +164,16 @@ impl Shares {
         call: ShareCall<'_>,
         request: &ShareRequest,
     ) -> Result<ShareResponse, ErrorCode> {
+        let image_version = self.0.core.image().version;
         let settings = self.check(call.caller, request)?;
-        let admitted = self.admit(call.connection, request)?;
+        let admitted = self.admit(&call, request)?;
         let mut turn = Turn {
             call,
             group: admitted.group,
             member: admitted.member,
             settings,
+            image_version,
+            has_waited: false,
             outcomes: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             selections: Vec::new(),
@@ -185,16 +193,19 @@ impl Shares {
     }
 
     /// Opens, continues or removes the request's session.
-    fn admit(
-        &self,
-        connection: &ShareConnection,
-        request: &ShareRequest,
-    ) -> Result<Admitted, ErrorCode> {
-        let key = (request.group.clone(), request.member.clone());
+    fn admit(&self, call: &ShareCall<'_>, request: &ShareRequest) -> Result<Admitted, ErrorCode> {
+        let key = (request.group.clone(), request.member.clone(), call.gateway);
         let mut table = self.0.table.lock();
-        let connection = (connection.0).get_or_init(|| (Arc::downgrade(&self.0), table.number()));
+        let connection =
+            (call.connection.0).get_or_init(|| (Arc::downgrade(&self.0), table.number()));
         if request.epoch == ShareSession::OPEN && !table.sessions.contains_key(&key) {
-            if table.sessions.len() >= self.0.core.config.group.share_sessions_max {
+            let own = table
+                .sessions
+                .values()
+                .filter(|it| it.connection == connection.1);
+            if table.sessions.len() >= self.0.core.config.group.share_sessions_max
+                || own.count() >= ShareSession::PER_CONNECTION_MAX
+            {
                 return Err(ErrorCode::ShareSessionLimitReached);
             }
             let member = Member {

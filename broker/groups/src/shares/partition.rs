@@ -37,6 +37,10 @@ pub(super) struct SharePartition {
 struct State {
     /// `None` unless it is open.
     ledger: Option<Ledger>,
+    /// Why it cannot be opened.
+    rejection: Option<ErrorCode>,
+    /// The version of the metadata when it was opened.
+    opened_at: u64,
     /// Rises with each request for a write.
     version: u64,
     /// Whether it is in its group's queue of writes.
@@ -72,6 +76,8 @@ impl SharePartition {
             wake,
             state: Mutex::new(State {
                 ledger: None,
+                rejection: None,
+                opened_at: 0,
                 version: 0,
                 is_queued: false,
                 is_reading: false,
@@ -81,13 +87,28 @@ impl SharePartition {
         }
     }
 
-    pub(super) fn open(&self, snapshot: &Snapshot) {
+    pub(super) fn open(&self, snapshot: &Snapshot, image_version: u64) {
         let mut state = self.state.lock();
+        state.opened_at = image_version;
         if !self.is_lost() {
             state.ledger = Some(Ledger::restore(self.id, snapshot));
         }
         drop(state);
         self.wake.notify_one();
+    }
+
+    pub(super) fn opened_at(&self) -> u64 {
+        self.state.lock().opened_at
+    }
+
+    /// Fetches get this error until it is lost.
+    pub(super) fn reject(&self, code: ErrorCode) {
+        self.state.lock().rejection = Some(code);
+        self.wake.notify_one();
+    }
+
+    pub(super) fn rejection(&self) -> Option<ErrorCode> {
+        self.state.lock().rejection
     }
 
     pub(super) fn lose(&self) {

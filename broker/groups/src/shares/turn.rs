@@ -27,20 +27,32 @@ pub(super) struct Turn<'a> {
     pub(super) group: Arc<Group>,
     pub(super) member: MemberId,
     pub(super) settings: ShareSettings,
+    /// The version of the metadata that `settings` are from, or an earlier one.
+    pub(super) image_version: u64,
+    /// Whether it has waited for records. The write of its acknowledgements is then too old to show that
+    /// this node still owns the state.
+    pub(super) has_waited: bool,
     pub(super) outcomes: BTreeMap<PartitionId, ShareOutcome>,
     /// The version that holds the acknowledgements of each partition.
     pub(super) acknowledged: BTreeMap<PartitionId, (Arc<SharePartition>, u64)>,
     pub(super) selections: Vec<(Arc<SharePartition>, Selection)>,
 }
 
-/// Settles what a member has acquired and not been sent.
-fn settle_unsent(ledger: &mut Ledger, id: PartitionId, member: MemberId, settlement: Settlement) {
-    let unsent = ledger.locks(id, |holder, deadline| {
-        holder == member && deadline == Duration::MAX
-    });
-    for offsets in unsent {
-        ledger.settle_range(id, &offsets, settlement);
+/// Settles what a request has acquired and not sent. Its member may have other requests, on other connections.
+fn settle_unsent(ledger: &mut Ledger, selection: &Selection, settlement: Settlement) {
+    let is_unsent = |holder: MemberId, deadline: Duration| {
+        holder == selection.member && deadline == Duration::MAX
+    };
+    for (acquired, _) in &selection.taken.acquired {
+        for offsets in ledger.locks(selection.id, acquired, is_unsent) {
+            ledger.settle_range(selection.id, &offsets, settlement);
+        }
     }
+}
+
+fn undo(partition: &SharePartition, selection: &Selection) {
+    partition.with_ledger(|ledger| settle_unsent(ledger, selection, Settlement::Undelivered));
+    partition.wake.notify_one();
 }
 
 // === impl Turn ===
@@ -109,7 +121,7 @@ impl Turn<'_> {
     pub(super) async fn confirm(mut self) -> ShareResponse {
         self.selections.retain(|it| !it.1.taken.acquired.is_empty());
         let version = |partition: &Arc<SharePartition>| match self.acknowledged.get(&partition.id) {
-            Some((same, version)) if Arc::ptr_eq(same, partition) => *version,
+            Some((same, version)) if Arc::ptr_eq(same, partition) && !self.has_waited => *version,
             _ => self.group.write(partition),
         };
         let versions: Vec<u64> = self.selections.iter().map(|it| version(&it.0)).collect();
@@ -132,8 +144,8 @@ impl Turn<'_> {
         let selections = std::mem::take(&mut self.selections);
         for ((partition, selection), version) in selections.into_iter().zip(versions) {
             match partition.failure(version) {
-                None => self.deliver(&partition, selection.taken),
-                Some(_) => self.undo(&partition),
+                None => self.deliver(&partition, selection),
+                Some(_) => undo(&partition, &selection),
             }
         }
         ShareResponse {
@@ -143,29 +155,24 @@ impl Turn<'_> {
     }
 
     /// Starts the locks. They do not run while the coordinator is awaited.
-    fn deliver(&mut self, partition: &SharePartition, taken: ShareOutcome) {
-        let (id, deadline) = (partition.id, self.lock_deadline());
+    fn deliver(&mut self, partition: &SharePartition, selection: Selection) {
+        let deadline = self.lock_deadline();
         let locked = Settlement::LockedUntil(deadline);
-        let started = partition.with_ledger(|it| settle_unsent(it, id, self.member, locked));
+        let started = partition.with_ledger(|ledger| settle_unsent(ledger, &selection, locked));
         if started.is_some() {
+            let taken = selection.taken;
             self.group.schedule(deadline);
             self.group.metrics.acquired.inc_by(taken.records() as u64);
-            let outcome = self.outcomes.entry(id).or_default();
+            let outcome = self.outcomes.entry(partition.id).or_default();
             (outcome.batches, outcome.acquired) = (taken.batches, taken.acquired);
         }
-    }
-
-    fn undo(&self, partition: &SharePartition) {
-        let (id, undelivered) = (partition.id, Settlement::Undelivered);
-        partition.with_ledger(|it| settle_unsent(it, id, self.member, undelivered));
-        partition.wake.notify_one();
     }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        for (partition, _) in &self.selections {
-            self.undo(partition);
+        for (partition, selection) in &self.selections {
+            undo(partition, selection);
         }
     }
 }

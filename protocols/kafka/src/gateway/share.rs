@@ -1,7 +1,8 @@
 //! Share sessions at a gateway. The client's session ends here, and the gateway has one of its own with
 //! each leader, on a channel of its own. So the leaders release the client's records when it disconnects.
 //!
-//! The leaders are asked in turn and without a wait, so that the limits hold for all of them together. If
+//! Acknowledgements go to all leaders at once. For records they are asked in turn and without a wait, until
+//! one has some: so the limits hold, and no lock runs while another leader is slow. If
 //! none has records, each gets a **probe**: a fetch of no records, which is answered when there are some,
 //! or when the next request follows it.
 
@@ -15,6 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use kafka_protocol::messages::ApiKey;
 use mainstem_broker::{
     Channel, ErrorCode, LoginRights, ShareLimits, ShareRequest, ShareResponse, ShareSession,
@@ -33,8 +35,8 @@ use crate::{
     share::{RENEWALS_FROM, decode_response, encode_fetch},
 };
 
-/// The sessions of one connection. Clients have one.
-const SESSIONS_MAX: usize = 16;
+/// What is asked of a leader at once. Its memory is reserved before the response shows its size.
+const BYTES_MAX: i32 = 1 << 20;
 /// How long a leader may take: longer than it waits for the coordinator and for another broker.
 const ANSWER_LIMIT: Duration = Duration::from_secs(15);
 /// The pause before a response that has only errors, since clients ask again at once.
@@ -67,30 +69,44 @@ struct Relay<'a> {
     /// The partitions that are fetched and have not failed.
     wanted: Vec<PartitionId>,
     response: ShareResponse,
+    memory: &'a mut Memory,
 }
+
+/// What has become of one part.
+struct Reply {
+    broker: BrokerId,
+    /// Its partitions, and whether it has acknowledged records of each.
+    named: Vec<(PartitionId, bool)>,
+    is_fetch: bool,
+    /// After an error the gateway has no session with that broker.
+    result: Result<(Leader, ShareResponse), ErrorCode>,
+}
+
+/// Parts of a request, in the order in which their leaders are asked.
+type Parts = Vec<(BrokerId, ShareRequest)>;
 
 pub(crate) fn serve<'a>(job: &'a Job<'a>, body: Bytes) -> BoxFuture<'a, Result<Served, End>> {
     Box::pin(async move {
         let (call, request) = (job.call, read(job.call, &body)?);
+        let mut memory = Memory::default();
         let result = {
-            let work = pin!(relay(job, &request));
+            let work = pin!(relay(job, &request, &mut memory));
             call.throttle.timed(&job.context.env, work).await
         };
-        let (mut memory, all) = (Memory::default(), result.iter());
-        let bytes = all
-            .flat_map(|it| it.partitions.values())
-            .map(|it| it.bytes());
-        memory.resize(call, bytes.sum());
         Ok(respond(call, job.correlation, &request, result, memory).await)
     })
 }
 
-async fn relay(job: &Job<'_>, request: &ShareRequest) -> Result<ShareResponse, ErrorCode> {
+async fn relay(
+    job: &Job<'_>,
+    request: &ShareRequest,
+    memory: &mut Memory,
+) -> Result<ShareResponse, ErrorCode> {
     let settings = job.call.broker().shares().check(job.call.caller, request)?;
     let key = (request.group.clone(), request.member.clone());
     let mut sessions = job.upstreams.shares.lock().await;
     if request.epoch == ShareSession::OPEN {
-        if sessions.len() >= SESSIONS_MAX && !sessions.contains_key(&key) {
+        if sessions.len() >= ShareSession::PER_CONNECTION_MAX && !sessions.contains_key(&key) {
             return Err(ErrorCode::ShareSessionLimitReached);
         }
         sessions.entry(key.clone()).or_default().client = ShareSession::default();
@@ -102,6 +118,7 @@ async fn relay(job: &Job<'_>, request: &ShareRequest) -> Result<ShareResponse, E
     let mut relay = Relay {
         job,
         request,
+        memory,
         wanted: session.client.wanted(),
         response: ShareResponse {
             lock_ms: settings.lock_ms,
@@ -116,23 +133,79 @@ async fn relay(job: &Job<'_>, request: &ShareRequest) -> Result<ShareResponse, E
     relayed.map(|()| relay.response)
 }
 
+/// Sends a part to its leader, in the `known` session or in a new one.
+async fn ask(
+    job: &Job<'_>,
+    broker: BrokerId,
+    known: Option<Leader>,
+    part: ShareRequest,
+    wanted: &BTreeSet<PartitionId>,
+) -> Reply {
+    let (call, lost) = (job.call, ErrorCode::NotLeaderOrFollower);
+    let named: Vec<_> = part
+        .partitions
+        .iter()
+        .map(|(id, all)| (*id, !all.is_empty()))
+        .collect();
+    let is_fetch = part.limits().is_some();
+    let needs_session = named.iter().any(|it| it.1) || part.epoch == ShareSession::CLOSE;
+    let exchange = async move {
+        // After a login with other rights the session moves to a new channel, before the old one closes.
+        let (mut leader, _old) = match known.filter(|it| !it.channel.ending().is_cancelled()) {
+            Some(leader) if leader.rights == call.caller.login_rights => (leader, None),
+            // Its records were released with the last session.
+            None if needs_session => return Err(lost),
+            old => {
+                let channel = job.upstreams.open(call, broker, Traffic::Records).await;
+                let leader = Leader {
+                    channel: channel.ok_or(lost)?,
+                    rights: call.caller.login_rights.clone(),
+                    epoch: old.as_ref().map_or(ShareSession::OPEN, |it| it.epoch),
+                    partitions: (old.iter().flat_map(|it| it.partitions.clone())).collect(),
+                    probe: None,
+                };
+                (leader, old)
+            }
+        };
+        let channel = leader.send(call, part, wanted).await.ok_or(lost)?;
+        let frame = upstream::receive(&channel).await.ok_or(lost)?;
+        let response = decode_response(&frame).map_err(|_| lost)??;
+        Ok((leader, response))
+    };
+    let result = job
+        .context
+        .env
+        .timeout(ANSWER_LIMIT, Box::pin(exchange))
+        .await;
+    Reply {
+        broker,
+        named,
+        is_fetch,
+        result: result.unwrap_or(Err(lost)),
+    }
+}
+
 // === impl Relay ===
 
 impl Relay<'_> {
     async fn run(&mut self, session: &mut Session) -> Result<(), ErrorCode> {
         let (call, env) = (self.job.call, &self.job.context.env);
-        let mut limits = self.request.limits().unwrap_or_default();
-        let memory = &self.job.context.responses;
-        if memory.in_use() >= memory.bytes_max() / 2 {
-            limits.bytes_max = limits.bytes_max.min(RESERVE_BYTES as i32);
-        }
+        let limits = self.request.limits().unwrap_or_default();
         let wait = Duration::from_millis(u64::try_from(limits.wait_ms).unwrap_or(0));
         let deadline = env.now() + wait;
         let mut first = limits;
         if limits.bytes_min > 1 && !wait.is_zero() {
             first.records_max = 0;
         }
-        let mut has_records = self.pass(session, first, true).await?;
+        let mut parts = self.split(session, true);
+        if parts.len() > 1 {
+            self.acknowledge(session, parts).await;
+            if self.request.limits().is_none() {
+                return Ok(());
+            }
+            parts = self.split(session, false);
+        }
+        let mut has_records = self.pass(session, parts, first).await?;
         loop {
             let left = deadline.saturating_sub(env.now());
             if has_records || left.is_zero() || limits.records_max <= 0 {
@@ -145,7 +218,8 @@ impl Relay<'_> {
                 return Ok(());
             }
             let count = self.wanted.len();
-            has_records = self.pass(session, limits, false).await?;
+            let parts = self.split(session, false);
+            has_records = self.pass(session, parts, limits).await?;
             if self.wanted.len() < count {
                 return Ok(());
             }
@@ -164,8 +238,8 @@ impl Relay<'_> {
 
     /// Splits the wanted partitions, and at first the acknowledgements, by leader. The leaders take turns
     /// to go first, as the partitions do.
-    fn split(&mut self, session: &Session, is_first: bool) -> Vec<(BrokerId, ShareRequest)> {
-        let (request, mut parts) = (self.request, Vec::<(BrokerId, ShareRequest)>::new());
+    fn split(&mut self, session: &Session, is_first: bool) -> Parts {
+        let (request, mut parts) = (self.request, Parts::new());
         let part = || ShareRequest {
             group: request.group.clone(),
             member: request.member.clone(),
@@ -192,6 +266,7 @@ impl Relay<'_> {
                 Err(code) => self.fail(id, !acknowledgements.is_empty(), code),
             }
         }
+        self.drop_failed();
         if request.epoch == ShareSession::CLOSE {
             for leader in session.leaders.keys() {
                 if parts.iter().all(|it| it.0 != *leader) {
@@ -213,57 +288,87 @@ impl Relay<'_> {
         }
     }
 
-    /// Asks each leader once. Returns whether there are records.
+    fn drop_failed(&mut self) {
+        let outcomes = &self.response.partitions;
+        (self.wanted).retain(|id| outcomes.get(id).is_none_or(|it| it.error.is_none()));
+    }
+
+    /// Sends the acknowledgements of all parts, or closes their sessions, and fetches nothing.
+    async fn acknowledge(&mut self, session: &mut Session, parts: Parts) {
+        let wanted: BTreeSet<_> = self.wanted.iter().copied().collect();
+        let mut asked = Vec::new();
+        for (broker, mut part) in parts {
+            part.partitions.retain(|_, all| !all.is_empty());
+            part.fetch = Some(ShareLimits::default());
+            if !part.partitions.is_empty() || part.epoch == ShareSession::CLOSE {
+                let known = session.leaders.remove(&broker);
+                asked.push(ask(self.job, broker, known, part, &wanted));
+            }
+        }
+        for reply in join_all(asked).await {
+            self.merge(session, reply);
+        }
+    }
+
+    /// Asks the leaders until one has records. Returns whether one has.
     async fn pass(
         &mut self,
         session: &mut Session,
+        parts: Parts,
         mut limits: ShareLimits,
-        is_first: bool,
     ) -> Result<bool, ErrorCode> {
         (limits.wait_ms, limits.bytes_min) = (0, 0);
+        limits.bytes_max = limits.bytes_max.min(BYTES_MAX);
+        let call = self.job.call;
+        if !self
+            .memory
+            .resize(call, limits.bytes_max.unsigned_abs() as usize)
+        {
+            limits.bytes_max = RESERVE_BYTES as i32;
+        }
         let wanted: BTreeSet<_> = self.wanted.iter().copied().collect();
-        let (mut has_records, mut is_full) = (false, None);
-        for (broker, mut part) in self.split(session, is_first) {
-            let named = part
-                .partitions
-                .iter()
-                .map(|(id, all)| (*id, !all.is_empty()));
-            let named: Vec<_> = named.collect();
-            let is_spent = limits.records_max <= 0 || limits.bytes_max <= 0;
-            if has_records && is_spent && named.iter().all(|it| !it.1) {
-                continue;
-            }
+        let mut is_full = false;
+        for (broker, mut part) in parts {
             part.fetch = Some(limits);
-            match session.ask(self.job, broker, part, &wanted).await {
-                Ok(response) => {
-                    for (id, outcome) in response.partitions {
-                        let taken = |count| i32::try_from(count).unwrap_or(i32::MAX);
-                        limits.records_max = (limits.records_max - taken(outcome.records())).max(0);
-                        limits.bytes_max = (limits.bytes_max - taken(outcome.bytes())).max(0);
-                        has_records |= !outcome.batches.is_empty();
-                        let merged = self.response.partitions.entry(id).or_default();
-                        let earlier = std::mem::replace(merged, outcome).acknowledge_error;
-                        merged.acknowledge_error = merged.acknowledge_error.or(earlier);
-                    }
-                }
-                Err(code) => {
-                    is_full =
-                        is_full.or((code == ErrorCode::ShareSessionLimitReached).then_some(code));
-                    for (id, is_acknowledged) in named {
-                        self.fail(id, is_acknowledged, ErrorCode::NotLeaderOrFollower);
-                        if self.request.limits().is_some() && wanted.contains(&id) {
-                            self.fail(id, false, ErrorCode::NotLeaderOrFollower);
-                        }
-                    }
-                }
+            let known = session.leaders.remove(&broker);
+            let reply = ask(self.job, broker, known, part, &wanted).await;
+            is_full |= matches!(reply.result, Err(ErrorCode::ShareSessionLimitReached));
+            self.merge(session, reply);
+            if self
+                .response
+                .partitions
+                .values()
+                .any(|it| !it.batches.is_empty())
+            {
+                return Ok(true);
             }
         }
-        let outcomes = &self.response.partitions;
-        (self.wanted).retain(|id| outcomes.get(id).is_none_or(|it| it.error.is_none()));
-        // Otherwise the session may hold records of other leaders.
-        is_full
-            .filter(|_| session.leaders.is_empty())
-            .map_or(Ok(has_records), Err)
+        self.memory.resize(call, 0);
+        self.drop_failed();
+        // With other leaders the session goes on, since it may hold their records.
+        match is_full && session.leaders.is_empty() {
+            true => Err(ErrorCode::ShareSessionLimitReached),
+            false => Ok(false),
+        }
+    }
+
+    fn merge(&mut self, session: &mut Session, reply: Reply) {
+        let Ok((leader, response)) = reply.result else {
+            for (id, is_acknowledged) in reply.named {
+                self.fail(id, is_acknowledged, ErrorCode::NotLeaderOrFollower);
+                if reply.is_fetch {
+                    self.fail(id, false, ErrorCode::NotLeaderOrFollower);
+                }
+            }
+            return;
+        };
+        session.leaders.insert(reply.broker, leader);
+        self.response.lock_ms = response.lock_ms;
+        for (id, outcome) in response.partitions {
+            let merged = self.response.partitions.entry(id).or_default();
+            let earlier = std::mem::replace(merged, outcome).acknowledge_error;
+            merged.acknowledge_error = merged.acknowledge_error.or(earlier);
+        }
     }
 
     /// Waits until one of the leaders has records, or for `wait`. Returns whether there is a leader.
@@ -302,49 +407,6 @@ impl Relay<'_> {
             self.job.call.drain.run_until_cancelled(answered).await;
         }
         !asked.is_empty()
-    }
-}
-
-// === impl Session ===
-
-impl Session {
-    /// Sends a part to its leader. After an error the gateway has no session with that broker.
-    async fn ask(
-        &mut self,
-        job: &Job<'_>,
-        broker: BrokerId,
-        part: ShareRequest,
-        wanted: &BTreeSet<PartitionId>,
-    ) -> Result<ShareResponse, ErrorCode> {
-        let (call, lost) = (job.call, ErrorCode::NotLeaderOrFollower);
-        let known = self.leaders.remove(&broker);
-        let known = known.filter(|it| !it.channel.ending().is_cancelled());
-        // The records that it acknowledges were released with the last session.
-        let acknowledges = part.partitions.values().any(|it| !it.is_empty());
-        if known.is_none() && (acknowledges || part.epoch == ShareSession::CLOSE) {
-            return Err(lost);
-        }
-        // After a login with other rights the session moves to a new channel, before the old one closes.
-        let (mut leader, _old) = match known {
-            Some(leader) if leader.rights == call.caller.login_rights => (leader, None),
-            old => {
-                let channel = job.upstreams.open(call, broker, Traffic::Records).await;
-                let leader = Leader {
-                    channel: channel.ok_or(lost)?,
-                    rights: call.caller.login_rights.clone(),
-                    epoch: old.as_ref().map_or(ShareSession::OPEN, |it| it.epoch),
-                    partitions: (old.iter().flat_map(|it| it.partitions.clone())).collect(),
-                    probe: None,
-                };
-                (leader, old)
-            }
-        };
-        let exchange = async { upstream::receive(&*leader.send(call, part, wanted).await?).await };
-        let frame = job.context.env.timeout(ANSWER_LIMIT, exchange).await;
-        let frame = frame.ok().flatten().ok_or(lost)?;
-        let response = decode_response(&frame).map_err(|_| lost)??;
-        self.leaders.insert(broker, leader);
-        Ok(response)
     }
 }
 

@@ -38,6 +38,7 @@ pub(crate) async fn handle(
     let share_call = ShareCall {
         caller: call.caller,
         connection: call.share,
+        gateway: call.origin.map(|origin| origin.gateway),
         hurry,
         reserve: &mut reserve,
     };

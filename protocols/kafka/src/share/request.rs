@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::messages::ApiKey;
-use mainstem_broker::{Acknowledgement, ShareLimits, ShareRequest};
+use mainstem_broker::{Acknowledgement, ShareLimits, ShareRequest, ShareSession};
 use mainstem_record::Offset;
 
 use super::{RENEWALS_FROM, count, fixed, put_count, put_text, put_topics, read_topics, text};
@@ -56,7 +56,10 @@ pub(crate) fn decode_request(
     })?;
     if key == ApiKey::ShareFetch {
         read_topics(reader, |_, id| {
-            request.forgotten.push(id);
+            // One too many is enough for the request to be rejected.
+            if request.forgotten.len() <= ShareSession::FORGOTTEN_MAX {
+                request.forgotten.push(id);
+            }
             Ok(())
         })?;
     }

@@ -127,6 +127,14 @@ impl Coordinator {
             for job in jobs.drain(..) {
                 let answer = check(&image, &job.request);
                 let answer = answer.and_then(|()| table.stage(&job.group, job.request));
+                if matches!(answer, Err(ErrorCode::PolicyViolation)) {
+                    tracing::warn!(
+                        group = %job.group,
+                        partition = %self.runtime.partition_name(&term),
+                        reason = "share_state_limit",
+                        "rejected a new share partition; the keys of this partition name the groups that fill it"
+                    );
+                }
                 answers.push((job.answer, answer));
             }
             drop(image);

@@ -24,7 +24,6 @@ use mainstem_broker_core::{
 use mainstem_peers::Service;
 use mainstem_record::{Offset, PartitionId, TopicId};
 
-pub use self::store::ShareRecord;
 use self::{coordinator::Coordinator, rpc::Answer};
 pub(super) use self::{rpc::Request, store::Entry};
 
@@ -193,11 +192,14 @@ impl Shared {
         match InternalTopic::create(&self.core, STATE_TOPIC, partitions).await {
             Ok(topic) if topic.internal => {}
             // Earlier releases let clients create it.
-            Ok(_) => tracing::error!(
-                topic = STATE_TOPIC,
-                reason = "topic_exists",
-                "share groups are unavailable until this topic, which a client created, is deleted"
-            ),
+            Ok(_) => {
+                tracing::error!(
+                    topic = STATE_TOPIC,
+                    reason = "topic_exists",
+                    "share groups are unavailable until this topic, which a client created, is deleted"
+                );
+                return Err(ErrorCode::InvalidTopicException);
+            }
             Err(error) => tracing::warn!(
                 topic = STATE_TOPIC,
                 reason = error.code.name(),

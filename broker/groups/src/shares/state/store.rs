@@ -34,17 +34,6 @@ pub(in crate::shares) struct Entry {
     pub(in crate::shares) snapshot: Snapshot,
 }
 
-/// A record of `__share_group_state`, for a backup.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ShareRecord {
-    /// The group.
-    pub group: Arc<str>,
-    /// The partition that it consumes.
-    pub partition: PartitionId,
-    /// `None` for a tombstone.
-    pub state: Option<Snapshot>,
-}
-
 pub(super) fn encode((group, partition): &Key, entry: Option<&Entry>) -> KeyValue {
     let mut key = Writer::new(VERSION);
     key.text(group).partition(*partition);
@@ -119,25 +108,5 @@ impl Entry {
             version: 0,
             snapshot,
         }
-    }
-}
-
-// === impl ShareRecord ===
-
-impl ShareRecord {
-    /// `None` if the record has an unknown format.
-    pub fn decode(key: &[u8], value: Option<&[u8]>) -> Option<Self> {
-        let ((group, partition), entry) = decode(key, value)?;
-        Some(Self {
-            group,
-            partition,
-            state: entry.map(|entry| entry.snapshot),
-        })
-    }
-
-    /// The record, without an owner.
-    pub fn encode(&self) -> KeyValue {
-        let entry = self.state.clone().map(Entry::unowned);
-        encode(&(self.group.clone(), self.partition), entry.as_ref())
     }
 }
