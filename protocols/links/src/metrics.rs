@@ -197,13 +197,13 @@ impl Counters {
     /// A deleted topic had `unsent` records when the link last saw its end.
     pub(crate) fn lost_with(&self, topic: &str, unsent: u64) {
         let how = match unsent {
-            0 => ", perhaps with records".to_owned(),
+            0 => String::new(),
             _ => {
                 self.skip(Skip::Retention, unsent, &topic);
-                format!(" with at least {unsent} records")
+                format!(" with at least {unsent} unread offsets")
             }
         };
-        let text = format!("the {topic} was deleted{how} that the link had not copied");
+        let text = format!("the {topic} was deleted{how}; the link may not have copied all of it");
         *self.deletion.lock() = Some(text);
     }
 

@@ -19,6 +19,11 @@ use crate::{
     limits::{RETAINED_SCAN_STEP, RETAINED_SWEEP_INTERVAL, RETRY_PAUSE},
 };
 
+/// A topic is missing from the image, and its deletion is not confirmed.
+fn stale_metadata() -> PublishError {
+    PublishError::Transient("the metadata is not known to be current".to_owned())
+}
+
 // === impl Retained ===
 
 impl Retained {
@@ -54,7 +59,13 @@ impl Retained {
             self.store.reach_all(led).await;
             self.remove_obsolete(&deleted).await?;
         }
-        self.forget_deleted_sources().await
+        self.forget_deleted_sources().await?;
+        let (image, index) = (self.core.image(), self.index.read());
+        let mut others = index.kafka_topics().filter(|id| !deleted.contains(id));
+        match others.any(|id| image.topic_by_id(id).is_none()) {
+            true => Err(stale_metadata()),
+            false => Ok(()),
+        }
     }
 
     /// Writes the message or deletion that counts again where an earlier one follows it in the log.
@@ -141,8 +152,11 @@ impl Retained {
         let mut deleted = self.all_sources();
         deleted.retain(|source| self.core.image().partition(source.id).is_none());
         // The image here may be older than a topic whose mark is applied already.
-        if deleted.is_empty() || !self.has_fresh_metadata().await {
+        if deleted.is_empty() {
             return Ok(());
+        }
+        if !self.has_fresh_metadata().await {
+            return Err(stale_metadata());
         }
         deleted.retain(|source| self.core.image().partition(source.id).is_none());
         let mut writes = Writes::default();

@@ -206,7 +206,8 @@ impl Hub {
             Err(error) => {
                 let quietly = Disconnect {
                     publish_will: false,
-                    session_expiry_s: None,
+                    // The next attempt must not be told of a session that this one has made.
+                    session_expiry_s: (!session_present).then_some(0),
                 };
                 self.go_offline(entry, &quietly).await;
                 return Err(error);

@@ -56,7 +56,20 @@ impl Session {
             is_own.then(|| hub.open_event(entry, &mut state)).flatten()
         };
         let event = event.ok_or(ConnectError::Unavailable)?;
-        let storing = hub.store_event(entry, &event, None);
+        let storing = async {
+            let Some((ticket, _)) = hub.append_event(entry, &event).await else {
+                return false;
+            };
+            match async { ticket?.await }.await {
+                Ok(_) => true,
+                // Nothing is stored, so no end has to wait in memory until there is space.
+                Err(AppendError::NoSpace) => {
+                    entry.state.lock().presence.take_if(|it| it.id == event.id);
+                    false
+                }
+                Err(_) => hub.store_event(entry, &event, None).await,
+            }
+        };
         match Box::pin(hub.core.env.timeout(APPLY_WAIT, storing)).await {
             Ok(true) => Ok(()),
             Ok(false) | Err(_) => Err(ConnectError::Unavailable),

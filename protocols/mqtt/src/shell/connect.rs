@@ -324,7 +324,8 @@ async fn report(connect: &Connect, connected: Connected) -> Result<Connected, De
     };
     let quietly = Disconnect {
         publish_will: false,
-        session_expiry_s: None,
+        // The next attempt must not be told of a session that this one has made.
+        session_expiry_s: (!connected.session_present).then_some(0),
     };
     Box::pin(connected.session.disconnect(quietly)).await;
     Err(session_error(error))

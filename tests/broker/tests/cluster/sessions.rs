@@ -55,6 +55,51 @@ fn reconnect_after(kind: ErrorKind, is_at_leader: bool) {
     });
 }
 
+/// A client that is told of a session does not subscribe.
+#[test]
+fn rejected_connect_leaves_no_new_session() {
+    run(1, |world| async move {
+        let cluster = Cluster::start_with(world, &[("mqtt.sessions.partitions", "1")]).await;
+        let led = cluster.ask("led", |broker| async move {
+            let image = broker.image();
+            leader_of(&image, image.topic("__mqtt_sessions")?.partitions.front()?)
+        });
+        let node = &cluster.nodes[&led.await.1.0];
+        let connect = async |client: &str| {
+            let request = mainstem_broker::ConnectRequest {
+                client_id: client.into(),
+                clean_start: false,
+                session_expiry_s: 3600,
+                v5: true,
+                hands_over: false,
+                will: None,
+                receive_maximum: 100,
+            };
+            let (protocol, address) = (mainstem_broker::Protocol::Mqtt, ([127, 0, 0, 1], 1));
+            let caller = mainstem_broker::Caller::anonymous(protocol, address.into(), client);
+            node.broker.mqtt().connect(&caller, request).await
+        };
+        let mut rejected = 0;
+        for good_writes in 0..6 {
+            let client = format!("device-{good_writes}");
+            cluster.env.sleep(QUIET).await;
+            node.fs.set_faults(Faults {
+                write: Some((good_writes, ErrorKind::StorageFull)),
+                ..Faults::default()
+            });
+            let first = connect(&client).await;
+            node.fs.set_faults(Faults::default());
+            cluster.env.sleep(QUIET).await;
+            if first.is_err() {
+                rejected += 1;
+                let again = connect(&client).await.expect("connected");
+                assert!(!again.session_present, "after {good_writes} writes");
+            }
+        }
+        assert!(rejected > 0);
+    });
+}
+
 /// The former leader may have stored a publish under a newer claim, which no other node has seen.
 #[test]
 fn new_leader_stores_no_publish_whose_claim_it_cannot_check() {
