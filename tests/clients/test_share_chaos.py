@@ -72,7 +72,9 @@ def check(pool, stored):
     attempts = {delivery.offset: delivery.attempt for delivery in sorted(received)}
     assert sorted(attempts) == stored, "the workers did not get exactly the records of the log"
     assert max(attempts.values()) == DELIVERY_LIMIT
-    # A fault can take the last delivery of a record, or the answer to an accept, with it.
+    # A fault can take the answer to an accept with it, or the last delivery of a record.
+    finished = {delivery.offset for delivery in pool.events("finished")}
+    assert not set(stored) - finished, "records of killed workers were not delivered again"
     early = {offset: n for offset, n in attempts.items() if offset % POISON_EVERY == 0 and n < DELIVERY_LIMIT - 1}
     assert not early, "records were given up before their delivery limit"
     print(f"{len(stored)} records, {len(received)} deliveries, {len(confirmed)} confirmed accepts")

@@ -4,6 +4,7 @@ A process takes `BOOTSTRAP GROUP TOPIC POISON_EVERY WORK_MS`. It spends WORK_MS 
 whose offset is a multiple of POISON_EVERY, and accepts the others. The Java one renews its locks meanwhile. It prints:
 
     {"event": "received", "at": ..., "records": [[offset, delivery count], ...]}
+    {"event": "finished", "at": ..., "records": [...]}     before it sends the acknowledgements
     {"event": "confirmed", "at": ..., "records": [...]}    once the broker has confirmed the acknowledgements
 
 `at` is the monotonic clock in nanoseconds. For `received` it is the start of the poll before the one that returned
@@ -118,7 +119,7 @@ class Pool:
         self.arguments = [bootstrap, name, name, str(poison_every), str(work_ms)]
         self.log_path = directory / f"workers-{name}.log"
         self.drivers: list[Any] = []
-        self.reported: dict[str, list[Delivery]] = {"received": [], "confirmed": []}
+        self.reported: dict[str, list[Delivery]] = {"received": [], "finished": [], "confirmed": []}
         self.busy: set[Any] = set()
 
     def __enter__(self) -> "Pool":

@@ -35,6 +35,7 @@ public final class ShareWorker {
                 }
                 report("received", previous, records);
                 records = work(consumer, records, Long.parseLong(arguments[4]));
+                report("finished", System.nanoTime(), records);
                 for (var record : records) {
                     boolean isPoison = record.offset() % poisonEvery == 0;
                     consumer.acknowledge(record, isPoison ? AcknowledgeType.RELEASE : AcknowledgeType.ACCEPT);

@@ -33,6 +33,7 @@ def main(bootstrap: str, group: str, topic: str, poison_every: str, work_ms: str
             continue
         report("received", previous, messages)
         time.sleep(int(work_ms) / 1000)
+        report("finished", time.monotonic_ns(), messages)
         for message in messages:
             is_poison = (message.offset() or 0) % int(poison_every) == 0
             consumer.acknowledge(message, AcknowledgeType.RELEASE if is_poison else AcknowledgeType.ACCEPT)
