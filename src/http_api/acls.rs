@@ -119,6 +119,7 @@ pub(super) fn check(call: &Call) -> Reply {
         host: query.host.map(|host| host.to_canonical()),
         client_id: query.client_id.as_deref().map(Arc::from),
         login_rights: None,
+        user_id: None,
     };
     let check = |target| security.authorizer().check(&subject, operation, target);
     let mut decision = check(target);

@@ -36,6 +36,8 @@ pub struct Caller {
     /// The rules and roles that came with its login. Whatever acts for the caller later must keep them,
     /// because they may deny what the ACLs allow.
     pub login_rights: Option<Arc<LoginRights>>,
+    /// The id of the stored user that has logged in, which tells it from a later user of its name.
+    pub user_id: Option<i64>,
 }
 
 // === impl Principal ===
@@ -94,6 +96,7 @@ impl Caller {
             address,
             client_id: Arc::from(client_id),
             login_rights: None,
+            user_id: None,
         }
     }
 

@@ -48,6 +48,7 @@ impl Selection {
             address: (Ipv4Addr::UNSPECIFIED, 0).into(),
             client_id: format!("{LINK_CLIENT_PREFIX}{name}").into(),
             login_rights: None,
+            user_id: None,
         };
         let names = prefixed(&spec.local_prefix, &spec.out).into_iter();
         let (view, topics) = match kind {

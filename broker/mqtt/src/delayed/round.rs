@@ -61,6 +61,7 @@ fn caller_of(envelope: &Envelope) -> Caller {
         address: SocketAddr::new(envelope.address, 0),
         client_id: envelope.client_id.clone(),
         login_rights: envelope.note.clone().map(Arc::new),
+        user_id: user.and_then(|user| user.id).map(|id| id.0),
     }
 }
 

@@ -33,8 +33,9 @@ impl Rules {
         if known & !1 == stamp {
             return known & 1 == 1;
         }
-        let may_write = !self.is_removed(&author.user)
-            && self.rights_of_author(author).may_write(topic, stored_in);
+        // The removal is read last, because the rights are those of the name's present user.
+        let may_write = self.rights_of_author(author).may_write(topic, stored_in)
+            && !self.is_removed(&author.user);
         let verdict = stamp | u64::from(may_write);
         author.verdict.store(verdict, Ordering::Relaxed);
         may_write
@@ -47,6 +48,7 @@ impl Rules {
                 host: None,
                 client_id: Some(author.client_id.clone()),
                 login_rights: author.login_rights.clone(),
+                user_id: None,
             }))
         };
         // What a login has allowed holds for this one message.

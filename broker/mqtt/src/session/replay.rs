@@ -81,6 +81,7 @@ fn caller_of(client: &str, record: Option<&SessionRecord>) -> (Caller, Option<Ar
     let user = record.and_then(|record| record.user.as_ref());
     let user = user.map(|(user, address)| {
         caller.principal = user.principal.clone();
+        caller.user_id = user.id.map(|id| id.0);
         caller.address.set_ip(*address);
         Arc::new(user.clone())
     });

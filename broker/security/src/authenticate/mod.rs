@@ -150,6 +150,7 @@ impl Login {
     /// Makes `caller` its user, with its rights and no earlier login's.
     pub fn apply(&self, caller: &mut Caller) {
         caller.principal = self.principal.clone();
+        caller.user_id = self.user_id.map(|id| id.0);
         caller.login_rights.clone_from(&self.rights);
     }
 }

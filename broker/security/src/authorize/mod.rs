@@ -69,7 +69,7 @@ pub use self::{
     mqtt::MqttRights,
 };
 use self::{rights::Rights, state::State};
-use crate::{Acl, Audit, Operation, ResourceType, Users, super_users::is_super_user};
+use crate::{Acl, Audit, Operation, ResourceType, UserId, Users, super_users::is_super_user};
 
 /// Whose rights are asked for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,6 +82,8 @@ pub struct Subject {
     pub client_id: Option<Arc<str>>,
     /// The rules and roles that came with its login.
     pub login_rights: Option<Arc<LoginRights>>,
+    /// The stored user that has logged in. `None`: the one that has the name now.
+    pub user_id: Option<UserId>,
 }
 
 /// Decides by the ACLs, and changes them. Cheap to clone.
@@ -110,6 +112,7 @@ impl Subject {
             host: Some(caller.address.ip().to_canonical()),
             client_id: Some(caller.client_id.clone()),
             login_rights: caller.login_rights.clone(),
+            user_id: caller.user_id.map(UserId),
         }
     }
 }
@@ -225,9 +228,15 @@ impl Authorizer {
     }
 
     fn rights(&self, state: &State, subject: Subject) -> Rights {
-        let principal = subject.principal.clone();
-        let roles = || self.0.users.roles(principal.name());
-        Rights::new(&state.rules, subject, self.is_super_user(&principal), roles)
+        let (principal, id) = (subject.principal.clone(), subject.user_id);
+        let (users, name) = (&self.0.users, principal.name());
+        let roles = || users.roles_of(name, id);
+        let rights = Rights::new(&state.rules, subject, self.is_super_user(&principal), roles);
+        // Read after the roles, which are gone with their Denies once the user is.
+        match id.is_some_and(|id| users.is_removed(name, id)) {
+            true => rights.of_removed_user(),
+            false => rights,
+        }
     }
 
     /// Brings the state up to the present image.

@@ -60,7 +60,7 @@ impl MqttRights {
 
     pub(super) fn widened_by(self, config: &SecurityConfig) -> Self {
         Self {
-            is_open: config.mqtt_allow_without_acl,
+            is_open: config.mqtt_allow_without_acl && !self.rights.is_removed,
             grants_any_filter: config.mqtt_allow_denied_subscription,
             has_exceptions: config.mqtt_allow_user_exception,
             ..self

@@ -36,6 +36,7 @@ pub(super) enum Verdict<'a> {
 pub(super) struct Rights {
     subject: Subject,
     pub(super) is_super_user: bool,
+    pub(super) is_removed: bool,
     is_user_safe: bool,
     is_client_safe: bool,
     /// Those of the user, its roles and `User:*`; none for a super user.
@@ -83,6 +84,7 @@ impl Rights {
         };
         Self {
             is_super_user,
+            is_removed: false,
             is_user_safe: !subject.principal.is_anonymous() && filter::is_safe_value(name),
             is_client_safe: (subject.client_id.as_deref()).is_some_and(filter::is_safe_value),
             parts: match is_super_user {
@@ -91,6 +93,14 @@ impl Rights {
             },
             subject,
         }
+    }
+
+    /// What is left to a connection between the removal of its user and its own end: no rule allows anything.
+    pub(super) fn of_removed_user(mut self) -> Self {
+        self.subject.login_rights = None;
+        self.parts = Box::default();
+        self.is_removed = true;
+        self
     }
 
     pub(super) fn subject(&self) -> &Subject {
@@ -105,6 +115,7 @@ impl Rights {
     pub(super) fn is_same(&self, other: &Self) -> bool {
         let mut pairs = self.parts.iter().zip(&other.parts);
         self.subject == other.subject
+            && self.is_removed == other.is_removed
             && self.parts.len() == other.parts.len()
             && pairs.all(|(one, other)| Arc::ptr_eq(one, other))
     }

@@ -156,9 +156,23 @@ impl Users {
 
     /// Empty for an unknown user.
     pub fn roles(&self, name: &str) -> Vec<String> {
+        self.roles_of(name, None)
+    }
+
+    /// With an `id`, never those of another user that has had the name before or after it.
+    pub(crate) fn roles_of(&self, name: &str, id: Option<UserId>) -> Vec<String> {
         self.stored(name)
+            .filter(|stored| id.is_none() || stored.record.id == id)
             .map(|stored| stored.record.roles)
             .unwrap_or_default()
+    }
+
+    /// The name and the id in a record of the users' topic. The record that creates a user has no id.
+    pub fn id_in_record<'a>(key: &'a [u8], value: &[u8]) -> Option<(&'a str, UserId)> {
+        match record::Key::decode(key)? {
+            record::Key::User(name) => Some((name, Record::id_in(value)?)),
+            record::Key::Secret => None,
+        }
     }
 
     /// Differs after every change of a stored user.

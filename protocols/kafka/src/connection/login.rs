@@ -114,7 +114,8 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
     ) -> Result<Session, LoginError> {
         // A broker serves a channel with the rights that it was opened with. No request is in flight.
         if let Some(upstreams) = &self.client.upstreams
-            && login.rights != self.client.caller.login_rights
+            && (login.rights != self.client.caller.login_rights
+                || login.user_id.map(|id| id.0) != self.client.caller.user_id)
         {
             upstreams.close();
         }

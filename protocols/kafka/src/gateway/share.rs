@@ -56,6 +56,7 @@ struct Leader {
     channel: Arc<Channel>,
     /// Those with which the broker serves the channel.
     rights: Option<Arc<LoginRights>>,
+    user_id: Option<i64>,
     epoch: i32,
     partitions: BTreeSet<PartitionId>,
     /// The response to a probe, which precedes the next response.
@@ -152,7 +153,12 @@ async fn ask(
     let exchange = async move {
         // After a login with other rights the session moves to a new channel, before the old one closes.
         let (mut leader, _old) = match known.filter(|it| !it.channel.ending().is_cancelled()) {
-            Some(leader) if leader.rights == call.caller.login_rights => (leader, None),
+            Some(leader)
+                if leader.rights == call.caller.login_rights
+                    && leader.user_id == call.caller.user_id =>
+            {
+                (leader, None)
+            }
             // Its records were released with the last session.
             None if needs_session => return Err(lost),
             old => {
@@ -160,6 +166,7 @@ async fn ask(
                 let leader = Leader {
                     channel: channel.ok_or(lost)?,
                     rights: call.caller.login_rights.clone(),
+                    user_id: call.caller.user_id,
                     epoch: old.as_ref().map_or(ShareSession::OPEN, |it| it.epoch),
                     partitions: (old.iter().flat_map(|it| it.partitions.clone())).collect(),
                     probe: None,

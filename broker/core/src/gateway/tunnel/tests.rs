@@ -19,6 +19,7 @@ struct Ends {
 fn caller() -> Caller {
     Caller {
         principal: Principal::user("alice"),
+        user_id: Some(7),
         ..Caller::anonymous(Protocol::Kafka, "[::1]:4711".parse().unwrap(), "")
     }
 }
@@ -72,6 +73,7 @@ async fn a_channel_that_is_not_read_holds_one_window_and_blocks_no_other() {
         let (seen, far) = accepted.recv().await.unwrap();
         assert_eq!(seen.principal, caller().principal);
         assert_eq!(seen.address, caller().address);
+        assert_eq!(seen.user_id, Some(7));
         let write = async {
             (&other).write_all(&sent).await.unwrap();
             other.close();

@@ -63,7 +63,10 @@ pub(super) fn open(channel: u64, caller: &Caller, origin: Option<&Origin>) -> By
         writer
             .u32(origin.gateway.0.cast_unsigned())
             .text(&origin.listener)
-            .u64(origin.generation);
+            .u64(origin.generation)
+            .optional(caller.user_id, |writer, id| {
+                writer.i64(id);
+            });
         LoginRights::write_trailing(caller.login_rights.as_deref(), &mut writer);
     }
     writer.finish()
@@ -103,6 +106,7 @@ pub(super) fn decode(bytes: &Bytes) -> Option<(u64, Message)> {
                 address: reader.text()?.parse().ok()?,
                 client_id: Arc::from(""),
                 login_rights: None,
+                user_id: None,
             };
             let origin = match reader.rest() {
                 [] => None,
@@ -112,6 +116,9 @@ pub(super) fn decode(bytes: &Bytes) -> Option<(u64, Message)> {
                     generation: reader.u64()?,
                 }),
             };
+            if origin.is_some() {
+                caller.user_id = reader.optional(Reader::i64)?;
+            }
             caller.login_rights = LoginRights::read_trailing(&mut reader)?;
             Message::Open(caller, origin)
         }

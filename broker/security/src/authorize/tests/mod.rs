@@ -3,6 +3,7 @@
 mod acls;
 mod logins;
 mod model;
+mod removal;
 mod tables;
 
 use std::sync::Arc;
@@ -42,6 +43,7 @@ fn subject(user: &str, client_id: &str) -> Subject {
         host: Some([10, 0, 0, 1].into()),
         client_id: Some(client_id.into()),
         login_rights: None,
+        user_id: None,
     }
 }
 
