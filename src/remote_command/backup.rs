@@ -13,6 +13,7 @@ use std::{
 use clap::Args;
 use mainstem_broker::backup::{
     Begin, Catalog, LINE_BYTES_MAX, Line, Lines, Newest, Page, RestoreFrom, Restored, Store,
+    UserIds,
 };
 use serde::Serialize;
 use uuid::Uuid;
@@ -241,10 +242,13 @@ impl RestoreArguments {
         };
         check_is_file(path, "--from")?;
         let (mut summary, mut catalog) = (Summary::default(), None);
+        let mut user_ids = UserIds::default();
         read(path, |line| {
             summary.add(&line);
-            if let Line::Catalog(found) = line {
-                catalog = Some(*found);
+            match line {
+                Line::Catalog(found) => catalog = Some(*found),
+                Line::Records(chunk) => user_ids.add(&chunk),
+                Line::MainstemBackup(_) | Line::Crc32c(_) => {}
             }
             Ok(())
         })?;
@@ -260,7 +264,7 @@ impl RestoreArguments {
         }
         let write = |chunk| client.post::<()>("/restore/records", &WriteRecords { run, chunk });
         let written = read(path, |line| match line {
-            Line::Records(chunk) => write(Some(chunk)),
+            Line::Records(chunk) => write(Some(user_ids.mark_removed(chunk))),
             _ => Ok(()),
         });
         written.and_then(|()| write(None)).map_err(|error| {

@@ -39,6 +39,12 @@ pub fn is_session(key: &[u8]) -> bool {
     matches!(Key::decode(key), Some(Key::Session { .. }))
 }
 
+/// The user that a record of `__mqtt_sessions` names.
+pub fn user_of_session(key: &[u8], value: &[u8]) -> Option<User> {
+    let session = is_session(key).then(|| SessionRecord::decode(value))??;
+    Some(session.user?.0)
+}
+
 /// The keys of one partition that outlast a connection, each after those that it refers to.
 pub fn persistent<'a>(records: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone) -> Vec<Vec<u8>> {
     let sessions = records
@@ -104,10 +110,14 @@ pub fn restored_delayed(value: Vec<u8>, users: Option<&Users>) -> Option<Bytes> 
 
 /// What a backup holds in place of a value of `topic` that names a removed user; `None` for any other value.
 /// A restore finds users by name, and would give the record to a later user of that name.
-pub fn of_removed_user(topic: &str, key: &[u8], value: &[u8], users: &Users) -> Option<Bytes> {
+pub fn of_removed_user(
+    topic: &str,
+    key: &[u8],
+    value: &[u8],
+    is_removed: impl Fn(&str, UserId) -> bool,
+) -> Option<Bytes> {
     let mark = |user: &mut User| {
-        let is_removed = users.is_removed(user.principal.name(), user.id?);
-        is_removed.then(|| user.id = Some(UserId::REMOVED))
+        is_removed(user.principal.name(), user.id?).then(|| user.id = Some(UserId::REMOVED))
     };
     match topic {
         SESSIONS_TOPIC if is_session(key) => {

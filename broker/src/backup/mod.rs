@@ -22,6 +22,7 @@ mod routes;
 mod schedule;
 mod source;
 mod take;
+mod user_ids;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,6 +48,7 @@ pub use self::{
     load::RestoreFrom,
     records::{Chunk, Newest, Page, Store},
     restore::{Begin, Restored},
+    user_ids::UserIds,
 };
 pub(crate) use self::{jobs::Job, schedule::start as start_schedule};
 use crate::Broker;

@@ -294,7 +294,9 @@ impl Broker {
         for entry in &mut page.entries {
             if let Entry::Record(key, Some(value), _) = entry
                 && let Some(marked) =
-                    mqtt::of_removed_user(store.topic_name(), &key.0, &value.0, users)
+                    mqtt::of_removed_user(store.topic_name(), &key.0, &value.0, |name, id| {
+                        users.is_removed(name, id)
+                    })
             {
                 value.0 = marked.into();
             }

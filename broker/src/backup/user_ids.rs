@@ -1,0 +1,98 @@
+//! Finds the records of removed users in a backup file whose writer has not marked them.
+
+use std::collections::BTreeMap;
+
+use mainstem_broker_mqtt::backup as mqtt;
+use mainstem_broker_security::{UserId, Users};
+
+use super::{Chunk, Store};
+
+/// The highest id that a backup knows of each user name. A lower one is that of a removed user.
+#[derive(Default)]
+pub struct UserIds(BTreeMap<String, i64>);
+
+impl UserIds {
+    /// Learns from users and sessions. A retained message proves nothing, because it may be derived
+    /// from a record that another cluster has written, with that cluster's id.
+    pub fn add(&mut self, chunk: &Chunk) {
+        for (key, value) in &chunk.records {
+            let found = match chunk.store {
+                Store::Users => {
+                    Users::id_in_record(&key.0, &value.0).map(|(name, id)| (name.to_owned(), id))
+                }
+                Store::Sessions => mqtt::user_of_session(&key.0, &value.0)
+                    .and_then(|user| Some((user.principal.name().to_owned(), user.id?))),
+                _ => None,
+            };
+            if let Some((name, UserId(id))) = found {
+                let highest = self.0.entry(name).or_insert(id);
+                *highest = id.max(*highest);
+            }
+        }
+    }
+
+    /// The chunk with the records of removed users marked. All chunks must have been added.
+    pub fn mark_removed(&self, mut chunk: Chunk) -> Chunk {
+        let is_removed = |name: &str, id: UserId| {
+            id != UserId::OF_SERVICE && self.0.get(name).is_some_and(|highest| id.0 < *highest)
+        };
+        let topic = chunk.store.topic_name();
+        for (key, value) in &mut chunk.records {
+            if let Some(marked) = mqtt::of_removed_user(topic, &key.0, &value.0, is_removed) {
+                value.0 = marked.into();
+            }
+        }
+        chunk
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{super::records::Blob, *};
+
+    /// A session of `ann`, as the first release stores it.
+    fn session(id: i64) -> Chunk {
+        let head = [&[1][..], &[7; 16], &[0, 0, 0, 2, 0, 0, 0, 60, 0, 0]].concat();
+        let user = [
+            &b"\x08User:ann\x01"[..],
+            &id.to_be_bytes(),
+            &[4, 10, 0, 0, 9],
+        ]
+        .concat();
+        chunk(Store::Sessions, b"\0\x01c", [head, user].concat())
+    }
+
+    fn user(id: i64) -> Chunk {
+        let value = [&[1][..], &id.to_be_bytes(), &[0, 0]].concat();
+        chunk(Store::Users, b"\0ann", value)
+    }
+
+    fn chunk(store: Store, key: &[u8], value: Vec<u8>) -> Chunk {
+        Chunk {
+            store,
+            partition: 0,
+            records: vec![(Blob(key.to_vec()), Blob(value))],
+        }
+    }
+
+    #[test]
+    fn a_session_is_a_removed_users_if_the_backup_has_a_later_id_of_its_name() {
+        let (removed, of_service) = (UserId::REMOVED.0, UserId::OF_SERVICE.0);
+        for (other, id, expected) in [
+            (user(9), 5, removed),
+            (session(9), 5, removed),
+            (user(5), 5, 5),
+            (user(-1), 5, 5),
+            (session(2), 5, 5),
+            (user(9), of_service, of_service),
+        ] {
+            let mut ids = UserIds::default();
+            ids.add(&other);
+            ids.add(&session(id));
+            let marked = ids.mark_removed(session(id));
+            let (key, value) = &marked.records[0];
+            let user = mqtt::user_of_session(&key.0, &value.0).expect("a user");
+            assert_eq!(user.id, Some(UserId(expected)));
+        }
+    }
+}
