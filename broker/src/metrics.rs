@@ -96,15 +96,16 @@ pub(crate) fn start(core: &Arc<Core>, groups: Option<&Groups>) -> Result<(), pro
 
 /// Apart from the other gauges, which must not wait for other nodes.
 async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_topic: IntGaugeVec) {
+    // A group keeps its last offsets while they cannot be read, since its members are stuck then.
+    let mut shares = BTreeMap::<String, Vec<ShareOffset>>::new();
     loop {
-        let (ids, mut shares) = (groups.share_group_ids(), Vec::new());
+        let ids = groups.share_group_ids();
+        shares.retain(|id, _| ids.binary_search(id).is_ok());
         let share_count = ids.len();
         let reading = Box::pin(read_shares(&groups, ids, &mut shares));
         let _ = core.env.timeout(REFRESH_INTERVAL, reading).await;
         let mut remote = groups.committed_partitions();
-        for (_, offsets) in &shares {
-            remote.extend(offsets.iter().map(|offset| offset.partition));
-        }
+        remote.extend(shares.values().flatten().map(|offset| offset.partition));
         remote.sort_unstable();
         remote.dedup();
         remote.retain(|id| !core.reads_here(*id));
@@ -115,11 +116,9 @@ async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_top
         let asking = Box::pin(ask_ends(&core, remote, &mut ends));
         let _ = core.env.timeout(pause, asking).await;
         let mut lags = groups.lag_by_topic(&ends);
-        lags.extend(
-            shares
-                .into_iter()
-                .map(|(id, offsets)| groups.lag_of(&id, offsets, &ends)),
-        );
+        for (id, offsets) in shares.iter().filter(|(_, offsets)| !offsets.is_empty()) {
+            lags.push(groups.lag_of(id, offsets.clone(), &ends));
+        }
         lags.sort_unstable();
         total.reset();
         by_topic.reset();
@@ -137,20 +136,20 @@ async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_top
     }
 }
 
-/// Adds the groups that have start offsets to `shares` as they are read, so that it can be cancelled.
+/// Updates `shares` as the groups' offsets are read, so that it can be cancelled.
 async fn read_shares(
     groups: &Groups,
     ids: Vec<String>,
-    shares: &mut Vec<(String, Vec<ShareOffset>)>,
+    shares: &mut BTreeMap<String, Vec<ShareOffset>>,
 ) {
     let requests = stream::iter(ids).map(|id| async move {
         let offsets = groups.stored_share_offsets(&id).await;
-        (id, offsets.unwrap_or_default())
+        (id, offsets)
     });
     let mut responses = requests.buffer_unordered(END_REQUESTS_MAX);
     while let Some((id, offsets)) = responses.next().await {
-        if !offsets.is_empty() {
-            shares.push((id, offsets));
+        if let Ok(offsets) = offsets {
+            shares.insert(id, offsets);
         }
     }
 }

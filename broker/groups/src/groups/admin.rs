@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use mainstem_broker_core::{
@@ -28,6 +29,9 @@ use crate::{ShareOffset, Shares};
 const CLASSIC: &str = "classic";
 const CONSUMER: &str = "consumer";
 const SHARE: &str = "share";
+
+/// How long the deletion of an unknown group looks for its state as a share group.
+const LEFTOVERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// Groups whose lag is computed: each becomes a time series.
 const LAG_GROUPS_MAX: usize = 1000;
@@ -203,7 +207,7 @@ impl Groups {
         (label(group), topics)
     }
 
-    /// The ids of the share groups whose lag is reported: the first 1000.
+    /// The ids of the share groups whose lag is reported: the first 1000, in ascending order.
     pub fn share_group_ids(&self) -> Vec<String> {
         let groups = self.coordinator.all().into_iter();
         let shares = groups.filter(|group| group.data.lock().is_share());
@@ -260,9 +264,12 @@ impl Coordinator {
     /// A ShareFetch can leave state behind under an id that has no group. Returns an empty group that
     /// keeps members out while that state is deleted.
     async fn owner_of_leftovers(&self, caller: &Caller, id: &str) -> Result<Arc<Group>, ErrorCode> {
-        if !(1..=Shares::GROUP_ID_BYTES_MAX).contains(&id.len())
-            || self.starts()?.share_offsets(id).await?.is_empty()
-        {
+        if !(1..=Shares::GROUP_ID_BYTES_MAX).contains(&id.len()) {
+            return Err(ErrorCode::GroupIdNotFound);
+        }
+        let reading = self.starts()?.share_offsets(id);
+        let found = self.world.env().timeout(LEFTOVERS_WAIT_MAX, reading).await;
+        if !matches!(found, Ok(Ok(offsets)) if !offsets.is_empty()) {
             return Err(ErrorCode::GroupIdNotFound);
         }
         self.group_or_new(caller, UNCHECKED.group(op::Read, id)?)
@@ -271,6 +278,7 @@ impl Coordinator {
     /// Deletes a group without members: nobody can come in from here on, and it comes back only if
     /// the log refuses.
     pub(super) async fn delete(self: &Arc<Self>, group: &Arc<Group>) -> Result<(), ErrorCode> {
+        let _resetting = group.resetting.lock().await;
         let _alone = group.order.write().await;
         let (places, was_stored, may_have_state) = {
             let mut data = group.data.lock();
@@ -286,6 +294,7 @@ impl Coordinator {
         let deleting = async {
             // First, so that a later group with this id does not inherit it.
             if may_have_state {
+                self.confirm_term(group).await?;
                 self.starts()?
                     .delete_share_offsets(&group.name, None)
                     .await?;

@@ -83,6 +83,13 @@ impl Groups {
             if !is_share {
                 return coordinator.consumer_heartbeat(&group, data, now, &request);
             }
+            if request.is_join() && group.resetting.try_lock().is_err() {
+                let message = "the group's start offsets are being changed";
+                return Err(GroupError::new(
+                    ErrorCode::CoordinatorLoadInProgress,
+                    message,
+                ));
+            }
             let context = coordinator.context_of(&group.name, now, true);
             share_group(&group, data, request.is_join().then_some(&context))?
                 .heartbeat(&context, &request)

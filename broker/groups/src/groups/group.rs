@@ -22,6 +22,9 @@ pub(crate) struct Group {
     /// Held shared while something of the group is being appended and applied, and alone while
     /// offsets or the group itself are deleted: no tombstone may overtake a commit or be overtaken.
     pub(crate) order: RwLock<()>,
+    /// Held while a share group's start offsets are set or deleted. No member joins meanwhile. It is
+    /// taken before the order.
+    pub(crate) resetting: tokio::sync::Mutex<()>,
     pub(crate) data: Mutex<GroupData>,
 }
 
@@ -54,6 +57,7 @@ impl Group {
             name: Arc::from(name),
             term,
             order: RwLock::new(()),
+            resetting: tokio::sync::Mutex::default(),
             data: Mutex::new(GroupData {
                 machine,
                 offsets,

@@ -7,11 +7,13 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_broker_core::{
     Caller, ErrorCode,
+    coordinator::KeyValue,
     rights::{Resource, op},
 };
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{Image, security::Operation};
-use mainstem_record::{Offset, PartitionId};
+use mainstem_record::{Offset, PartitionId, TopicId};
+use tokio::sync::oneshot;
 
 use super::{
     Groups,
@@ -21,14 +23,23 @@ use super::{
         ShareHeartbeat,
     },
     consumers::other_type,
-    coordinator::Coordinator,
+    coordinator::{Coordinator, coordinator_error},
     group::{Group, GroupData},
     journal::durable,
     requests::{CommitPartition, CommitTopic, CommitTopicAnswer},
     rights::take_denied,
+    store,
     world::{Catalog, StartOffsets},
 };
 use crate::{ShareOffset, ShareStates, Shares};
+
+/// A change of start offsets.
+enum Reset {
+    /// Sets these, and creates the group if there is none.
+    To(Vec<(PartitionId, Offset)>),
+    /// Deletes those in these topics.
+    Delete(Vec<TopicId>),
+}
 
 /// The share group of `data`. With `creating`, an id that no group has becomes one.
 pub(super) fn share_group<'a>(
@@ -171,14 +182,9 @@ impl Groups {
                 answers.push(CommitTopicAnswer { name, partitions });
             }
             let group = coordinator.group_or_new(caller, permit)?;
-            coordinator.check_empty_share(&group, true).await?;
-            let starts = Vec::from_iter(starts);
-            if !starts.is_empty() {
-                coordinator
-                    .starts()?
-                    .alter_share_offsets(id, &starts)
-                    .await?;
-            }
+            coordinator
+                .reset(group, Reset::To(Vec::from_iter(starts)))
+                .await?;
             Ok(answers)
         })
     }
@@ -197,7 +203,6 @@ impl Groups {
             coordinator.check_request(id)?;
             let group = coordinator.group(permit)?;
             let group = group.ok_or(ErrorCode::GroupIdNotFound)?;
-            coordinator.check_empty_share(&group, false).await?;
             let mut found = Vec::with_capacity(topics.len());
             for name in topics {
                 let view = coordinator.world.topic(name);
@@ -207,10 +212,7 @@ impl Groups {
                 found.push(rights.topic(op::Read, name.as_str()).and(topic));
             }
             let ids: Vec<_> = found.iter().flatten().copied().collect();
-            let mut deleted = coordinator
-                .starts()?
-                .delete_share_offsets(id, Some(&ids))
-                .await?;
+            let mut deleted = coordinator.reset(group, Reset::Delete(ids)).await?;
             deleted.sort_unstable();
             let results = found.into_iter().map(|topic| match topic {
                 Ok(topic) if deleted.binary_search(&topic).is_ok() => Ok(()),
@@ -243,6 +245,55 @@ impl Coordinator {
             .get()
             .ok_or(ErrorCode::CoordinatorLoadInProgress)?;
         Ok(&**starts)
+    }
+
+    /// Carries a reset out on a task of its own, so that members stay out until it has ended. Returns
+    /// the topics whose start offsets it has deleted.
+    async fn reset(
+        self: &Arc<Self>,
+        group: Arc<Group>,
+        reset: Reset,
+    ) -> Result<Vec<TopicId>, GroupError> {
+        let ((sender, receiver), task) = (oneshot::channel(), self.clone());
+        let run = async move {
+            let _ = sender.send(task.reset_alone(&group, &reset).await);
+        };
+        self.world.spawn("share group reset", Box::pin(run));
+        receiver
+            .await
+            .map_err(|_| ErrorCode::CoordinatorNotAvailable)?
+    }
+
+    async fn reset_alone(
+        self: &Arc<Self>,
+        group: &Arc<Group>,
+        reset: &Reset,
+    ) -> Result<Vec<TopicId>, GroupError> {
+        let _resetting = group.resetting.lock().await;
+        self.check_empty_share(group, matches!(reset, Reset::To(_)))
+            .await?;
+        self.confirm_term(group).await?;
+        let (starts, id) = (self.starts()?, &*group.name);
+        match reset {
+            Reset::To(offsets) if offsets.is_empty() => {}
+            Reset::To(offsets) => starts.alter_share_offsets(id, offsets).await?,
+            Reset::Delete(topics) => {
+                return Ok(starts
+                    .delete_share_offsets(id, Some(topics.as_slice()))
+                    .await?);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Fails if the group has another coordinator by now, at which it may have members. It appends the
+    /// tombstone of the classic group, which this group must not be.
+    pub(super) async fn confirm_term(&self, group: &Group) -> Result<(), ErrorCode> {
+        let key = store::group_key(&group.name).map_err(|_| ErrorCode::InvalidGroupId)?;
+        let appended = self
+            .append(group, vec![KeyValue { key, value: None }])
+            .await;
+        appended.map(drop).map_err(coordinator_error)
     }
 
     /// Fails unless this is a share group without members, and durably so.

@@ -185,6 +185,37 @@ async fn start_offsets_change_only_without_members_and_go_with_the_group() {
     assert!(starts(&groups).await.is_empty());
 }
 
+#[tokio::test]
+async fn no_member_joins_while_start_offsets_change() {
+    let world = TestWorld::new();
+    let groups = world.start(config());
+    alter(&groups, 7).await.unwrap();
+    world.stalled.send_replace(["g".to_owned()].into());
+    let resetting = groups.clone();
+    world.env_spawn(async move { assert_eq!(alter(&resetting, 9).await, Ok(ErrorCode::None)) });
+    settle().await;
+    assert_eq!(
+        beat(&groups, "a", 0).await,
+        Err(ErrorCode::CoordinatorLoadInProgress)
+    );
+    world.stalled.send_replace(Default::default());
+    settle().await;
+    beat(&groups, "a", 0).await.unwrap();
+    assert_eq!(starts(&groups).await, [Offset(9)]);
+}
+
+#[tokio::test]
+async fn a_coordinator_that_cannot_append_changes_no_start_offset() {
+    let world = TestWorld::new();
+    let groups = world.start(config());
+    alter(&groups, 7).await.unwrap();
+    *world.failure.lock() = Some(ErrorCode::NotEnoughReplicas);
+    let unavailable = ErrorCode::CoordinatorNotAvailable;
+    assert_eq!(alter(&groups, 9).await, Err(unavailable));
+    assert_eq!(groups.delete(&caller(), "g").await, unavailable);
+    assert_eq!(starts(&groups).await, [Offset(7)]);
+}
+
 /// Bytes as Kafka's own schemas lay them out, written by hand.
 #[tokio::test]
 async fn the_records_are_kafkas() {

@@ -35,6 +35,9 @@ const LAG_FROM: i16 = 1;
 /// A start offset, leader epoch or lag that is not known.
 const UNKNOWN: i8 = -1;
 
+/// The most partitions that a request may name. Each takes many more bytes in the response.
+const PARTITIONS_MAX: usize = 200_000;
+
 /// How many leaders are asked at once for the end of a partition.
 const END_REQUESTS_MAX: usize = 16;
 /// How long they have. A partition whose leader is slower has no lag.
@@ -63,6 +66,14 @@ pub(crate) fn decode(
     let request: DescribeShareGroupOffsetsRequest = handlers::decode(REQUEST_VERSION, body)?;
     let (mut groups, mut seen) = (request.groups, BTreeSet::new());
     groups.retain(|group| seen.insert(group.group_id.clone()));
+    let topics = groups
+        .iter()
+        .flat_map(|group| group.topics.iter().flatten());
+    if topics.map(|topic| topic.partitions.len()).sum::<usize>() > PARTITIONS_MAX {
+        return Err(DecodeError::Codec(format!(
+            "it names more than {PARTITIONS_MAX} partitions"
+        )));
+    }
     Ok(groups)
 }
 
@@ -211,14 +222,16 @@ impl Described {
     }
 
     /// The whole response frame.
-    pub(crate) fn into_frame(self, correlation: i32, throttle_ms: i32) -> Chain {
+    pub(crate) fn into_frame(mut self, correlation: i32, throttle_ms: i32) -> Chain {
         let mut head = BytesMut::new();
         head.put_i32(correlation);
         head.put_u8(0);
         head.put_i32(throttle_ms);
         put_count(&mut head, self.count);
         let length = u32::try_from(head.len() + self.groups.len() + 1).unwrap_or(u32::MAX);
-        let frame = [&length.to_be_bytes()[..], &head[..], &self.groups[..], &[0]].concat();
-        Chain::from(Bytes::from(frame))
+        let mut frame = Chain::from(Bytes::from([&length.to_be_bytes()[..], &head[..]].concat()));
+        self.groups.put_u8(0);
+        frame.push(self.groups.freeze());
+        frame
     }
 }
