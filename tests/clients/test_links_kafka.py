@@ -191,6 +191,39 @@ def test_inbound_counts_what_retention_took_and_reads_a_recreated_topic_from_its
     assert list(dict.fromkeys(local.values("orders"))) == [*numbered(3), b"5", b"6", *numbered(20, 100)]
 
 
+def test_another_cluster_is_read_from_its_start_and_is_no_deletion(make_broker, node, local, remote):
+    other = make_broker("links-other-cluster", FEW_PARTITIONS)
+    there, url = Side(other.librdkafka()), ("--url", f"kafka://{other.bootstrap}")
+    for name in ("moved", "unread"):
+        remote.create(name)
+        remote.write(name, [b"before the link"])
+        there.create(name)
+        there.write(name, numbered(10, 100))
+    with linked(node, "moved", *remote.options, "--in", "moved") as link:
+        remote.write("moved", numbered(3))
+        local.wait_for("moved", numbered(3))
+        link.run("pause")
+        link.run("alter", "--in", "moved", "--in", "unread")
+        altered = link.run("alter", *url)
+        link.run("resume")
+        link.wait("all are received", lambda shown: shown["received"] == 23)
+        assert local.values("moved") == [*numbered(3), *numbered(10, 100)]
+        assert local.values("unread") == numbered(10, 100)
+        assert node.metric("mainstem_link_deleted_topics_total", link="moved") == 0
+        assert link.show()["last_error"] is None and "from their start" in altered
+        # Another name of the same cluster keeps the positions, and a deletion there still counts.
+        link.run("pause")
+        admin = there.admin()
+        admin.delete_topics(["unread"])["unread"].result(LIMIT_S)
+        there.create("unread")
+        there.write("moved", [b"last"])
+        link.run("alter", "--url", f"{url[1]}/")
+        link.run("resume")
+        local.wait_for("moved", [b"last"])
+        assert local.values("moved") == [*numbered(3), *numbered(10, 100), b"last"]
+        assert node.metric("mainstem_link_deleted_topics_total", link="moved") == 1
+
+
 def test_the_example_runs_as_written(node, remote):
     remote.create("commands")
     kafka = int(remote.settings["bootstrap.servers"].rpartition(":")[2])

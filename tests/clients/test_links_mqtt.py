@@ -327,3 +327,19 @@ def test_a_link_that_is_added_again_does_not_return_retained_messages(broker, cl
         cli.run("link", "add", "again", "--url", url(remote), "--out", "again/#")
         publish_all(broker, "again/ours", ["ours"])
         there.expect_payloads(b"ours")
+
+
+def test_a_link_of_3_1_1_subscribes_in_the_session_of_another_client_id(broker, cli, tmp_path):
+    def alter(*options):
+        altered = cli.text("link", "alter", "a", *options)
+        wait_link(broker, "a", "connected", lambda link: link["state"] == "connected")
+        return altered
+
+    with mosquitto(tmp_path) as remote:
+        options = ("--url", url(remote), "--protocol", "3.1.1", "--client-id", "first")
+        cli.text("link", "add", "a", *options, "--in", "former/#")
+        altered = alter("--client-id", "second", "--in", "latter/#")
+        alter("--client-id", "first")
+        publish_all(remote, "latter/t", ["arrives"])
+        until(lambda: stored(broker, "latter") == ["arrives"], "the message arrives")
+        assert "still holds only for former/#" in altered

@@ -235,7 +235,8 @@ impl Links {
                     "--from and the kind of a link cannot change; remove it and add it again";
                 return Err(Error::Invalid(fixed.to_owned()));
             }
-            let known = spec::prefixed(&old.spec.remote_prefix, &old.spec.inbound);
+            let mut known = spec::prefixed(&old.spec.remote_prefix, &old.spec.inbound);
+            known.retain(|_| spec.url == old.spec.url && spec.client_id == old.spec.client_id);
             let selection = self.check(name, &spec, known, check).await?;
             let remote_starts = self.remote_starts(name, &spec, Some(&*old), check).await?;
             let followed = Selection::new(&self.0.broker, name, &old.spec).partitions(&image);
@@ -255,9 +256,9 @@ impl Links {
             });
             self.commit(caller, "alter-link", name, Some(&old), Some(link.clone()))
                 .await?;
-            let notes = remote_starts::note(&link, Some(&*old))
-                .into_iter()
-                .collect();
+            let changed = remote_starts::note_of_change(&link.spec, &old.spec);
+            let notes = [remote_starts::note(&link, Some(&*old)), changed];
+            let notes = notes.into_iter().flatten().collect();
             Ok(self.info(name, link, notes).await)
         })
     }

@@ -2,19 +2,22 @@
 //!
 //! ```text
 //! format 1, the link's id, per partition the next offset to send, how far the retained messages are
-//! sent, per remote partition the position, the subscriptions at the remote, per local topic what is unsent
+//! sent, per remote partition the position, the session at the remote and its subscriptions,
+//! per local topic what is unsent
 //! ```
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
-use mainstem_record::{Offset, PartitionId, TopicId};
+use mainstem_record::{Offset, PartitionId, TopicId, murmur2};
 use uuid::Uuid;
 
 const FORMAT: u8 = 1;
 /// Further topics are stored without their names, which keeps a checkpoint small.
 const NAMES_MAX: usize = 1000;
+/// The QoS of a filter that the session may or may not have.
+const QOS_UNKNOWN: u8 = u8::MAX;
 
 /// A local topic of the link. If it is gone when the link next starts, this says what was lost with it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,6 +51,14 @@ pub(crate) struct RemotePosition {
     pub(crate) offset: i64,
     pub(crate) epoch: i32,
     pub(crate) topic_id: u128,
+    pub(crate) source: Source,
+}
+
+/// Hashes of the URL and of the cluster id under which a remote topic was last seen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Source {
+    url: u32,
+    cluster: u32,
 }
 
 /// The inbound side.
@@ -57,6 +68,8 @@ pub(crate) struct Received {
     pub(crate) positions: BTreeMap<(String, i32), RemotePosition>,
     /// The filters of the session at the remote, with their QoS.
     pub(crate) subscribed: BTreeMap<String, u8>,
+    /// A hash of that session's URL and client id.
+    session: u32,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -66,6 +79,37 @@ pub(crate) struct Checkpoint {
     pub(crate) received: Received,
     pub(crate) backlogs: BTreeMap<TopicId, Backlog>,
 }
+
+impl Source {
+    pub(crate) fn new(url: &str, cluster_id: &str) -> Self {
+        Self {
+            url: murmur2(url.as_bytes()).cast_unsigned(),
+            cluster: murmur2(cluster_id.as_bytes()).cast_unsigned(),
+        }
+    }
+
+    /// Whether an operator has moved the link. A new cluster under the same URL has lost its topics.
+    pub(crate) fn is_elsewhere(self, other: Self) -> bool {
+        self.url != other.url && self.cluster != other.cluster
+    }
+}
+
+// === impl Received ===
+
+impl Received {
+    /// Another URL or client id may lead to another session, whose subscriptions are not known.
+    pub(crate) fn in_session(mut self, url: &str, client_id: &str) -> Self {
+        let session = murmur2(format!("{url} {client_id}").as_bytes()).cast_unsigned();
+        if std::mem::replace(&mut self.session, session) != session {
+            for qos in self.subscribed.values_mut() {
+                *qos = QOS_UNKNOWN;
+            }
+        }
+        self
+    }
+}
+
+// === impl Checkpoint ===
 
 impl Checkpoint {
     pub(crate) fn encode(&self) -> Bytes {
@@ -85,7 +129,9 @@ impl Checkpoint {
             writer.text(topic).u32(index.cast_unsigned());
             writer.i64(at.offset).u32(at.epoch.cast_unsigned());
             writer.raw(&at.topic_id.to_be_bytes());
+            writer.u32(at.source.url).u32(at.source.cluster);
         }
+        writer.u32(self.received.session);
         writer.varint(self.received.subscribed.len() as u64);
         for (filter, qos) in &self.received.subscribed {
             writer.text(filter).u8(*qos);
@@ -119,9 +165,14 @@ impl Checkpoint {
                 offset: r.i64()?,
                 epoch: r.u32()?.cast_signed(),
                 topic_id: u128::from_be_bytes(r.id()?),
+                source: Source {
+                    url: r.u32()?,
+                    cluster: r.u32()?,
+                },
             };
             Some((key, at))
         })?;
+        let session = reader.u32()?;
         let subscribed = reader.list(|r| Some((r.text()?.to_owned(), r.u8()?)))?;
         let backlogs = reader.list(|r| {
             let id = Uuid::from_bytes(r.id()?);
@@ -145,6 +196,7 @@ impl Checkpoint {
             received: Received {
                 positions: positions.into_iter().collect(),
                 subscribed: subscribed.into_iter().collect(),
+                session,
             },
         })
     }
@@ -162,9 +214,11 @@ mod tests {
             offset: 5,
             epoch: -1,
             topic_id: 9,
+            source: Source::new("kafka://a", "b"),
         };
         checkpoint.received.positions.insert(("t".into(), 2), at);
         checkpoint.received.subscribed.insert("c/#".into(), 1);
+        checkpoint.received.session = 4;
         let backlog = Backlog {
             name: "t".into(),
             unsent: 300,

@@ -74,9 +74,12 @@ impl Running {
     ) -> Self {
         let selection = Arc::new(Selection::new(broker, name, &link.spec));
         let sent = checkpoint.sent.clone();
+        let remote = Remote::new(broker.core(), name, &link.spec);
+        let received = checkpoint.received.clone();
+        let received = received.in_session(&link.spec.url, &remote.client_id);
         Self {
             name: name.to_owned(),
-            remote: Remote::new(broker.core(), name, &link.spec),
+            remote,
             pace: Pace::new(&broker.core().env, &link.spec),
             broker: broker.clone(),
             caller: selection.caller.clone(),
@@ -91,7 +94,7 @@ impl Running {
             link,
             selection,
             counters,
-            received: Mutex::new(checkpoint.received.clone()),
+            received: Mutex::new(received),
             stored: tokio::sync::Mutex::new(checkpoint),
             attempts: Mutex::default(),
             retry: Notify::new(),

@@ -41,6 +41,24 @@ pub(super) fn note(link: &Link, old: Option<&Link>) -> Option<String> {
     })
 }
 
+/// What `alter` has changed for the messages that wait at the remote.
+pub(super) fn note_of_change(spec: &LinkSpec, old: &LinkSpec) -> Option<String> {
+    let filters = prefixed(&spec.remote_prefix, &spec.inbound);
+    let mut gone = prefixed(&old.remote_prefix, &old.inbound);
+    gone.retain(|filter| !filters.contains(filter));
+    match Kind::of(spec) {
+        Kind::Kafka if spec.url != old.url && !filters.is_empty() => Some(
+            "if the URL leads to another cluster, the link reads the topics of --in there from their start"
+                .to_owned(),
+        ),
+        Kind::Mqtt if !gone.is_empty() => Some(format!(
+            "the link skips the messages that the remote still holds only for {}",
+            gone.join(", ")
+        )),
+        Kind::Kafka | Kind::Mqtt => None,
+    }
+}
+
 pub(super) async fn answer(core: &Core, name: &str, spec: &LinkSpec) -> Result<Answer, Error> {
     let remote = Remote::new(core, name, spec);
     let ends = Box::pin(kafka::ends(&remote));
@@ -56,7 +74,8 @@ pub(super) async fn answer(core: &Core, name: &str, spec: &LinkSpec) -> Result<A
 
 impl Links {
     /// Those of `old` that stay, and with `tries` the present ends of the new topics. A topic whose ends
-    /// are not known is read from its start, since any later place might skip a record.
+    /// are not known is read from its start, since any later place might skip a record. Under another URL,
+    /// noted ends stay only where the remote shows the same topic.
     pub(super) async fn remote_starts(
         &self,
         name: &str,
@@ -67,13 +86,23 @@ impl Links {
         let (all, new) = (topics(spec), added(spec, old));
         let mut starts = old.map(|it| it.remote_starts.clone()).unwrap_or_default();
         starts.retain(|topic, _| all.contains(topic));
+        let is_moved = old.is_some_and(|old| old.spec.url != spec.url) && !starts.is_empty();
         let mut ends = BTreeMap::new();
-        if tries && !new.is_empty() {
+        if tries && (is_moved || !new.is_empty()) {
             let request = Request::Ends(name.to_owned(), Box::new(spec.clone()));
             let Answer::Ends(found) = self.ask(name, request).await? else {
                 return Err(Error::Unavailable("unexpected response".to_owned()));
             };
             ends = found;
+        }
+        for (topic, start) in &mut starts {
+            if is_moved
+                && ends
+                    .get(topic)
+                    .is_none_or(|it| it.topic_id != start.topic_id)
+            {
+                *start = RemoteStart::default();
+            }
         }
         for topic in new {
             let start = ends.remove(&topic).unwrap_or_default();

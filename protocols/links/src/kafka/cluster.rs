@@ -19,7 +19,7 @@ use mainstem_env::{BoxFuture, Env};
 use mainstem_kafka::client::Call;
 
 use super::{accepted, connection::Connection, remote_names, topic_name};
-use crate::{failure::Failure, remote::Remote};
+use crate::{checkpoint::Source, failure::Failure, remote::Remote};
 
 /// The partitions of one direction.
 const PARTITIONS_MAX: usize = 10_000;
@@ -61,6 +61,7 @@ pub(super) struct Topic {
 }
 
 pub(super) struct Cluster {
+    pub(super) source: Source,
     pub(super) topics: BTreeMap<String, Topic>,
     pub(super) leaders: BTreeMap<i32, Connection>,
     pub(super) control: Connection,
@@ -105,7 +106,9 @@ impl Cluster {
             })?;
             leaders.insert(id, connection);
         }
+        let id = metadata.cluster_id.as_ref().map_or("", |id| id.as_str());
         Ok(Self {
+            source: Source::new(&remote.spec.url, id),
             topics,
             leaders,
             control,

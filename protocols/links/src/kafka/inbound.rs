@@ -114,12 +114,14 @@ impl<'a> Consumer<'a> {
     /// its noted ends or `--from`: all records of an added partition, or of a recreated topic, are new.
     async fn place(&mut self, name: &str) -> Result<bool, Failure> {
         let (link, topic) = (self.link, &self.cluster.topics[name]);
-        let topic_id = topic.id;
-        let is_same = |it: RemotePosition| it.topic_id == topic_id;
+        let (topic_id, source) = (topic.id, self.cluster.source);
         let mut unplaced = BTreeMap::<i32, Vec<i32>>::new();
         for (index, leader) in (0..).zip(&topic.leaders) {
-            if !link.remote_position(name, index).is_some_and(is_same) {
-                unplaced.entry(*leader).or_default().push(index);
+            match link.remote_position(name, index) {
+                Some(it) if it.topic_id == topic_id => {
+                    link.set_remote_position(name, index, RemotePosition { source, ..it });
+                }
+                _ => unplaced.entry(*leader).or_default().push(index),
             }
         }
         let is_new = link.remote_position(name, 0).is_none();
@@ -149,11 +151,12 @@ impl<'a> Consumer<'a> {
             }
         }
         let noted_id = noted.map(|it| u128::from_be_bytes(it.topic_id));
-        let known_id = link.remote_position(name, 0).map(|it| it.topic_id);
-        if known_id
-            .or(noted_id)
-            .is_some_and(|id| id != 0 && id != topic_id)
-        {
+        let known = link.remote_position(name, 0);
+        let known_id = known.map(|it| it.topic_id).or(noted_id);
+        let is_another = known_id.is_some_and(|id| id != 0 && id != topic_id);
+        if is_another && known.is_some_and(|it| it.source.is_elsewhere(source)) {
+            tracing::info!(link = %link.name, topic = name, "link reads another cluster's topic from its start");
+        } else if is_another {
             let topic = format!("remote topic {name}");
             link.counters.deleted(&topic);
             link.counters.lost_with(&topic, 0);
@@ -164,6 +167,7 @@ impl<'a> Consumer<'a> {
                 offset,
                 epoch: NO_EPOCH,
                 topic_id,
+                source,
             };
             link.set_remote_position(name, index, position);
         }
