@@ -100,6 +100,8 @@ def test_operators_list_and_cancel(broker):
     assert operator.text("delayed", "cancel", listed[0]["id"]) == "cancelled 1 delayed message\n"
     assert "no delayed message" in operator.error("delayed", "cancel", listed[0]["id"])
     assert "not the id" in operator.error("delayed", "cancel", "7")
+    for verb in ("list", "cancel"):
+        assert "without $delayed" in operator.error("delayed", verb, "--filter", "$delayed/+/plan/#")
     for body in ({}, {"id": listed[1]["id"], "filter": "#"}, {"filter": "a/#/b"}):
         assert api.post_status("/mqtt/delayed/cancel", **body) == 400
     assert operator.json("delayed", "cancel", "--filter", "plan/+")["cancelled"] == 2

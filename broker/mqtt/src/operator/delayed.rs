@@ -14,7 +14,7 @@ use mainstem_env::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    MqttAdmin, check_filter,
+    MqttAdmin,
     rpc::{Answer, Request},
 };
 use crate::delayed::{Envelope, Id};
@@ -54,6 +54,15 @@ pub struct Cancelled {
     pub too_late: usize,
     /// Whether it has stopped for lack of time, and is to be repeated.
     pub more: bool,
+}
+
+/// A filter with the prefix would match nothing, and look as if nothing waited.
+fn check_filter(filter: &str) -> Result<(), Error> {
+    if filter.starts_with("$delayed/") {
+        let text = "give the filter without $delayed/SECONDS/";
+        return Err(Error::Invalid(text.to_owned()));
+    }
+    super::check_filter(filter)
 }
 
 impl Item for Delayed {
