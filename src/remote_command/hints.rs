@@ -109,7 +109,7 @@ pub(super) fn warn_of_unknown_user(client: &Client, principal: &str) {
     let found = USERS.page(client, Some(name), 1);
     if found.is_some_and(|(names, _)| !names.iter().any(|stored| stored == name)) {
         output::warn(&format!(
-            "no user {} is stored, which only a login by certificate or token can do without; {}",
+            "no user {} is stored, which only a login by certificate, token or login service can do without; {}",
             escape::value(name),
             USERS.hint(client, name)
         ));

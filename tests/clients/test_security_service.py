@@ -18,7 +18,7 @@ from harness.kafka_connection import Closed, KafkaConnection
 from harness.login_service import PASSWORD, LoginService, rule
 from harness.mqtt_auth import connect, last_words
 from harness.ruled import LIMIT_S, NOT_AUTHORIZED, Site
-from harness.secured import ADMIN, basic
+from harness.secured import ADMIN, SecuredNode, basic
 from harness.tokens import Issuer, base64url, unsigned, usual_claims
 from harness.wait import until
 
@@ -136,6 +136,7 @@ RESPONSES = [
     (200, b"allow", FAILED),
     (200, b'{"result":"allow"}' + b" " * 65_536, FAILED),
     (200, b'{"result":"allow","acl":[{"permission":"deny","action":"all","topic":"#","ipaddr":"::1"}]}', FAILED),
+    (200, b'{"result":"allow","acl":[{"permission":"deny","action":"all","topic":"keys/%u"}]}', FAILED),
 ]
 
 
@@ -151,6 +152,17 @@ def test_each_response_has_its_outcome_and_only_failures_are_asked_again(node, s
     assert code(node, "row-0", "wrong") == BAD_PASSWORD
     for result in ("allow", "deny", "error"):
         assert node.metric("mainstem_auth_http_requests_total", result=result) >= 4
+
+
+def test_a_node_does_not_start_with_a_placeholder_in_the_url(node, service, tmp_path):
+    key = "mainstem.auth.http.url"
+    other = SecuredNode(tmp_path, {key: service.settings[key] + "/${username}"}, node.home)
+    other.launch()
+    try:
+        assert other.process.wait(LIMIT_S) != 0
+    finally:
+        other.kill()
+    assert "placeholders are not filled in" in other.log_tail()
 
 
 def test_the_request_names_the_client_and_its_certificate(node, service):

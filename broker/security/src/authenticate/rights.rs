@@ -157,6 +157,10 @@ fn allow((on_publish, on_subscribe): (bool, bool), text: &str) -> Result<LoginRu
     if !placeholders.all(|(at, _)| is_known(&filter[at..])) {
         return Err("the topic has a placeholder other than ${clientid} and ${username}");
     }
+    // A deny with the placeholder of a stored ACL would match nothing.
+    if exact.is_none() && filter.split('/').any(|level| matches!(level, "%u" | "%c")) {
+        return Err("the topic must have ${username} for %u, and ${clientid} for %c");
+    }
     if PREFIXES.contains(&topic::split_first_level(filter).0) {
         return Err("the topic must be the filter behind $share/GROUP or $replay/FROM");
     }
