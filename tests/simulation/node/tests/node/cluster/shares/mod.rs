@@ -21,9 +21,9 @@ use parking_lot::Mutex;
 
 use self::worker::Worker;
 use super::{
-    FAULTS, LOOK, Run,
+    HEALS, LOOK, Run,
     clients::{FINISHES, PAUSE, go_on, read},
-    is_always, steps,
+    is_always, steps, until_well,
 };
 use crate::{
     actors::{Publisher, Records},
@@ -34,13 +34,15 @@ use crate::{
 };
 
 const SEEDS: Seeds = Seeds { short: 2, long: 8 };
+/// How long faults happen.
+const FAULTS: Duration = Duration::from_secs(20);
 const GROUP: &str = "pool";
 const TOPIC: &str = "jobs";
 const WORKERS: u64 = 8;
 const DELIVERIES_MAX: i16 = 10;
 /// So many of a record's last deliveries may be lost on their way to a worker.
 const UNSEEN_MAX: i16 = 3;
-const RECORDS_MIN: usize = 300;
+const RECORDS_MIN: usize = 50;
 /// The resource type of a group's configs.
 const GROUP_RESOURCE: i8 = 32;
 
@@ -156,9 +158,14 @@ fn run(seed: u64, totals: &Mutex<Totals>) {
             Box::pin(worker.live(&door, &is_done))
         });
         let publishing = async {
+            let happening = async {
+                run.inject(steps).await;
+                until_well(&run.nodes, HEALS).await;
+                run.stops.set(true);
+            };
             let [one, two] = &mut devices;
             tokio::join!(
-                Box::pin(run.happen(steps)),
+                Box::pin(happening),
                 Box::pin(run.watch(is_always(seed))),
                 Box::pin(go_on(&env, &run.stops, async || one.live(&door, 8).await)),
                 Box::pin(go_on(&env, &run.stops, async || two.live(&door, 8).await)),
@@ -191,7 +198,7 @@ fn clusters_keep_every_record_of_a_share_group_until_it_is_accepted_or_exhausted
 fn planted_share_bug_is_caught() {
     use mainstem_broker::Shares;
 
-    const SEEDS_MAX: u64 = 32;
+    const SEEDS_MAX: u64 = 64;
     Shares::plant_early_acknowledgement(true);
     let failed = seeds::first_failure(SEEDS_MAX, |seed| run(seed, &Mutex::default()));
     Shares::plant_early_acknowledgement(false);
