@@ -31,7 +31,7 @@ Most metrics describe one node and can be summed over nodes. Mind these points i
   and the `mainstem_gateways_` metrics. Every node
   reports them for the whole cluster.
 - Use `max by (group)` for `mainstem_consumer_group_lag_records`. The group's coordinator reports it, for up to 1,000
-  groups. A partition whose leader does not respond may be left out.
+  consumer groups and 1,000 Kafka share groups. A partition whose leader does not respond may be left out.
 - Each replica reports `mainstem_partitions` and `mainstem_topic_size_bytes`, so `sum` counts every copy.
 - A metric with labels may be absent until its first event, so an alert must not rely on a zero.
 - A histogram has the series `_bucket` (with the label `le`), `_sum` and `_count`.
@@ -47,7 +47,7 @@ AREAS = {
     "Client connections and traffic": ("connections", "received_", "sent_", "produced_", "fetched_"),
     "Kafka": ("kafka_", "produce_"),
     "Security": ("logins_", "denied_", "auth_", "certificate_"),
-    "Consumer groups": ("consumer_group",),
+    "Consumer groups": ("consumer_group", "share_group_"),
     "Transactions": ("transaction",),
     "MQTT": ("mqtt_",),
     "Links": ("link_",),
