@@ -81,7 +81,11 @@ pub(super) fn read(
 ) -> (MessageProperties, usize) {
     let mut properties = MessageProperties::default();
     let mut dropped = 0;
-    for (name, value) in headers.iter() {
+    // Every publish has that one.
+    for (name, value) in headers
+        .iter()
+        .filter(|(name, _)| *name != CLIENT.as_bytes())
+    {
         let value = value.unwrap_or_default();
         if !take(&mut properties, (name, value), payload, &share) {
             dropped += 1;

@@ -243,12 +243,23 @@ impl<'a> View<'a> {
 
     /// The message, and how many headers had no place in it. `topic` is the record's MQTT topic.
     pub fn message(&self, topic: &str, source: &Source<'_>) -> (Message, usize) {
-        let payload = self.record.value.unwrap_or_default();
+        let payload = share(source.batch, self.record.value.unwrap_or_default());
+        self.message_with(topic, source, payload)
+    }
+
+    /// As [`View::message`], with the caller's copy of the payload.
+    #[inline]
+    pub fn message_with(
+        &self,
+        topic: &str,
+        source: &Source<'_>,
+        payload: Bytes,
+    ) -> (Message, usize) {
         let share = |part: &[u8]| share(source.batch, part);
-        let (properties, dropped) = properties::read(&self.record.headers, payload, share);
+        let (properties, dropped) = properties::read(&self.record.headers, &payload, share);
         let message = Message::new(
             topic.to_owned(),
-            share(payload),
+            payload,
             (self.qos(), self.retain()),
             properties,
             self.record.timestamp.0,

@@ -321,3 +321,42 @@ fn only_the_broker_names_the_user_of_a_retained_message() {
     assert_eq!(named(Some(&ann), true, false), None, "a Kafka producer's");
     assert_eq!(named(None, true, true), None, "only a user property");
 }
+
+#[test]
+fn key_prefix_rules_out_no_record_whose_topic_has_the_prefix() {
+    let headers = [None, Some(HEADER_TOPIC), Some(HEADER_ROUTED), Some("other")];
+    let keys = [
+        None,
+        Some(""),
+        Some("a/b"),
+        Some("t/a"),
+        Some("b"),
+        Some("a+"),
+    ];
+    let mut ruled_out = 0;
+    for (kafka_topic, is_mqtt) in [("t", true), ("t", false), (OVERFLOW_TOPIC, true)] {
+        let topic_of = TopicOf {
+            kafka_topic,
+            partition: PartitionId {
+                topic: TopicId(uuid::Uuid::nil()),
+                index: PartitionIndex(0),
+            },
+            image: &Image::default(),
+            is_mqtt,
+        };
+        for (header, key) in headers.iter().flat_map(|it| keys.map(|key| (it, key))) {
+            let header = header.map(|name| (name.as_bytes(), Some(&b"t/a/c"[..])));
+            let record = EncodedRecord::new(key.map(str::as_bytes), None, header);
+            for prefix in ["", "t", "t/", "t/a", "t/a/b", "a/b"] {
+                let (is_out, name) = read_back(&record, 0, is_mqtt, |view, _| {
+                    let mut name = String::new();
+                    topic_of.write(view, &mut name);
+                    (topic_of.key_prefix(prefix).rules_out(view), name)
+                });
+                assert!(!(is_out && name.starts_with(prefix)), "{name} by {prefix}");
+                ruled_out += usize::from(is_out);
+            }
+        }
+    }
+    assert_eq!(ruled_out, 2 * (4 + 5));
+}

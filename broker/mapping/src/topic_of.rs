@@ -27,6 +27,26 @@ pub struct TopicOf<'a> {
     pub is_mqtt: bool,
 }
 
+/// A test that spares a reader the topics of most records that it does not want; see [`TopicOf::key_prefix`].
+#[derive(Debug, Clone, Copy)]
+pub struct KeyPrefix<'a>(&'a [u8]);
+
+impl KeyPrefix<'_> {
+    /// Whether the record is known not to have such a topic. After a route, its key tells nothing.
+    #[inline]
+    pub fn rules_out(self, record: &RecordView<'_>) -> bool {
+        let is_route =
+            |name: &[u8]| name == HEADER_TOPIC.as_bytes() || name == HEADER_ROUTED.as_bytes();
+        !self.0.is_empty()
+            && !record.key.is_some_and(|key| key.starts_with(self.0))
+            && !record
+                .headers
+                .iter()
+                .next()
+                .is_some_and(|(name, _)| is_route(name))
+    }
+}
+
 impl<'a> TopicOf<'a> {
     /// Writes the MQTT topic of a record to `out`. `false`: it has none, because a Kafka producer wrote
     /// it here while a route sent its topic elsewhere.
@@ -41,6 +61,15 @@ impl<'a> TopicOf<'a> {
             return key.is_some_and(|client_id| presence::write_name(client_id, out));
         }
         self.write_produced(key, record, out) && !presence::holds(self.image, out)
+    }
+
+    /// What the keys of its records begin with if their MQTT topics begin with `prefix`.
+    pub fn key_prefix<'p>(&self, prefix: &'p str) -> KeyPrefix<'p> {
+        let rest = prefix
+            .strip_prefix(self.kafka_topic)
+            .and_then(|it| it.strip_prefix('/'));
+        let is_known = self.is_mqtt && self.kafka_topic != OVERFLOW_TOPIC;
+        KeyPrefix(rest.filter(|_| is_known).unwrap_or_default().as_bytes())
     }
 
     /// Whether the Kafka topic is the broker's `mqtt.presence`.

@@ -163,6 +163,16 @@ impl<T> Trie<T> {
         }
     }
 
+    /// What every topic that a filter matches begins with.
+    pub(crate) fn common_prefix(&self) -> String {
+        let (mut node, mut levels) = (&self.nodes[ROOT], Vec::new());
+        while let Some((level, child)) = node.only_way().filter(|_| node.here.entries.is_empty()) {
+            levels.push(level);
+            node = &self.nodes[child];
+        }
+        levels.join("/")
+    }
+
     fn child(&self, node: usize, level: &str) -> Option<usize> {
         match level {
             "+" => self.nodes[node].plus,
@@ -407,7 +417,21 @@ mod tests {
                     .map(|(_, value)| *value)
                     .collect();
                 expected.sort_unstable();
+                prop_assert!(expected.is_empty() || name.starts_with(&trie.common_prefix()));
                 prop_assert_eq!(found(&trie, name), expected);
+            }
+            // With few filters, the trie begins as a chain.
+            for pair in Vec::from_iter(reference.keys()).windows(2) {
+                let mut two = Trie::default();
+                for (id, (filter, _)) in (0..).zip(pair) {
+                    two.insert(filter, id, id);
+                }
+                for name in &names {
+                    let matching = (0..).zip(pair).filter(|(_, (filter, _))| topic::matches(filter, name));
+                    let expected: Vec<u64> = matching.map(|(id, _)| id).collect();
+                    prop_assert!(expected.is_empty() || name.starts_with(&two.common_prefix()));
+                    prop_assert_eq!(found(&two, name), expected);
+                }
             }
             for (filter, id) in reference.into_keys() {
                 prop_assert!(trie.remove(&filter, id).is_some());

@@ -4,6 +4,7 @@
 //! Decompression is capped by its caller and never allocates much by a size that the input
 //! claims: memory grows with what has really been produced.
 
+use std::cell::RefCell;
 use std::fmt;
 use std::io::{self, Read, Write};
 use std::str::FromStr;
@@ -102,6 +103,11 @@ const OUTPUT_BYTES_MIN: usize = 4 * 1024;
 
 /// The most that is allocated because the input says so.
 const CLAIMED_BYTES_MAX: usize = 64 * 1024;
+
+thread_local! {
+    /// Its 11 KiB of tables are cleared only when it is made.
+    static INFLATER: RefCell<libdeflater::Decompressor> = RefCell::default();
+}
 
 // === impl Codec ===
 
@@ -266,7 +272,7 @@ pub(crate) fn decompress_own(
         && codec == Codec::Gzip
     {
         let mut out = vec![0; bytes];
-        if libdeflater::Decompressor::new().gzip_decompress(input, &mut out) == Ok(bytes) {
+        if INFLATER.with_borrow_mut(|it| it.gzip_decompress(input, &mut out)) == Ok(bytes) {
             return Ok(out);
         }
     }

@@ -10,7 +10,7 @@ use crate::batch::{
     BATCH_HEADER_BYTES, BatchError, BatchHeader, LOG_OVERHEAD_BYTES, put, seal, whole,
 };
 use crate::builder::{BATCH_BYTES_MAX, compressed, saturated};
-use crate::compression::{Codec, Compression, decompress, decompress_own};
+use crate::compression::{Codec, Compression, decompress};
 
 /// Exactly one batch, with its body compressed as `target` says.
 ///
@@ -26,10 +26,6 @@ pub fn recompress(
     let body = batch.get(BATCH_HEADER_BYTES..).unwrap_or_default();
     let mut result = match original.attributes.codec()? {
         Codec::None if body.len() <= decompressed_bytes_max => compressed(target, body)?,
-        codec if original.attributes.is_mqtt() => compressed(
-            target,
-            &decompress_own(codec, body, decompressed_bytes_max)?,
-        )?,
         codec => compressed(target, &decompress(codec, body, decompressed_bytes_max)?)?,
     };
     if result.len() > BATCH_BYTES_MAX {

@@ -6,7 +6,11 @@ use mainstem_broker_core::{ErrorCode, routing::Lookup};
 use mainstem_log::Chunk;
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Deliverer, Lost, Reading, Scan, Scanned, Token, inspect, scan, unread::Unread};
+use super::{
+    Deliverer, Lost, Reading, Scan, Scanned, Token, inspect,
+    scan::{Payloads, scan_below},
+    unread::Unread,
+};
 use crate::{
     Delivery, QoS,
     drops::Dropped,
@@ -209,7 +213,7 @@ impl OwnFilters {
             Reading::Chunk(chunk) => {
                 let matched = self.match_chunk(&hub.delivery, entry, at, &chunk, room);
                 if matched.next < chunk.next && !is_compacted(&hub.delivery, at.0) {
-                    self.unread.keep(&hub.delivery, (at.0, matched.next), chunk);
+                    self.unread.keep(at, chunk);
                 }
                 Fetched::Matched(matched)
             }
@@ -258,7 +262,7 @@ impl OwnFilters {
     /// Reads from `from` on what may concern the filters: from sealed segments with a dictionary only
     /// the batches that have one of their topics.
     async fn read(&mut self, deliverer: &Deliverer, (id, from): (PartitionId, Offset)) -> Reading {
-        let unread = self.unread.take((id, from)).await;
+        let unread = self.unread.take((id, from));
         let partition = match deliverer.core.reader_when_open(id).await {
             Ok(partition) => partition,
             Err(ErrorCode::UnknownTopicOrPartition) => return Reading::Gone,
@@ -313,26 +317,34 @@ impl OwnFilters {
             core: &deliverer.core,
         };
         let now_ms = deliverer.core.env.wall_ms();
-        let mut scratch = Scratch::default();
+        let mut memory = (Scratch::default(), Payloads::default());
+        let prefix = self.trie.common_prefix();
         let mut deliveries: Vec<Delivery> = Vec::new();
         let mut expired = Vec::new();
         let mut next = chunk.next;
-        scan(&how, chunk, from, &mut String::new(), |scanned| {
-            if deliveries.len() >= room || scanned.unpacked >= CATCH_UP_READ_BYTES {
-                next = scanned.offset;
-                return ControlFlow::Break(());
-            }
-            let mut delivery =
-                |scanned: &Scanned<'_>| self.delivery(entry, partition, scanned, &mut scratch);
-            let found = delivery(scanned).or_else(|| delivery(&scanned.named(&scanned.alias()?)));
-            match found {
-                Some(delivery) if delivery.message.is_expired(now_ms) => {
-                    expired.push(scanned.offset);
+        scan_below(
+            &how,
+            chunk,
+            (from, &prefix),
+            &mut String::new(),
+            |scanned| {
+                if deliveries.len() >= room || scanned.unpacked >= CATCH_UP_READ_BYTES {
+                    next = scanned.offset;
+                    return ControlFlow::Break(());
                 }
-                found => deliveries.extend(found),
-            }
-            ControlFlow::Continue(())
-        });
+                let mut delivery =
+                    |scanned: &Scanned<'_>| self.delivery(entry, partition, scanned, &mut memory);
+                let found =
+                    delivery(scanned).or_else(|| delivery(&scanned.named(&scanned.alias()?)));
+                match found {
+                    Some(delivery) if delivery.message.is_expired(now_ms) => {
+                        expired.push(scanned.offset);
+                    }
+                    found => deliveries.extend(found),
+                }
+                ControlFlow::Continue(())
+            },
+        );
         Matched {
             next,
             deliveries,
@@ -347,7 +359,7 @@ impl OwnFilters {
         entry: &SessionEntry,
         partition: PartitionId,
         scanned: &Scanned<'_>,
-        scratch: &mut Scratch,
+        (scratch, payloads): &mut (Scratch, Payloads),
     ) -> Option<Delivery> {
         let mut found: Option<Delivery> = None;
         self.trie
@@ -363,7 +375,7 @@ impl OwnFilters {
                             partition,
                             offset: scanned.offset,
                         };
-                        let message = Arc::new(scanned.message(&entry.client_id));
+                        let message = Arc::new(scanned.message_in(payloads, &entry.client_id));
                         found = Some(Delivery::new(message, &subscription.options, token));
                     }
                 }

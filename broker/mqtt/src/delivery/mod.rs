@@ -66,8 +66,6 @@ pub(crate) struct Deliverer {
     pub(crate) replays: Arc<ReplayGate>,
     pub(crate) stalled: Arc<StallBudget>,
     pub(crate) closed: Arc<ClosedLevels>,
-    /// One permit for each thread that may unpack history ahead of a session.
-    unpackers: Arc<tokio::sync::Semaphore>,
 }
 
 /// Where a delivery comes from.
@@ -180,7 +178,6 @@ impl Deliverer {
             replays: Arc::new(ReplayGate::new(metrics.replays.clone(), config.replays_max)),
             stalled: Arc::new(StallBudget::new(config.stalled_bytes_max)),
             closed: Arc::default(),
-            unpackers: Arc::new(tokio::sync::Semaphore::new(unread::UNPACKERS_MAX)),
         }
     }
 

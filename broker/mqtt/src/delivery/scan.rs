@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use mainstem_broker_core::Core;
 use mainstem_broker_mapping::{Message, SHARED_BATCH_BYTES_MAX, Source, TopicOf, View, presence};
 use mainstem_log::Chunk;
@@ -13,6 +13,10 @@ use mainstem_record::{
 
 use super::unread::is_packed;
 use crate::{drops::Dropped, metrics::MqttMetrics};
+
+/// Payloads up to this size share blocks of memory, and so many at most.
+const SMALL_PAYLOAD_BYTES: usize = 256;
+const PAYLOADS_PER_BLOCK_MAX: usize = 32;
 
 /// How to read a partition's records.
 pub(crate) struct Scan<'a> {
@@ -46,8 +50,17 @@ pub(crate) struct Scanned<'a> {
     pub(crate) view: View<'a>,
     /// Its value, if it is a record of `mqtt.presence`.
     presence: Option<&'a [u8]>,
+    payload: &'a [u8],
     batch: &'a Bytes,
     metrics: &'a MqttMetrics,
+}
+
+/// Memory for the small payloads of messages that are queued together. Each block has room for as many
+/// as came before it, so that little is wasted.
+#[derive(Default)]
+pub(crate) struct Payloads {
+    block: BytesMut,
+    count: usize,
 }
 
 /// What a scan has passed.
@@ -79,12 +92,45 @@ impl Scanned<'_> {
 
     /// The message; what has no place in one is counted, in the name of the first `subscriber`.
     pub(crate) fn message(&self, subscriber: &str) -> Message {
-        let (message, dropped) = self.view.message(self.topic, &Source { batch: self.batch });
+        self.counted(
+            self.view.message(self.topic, &Source { batch: self.batch }),
+            subscriber,
+        )
+    }
+
+    /// As [`Scanned::message`], with a small payload in `payloads`.
+    pub(crate) fn message_in(&self, payloads: &mut Payloads, subscriber: &str) -> Message {
+        if !(1..=SMALL_PAYLOAD_BYTES).contains(&self.payload.len()) {
+            return self.message(subscriber);
+        }
+        let (source, payload) = (Source { batch: self.batch }, payloads.copy(self.payload));
+        self.counted(
+            self.view.message_with(self.topic, &source, payload),
+            subscriber,
+        )
+    }
+
+    #[inline]
+    fn counted(&self, (message, dropped): (Message, usize), subscriber: &str) -> Message {
         if dropped > 0 {
             self.metrics
                 .record_drop(Dropped::Header, subscriber, dropped as u64, &self.topic);
         }
         message
+    }
+}
+
+// === impl Payloads ===
+
+impl Payloads {
+    fn copy(&mut self, payload: &[u8]) -> Bytes {
+        if self.block.capacity() < payload.len() {
+            let count = self.count.clamp(1, PAYLOADS_PER_BLOCK_MAX);
+            self.block = BytesMut::with_capacity(count * payload.len());
+        }
+        self.count += 1;
+        self.block.extend_from_slice(payload);
+        self.block.split().freeze()
     }
 }
 
@@ -98,7 +144,19 @@ pub(crate) fn scan(
     topic: &mut String,
     visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
 ) {
-    let skipped = inspect(scan, chunk, from, topic, visit);
+    scan_below(scan, chunk, (from, ""), topic, visit);
+}
+
+/// As [`scan`], but it may leave out records whose MQTT topic does not begin with `prefix`. It visits the first of
+/// each batch.
+pub(crate) fn scan_below(
+    scan: &Scan<'_>,
+    chunk: &Chunk,
+    (from, prefix): (Offset, &str),
+    topic: &mut String,
+    visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
+) {
+    let skipped = walk(scan, chunk, (from, prefix), topic, visit);
     if skipped > 0 {
         scan.metrics
             .record_drop(Dropped::RoutedElsewhere, "", skipped, &scan.kafka_topic);
@@ -110,6 +168,16 @@ pub(crate) fn inspect(
     scan: &Scan<'_>,
     chunk: &Chunk,
     from: Offset,
+    topic: &mut String,
+    visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
+) -> u64 {
+    walk(scan, chunk, (from, ""), topic, visit)
+}
+
+fn walk(
+    scan: &Scan<'_>,
+    chunk: &Chunk,
+    (from, prefix): (Offset, &str),
     topic: &mut String,
     mut visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
 ) -> u64 {
@@ -135,7 +203,15 @@ pub(crate) fn inspect(
                 continue;
             }
             let batch = (&header, &bytes);
-            match scan_batch(scan, batch, shared, from, topic, &mut tally, &mut visit) {
+            match scan_batch(
+                scan,
+                batch,
+                shared,
+                (from, prefix),
+                topic,
+                &mut tally,
+                &mut visit,
+            ) {
                 Some(ControlFlow::Continue(())) => {}
                 Some(ControlFlow::Break(())) => return tally.skipped,
                 None => unreadable(),
@@ -150,7 +226,7 @@ fn scan_batch(
     scan: &Scan<'_>,
     (header, bytes): (&BatchHeader, &Bytes),
     shared: &Bytes,
-    from: Offset,
+    (from, prefix): (Offset, &str),
     topic: &mut String,
     tally: &mut Tally,
     visit: &mut impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
@@ -165,9 +241,10 @@ fn scan_batch(
     };
     let is_presence = topic_of.is_presence();
     let opened = records(bytes, scan.decompressed_bytes_max).ok()?;
-    for record in opened.iter() {
+    let key_prefix = topic_of.key_prefix(prefix);
+    for (index, record) in opened.iter().enumerate() {
         let record: RecordView<'_> = record.ok()?;
-        if record.offset < from {
+        if record.offset < from || (index > 0 && key_prefix.rules_out(&record)) {
             continue;
         }
         // A client may have published under `$presence` while presence was off.
@@ -185,6 +262,7 @@ fn scan_batch(
             unpacked: tally.unpacked,
             view: View::new(&record, is_mqtt),
             presence: record.value.filter(|_| is_presence),
+            payload: record.value.unwrap_or_default(),
             batch: shared,
             metrics: scan.metrics,
         };

@@ -125,6 +125,18 @@ impl Inbox {
         self.inflight.insert(packet_id, flight);
     }
 
+    /// Makes room for `count` more flights at once.
+    pub(crate) fn reserve_flights(&mut self, count: usize) {
+        self.inflight.reserve(count);
+    }
+
+    /// Gives back the memory of a burst of flights that are over.
+    pub(crate) fn shrink_flights(&mut self) {
+        if self.inflight.capacity() > 4 * self.inflight.len().max(4) {
+            self.inflight.shrink_to_fit();
+        }
+    }
+
     /// PUBREC came. Whether the packet id is in flight.
     pub(crate) fn received(&mut self, packet_id: u16) -> bool {
         let Some(flight) = self.inflight.get_mut(&packet_id) else {
@@ -172,7 +184,9 @@ impl Inbox {
             flight.source = FlightSource::Shared(None);
             (flight.partition, flight.offset)
         };
-        self.flights_of(take).map(commit).collect()
+        let mut records: Vec<_> = self.flights_of(take).map(commit).collect();
+        records.sort_unstable();
+        records
     }
 
     /// A take has its answer. Returns the packet ids of its flights.

@@ -238,6 +238,7 @@ impl Session {
             if state.epoch != self.epoch || !state.online {
                 return Err(PublishError::Fenced);
             }
+            state.inbox.reserve_flights(sent.len());
             for (packet_id, delivery) in &sent {
                 state.inbox.sent(*packet_id, delivery);
             }
@@ -311,6 +312,9 @@ impl Session {
             .iter()
             .filter(|packet_id| state.inbox.completed(**packet_id));
         let known = known.count();
+        if known > 0 {
+            state.inbox.shrink_flights();
+        }
         // The window may have been held below what the connection has asked for.
         if known > 0 && state.inbox.acknowledge() {
             self.entry.notify.notify_one();

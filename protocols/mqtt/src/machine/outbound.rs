@@ -1,6 +1,8 @@
 //! What goes to the client: PUBLISH and PUBREL, and the client's answers to them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+
+use rustc_hash::FxHashMap;
 
 use super::{Effect, SendPublish, ack};
 use crate::codec::{Ack, AckKind, DecodeError, PacketId, QoS, ReasonCode};
@@ -57,7 +59,7 @@ enum State {
 #[derive(Debug)]
 pub(super) struct OutboundHalf<D> {
     window: usize,
-    exchanges: BTreeMap<PacketId, State>,
+    exchanges: FxHashMap<PacketId, State>,
     /// Messages of earlier connections that are still to be sent again, in order.
     queue: VecDeque<(PacketId, QoS, D)>,
     /// Where to look for the next identifier. They go round, so that one is reused as late as
@@ -73,7 +75,7 @@ impl<D> OutboundHalf<D> {
     ) -> Self {
         let mut half = Self {
             window: usize::from(window.max(1)),
-            exchanges: BTreeMap::new(),
+            exchanges: FxHashMap::default(),
             queue: VecDeque::new(),
             next_id: PacketId::FIRST,
         };
@@ -167,6 +169,10 @@ impl<D> OutboundHalf<D> {
 
     fn complete(&mut self, id: PacketId, effects: &mut Vec<Effect<D>>) {
         self.exchanges.remove(&id);
+        // A burst must not cost an idle connection its memory for ever.
+        if self.exchanges.is_empty() && self.exchanges.capacity() > 64 {
+            self.exchanges.shrink_to_fit();
+        }
         effects.push(Effect::Completed(id));
         self.send_queued(effects);
     }

@@ -22,6 +22,9 @@ use crate::{
     },
 };
 
+/// What a repacked batch and the header behind it usually fit in.
+const HIT_BYTES: usize = 1536;
+
 /// What a look-up has found; see [`super::Partition::matching`].
 #[derive(Debug, Clone)]
 pub enum Lookup {
@@ -247,6 +250,8 @@ impl Walk<'_> {
         if nearer.start > self.at.start {
             self.at = nearer;
         }
+        let way = usize::try_from(position.saturating_sub(self.at.start)).unwrap_or(usize::MAX);
+        reader.set_read_bytes(way.saturating_add(HIT_BYTES).min(SEEK_WINDOW_BYTES));
         let rule = self.gapless.unwrap_or(self.segment.rule);
         loop {
             let damaged = |at: &Located| {

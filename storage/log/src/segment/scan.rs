@@ -146,6 +146,11 @@ impl<'a> BatchReader<'a> {
         }
     }
 
+    /// From now on it reads at least so much at a time.
+    pub(crate) fn set_read_bytes(&mut self, read_bytes: usize) {
+        self.read_bytes = read_bytes;
+    }
+
     /// `len` bytes at `position`; `None` if they are not all there.
     fn bytes(&mut self, position: u64, len: usize) -> io::Result<Option<&[u8]>> {
         let end = position.saturating_add(len as u64);

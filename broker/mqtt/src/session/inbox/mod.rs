@@ -41,6 +41,7 @@ use std::{
 use mainstem_broker_mapping::QoS;
 use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId};
+use rustc_hash::FxHashMap;
 
 use self::{
     backlog::Backlog,
@@ -83,7 +84,7 @@ pub(crate) struct Inbox {
     backlog: Option<Box<Backlog>>,
     /// QoS 1 and 2, given out and not yet in flight.
     pub(super) handed: VecDeque<Token>,
-    pub(super) inflight: BTreeMap<u16, Flight>,
+    pub(super) inflight: FxHashMap<u16, Flight>,
     pub(super) flights: u64,
     /// Retained messages that are still to be queued.
     pub(crate) retained_jobs: VecDeque<RetainedJob>,
@@ -120,7 +121,7 @@ impl Inbox {
             flow: Flow::default(),
             backlog: None,
             handed: VecDeque::new(),
-            inflight: BTreeMap::new(),
+            inflight: FxHashMap::default(),
             flights: 0,
             retained_jobs: VecDeque::new(),
             late_jobs: None,
