@@ -50,7 +50,7 @@ class Pool:
 
     def work(self, offsets: list[int | None]) -> None:
         config = {"bootstrap.servers": self.bootstrap, "group.id": self.name, "max.poll.records": BATCH_RECORDS}
-        with ShareConsumer({**config, "log_level": 4}) as consumer:
+        with ShareConsumer({**config, "log_level": 3}) as consumer:
             consumer.subscribe([self.name])
             while not self.ended.is_set():
                 # Each poll accepts the records of the one before, in the same request as its fetch.
@@ -74,7 +74,7 @@ class Workers:
     def __call__(self, target: Target) -> Values:
         bootstrap, records = f"127.0.0.1:{target.nodes[0].kafka_port}", int(RECORDS * target.context.scale)
         batches = {"batch.num.messages": BATCH_RECORDS, "linger.ms": 50, "queue.buffering.max.messages": RECORDS}
-        producer = Producer({"bootstrap.servers": bootstrap, "enable.idempotence": True, **batches})
+        producer = Producer({"bootstrap.servers": bootstrap, "enable.idempotence": True, "log_level": 3, **batches})
         deadline = time.monotonic() + LIMIT_S + self.warm_up_s
         with topic(target, DELETE_S * target.context.scale) as name, ThreadPoolExecutor(self.count) as threads:
             start_at_earliest(bootstrap, name)
