@@ -42,8 +42,11 @@ NEEDS_IDLE_MACHINE = {
     "0045",  # Creates 100 topics within 30 s.
     "0055",  # Asserts on latency.
     "0081",  # Gives some requests 1.5 s.
+    "0174",  # Gives its producers one or two minutes for thousands of round trips.
 }
 REPEATS_MAX = 2
+# The subtests of this one keep the cores busy, so they run last, a few at a time.
+BUSY, BUSY_PARALLEL = "0174", 5
 
 ACLS = Setup("acls", secured=True)
 SASL = Setup("sasl", secured=True, sasl=True)
@@ -91,7 +94,9 @@ def expectations(every_job, protocol):
 def waves(chosen):
     """The jobs that run together. Kafka's clusters take too much memory and CPU time to run side by side."""
     if BROKER != "kafka":
-        return [chosen]
+        busy = [job for job in chosen if job.number == BUSY]
+        others = [job for job in chosen if job.number != BUSY]
+        return [others, *(busy[first : first + BUSY_PARALLEL] for first in range(0, len(busy), BUSY_PARALLEL))]
     return [[job for job in chosen if setup_of(job) == setup] for setup in dict.fromkeys(map(setup_of, chosen))]
 
 

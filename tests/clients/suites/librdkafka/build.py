@@ -15,11 +15,16 @@ PACKAGE = "@confluentinc/kafka-javascript@1.10.1"
 PACKAGE_SHA256 = "ada7d703bb1d3237e2292bfabf438d663b6160c9f1ac2a2406b5dc4257c81b66"
 JARS = CLIENTS / "java" / "jars"
 # Without RapidJSON the build succeeds, but the test of transactional consumers skips itself.
-PACKAGES = {"zlib.h": "zlib1g-dev", "openssl/ssl.h": "libssl-dev", "rapidjson/schema.h": "rapidjson-dev"}
+PACKAGES = {
+    "zlib.h": "zlib1g-dev",
+    "zstd.h": "libzstd-dev",
+    "openssl/ssl.h": "libssl-dev",
+    "rapidjson/schema.h": "rapidjson-dev",
+}
 # The tests mostly sleep, so optimization would cost more time than it saves.
 CONFIGURE = [
     "--no-download", "--disable-optimization", "--disable-debug-symbols", "--enable-zlib", "--enable-ssl",
-    "--disable-curl", "--disable-gssapi", "--disable-zstd", "--disable-lz4-ext",
+    "--disable-curl", "--disable-gssapi", "--enable-zstd", "--disable-lz4-ext",
 ]  # fmt: skip
 
 
