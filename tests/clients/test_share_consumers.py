@@ -70,7 +70,7 @@ def deliveries(messages):
 
 
 def test_consumers_hold_different_records_of_one_partition(site):
-    name = queue(site, 300)
+    name = queue(site, 300, {LOCK: "60000"})
     with ExitStack() as stack:
         first, second = (stack.enter_context(Consumer(site, name, **{"max.poll.records": 10})) for _ in range(2))
         held, others = first.take(), second.take()
