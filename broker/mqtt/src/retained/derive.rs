@@ -145,18 +145,22 @@ impl Retained {
             let version = image.mqtt_routes.version();
             if std::mem::replace(&mut routes_version, version) != version {
                 // A scan from an old mark would meet records that another Kafka topic has replaced.
-                self.all_sources().iter().for_each(|it| it.request_mark());
+                for source in self.all_sources() {
+                    source.request_mark_if_behind(&self.core);
+                }
             }
             let mut is_sweep_due = self.index.read().overtaken().next().is_some();
             for id in ids {
                 if self.is_last_value(id) && self.core.leads(id) {
                     self.source(id);
                 }
-                if let Some(source) = self.known_source(id) {
+                let source = self.known_source(id);
+                if let Some(source) = &source {
                     source.wake.notify_one();
                 }
-                is_sweep_due |=
-                    image.partition(id).is_none() || id == self.store.topic.partition_id(id.index);
+                let has_remains = || source.is_some() || self.index.read().has_messages_of(id);
+                is_sweep_due |= id == self.store.topic.partition_id(id.index)
+                    || (image.partition(id).is_none() && has_remains());
             }
             if is_sweep_due {
                 self.sweep.notify_one();

@@ -238,6 +238,16 @@ impl Source {
         self.wake.notify_one();
     }
 
+    /// As [`Source::request_mark`], but wakes the task only if the log here has records beyond the mark.
+    pub(super) fn request_mark_if_behind(&self, core: &Core) {
+        let end = core.log.partition(self.id).map(|it| it.ends().log_end);
+        let mut state = self.state.lock();
+        state.is_mark_due = true;
+        if end > state.mark {
+            self.wake.notify_one();
+        }
+    }
+
     /// The mark to write, if it is far behind, or if one was requested and it has moved.
     pub(super) fn take_due_mark(&self) -> Option<Offset> {
         let mut state = self.state.lock();

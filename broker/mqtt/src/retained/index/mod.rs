@@ -140,6 +140,11 @@ impl Index {
         self.overtaken.iter().map(|(topic, it)| (topic, it.latest))
     }
 
+    /// Whether a message comes from that partition.
+    pub(super) fn has_messages_of(&self, partition: PartitionId) -> bool {
+        self.origins.contains(partition)
+    }
+
     /// The offset above the latest record of a partition that has an entry.
     pub(super) fn passed(&self, partition: PartitionId) -> Offset {
         self.passed.get(&partition).copied().unwrap_or(Offset::ZERO)

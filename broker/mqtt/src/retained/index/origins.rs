@@ -67,6 +67,11 @@ impl Origins {
             })
     }
 
+    /// Whether a message comes from that partition.
+    pub(super) fn contains(&self, id: PartitionId) -> bool {
+        self.by_id.contains_key(&id)
+    }
+
     /// The topics of the partitions that have messages, in order.
     pub(super) fn topics(&self) -> impl Iterator<Item = TopicId> {
         let mut last = None;
