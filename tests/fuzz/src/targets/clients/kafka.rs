@@ -74,6 +74,12 @@ async fn set_up(server: &Server) -> Ids {
     let earliest = "[ 32i8 'pool [ 'share.auto.offset.reset 0i8 'earliest ] ] 0i8";
     let request = ids.encode(ApiKey::IncrementalAlterConfigs, 0, earliest);
     connection.send(&request).await;
+    // It creates the topic of the share groups' state, which takes longer than a client here waits.
+    let request = ids.request(ApiKey::AlterShareGroupOffsets, 0);
+    let mut response = connection.send(&request).await;
+    while response.is_empty() && !connection.is_closed {
+        response = connection.send(&[]).await;
+    }
     ids
 }
 
