@@ -126,6 +126,18 @@ def test_offsets_are_reset_and_deleted(cluster, gateway):
     assert work(gateway, "moved") == list(range(COUNT))
 
 
+def test_a_share_group_inherits_nothing_from_a_deleted_consumer_group(cluster, gateway):
+    name = "reused"
+    queue(cluster, gateway, name)
+    ask(gateway, "group", "delete", name)
+    topics = [{"name": name, "partitions": [{"partition_index": 0, "committed_offset": 1}]}]
+    settled(gateway, "OffsetCommit v8", group_id=name, generation_id_or_member_epoch=-1, topics=topics)
+    assert work(gateway, name, (0, 8)) == list(range(COUNT))
+    settled(gateway, "DeleteGroups v2", groups_names=[name])
+    with member(gateway, name):
+        assert work(gateway, name) == list(range(COUNT))
+
+
 @pytest.mark.parametrize("has_records", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_a_restored_group_continues_across_the_gap(cluster, gateway, make_cluster, end_cluster, tmp_path, has_records):
     name = f"kept-{has_records}"

@@ -21,7 +21,7 @@ use super::{
     group::Group,
     machine::{CONSUMER_PROTOCOL_TYPE, GroupState},
     requests::{DescribedGroup, ListedGroup},
-    share_groups::unfinished,
+    share_groups::{Reset, unfinished},
 };
 use crate::{ShareOffset, Shares};
 
@@ -134,7 +134,7 @@ impl Groups {
         }
     }
 
-    /// Deletes a group without members, and its offsets or its state as a share group.
+    /// Deletes a group without members, its offsets, and its state as a share group.
     pub fn delete<'a>(&'a self, caller: &'a Caller, group: &'a str) -> BoxFuture<'a, ErrorCode> {
         Box::pin(async move {
             let coordinator = &self.coordinator;
@@ -261,15 +261,21 @@ impl Groups {
 // === impl Coordinator ===
 
 impl Coordinator {
-    /// A ShareFetch can leave state behind under an id that has no group. Returns an empty group that
-    /// keeps members out while that state is deleted.
-    async fn owner_of_leftovers(&self, caller: &Caller, id: &str) -> Result<Arc<Group>, ErrorCode> {
+    /// A ShareFetch needs no membership, so it can leave state under an id that no share group has.
+    async fn has_leftovers(&self, id: &str) -> Result<bool, ErrorCode> {
         if !(1..=Shares::GROUP_ID_BYTES_MAX).contains(&id.len()) {
-            return Err(ErrorCode::GroupIdNotFound);
+            return Ok(false);
         }
         let reading = self.starts()?.share_offsets(id);
+        Ok(!reading.await?.is_empty())
+    }
+
+    /// For an id without a group, returns an empty one that keeps members out while its leftovers are
+    /// deleted.
+    async fn owner_of_leftovers(&self, caller: &Caller, id: &str) -> Result<Arc<Group>, ErrorCode> {
+        let reading = Box::pin(self.has_leftovers(id));
         let found = self.world.env().timeout(LEFTOVERS_WAIT_MAX, reading).await;
-        if !matches!(found, Ok(Ok(offsets)) if !offsets.is_empty()) {
+        if !matches!(found, Ok(Ok(true))) {
             return Err(ErrorCode::GroupIdNotFound);
         }
         self.group_or_new(caller, UNCHECKED.group(op::Read, id)?)
@@ -293,11 +299,8 @@ impl Coordinator {
         };
         let deleting = async {
             // First, so that a later group with this id does not inherit it.
-            if may_have_state {
-                self.confirm_term(group).await?;
-                self.starts()?
-                    .delete_share_offsets(&group.name, None)
-                    .await?;
+            if may_have_state || self.has_leftovers(&group.name).await? {
+                self.change_starts(group, &Reset::Delete(None)).await?;
             }
             self.bury(group, places, was_stored).await
         };

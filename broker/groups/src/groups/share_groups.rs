@@ -33,12 +33,15 @@ use super::{
 };
 use crate::{ShareOffset, ShareStates, Shares};
 
+/// How often a change of start offsets begins before it fails.
+const RESET_ATTEMPTS_MAX: usize = 8;
+
 /// A change of start offsets.
-enum Reset {
+pub(super) enum Reset {
     /// Sets these, and creates the group if there is none.
     To(Vec<(PartitionId, Offset)>),
-    /// Deletes those in these topics.
-    Delete(Vec<TopicId>),
+    /// Deletes those in these topics, or all.
+    Delete(Option<Vec<TopicId>>),
 }
 
 /// The share group of `data`. With `creating`, an id that no group has becomes one.
@@ -212,7 +215,7 @@ impl Groups {
                 found.push(rights.topic(op::Read, name.as_str()).and(topic));
             }
             let ids: Vec<_> = found.iter().flatten().copied().collect();
-            let mut deleted = coordinator.reset(group, Reset::Delete(ids)).await?;
+            let mut deleted = coordinator.reset(group, Reset::Delete(Some(ids))).await?;
             deleted.sort_unstable();
             let results = found.into_iter().map(|topic| match topic {
                 Ok(topic) if deleted.binary_search(&topic).is_ok() => Ok(()),
@@ -272,23 +275,44 @@ impl Coordinator {
         let _resetting = group.resetting.lock().await;
         self.check_empty_share(group, matches!(reset, Reset::To(_)))
             .await?;
-        self.confirm_term(group).await?;
-        let (starts, id) = (self.starts()?, &*group.name);
         match reset {
-            Reset::To(offsets) if offsets.is_empty() => {}
-            Reset::To(offsets) => starts.alter_share_offsets(id, offsets).await?,
-            Reset::Delete(topics) => {
-                return Ok(starts
-                    .delete_share_offsets(id, Some(topics.as_slice()))
-                    .await?);
+            Reset::To(offsets) if offsets.is_empty() => Ok(Vec::new()),
+            _ => Ok(self.change_starts(group, reset).await?),
+        }
+    }
+
+    /// Changes the state of an empty group, while the caller keeps members out. The term is confirmed
+    /// after the mark, so a member that joins elsewhere or later removes the mark with its first fetch.
+    pub(super) async fn change_starts(
+        &self,
+        group: &Group,
+        reset: &Reset,
+    ) -> Result<Vec<TopicId>, ErrorCode> {
+        let (starts, id) = (self.starts()?, &*group.name);
+        for _ in 0..RESET_ATTEMPTS_MAX {
+            let mark = starts.mark_share_offsets(id).await?;
+            self.confirm_term(group).await?;
+            let changed = match reset {
+                Reset::To(offsets) => {
+                    let altered = starts.alter_share_offsets(id, mark, offsets).await;
+                    altered.map(|()| Vec::new())
+                }
+                Reset::Delete(topics) => {
+                    let topics = topics.as_deref();
+                    starts.delete_share_offsets(id, mark, topics).await
+                }
+            };
+            // The mark also goes when a leader releases the records of a member that has left.
+            if !matches!(changed, Err(ErrorCode::NonEmptyGroup)) {
+                return changed;
             }
         }
-        Ok(Vec::new())
+        Err(ErrorCode::CoordinatorNotAvailable)
     }
 
     /// Fails if the group has another coordinator by now, at which it may have members. It appends the
-    /// tombstone of the classic group, which this group must not be.
-    pub(super) async fn confirm_term(&self, group: &Group) -> Result<(), ErrorCode> {
+    /// tombstone of the classic group, which this group must not be unless it is being deleted.
+    async fn confirm_term(&self, group: &Group) -> Result<(), ErrorCode> {
         let key = store::group_key(&group.name).map_err(|_| ErrorCode::InvalidGroupId)?;
         let appended = self
             .append(group, vec![KeyValue { key, value: None }])

@@ -59,16 +59,20 @@ pub(crate) trait World: StateLog {
 pub(crate) trait StartOffsets: Send + Sync {
     /// As [`ShareStates::read`].
     fn share_offsets<'a>(&'a self, group: &'a str) -> StateCall<'a, Vec<ShareOffset>>;
+    /// As [`ShareStates::mark`].
+    fn mark_share_offsets<'a>(&'a self, group: &'a str) -> StateCall<'a, u64>;
     /// As [`ShareStates::alter`].
     fn alter_share_offsets<'a>(
         &'a self,
         group: &'a str,
+        mark: u64,
         starts: &'a [(PartitionId, Offset)],
     ) -> StateCall<'a, ()>;
     /// As [`ShareStates::delete`].
     fn delete_share_offsets<'a>(
         &'a self,
         group: &'a str,
+        mark: u64,
         topics: Option<&'a [TopicId]>,
     ) -> StateCall<'a, Vec<TopicId>>;
 }
@@ -135,19 +139,25 @@ impl StartOffsets for ShareStates {
         Box::pin(self.read(group))
     }
 
+    fn mark_share_offsets<'a>(&'a self, group: &'a str) -> StateCall<'a, u64> {
+        Box::pin(self.mark(group))
+    }
+
     fn alter_share_offsets<'a>(
         &'a self,
         group: &'a str,
+        mark: u64,
         starts: &'a [(PartitionId, Offset)],
     ) -> StateCall<'a, ()> {
-        Box::pin(self.alter(group, starts))
+        Box::pin(self.alter(group, mark, starts))
     }
 
     fn delete_share_offsets<'a>(
         &'a self,
         group: &'a str,
+        mark: u64,
         topics: Option<&'a [TopicId]>,
     ) -> StateCall<'a, Vec<TopicId>> {
-        Box::pin(self.delete(group, topics))
+        Box::pin(self.delete(group, mark, topics))
     }
 }

@@ -216,6 +216,22 @@ async fn a_coordinator_that_cannot_append_changes_no_start_offset() {
     assert_eq!(starts(&groups).await, [Offset(7)]);
 }
 
+#[tokio::test]
+async fn a_change_that_was_overtaken_begins_again_with_a_new_proof_of_the_term() {
+    let world = TestWorld::new();
+    let groups = world.start(config());
+    *world.overtaken.lock() = 2;
+    assert_eq!(alter(&groups, 7).await, Ok(ErrorCode::None));
+    *world.overtaken.lock() = usize::MAX;
+    let unavailable = ErrorCode::CoordinatorNotAvailable;
+    assert_eq!(alter(&groups, 9).await, Err(unavailable));
+    assert_eq!(groups.delete(&caller(), "g").await, unavailable);
+    assert_eq!(starts(&groups).await, [Offset(7)]);
+    *world.overtaken.lock() = 2;
+    assert_eq!(groups.delete(&caller(), "g").await, ErrorCode::None);
+    assert!(starts(&groups).await.is_empty());
+}
+
 /// Bytes as Kafka's own schemas lay them out, written by hand.
 #[tokio::test]
 async fn the_records_are_kafkas() {

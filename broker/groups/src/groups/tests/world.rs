@@ -80,6 +80,8 @@ pub(super) struct TestWorld {
     pub(super) ends: Mutex<HashMap<PartitionId, Offset>>,
     /// The start offsets of share groups.
     starts: Mutex<BTreeMap<String, BTreeMap<PartitionId, Offset>>>,
+    /// How many of their coming changes find their mark gone.
+    pub(super) overtaken: Mutex<usize>,
     /// Since when this broker leads the partitions of the log; none while another does.
     led: Mutex<BTreeMap<PartitionIndex, Option<LeaderEpoch>>>,
     epoch: AtomicI32,
@@ -132,6 +134,7 @@ impl TestWorld {
             changes: watch::channel(0).0,
             ends: Mutex::default(),
             starts: Mutex::default(),
+            overtaken: Mutex::default(),
             led: Mutex::new(
                 (0..PARTITIONS)
                     .map(|index| (PartitionIndex(index), Some(LeaderEpoch(0))))
@@ -152,6 +155,15 @@ impl TestWorld {
         };
         self.topics.lock().insert(name.to_owned(), view);
         self.changes.send_modify(|version| *version += 1);
+    }
+
+    /// A mark is the length of the log, which the proof of the term must have raised since.
+    fn is_overtaken(&self, mark: u64) -> bool {
+        assert!(self.log.lock().len() as u64 > mark);
+        let mut left = self.overtaken.lock();
+        let before = *left;
+        *left = before.saturating_sub(1);
+        before > 0
     }
 
     pub(super) fn grow_topic(&self, name: &str) {
@@ -454,11 +466,20 @@ impl StartOffsets for TestWorld {
         Box::pin(std::future::ready(Ok(offsets.collect())))
     }
 
+    fn mark_share_offsets<'a>(&'a self, _: &'a str) -> StateCall<'a, u64> {
+        let mark = self.log.lock().len() as u64;
+        Box::pin(std::future::ready(Ok(mark)))
+    }
+
     fn alter_share_offsets<'a>(
         &'a self,
         group: &'a str,
+        mark: u64,
         starts: &'a [(PartitionId, Offset)],
     ) -> StateCall<'a, ()> {
+        if self.is_overtaken(mark) {
+            return Box::pin(std::future::ready(Err(ErrorCode::NonEmptyGroup)));
+        }
         let mut all = self.starts.lock();
         all.entry(group.to_owned())
             .or_default()
@@ -469,8 +490,12 @@ impl StartOffsets for TestWorld {
     fn delete_share_offsets<'a>(
         &'a self,
         group: &'a str,
+        mark: u64,
         topics: Option<&'a [TopicId]>,
     ) -> StateCall<'a, Vec<TopicId>> {
+        if self.is_overtaken(mark) {
+            return Box::pin(std::future::ready(Err(ErrorCode::NonEmptyGroup)));
+        }
         let mut all = self.starts.lock();
         let starts = all.entry(group.to_owned()).or_default();
         let is_named = |id: &PartitionId| topics.is_none_or(|topics| topics.contains(&id.topic));

@@ -65,7 +65,7 @@ fn check(image: &Image, request: &Request) -> Result<(), ErrorCode> {
         {
             Err(ErrorCode::NotLeaderOrFollower)
         }
-        Request::Alter(starts) if starts.iter().any(|it| image.partition(it.0).is_none()) => {
+        Request::Alter(_, starts) if starts.iter().any(|it| image.partition(it.0).is_none()) => {
             Err(ErrorCode::UnknownTopicOrPartition)
         }
         _ => Ok(()),

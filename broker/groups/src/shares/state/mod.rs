@@ -107,13 +107,30 @@ impl ShareStates {
         Ok(states.into_iter().filter_map(offset).collect())
     }
 
+    /// Begins a change. The change fails with `NonEmptyGroup` if the mark is gone by then, as it is once
+    /// a leader has used the group's state.
+    pub async fn mark(&self, group: &str) -> Result<u64, ErrorCode> {
+        if self.0.coordinator().is_none() {
+            return Ok(self.0.core.env.random_u64());
+        }
+        let group: &Arc<str> = &Arc::from(group);
+        // Each attempt has its own, so that a late one cannot bring back a mark that is in use.
+        let attempt = move || async move {
+            let mark = self.0.core.env.random_u64();
+            self.0.call_once(group, &Request::Mark(mark)).await?;
+            Ok::<_, ErrorCode>(mark)
+        };
+        self.repeat(attempt).await
+    }
+
     /// Sets start offsets, and forgets what was in flight. The leaders read the state again.
     pub async fn alter(
         &self,
         group: &str,
+        mark: u64,
         starts: &[(PartitionId, Offset)],
     ) -> Result<(), ErrorCode> {
-        let request = Request::Alter(starts.to_vec());
+        let request = Request::Alter(mark, starts.to_vec());
         self.call(&Arc::from(group), &request).await.map(drop)
     }
 
@@ -121,9 +138,10 @@ impl ShareStates {
     pub async fn delete(
         &self,
         group: &str,
+        mark: u64,
         topics: Option<&[TopicId]>,
     ) -> Result<Vec<TopicId>, ErrorCode> {
-        let request = Request::Delete(topics.map(<[TopicId]>::to_vec));
+        let request = Request::Delete(mark, topics.map(<[TopicId]>::to_vec));
         let deleted = self.call_if_any(group, request).await?;
         let mut topics: Vec<_> = deleted.iter().map(|(id, _)| id.topic).collect();
         topics.dedup();
@@ -140,10 +158,17 @@ impl ShareStates {
 
     /// Asks the group's coordinator, and repeats that for up to [`PATIENCE`].
     pub(super) async fn call(&self, group: &Arc<str>, request: &Request) -> Answer {
+        self.repeat(move || self.0.call_once(group, request)).await
+    }
+
+    async fn repeat<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, ErrorCode>
+    where
+        F: Future<Output = Result<T, ErrorCode>>,
+    {
         let core = &self.0.core;
         let (began, mut pause) = (core.env.now(), PAUSE_MIN);
         loop {
-            match self.0.call_once(group, request).await {
+            match attempt().await {
                 Err(code) if code.is_retriable() => {}
                 answer => return answer,
             }

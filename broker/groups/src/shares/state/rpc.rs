@@ -4,8 +4,9 @@
 //! call    1, group id, 0, leader, partition, owner, optional start offset    open
 //!         1, group id, 1, (partition, owner, version, snapshot)s             write
 //!         1, group id, 2                                                     read
-//!         1, group id, 3, (partition, start offset)s                         alter
-//!         1, group id, 4, optional topic ids                                 delete
+//!         1, group id, 3, mark, (partition, start offset)s                   alter
+//!         1, group id, 4, mark, optional topic ids                           delete
+//!         1, group id, 5, mark                                               mark
 //! answer  1, error code, (partition, snapshot)s
 //! ```
 
@@ -40,10 +41,13 @@ pub(in crate::shares) enum Request {
     Write(Vec<(PartitionId, Entry)>),
     /// Answers with all states.
     Read,
-    /// Replaces states and their owners.
-    Alter(Vec<(PartitionId, Offset)>),
-    /// Deletes the states in these topics, or all, and answers with their partitions.
-    Delete(Option<Vec<TopicId>>),
+    /// Gives the group a mark, which lasts until the next opening, write, mark or coordinator.
+    Mark(u64),
+    /// Replaces states and their owners, if the group has this mark.
+    Alter(u64, Vec<(PartitionId, Offset)>),
+    /// Deletes the states in these topics, or all, if the group has this mark. Answers with their
+    /// partitions.
+    Delete(u64, Option<Vec<TopicId>>),
 }
 
 /// Partitions, with their states where the [`Request`] says so.
@@ -78,15 +82,20 @@ pub(super) fn encode_call(group: &str, request: &Request) -> Bytes {
         Request::Read => {
             out.u8(2);
         }
-        Request::Alter(starts) => list(out.u8(3), starts, |out, (id, start)| {
+        Request::Alter(mark, starts) => list(out.u8(3).u64(*mark), starts, |out, (id, start)| {
             out.partition(*id).offset(*start);
         }),
-        Request::Delete(topics) => {
-            out.u8(4).optional(topics.as_deref(), |out, topics| {
-                list(out, topics, |out, topic| {
-                    out.raw(topic.0.as_bytes());
+        Request::Mark(mark) => {
+            out.u8(5).u64(*mark);
+        }
+        Request::Delete(mark, topics) => {
+            out.u8(4)
+                .u64(*mark)
+                .optional(topics.as_deref(), |out, topics| {
+                    list(out, topics, |out, topic| {
+                        out.raw(topic.0.as_bytes());
+                    });
                 });
-            });
         }
     }
     out.finish()
@@ -105,8 +114,12 @@ pub(super) fn decode_call(body: &[u8]) -> Option<(Arc<str>, Request)> {
         },
         1 => Request::Write(reader.list(|it| Some((it.partition()?, read_entry(it)?)))?),
         2 => Request::Read,
-        3 => Request::Alter(reader.list(|it| Some((it.partition()?, it.offset()?)))?),
-        4 => Request::Delete(reader.optional(|it| it.list(topic))?),
+        3 => Request::Alter(
+            reader.u64()?,
+            reader.list(|it| Some((it.partition()?, it.offset()?)))?,
+        ),
+        4 => Request::Delete(reader.u64()?, reader.optional(|it| it.list(topic))?),
+        5 => Request::Mark(reader.u64()?),
         _ => return None,
     };
     Some((group, request))

@@ -13,6 +13,8 @@ use super::{
 
 /// The states in one partition of the topic, so that made-up group ids cannot fill the memory.
 const STATES_MAX: usize = 100_000;
+/// The marks that are kept. A change whose mark is dropped begins again.
+const MARKS_MAX: usize = 1024;
 
 #[derive(Default)]
 pub(super) struct Table {
@@ -23,6 +25,8 @@ pub(super) struct Table {
     /// Whether no other node can have become the coordinator. If one can, even a write that changes
     /// nothing is appended, because its success is the proof that its owner is still the owner.
     pub(super) is_only_replica: bool,
+    /// See [`Request::Mark`]. They are not stored.
+    marks: BTreeMap<Arc<str>, u64>,
 }
 
 /// A partition in an answer that needs no state.
@@ -43,6 +47,7 @@ impl Table {
 
     /// Stages the changes of a request. The answer holds once all that is staged is committed.
     pub(super) fn stage(&mut self, group: &Arc<str>, request: Request) -> Answer {
+        self.check_mark(group, &request)?;
         let mut states = Vec::new();
         match request {
             Request::Open {
@@ -75,7 +80,13 @@ impl Table {
                 let all = self.of_group(group).into_iter();
                 states.extend(all.map(|(id, entry)| (id, entry.snapshot.clone())));
             }
-            Request::Alter(starts) => {
+            Request::Mark(mark) => {
+                if self.marks.len() >= MARKS_MAX {
+                    self.marks.clear();
+                }
+                self.marks.insert(group.clone(), mark);
+            }
+            Request::Alter(_, starts) => {
                 let new = starts.iter();
                 let new = new.filter(|(id, _)| self.get(&(group.clone(), *id)).is_none());
                 self.check_room(new.count())?;
@@ -84,7 +95,7 @@ impl Table {
                     self.staged.insert((group.clone(), id), Some(entry));
                 }
             }
-            Request::Delete(mut topics) => {
+            Request::Delete(_, mut topics) => {
                 topics.iter_mut().for_each(|topics| topics.sort_unstable());
                 let is_named = |id: &PartitionId| {
                     let topics = topics.as_ref();
@@ -102,6 +113,23 @@ impl Table {
     pub(super) fn sweep(&mut self, exists: impl Fn(PartitionId) -> bool) {
         let gone = self.stored.keys().filter(|(_, id)| !exists(*id));
         self.staged.extend(gone.map(|key| (key.clone(), None)));
+    }
+
+    /// Rejects a change that a leader has overtaken. A leader writes before each delivery, so this also
+    /// covers a partition that was open before the mark.
+    fn check_mark(&mut self, group: &str, request: &Request) -> Result<(), ErrorCode> {
+        match request {
+            Request::Alter(mark, _) | Request::Delete(mark, _)
+                if self.marks.get(group) != Some(mark) =>
+            {
+                return Err(ErrorCode::NonEmptyGroup);
+            }
+            Request::Open { .. } | Request::Write(_) => {
+                self.marks.remove(group);
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Returns whether the writer is the owner.

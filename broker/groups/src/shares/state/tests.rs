@@ -52,12 +52,35 @@ fn only_the_newest_write_of_the_last_owner_counts() {
     assert!(serve(table, write(7, 1, at(5))).0.is_empty());
     assert_eq!(serve(table, open(8, Some(0))), (vec![at(9)], 1));
     assert_eq!(serve(table, write(7, 3, at(20))).0.len(), 1);
-    serve(table, Request::Alter(vec![(P, Offset(1))]));
+    serve(table, Request::Mark(5));
+    serve(table, Request::Alter(5, vec![(P, Offset(1))]));
     assert_eq!(serve(table, write(8, 1, at(20))).0.len(), 1);
     assert_eq!(serve(table, Request::Read), (vec![at(1)], 0));
-    assert_eq!(serve(table, Request::Delete(Some(vec![]))).1, 0);
-    assert_eq!(serve(table, Request::Delete(None)).1, 1);
+    serve(table, Request::Mark(6));
+    assert_eq!(serve(table, Request::Delete(6, Some(vec![]))).1, 0);
+    assert_eq!(serve(table, Request::Delete(6, None)).1, 1);
     assert_eq!(serve(table, Request::Read), (vec![], 0));
+}
+
+#[test]
+fn a_change_that_was_overtaken_is_rejected() {
+    // The write changes nothing, like the one before a delivery from a partition that is still open.
+    for overtaking in [open(8, None), write(7, 1, at(3)), Request::Mark(6)] {
+        let table = &mut Table::default();
+        table.is_only_replica = true;
+        serve(table, open(7, Some(3)));
+        serve(table, Request::Mark(5));
+        serve(table, overtaking);
+        for late in [
+            Request::Alter(5, vec![(P, Offset(9))]),
+            Request::Delete(5, None),
+        ] {
+            let answer = table.stage(&Arc::from("g"), late);
+            assert_eq!(answer, Err(ErrorCode::NonEmptyGroup));
+        }
+        assert_eq!(serve(table, Request::Read), (vec![at(3)], 0));
+    }
+    assert!(!ErrorCode::NonEmptyGroup.is_retriable());
 }
 
 #[test]
@@ -86,8 +109,9 @@ fn calls_round_trip_and_truncated_ones_are_rejected() {
         open(7, Some(3)),
         write(7, 2, state.clone()),
         Request::Read,
-        Request::Alter(vec![(P, Offset(1))]),
-        Request::Delete(Some(vec![P.topic])),
+        Request::Mark(5),
+        Request::Alter(5, vec![(P, Offset(1))]),
+        Request::Delete(5, Some(vec![P.topic])),
     ] {
         let body = rpc::encode_call("g", &request);
         assert_eq!(rpc::decode_call(&body), Some((Arc::from("g"), request)));
