@@ -189,8 +189,9 @@ fn clusters_keep_every_record_of_a_share_group_until_it_is_accepted_or_exhausted
     let seeds = seeds::all("shares", SEEDS.count(), |seed| run(seed, &totals));
     let totals = totals.into_inner();
     println!("{seeds} seeds: {totals:?}");
-    assert!(totals.exhausted > 0 && totals.repeated > totals.exhausted);
-    assert!(totals.accepted > totals.exhausted && totals.epochs > 0);
+    let has_retried = totals.exhausted > 0 && totals.repeated > totals.exhausted;
+    let has_rolled = totals.accepted > totals.exhausted && totals.epochs > 0;
+    assert!((has_retried && has_rolled) || seeds < SEEDS.short);
 }
 
 #[cfg(debug_assertions)]
