@@ -110,8 +110,18 @@ impl ShareStates {
     /// Begins a change. The change fails with `NonEmptyGroup` if the mark is gone by then, as it is once
     /// a leader has used the group's state.
     pub async fn mark(&self, group: &str) -> Result<u64, ErrorCode> {
+        let core = &self.0.core;
+        // Another node may have just created the topic.
+        if self.0.coordinator().is_none() && has_share_groups(&core.image()) {
+            let current = core
+                .env
+                .timeout(PATIENCE, Box::pin(core.metadata.barrier()));
+            if !matches!(current.await, Ok(Ok(()))) {
+                return Err(ErrorCode::CoordinatorNotAvailable);
+            }
+        }
         if self.0.coordinator().is_none() {
-            return Ok(self.0.core.env.random_u64());
+            return Ok(core.env.random_u64());
         }
         let group: &Arc<str> = &Arc::from(group);
         // Each attempt has its own, so that a late one cannot bring back a mark that is in use.

@@ -104,6 +104,12 @@ impl Table {
                 states.extend(self.of_group(group).into_keys().filter(is_named).map(named));
                 let keys = states.iter().map(|(id, _)| ((group.clone(), *id), None));
                 self.staged.extend(keys);
+                // Only an append proves that no successor has a state that this table lacks.
+                if states.is_empty() && !self.is_only_replica {
+                    let (topic, index) = (TopicId(Uuid::nil()), PartitionIndex(0));
+                    self.staged
+                        .insert((group.clone(), PartitionId { topic, index }), None);
+                }
             }
         }
         Ok(states)

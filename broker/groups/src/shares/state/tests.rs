@@ -57,7 +57,8 @@ fn only_the_newest_write_of_the_last_owner_counts() {
     assert_eq!(serve(table, write(8, 1, at(20))).0.len(), 1);
     assert_eq!(serve(table, Request::Read), (vec![at(1)], 0));
     serve(table, Request::Mark(6));
-    assert_eq!(serve(table, Request::Delete(6, Some(vec![]))).1, 0);
+    // It deletes nothing, and still proves the term.
+    assert_eq!(serve(table, Request::Delete(6, Some(vec![]))), (vec![], 1));
     assert_eq!(serve(table, Request::Delete(6, None)).1, 1);
     assert_eq!(serve(table, Request::Read), (vec![], 0));
 }
