@@ -88,7 +88,7 @@ const TEMPLATES: &[(ApiKey, &str)] = &[
     (ApiKey::ConsumerGroupHeartbeat, "'c 'm 0 null 'rack 30000 ( 't ) v1+ 't.* 'uniform []"),
     (ApiKey::ConsumerGroupDescribe, "( 'c ) 1i8"),
     (ApiKey::ShareGroupHeartbeat, "'s 'm 0 'rack ( 't )"),
-    (ApiKey::ShareGroupDescribe, "( 's ) 1i8"),
+    (ApiKey::ShareGroupDescribe, "( 'idle ) 1i8"),
     (ApiKey::AlterShareGroupOffsets, "'idle [ 't [ 0 0i64 ] ]"),
     (ApiKey::DescribeShareGroupOffsets, "[ 'idle [ 't ( 0 ) ] ]"),
     (ApiKey::DeleteShareGroupOffsets, "'idle [ 't ]"),
