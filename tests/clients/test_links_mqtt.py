@@ -343,3 +343,15 @@ def test_a_link_of_3_1_1_subscribes_in_the_session_of_another_client_id(broker, 
         publish_all(remote, "latter/t", ["arrives"])
         until(lambda: stored(broker, "latter") == ["arrives"], "the message arrives")
         assert "still holds only for former/#" in altered
+
+
+def test_a_link_that_is_moved_gets_the_retained_messages_of_its_new_remote(broker, cli, tmp_path):
+    (tmp_path / "new").mkdir()
+    with mosquitto(tmp_path) as old, mosquitto(tmp_path / "new") as new:
+        for remote, payload in ((old, b"old"), (new, b"new")):
+            with device(remote) as there:
+                there.publish("moved/state", payload, qos=1, retain=True)
+        cli.text("link", "add", "a", "--url", url(old), "--in", "moved/#")
+        until(lambda: stored(broker, "moved") == ["old"], "the first remote's message arrives")
+        cli.text("link", "alter", "a", "--url", url(new))
+        until(lambda: "new" in stored(broker, "moved"), "the second remote's message arrives")

@@ -17,7 +17,7 @@ const FORMAT: u8 = 1;
 /// Further topics are stored without their names, which keeps a checkpoint small.
 const NAMES_MAX: usize = 1000;
 /// The QoS of a filter that the session may or may not have.
-const QOS_UNKNOWN: u8 = u8::MAX;
+pub(crate) const QOS_UNKNOWN: u8 = u8::MAX;
 
 /// A local topic of the link. If it is gone when the link next starts, this says what was lost with it.
 #[derive(Debug, Clone, PartialEq, Eq)]

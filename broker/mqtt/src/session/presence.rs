@@ -57,13 +57,13 @@ impl Session {
         };
         let event = event.ok_or(ConnectError::Unavailable)?;
         let storing = async {
-            let Some((ticket, _)) = hub.append_event(entry, &event).await else {
+            let Some((ticket, claim)) = hub.append_event(entry, &event).await else {
                 return false;
             };
             match async { ticket?.await }.await {
                 Ok(_) => true,
-                // Nothing is stored, so no end has to wait in memory until there is space.
-                Err(AppendError::NoSpace) => {
+                // A lone node has stored nothing, so no end has to wait in memory until there is space.
+                Err(AppendError::NoSpace) if claim.is_none() => {
                     entry.state.lock().presence.take_if(|it| it.id == event.id);
                     false
                 }

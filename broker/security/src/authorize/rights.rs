@@ -99,7 +99,7 @@ impl Rights {
     pub(super) fn of_removed_user(mut self) -> Self {
         self.subject.login_rights = None;
         self.parts = Box::default();
-        self.is_removed = true;
+        (self.is_removed, self.is_super_user) = (true, false);
         self
     }
 

@@ -18,7 +18,7 @@ use super::{
     login::{self, READ_BYTES, SETUP_IDS, Session, Terms, explain, lost, malformed},
     outbound::{Caution, Outbound, acknowledge},
 };
-use crate::{failure::Failure, remote::Io, running::Running};
+use crate::{checkpoint::QOS_UNKNOWN, failure::Failure, remote::Io, running::Running};
 
 /// Nothing is read while inbound messages of this many bytes wait to be stored,
 const ARRIVED_BYTES_MAX: usize = 8 << 20;
@@ -179,7 +179,8 @@ impl<'a> Connection<'a> {
     fn subscribe(&mut self) -> Result<(), Failure> {
         let (link, version) = (self.link, self.terms.peer.version);
         let (wanted, mut known) = (login::wanted(&link.remote.spec), link.subscribed());
-        if !self.terms.session_present && !known.is_empty() && !wanted.is_empty() {
+        let had_session = known.values().any(|qos| *qos != QOS_UNKNOWN);
+        if !self.terms.session_present && had_session && !wanted.is_empty() {
             tracing::warn!(
                 link = %link.name,
                 "the remote has lost the link's session, and the messages that it had for it"
@@ -194,8 +195,9 @@ impl<'a> Connection<'a> {
             // Each SUBSCRIBE of 3.1.1 brings the retained messages again.
             let retained = match known.get(filter) {
                 Some(old) if old == qos && !version.is_v5() => continue,
+                // The check of a new remote has subscribed there, without its retained messages.
+                None | Some(&QOS_UNKNOWN) => RetainHandling::Send,
                 Some(_) => RetainHandling::SendIfNew,
-                None => RetainHandling::Send,
             };
             self.subscribing.push((filter.clone(), retained));
         }

@@ -378,6 +378,8 @@ impl Inbox {
             returned.push((group, flight.partition, flight.offset));
             false
         });
+        // The group may hand out the first before it hears of the last.
+        returned.sort_by_key(|(_, partition, offset)| (*partition, *offset));
         self.flow = Flow::default();
         self.backlog = None;
         self.uncredited = Vec::new();

@@ -56,6 +56,12 @@ async fn a_removed_user_gains_nothing_from_its_removal_or_its_successor() {
         [true, false, true]
     );
 
+    assert_eq!(writes(&admin), [true; 3]);
+    assert_eq!(
+        writes(&logged_in("admin", Some(UserId::REMOVED))),
+        [false; 3]
+    );
+
     // A gateway has admitted a successor that this node has not seen yet.
     let ahead = logged_in("ann", Some(UserId(i64::MAX)));
     assert_eq!(writes(&ahead), [true, false, false]);
