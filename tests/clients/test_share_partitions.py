@@ -86,6 +86,23 @@ def test_a_recreated_topic_is_read_from_its_own_start(broker):
         assert member.fetch(forgotten_topics_data=forgotten) == [(0, 0, 1)]
 
 
+@pytest.mark.parametrize("creation", ["heartbeat", "reset"])
+def test_a_new_group_inherits_nothing_from_a_fetch_without_a_group(broker, creation):
+    name = f"stray-{creation}"
+    queue(broker, name)
+    write(broker, name, Record(), Record())
+    with Member(broker, name, "stray") as stray:
+        assert stray.fetch() == [(0, 0, 1), (0, 1, 1)]
+        assert stray.fetch({0: [ack(0, 1, ACCEPT)]}, max_wait_ms=0) == []
+        what, fields = {
+            "heartbeat": ("ShareGroupHeartbeat v1", {"member_id": "m", "subscribed_topic_names": [name]}),
+            "reset": ("AlterShareGroupOffsets v0", {}),
+        }[creation]
+        until(lambda: not errors(operations.call(broker, what, group_id=name, **fields)), "the group", LIMIT_S)
+        with Member(broker, name) as member:
+            assert until(lambda: member.fetch(max_wait_ms=100), "records", LIMIT_S) == [(0, 0, 1), (0, 1, 1)]
+
+
 def test_released_records_that_compaction_has_removed_are_passed(broker):
     queue(broker, "holes", {"cleanup.policy": "compact", "segment.bytes": "16384", "min.cleanable.dirty.ratio": "0.01"})
     write(broker, "holes", Record(b"replaced"))

@@ -79,11 +79,16 @@ impl Groups {
         request.sort();
         truncate(&mut request.client_id);
         truncate(&mut request.client_host);
+        let (mut resetting, mut creates) = (None, false);
+        if is_share && request.is_join() && group.data.lock().is_vacant() {
+            resetting = Some(group.resetting.lock().await);
+            creates = Box::pin(coordinator.clear_for_creation(&group)).await?;
+        }
         let (answer, ticket) = coordinator.act_durably(&group, |data, now| {
             if !is_share {
                 return coordinator.consumer_heartbeat(&group, data, now, &request);
             }
-            if request.is_join() && group.resetting.try_lock().is_err() {
+            if request.is_join() && resetting.is_none() && group.resetting.try_lock().is_err() {
                 let message = "the group's start offsets are being changed";
                 return Err(GroupError::new(
                     ErrorCode::CoordinatorLoadInProgress,
@@ -91,9 +96,9 @@ impl Groups {
                 ));
             }
             let context = coordinator.context_of(&group.name, now, true);
-            share_group(&group, data, request.is_join().then_some(&context))?
-                .heartbeat(&context, &request)
+            share_group(&group, data, creates.then_some(&context))?.heartbeat(&context, &request)
         });
+        drop(resetting);
         if answer.is_err() {
             coordinator.drop_if_vacant(&group);
         }

@@ -22,8 +22,8 @@ pub(crate) struct Group {
     /// Held shared while something of the group is being appended and applied, and alone while
     /// offsets or the group itself are deleted: no tombstone may overtake a commit or be overtaken.
     pub(crate) order: RwLock<()>,
-    /// Held while a share group's start offsets are set or deleted. No member joins meanwhile. It is
-    /// taken before the order.
+    /// Held while a share group is created, or its start offsets are set or deleted. No other member
+    /// joins meanwhile. It is taken before the order.
     pub(crate) resetting: tokio::sync::Mutex<()>,
     pub(crate) data: Mutex<GroupData>,
 }

@@ -44,7 +44,8 @@ pub(super) enum Reset {
     Delete(Option<Vec<TopicId>>),
 }
 
-/// The share group of `data`. With `creating`, an id that no group has becomes one.
+/// The share group of `data`. With `creating`, an id that no group has becomes one; that needs
+/// [`Coordinator::clear_for_creation`] first.
 pub(super) fn share_group<'a>(
     group: &Group,
     data: &'a mut GroupData,
@@ -54,13 +55,6 @@ pub(super) fn share_group<'a>(
         return Err(ErrorCode::CoordinatorNotAvailable.into());
     }
     if let Some(context) = creating.filter(|_| data.is_vacant()) {
-        if group.name.len() > Shares::GROUP_ID_BYTES_MAX {
-            let message = format!(
-                "the id of a share group has at most {} bytes",
-                Shares::GROUP_ID_BYTES_MAX
-            );
-            return Err(GroupError::new(ErrorCode::InvalidRequest, message));
-        }
         // A commit that holds the order is about to make it a classic group.
         if group.order.try_write().is_err() {
             return Err(ErrorCode::CoordinatorLoadInProgress.into());
@@ -273,12 +267,41 @@ impl Coordinator {
         reset: &Reset,
     ) -> Result<Vec<TopicId>, GroupError> {
         let _resetting = group.resetting.lock().await;
-        self.check_empty_share(group, matches!(reset, Reset::To(_)))
-            .await?;
+        let creates = matches!(reset, Reset::To(_)) && self.clear_for_creation(group).await?;
+        self.check_empty_share(group, creates).await?;
         match reset {
             Reset::To(offsets) if offsets.is_empty() => Ok(Vec::new()),
             _ => Ok(self.change_starts(group, reset).await?),
         }
+    }
+
+    /// Returns whether the id is free to become a share group, and if so deletes the state that fetches
+    /// without a group have left under it. The caller keeps members out.
+    pub(super) async fn clear_for_creation(&self, group: &Arc<Group>) -> Result<bool, GroupError> {
+        let is_free = || {
+            let data = group.data.lock();
+            data.is_vacant() && !data.is_dead()
+        };
+        if !is_free() {
+            return Ok(false);
+        }
+        let clearing = async {
+            if group.name.len() > Shares::GROUP_ID_BYTES_MAX {
+                let message = format!(
+                    "the id of a share group has at most {} bytes",
+                    Shares::GROUP_ID_BYTES_MAX
+                );
+                return Err(GroupError::new(ErrorCode::InvalidRequest, message));
+            }
+            // The proof of the term must not overtake the record of a classic group.
+            let _alone = group.order.write().await;
+            if !is_free() {
+                return Ok(false);
+            }
+            self.change_starts(group, &Reset::Delete(None)).await?;
+            Ok(true)
+        };
+        clearing.await.inspect_err(|_| self.drop_if_vacant(group))
     }
 
     /// Changes the state of an empty group, while the caller keeps members out. The term is confirmed

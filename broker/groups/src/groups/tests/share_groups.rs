@@ -186,6 +186,32 @@ async fn start_offsets_change_only_without_members_and_go_with_the_group() {
 }
 
 #[tokio::test]
+async fn a_group_whose_id_cannot_be_cleared_is_not_created() {
+    let world = TestWorld::new();
+    let groups = world.start(config());
+    *world.overtaken.lock() = usize::MAX;
+    let unavailable = ErrorCode::CoordinatorNotAvailable;
+    assert_eq!(beat(&groups, "a", 0).await, Err(unavailable));
+    assert_eq!(alter(&groups, 7).await, Err(unavailable));
+    assert!(groups.list(&caller(), &[], &[]).unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn the_first_members_wait_for_the_creation_of_their_group() {
+    let world = TestWorld::new();
+    let groups = world.start(config());
+    world.stalled.send_replace(["g".to_owned()].into());
+    for member in ["a", "b"] {
+        let groups = groups.clone();
+        world.env_spawn(async move { drop(beat(&groups, member, 0).await) });
+    }
+    settle().await;
+    world.stalled.send_replace(Default::default());
+    settle().await;
+    assert_eq!(members(&groups).await, ["a", "b"]);
+}
+
+#[tokio::test]
 async fn no_member_joins_while_start_offsets_change() {
     let world = TestWorld::new();
     let groups = world.start(config());
