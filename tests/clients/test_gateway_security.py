@@ -12,6 +12,8 @@ from harness.secured_cluster import KafkaLogin, SecuredCluster
 from harness.wait import until
 
 LIMIT_S = 60
+# Long enough for two commands, and too short for a gateway to count as lost.
+DELAY_S = 1.5
 USER, PASSWORD = "alice", "a password of alice"
 TOPIC_DENIED, GROUP_DENIED, CLUSTER_DENIED, TRANSACTION_DENIED, LOGIN_FAILED = 29, 30, 31, 53, 58
 pytestmark = pytest.mark.timeout(240)
@@ -114,3 +116,32 @@ def test_a_changed_acl_reaches_a_channel_that_is_open(gateways, alice):
     for change, wanted in ((broker.allow, set()), (broker.revoke, {TOPIC_DENIED})):
         change(*rule)
         until(lambda it=wanted: errors(alice.call("Produce v9", **fields)) == it, "the ACL", LIMIT_S)
+
+
+@pytest.mark.parametrize(("level", "has_channel"), [(2, True), (2, False), (3, False)])
+def test_a_request_in_flight_gets_no_rights_from_a_new_user_of_its_name(request, tmp_path, level, has_channel):
+    cluster = SecuredCluster(tmp_path, 1, {"mainstem.feature.level.max": level}, relayed=True)
+    request.session.clusters.append(cluster)
+    broker = cluster.start().nodes[1]
+    broker.add_user(USER, PASSWORD)
+    broker.allow("Role:writers", "write", "--topic", "closed")
+    fields = records("closed", batch())
+    with Gateways(cluster) as gateways:
+        gateway = gateways.add()
+        tier.create_topic(gateways, "closed", 1, {}, 1)
+        with KafkaLogin(gateway, USER, PASSWORD) as removed:
+            if has_channel:
+                assert errors(removed.call("Produce v9", **fields)) == {TOPIC_DENIED}
+            cluster.delay(DELAY_S, DELAY_S)
+            removed.send("Produce v9", **fields)
+            broker.cli("user", "remove", USER)
+            broker.add_user(USER, "another password", roles=["writers"])
+            cluster.delay(0, 0)
+
+            def has_written():
+                with KafkaLogin(gateway, USER, "another password") as new:
+                    response = new.code == 0 and new.call("Produce v9", **fields)
+                    return response and not errors(response) and response
+
+            assert values(until(has_written, "the new user writes", LIMIT_S), "base_offset") == [0]
+    cluster.kill()

@@ -205,7 +205,7 @@ pub(crate) fn serve_gateways(context: &Arc<Context>) {
     let weak = Arc::downgrade(context);
     context
         .broker
-        .serve_tunnels(Box::new(move |caller, channel| {
+        .serve_tunnels(Box::new(move |mut caller, channel| {
             let Some(context) = weak.upgrade() else {
                 return;
             };
@@ -213,6 +213,11 @@ pub(crate) fn serve_gateways(context: &Arc<Context>) {
             let mut shared = Shared::new(context.clone(), Arc::from(""), channel.ending());
             shared.origin = channel.origin().cloned();
             context.env.spawn("relayed connection", async move {
+                if shared.origin.is_none()
+                    && !Box::pin(crate::gateway::identity::bind(&shared.context, &mut caller)).await
+                {
+                    return;
+                }
                 let mut client = Client::new(caller);
                 client.is_relayed = true;
                 let halves = (&channel, &channel);

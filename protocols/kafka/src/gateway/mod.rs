@@ -13,6 +13,7 @@
 //!
 //! ACLs are checked by the handler that serves a part. Quotas are charged at the gateway only.
 
+pub(crate) mod identity;
 mod order;
 mod produce;
 mod ranks;
