@@ -68,10 +68,6 @@ pub(crate) async fn login_service(
         location: path.map_or_else(|| "its value".to_owned(), |it| it.display().to_string()),
         reason,
     };
-    if url.contains("${") {
-        let reason = "placeholders are not filled in; the service gets the values in the body";
-        return Err(unusable("mainstem.auth.http.url", None, reason.to_owned()));
-    }
     let url = Url::parse_with(url, config.insecure);
     let url = url.map_err(|error| unusable("mainstem.auth.http.url", None, error.to_string()))?;
     let path = security.http_headers_file.as_deref();

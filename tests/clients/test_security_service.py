@@ -13,6 +13,7 @@ import pytest
 from confluent_kafka import KafkaError, Producer
 
 from harness.api import Api
+from harness.broker import binary
 from harness.device import V5, V311, Device
 from harness.kafka_connection import Closed, KafkaConnection
 from harness.login_service import PASSWORD, LoginService, rule
@@ -163,6 +164,10 @@ def test_a_node_does_not_start_with_a_placeholder_in_the_url(node, service, tmp_
     finally:
         other.kill()
     assert "placeholders are not filled in" in other.log_tail()
+    file = tmp_path / "copied.toml"
+    file.write_text(f'"{key}" = "https://localhost/${{username}}"\n')
+    checked = subprocess.run([binary(), "config", "check", file], capture_output=True, text=True, check=False)
+    assert checked.returncode != 0 and "placeholders are not filled in" in checked.stderr
 
 
 def test_the_request_names_the_client_and_its_certificate(node, service):
