@@ -27,6 +27,8 @@ use super::{
 };
 use crate::http_api::backup::{ReadRecords, StartBackup, WriteRecords};
 
+/// The users that a warning names.
+const NAMED_USERS_MAX: usize = 20;
 /// How long the node has to create all topics.
 const BEGIN_WAIT_MAX: Duration = Duration::from_secs(3600);
 /// What every restore ends with.
@@ -227,6 +229,19 @@ fn read(
     }
 }
 
+fn warn_of_uncertain(users: &[String]) {
+    if users.is_empty() {
+        return;
+    }
+    output::warn(&format!(
+        "this backup cannot tell {} (such as {}) from removed users of the same name, whose retained \
+         messages it restores as theirs; if you have removed a user and added it again, check its \
+         messages with `mainstem mqtt retained` before clients connect",
+        output::counted(users.len(), "user"),
+        output::list(&users[..users.len().min(NAMED_USERS_MAX)]),
+    ));
+}
+
 impl RestoreArguments {
     pub(crate) fn run(&self) -> Result<ExitCode, CommandError> {
         let Some(path) = &self.file else {
@@ -262,6 +277,7 @@ impl RestoreArguments {
         for warning in &warnings {
             output::warn(warning);
         }
+        warn_of_uncertain(&user_ids.uncertain());
         let write = |chunk| client.post::<()>("/restore/records", &WriteRecords { run, chunk });
         let written = read(path, |line| match line {
             Line::Records(chunk) => write(Some(user_ids.mark_removed(chunk))),

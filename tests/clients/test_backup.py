@@ -15,8 +15,11 @@ from harness.kafka_connection import errors, values
 from harness.mqtt_auth import connect
 from harness.mqtt_operator import Operator
 from harness.operations import LIMIT_S, ask, call, rejection
+from harness.secured import SecuredNode
 from harness.tier_objects import Objects, alter
 from harness.wait import until
+from released import RELEASES
+from test_upgrade import released, run_release  # noqa: F401
 
 COUNT, COMMITTED = 20, 7
 NOT_AUTHORIZED = 0x87
@@ -226,3 +229,40 @@ def test_a_restored_user_keeps_its_permissions_and_its_session(make_secured, tmp
     client.close()
     other.close()
     target.stop()
+
+
+def restore_retained_of_a_replaced_user(source, target, file):
+    """Returns the warnings of the restore, and whether the removed user's message is withheld after it."""
+    source.add_user("alice")
+    password = source.add_user("carol")
+    source.allow("User:carol", "write", "--mqtt", "home/#")
+    client = connect(source, "carol", user="carol", password=password)
+    assert client.publish("home/door", b"open", retain=True) == 0
+    client.close()
+    until(lambda: "home/door" in source.cli("mqtt", "retained").stdout, "the retained message", LIMIT_S)
+    source.cli("user", "remove", "carol")
+    source.add_user("carol")
+    source.cli("backup", file)
+    source.stop()
+    warnings = target.cli("restore", file).stderr
+    listed = until(lambda: target.cli("mqtt", "retained").stdout, "the restored message", LIMIT_S)
+    target.stop()
+    return warnings, "withheld=true" in listed
+
+
+def test_a_new_user_does_not_get_the_retained_messages_of_a_removed_one(make_secured, tmp_path):
+    source, target = make_secured("backup-replaced-source"), make_secured("backup-replaced-target")
+    warnings, is_withheld = restore_retained_of_a_replaced_user(source, target, tmp_path / "replaced.backup")
+    assert is_withheld and "carol" not in warnings
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("released", RELEASES[1:2], indirect=True)
+def test_a_restore_names_the_users_that_a_release_confuses(request, released, make_secured, tmp_path):  # noqa: F811
+    source = SecuredNode(tmp_path / "source")
+    request.session.brokers.append(source)
+    run_release(source, released)
+    target = make_secured("backup-released-target")
+    warnings, _ = restore_retained_of_a_replaced_user(source.start(), target, tmp_path / "released.backup")
+    assert "1 user (such as carol)" in warnings

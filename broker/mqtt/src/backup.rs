@@ -45,6 +45,13 @@ pub fn user_of_session(key: &[u8], value: &[u8]) -> Option<User> {
     Some(session.user?.0)
 }
 
+/// The user that a value of `__mqtt_retained` names.
+pub fn user_of_retained(value: &[u8]) -> Option<User> {
+    let mut found = None;
+    with_user(value, |user| found = Some(user.clone()));
+    found
+}
+
 /// The keys of one partition that outlast a connection, each after those that it refers to.
 pub fn persistent<'a>(records: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone) -> Vec<Vec<u8>> {
     let sessions = records

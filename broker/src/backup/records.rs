@@ -10,7 +10,7 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_groups::groups::{OFFSETS_TOPIC, is_share_group_key};
 use mainstem_broker_mqtt::backup as mqtt;
-use mainstem_broker_security::USERS_TOPIC;
+use mainstem_broker_security::{USERS_TOPIC, Users};
 use mainstem_record::{ControlType, Offset, PartitionIndex};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -123,7 +123,10 @@ impl Store {
             }
         };
         self.is_kept(record.key).then(|| {
-            let value = record.value.map(|value| Blob(value.to_vec()));
+            // A user's id may be the offset of its record, which a backup does not keep.
+            let user = record.value.filter(|_| self == Self::Users);
+            let user = user.and_then(|value| Users::record_with_id(value, record.offset));
+            let value = user.or_else(|| record.value.map(<[u8]>::to_vec)).map(Blob);
             Entry::Record(Blob(record.key.to_vec()), value, producer)
         })
     }

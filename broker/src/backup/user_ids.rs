@@ -1,15 +1,22 @@
 //! Finds the records of removed users in a backup file whose writer has not marked them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_broker_security::{UserId, Users};
 
 use super::{Chunk, Store};
 
-/// The highest id that a backup knows of each user name. A lower one is that of a removed user.
+/// What a backup knows of the ids of its users.
 #[derive(Default)]
-pub struct UserIds(BTreeMap<String, i64>);
+pub struct UserIds {
+    /// The highest id of each name. A lower one is that of a removed user.
+    highest: BTreeMap<String, i64>,
+    /// The users whose record has no id.
+    without_id: BTreeSet<String>,
+    /// The stored users that retained messages name.
+    publishers: BTreeSet<String>,
+}
 
 impl UserIds {
     /// Learns from users and sessions. A retained message proves nothing, because it may be derived
@@ -18,23 +25,45 @@ impl UserIds {
         for (key, value) in &chunk.records {
             let found = match chunk.store {
                 Store::Users => {
-                    Users::id_in_record(&key.0, &value.0).map(|(name, id)| (name.to_owned(), id))
+                    let found = Users::id_in_record(&key.0, &value.0);
+                    let name = Users::name_in_record(&key.0).filter(|_| found.is_none());
+                    self.without_id.extend(name.map(str::to_owned));
+                    found.map(|(name, id)| (name.to_owned(), id))
+                }
+                Store::Retained => {
+                    let user = mqtt::user_of_retained(&value.0);
+                    let user = user.filter(|user| user.id.is_some());
+                    self.publishers
+                        .extend(user.map(|user| user.principal.name().to_owned()));
+                    None
                 }
                 Store::Sessions => mqtt::user_of_session(&key.0, &value.0)
                     .and_then(|user| Some((user.principal.name().to_owned(), user.id?))),
                 _ => None,
             };
             if let Some((name, UserId(id))) = found {
-                let highest = self.0.entry(name).or_insert(id);
+                let highest = self.highest.entry(name).or_insert(id);
                 *highest = id.max(*highest);
             }
         }
     }
 
+    /// The users whose retained messages may be those of a removed user of the same name. A session
+    /// ends with its user, so its id is the present one.
+    pub fn uncertain(&self) -> Vec<String> {
+        let names = self.publishers.intersection(&self.without_id);
+        let names = names.filter(|name| !self.highest.contains_key(*name));
+        names.cloned().collect()
+    }
+
     /// The chunk with the records of removed users marked. All chunks must have been added.
     pub fn mark_removed(&self, mut chunk: Chunk) -> Chunk {
         let is_removed = |name: &str, id: UserId| {
-            id != UserId::OF_SERVICE && self.0.get(name).is_some_and(|highest| id.0 < *highest)
+            id != UserId::OF_SERVICE
+                && self
+                    .highest
+                    .get(name)
+                    .is_some_and(|highest| id.0 < *highest)
         };
         let topic = chunk.store.topic_name();
         for (key, value) in &mut chunk.records {

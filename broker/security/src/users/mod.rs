@@ -169,10 +169,20 @@ impl Users {
 
     /// The name and the id in a record of the users' topic. The record that creates a user has no id.
     pub fn id_in_record<'a>(key: &'a [u8], value: &[u8]) -> Option<(&'a str, UserId)> {
+        Self::name_in_record(key).zip(Record::id_in(value))
+    }
+
+    /// The name in a record of the users' topic.
+    pub fn name_in_record(key: &[u8]) -> Option<&str> {
         match record::Key::decode(key)? {
-            record::Key::User(name) => Some((name, Record::id_in(value)?)),
+            record::Key::User(name) => Some(name),
             record::Key::Secret => None,
         }
+    }
+
+    /// The value of a user's record at `offset`, with the id also if it creates the user.
+    pub fn record_with_id(value: &[u8], offset: Offset) -> Option<Vec<u8>> {
+        Record::with_id(value, UserId(offset.0)).map(Vec::from)
     }
 
     /// Differs after every change of a stored user.

@@ -127,6 +127,13 @@ impl Record {
         })
     }
 
+    /// The value with `id` in place of none.
+    pub(super) fn with_id(value: &[u8], id: UserId) -> Option<Bytes> {
+        let mut record = Self::decode(value)?;
+        record.id.get_or_insert(id);
+        Some(record.encode())
+    }
+
     /// The id in a valid value, without decoding the rest.
     pub(super) fn id_in(value: &[u8]) -> Option<UserId> {
         read_id(&mut Reader::new(value)).flatten()
