@@ -107,6 +107,7 @@ def test_every_view_has_the_same_lag(cluster, gateway):
     cut = [{"name": "seen", "partitions": [{"partition_index": 0, "offset": 4}]}]
     settled(gateway, "DeleteRecords v2", topics=cut, timeout_ms=10_000)
     until(lambda: offsets(gateway, "seen") == [(2, 4)], "a lag without the deleted records", LIMIT_S, every_s=0.1)
+    cluster.nodes[group["node"]].wait_metric(4, LAG, group="seen")
 
 
 def test_offsets_are_reset_and_deleted(cluster, gateway):

@@ -103,6 +103,43 @@ def test_a_new_group_inherits_nothing_from_a_fetch_without_a_group(broker, creat
             assert until(lambda: member.fetch(max_wait_ms=100), "records", LIMIT_S) == [(0, 0, 1), (0, 1, 1)]
 
 
+def test_an_added_partition_is_read_from_its_beginning(broker):
+    tier.create_topic(broker, "grown", config={})
+    write(broker, "grown", Record())
+    with Member(broker, "grown") as member:
+        until(lambda: member.fetch(max_wait_ms=50) == [] and lag([broker], "grown") == 0, "the state", LIMIT_S)
+        operations.ask(broker, "topic", "alter", "grown", "-p", "2")
+        write(broker, "grown", Record(), partition=1)
+        member.partitions = (0, 1)
+        assert member.fetch(max_wait_ms=10_000) == [(1, 0, 1)]
+
+
+def test_a_clean_stop_exhausts_no_record(make_broker):
+    node = make_broker("share-stopped", SETTINGS)
+    configure(node, "held", {"share.delivery.count.limit": "2"})
+    tier.create_topic(node, "held", config={})
+    write(node, "held", Record())
+    with Member(node, "held") as member:
+        assert member.fetch() == [(0, 0, 1)]
+        assert member.fetch({0: [ack(0, 0, RELEASE)]}) == [(0, 0, 2)]
+        node.restart()
+    with Member(node, "held") as member:
+        assert member.fetch(max_wait_ms=10_000) == [(0, 0, 2)]
+    node.stop()
+
+
+@pytest.mark.long
+def test_a_session_that_outlasts_its_membership_notices_a_reset(broker):
+    queue(broker, "idle")
+    write(broker, "idle", Record())
+    until(lambda: not errors(operations.call(broker, "AlterShareGroupOffsets v0", group_id="idle")), "a group", LIMIT_S)
+    with Member(broker, "idle") as member:
+        assert member.fetch() == [(0, 0, 1)]
+        assert member.fetch({0: [ack(0, 0, ACCEPT)]}, max_wait_ms=0) == []
+        operations.ask(broker, "group", "reset", "idle", "--to", "earliest")
+        assert until(lambda: member.fetch(max_wait_ms=500), "the record again", LIMIT_S) == [(0, 0, 1)]
+
+
 def test_released_records_that_compaction_has_removed_are_passed(broker):
     queue(broker, "holes", {"cleanup.policy": "compact", "segment.bytes": "16384", "min.cleanable.dirty.ratio": "0.01"})
     write(broker, "holes", Record(b"replaced"))

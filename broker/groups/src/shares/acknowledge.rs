@@ -73,7 +73,10 @@ impl Acknowledger {
                 return Err(ErrorCode::InvalidRequest);
             }
             let may_not_renew = self.renewed_until.is_none() && one.kinds.contains(&RENEW);
-            if may_not_renew || !ledger.holds_range(id, &offsets, self.member) {
+            // A request on another connection has acquired these again, and is about to send them.
+            let unsent = ledger.locks(id, &offsets, |_, deadline| deadline == Duration::MAX);
+            if may_not_renew || !unsent.is_empty() || !ledger.holds_range(id, &offsets, self.member)
+            {
                 return Err(ErrorCode::InvalidRecordState);
             }
         }

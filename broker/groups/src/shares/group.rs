@@ -87,9 +87,10 @@ impl Group {
         !state.has_ended
     }
 
-    /// Ends a member's session, and releases its records.
-    pub(super) fn leave(&self, member: MemberId) {
-        let counts = self.release(|holder, _| holder == member);
+    /// Ends a member's session, and releases its records. Their delivery does not count if the node has
+    /// `interrupted` the member.
+    pub(super) fn leave(&self, member: MemberId, interrupted: bool) {
+        let counts = self.release(interrupted, |holder, _| holder == member);
         self.metrics.count(counts);
         self.state.lock().sessions -= 1;
         self.has_writes.notify_one();
@@ -166,8 +167,11 @@ impl Group {
     }
 
     /// Releases the delivered records whose member and deadline `select` accepts.
-    fn release(&self, select: impl Fn(MemberId, Duration) -> bool) -> Counts {
-        let settlement = Settlement::Released(self.settings().delivery_count_max);
+    fn release(&self, interrupted: bool, select: impl Fn(MemberId, Duration) -> bool) -> Counts {
+        let settlement = match interrupted {
+            true => Settlement::Undelivered,
+            false => Settlement::Released(self.settings().delivery_count_max),
+        };
         // A lock without a deadline belongs to a fetch that is not answered yet.
         let select = |member: MemberId, deadline: Duration| {
             deadline < Duration::MAX && select(member, deadline)
@@ -289,7 +293,7 @@ impl Group {
     fn expire(&self) {
         self.state.lock().due = Duration::MAX;
         let now = self.core.env.now();
-        let mut counts = self.release(|_, deadline| deadline <= now);
+        let mut counts = self.release(false, |_, deadline| deadline <= now);
         counts.expired = std::mem::take(&mut counts.released);
         self.metrics.count(counts);
         for partition in self.partitions() {

@@ -180,7 +180,7 @@ impl Shares {
         };
         turn.acknowledge(request);
         if request.epoch == ShareSession::CLOSE {
-            turn.group.leave(turn.member);
+            turn.group.leave(turn.member, false);
         }
         // A write finds out whether an operator has changed the offsets since the partition was opened.
         for partition in admitted.added.iter().filter_map(|id| turn.group.find(*id)) {
@@ -268,8 +268,13 @@ impl Table {
 
 // === impl ShareConnection ===
 
-impl Drop for ShareConnection {
-    fn drop(&mut self) {
+impl ShareConnection {
+    /// The node is stopping. That is not the fault of the records in flight, so it exhausts none.
+    pub fn interrupt(&self) {
+        self.close(true);
+    }
+
+    fn close(&self, interrupted: bool) {
         let used = self.0.get();
         let Some((shared, number)) = used.and_then(|it| Some((it.0.upgrade()?, it.1))) else {
             return;
@@ -281,8 +286,14 @@ impl Drop for ShareConnection {
             !is_closed
         });
         for (group, member) in closed {
-            group.leave(member);
+            group.leave(member, interrupted);
             shared.metrics.sessions.dec();
         }
+    }
+}
+
+impl Drop for ShareConnection {
+    fn drop(&mut self) {
+        self.close(false);
     }
 }

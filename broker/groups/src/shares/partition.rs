@@ -6,7 +6,7 @@
 //!
 //! Waiting fetches are woken one at a time. Each passes the turn on if records are left.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use mainstem_broker_core::{
     ErrorCode, FetchPartition, FetchSubscription,
@@ -20,6 +20,9 @@ use super::state::Entry;
 
 /// The size of a record and of a batch that the first read assumes.
 const FIRST_MEAN_BYTES: (usize, usize) = (128, 16 << 10);
+
+/// How long fetches may find nothing before a write shows whether the offsets have been reset.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Below every record.
 pub(super) const BEGINNING: Offset = Offset(i64::MIN);
@@ -49,6 +52,8 @@ struct State {
     is_reading: bool,
     /// The mean size of a record and of a batch in the last read.
     mean_bytes: (usize, usize),
+    /// Since when fetches have found nothing, if no write was asked for meanwhile.
+    idle_since: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -82,6 +87,7 @@ impl SharePartition {
                 is_queued: false,
                 is_reading: false,
                 mean_bytes: FIRST_MEAN_BYTES,
+                idle_since: None,
             }),
             stored: watch::Sender::new(Stored::default()),
         }
@@ -159,10 +165,17 @@ impl SharePartition {
         })
     }
 
+    /// Notes that a fetch has found nothing. Returns whether the stored state is due to be checked.
+    pub(super) fn note_idle(&self, now: Duration) -> bool {
+        let since = *self.state.lock().idle_since.get_or_insert(now);
+        now.saturating_sub(since) >= IDLE_CHECK_INTERVAL
+    }
+
     /// Asks for a write. Returns its version, and whether the partition is to be queued for it.
     pub(super) fn request_write(&self) -> (u64, bool) {
         let mut state = self.state.lock();
         state.version += 1;
+        state.idle_since = None;
         (
             state.version,
             !std::mem::replace(&mut state.is_queued, true),
@@ -177,6 +190,7 @@ impl SharePartition {
             owner: self.owner,
             version: state.version,
             snapshot: state.ledger.as_ref()?.snapshot(self.id)?,
+            partitions: 0,
         })
     }
 

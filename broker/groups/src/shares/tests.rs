@@ -196,6 +196,10 @@ fn acknowledgements_apply_together_or_not_at_all() {
         deliveries_max: 5,
         renewed_until: None,
     };
+    let unsent = member.apply(ledger, P, &[ack(0, 1, &[1])]);
+    assert_eq!(unsent, Err(ErrorCode::InvalidRecordState));
+    let sent = Settlement::LockedUntil(deadline * 2);
+    ledger.settle_range(P, &(Offset(0)..Offset(8)), sent);
     for (second, code) in [
         (ack(5, 6, &[1]), ErrorCode::InvalidRecordState),
         (ack(5, 5, &[4]), ErrorCode::InvalidRecordState),

@@ -28,27 +28,27 @@ impl ShareMetrics {
         registry.register(Box::new(released.clone()))?;
         let failovers = IntCounter::new(
             "mainstem_mqtt_share_failovers_total",
-            "Share groups with connected members that this node has resumed from a checkpoint. \
+            "Shared subscriptions with connected members that this node has resumed from a checkpoint. \
              Each may repeat QoS 1 messages.",
         )?;
         registry.register(Box::new(failovers.clone()))?;
         Ok(Self {
             groups: gauge(
                 "mainstem_mqtt_share_groups",
-                "Share groups with a connected member that this node coordinates.",
+                "Shared subscriptions with a connected member that this node coordinates.",
             )?,
             members: gauge(
                 "mainstem_mqtt_share_members",
-                "Connected members, at any node, of the share groups that this node coordinates.",
+                "Connected members, at any node, of the shared subscriptions that this node coordinates.",
             )?,
             unacknowledged: gauge(
                 "mainstem_mqtt_share_unacknowledged",
-                "Messages that the share groups of this node have assigned and that no member has \
+                "Messages that the shared subscriptions of this node have assigned and that no member has \
                  acknowledged.",
             )?,
             lag: gauge(
                 "mainstem_mqtt_share_lag_records",
-                "Records, matching or not, that the share groups of this node with a connected \
+                "Records, matching or not, that the shared subscriptions of this node with a connected \
                  member have yet to read.",
             )?,
             released,

@@ -197,6 +197,9 @@ pub(crate) async fn serve(context: Arc<Context>, listener: Arc<str>, connection:
     let shared = Shared::new(context, listener, &drain);
     let halves = tokio::io::split(stream);
     pipeline(&shared, id, halves, &mut client, Some(pending)).await;
+    if drain.is_cancelled() {
+        shared.share.interrupt();
+    }
 }
 
 /// Serves each channel that a gateway opens as a connection whose client is logged in.

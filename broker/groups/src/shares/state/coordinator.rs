@@ -124,9 +124,14 @@ impl Coordinator {
             }
             table.is_only_replica = self.log.is_only_here(term.index);
             let image = core.image();
+            let partitions_of = |id| {
+                let topic = image.topics_by_id.get(&id);
+                topic.map_or(0, |topic| topic.partitions.len() as u32)
+            };
             for job in jobs.drain(..) {
                 let answer = check(&image, &job.request);
-                let answer = answer.and_then(|()| table.stage(&job.group, job.request));
+                let answer =
+                    answer.and_then(|()| table.stage(&job.group, job.request, partitions_of));
                 if matches!(answer, Err(ErrorCode::PolicyViolation)) {
                     tracing::warn!(
                         group = %job.group,

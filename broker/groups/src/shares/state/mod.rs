@@ -54,7 +54,7 @@ pub struct ShareOffset {
     pub partition: PartitionId,
     /// The lowest offset that is not done.
     pub start: Offset,
-    /// No record at or above it is done.
+    /// No record at or above it is done, and none there is deleted.
     pub next: Offset,
     /// How many records below `next` are not done, and still in the partition.
     pub pending: u64,
@@ -100,7 +100,7 @@ impl ShareStates {
             Some(ShareOffset {
                 partition,
                 start: state.start(),
-                next: state.next,
+                next: state.next.max(log_start),
                 pending: counts.map(i64::unsigned_abs).sum(),
             })
         };

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! call    1, group id, 0, leader, partition, owner, optional start offset    open
-//!         1, group id, 1, (partition, owner, version, snapshot)s             write
+//!         1, group id, 1, (partition, value without its version byte)s       write
 //!         1, group id, 2                                                     read
 //!         1, group id, 3, mark, (partition, start offset)s                   alter
 //!         1, group id, 4, mark, optional topic ids                           delete
@@ -30,7 +30,8 @@ const VERSION: u8 = 1;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::shares) enum Request {
     /// Makes `owner` the only writer, and answers with the state. If there is none, it is created at
-    /// `start`; without that, the answer is empty.
+    /// `start`, or at 0 in a partition that was added after the group began to read its topic. Without a
+    /// `start`, the answer is then empty.
     Open {
         leader: BrokerId,
         partition: PartitionId,

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! key       0, group id, partition
-//! value     0, owner, version, snapshot
+//! value     0, owner, version, snapshot, partitions
 //! snapshot  start offset, runs (distance from the run before, length, deliveries), distance to `next`
 //! ```
 
@@ -32,6 +32,8 @@ pub(in crate::shares) struct Entry {
     /// Orders the owner's writes, since one that has timed out may arrive after the next.
     pub(in crate::shares) version: u64,
     pub(in crate::shares) snapshot: Snapshot,
+    /// How many partitions the topic had when the group began to read it. The coordinator sets it.
+    pub(in crate::shares) partitions: u32,
 }
 
 pub(super) fn encode((group, partition): &Key, entry: Option<&Entry>) -> KeyValue {
@@ -59,6 +61,7 @@ pub(super) fn decode(key: &[u8], value: Option<&[u8]>) -> Option<(Key, Option<En
 pub(super) fn write_entry(out: &mut Writer, entry: &Entry) {
     out.u64(entry.owner).varint(entry.version);
     write_snapshot(out, &entry.snapshot);
+    out.varint(entry.partitions.into());
 }
 
 pub(super) fn read_entry(reader: &mut Reader<'_>) -> Option<Entry> {
@@ -66,6 +69,7 @@ pub(super) fn read_entry(reader: &mut Reader<'_>) -> Option<Entry> {
         owner: reader.u64()?,
         version: reader.varint()?,
         snapshot: read_snapshot(reader)?,
+        partitions: u32::try_from(reader.varint()?).ok()?,
     })
 }
 
@@ -102,11 +106,12 @@ pub(super) fn read_snapshot(reader: &mut Reader<'_>) -> Option<Snapshot> {
 // === impl Entry ===
 
 impl Entry {
-    pub(super) fn unowned(snapshot: Snapshot) -> Self {
+    pub(super) fn unowned(start: Offset, partitions: u32) -> Self {
         Self {
             owner: NO_OWNER,
             version: 0,
-            snapshot,
+            snapshot: Snapshot::at(start),
+            partitions,
         }
     }
 }

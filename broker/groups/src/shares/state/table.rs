@@ -46,7 +46,13 @@ impl Table {
     }
 
     /// Stages the changes of a request. The answer holds once all that is staged is committed.
-    pub(super) fn stage(&mut self, group: &Arc<str>, request: Request) -> Answer {
+    /// `partitions_of` is the present partition count of a topic.
+    pub(super) fn stage(
+        &mut self,
+        group: &Arc<str>,
+        request: Request,
+        partitions_of: impl Fn(TopicId) -> u32,
+    ) -> Answer {
         self.check_mark(group, &request)?;
         let mut states = Vec::new();
         match request {
@@ -59,7 +65,13 @@ impl Table {
                 let key = (group.clone(), partition);
                 let known = self.get(&key).cloned();
                 self.check_room(usize::from(known.is_none()))?;
-                let new = || start.map(Snapshot::at).map(Entry::unowned);
+                let new = || {
+                    let first = self.first_partitions(group, partition.topic);
+                    let is_added = first.is_some_and(|it| partition.index.0.unsigned_abs() >= it);
+                    let start = start.map(|start| if is_added { Offset::ZERO } else { start })?;
+                    let count = first.unwrap_or_else(|| partitions_of(partition.topic));
+                    Some(Entry::unowned(start, count))
+                };
                 if let Some(mut entry) = known.or_else(new) {
                     states.push((partition, entry.snapshot.clone()));
                     // A repeated opening may arrive behind its owner's writes.
@@ -91,7 +103,9 @@ impl Table {
                 let new = new.filter(|(id, _)| self.get(&(group.clone(), *id)).is_none());
                 self.check_room(new.count())?;
                 for (id, start) in starts {
-                    let entry = Entry::unowned(Snapshot::at(start));
+                    let first = self.first_partitions(group, id.topic);
+                    let count = first.unwrap_or_else(|| partitions_of(id.topic));
+                    let entry = Entry::unowned(start, count);
                     self.staged.insert((group.clone(), id), Some(entry));
                 }
             }
@@ -146,7 +160,10 @@ impl Table {
         let newest = if entry.version < known.version {
             known.clone()
         } else {
-            entry
+            Entry {
+                partitions: known.partitions,
+                ..entry
+            }
         };
         let is_stored = known.snapshot == newest.snapshot && !self.staged.contains_key(&key);
         match is_stored && self.is_only_replica {
@@ -161,16 +178,31 @@ impl Table {
         staged.map_or_else(|| self.stored.get(key), Option::as_ref)
     }
 
+    /// [`Entry::partitions`], which is the same in all states of a group in a topic.
+    fn first_partitions(&self, group: &Arc<str>, topic: TopicId) -> Option<u32> {
+        let (_, entry) = self.between(group, topic.0, topic.0).next()?;
+        Some(entry.partitions)
+    }
+
     fn of_group(&self, group: &Arc<str>) -> BTreeMap<PartitionId, &Entry> {
+        self.between(group, Uuid::nil(), Uuid::max()).collect()
+    }
+
+    /// The states in a range of topics. One that is staged may come twice.
+    fn between(
+        &self,
+        group: &Arc<str>,
+        first: Uuid,
+        last: Uuid,
+    ) -> impl Iterator<Item = (PartitionId, &Entry)> + use<'_> {
         let key = |topic, index| {
             let (topic, index) = (TopicId(topic), PartitionIndex(index));
             (group.clone(), PartitionId { topic, index })
         };
-        let all = key(Uuid::nil(), 0)..=key(Uuid::max(), i32::MAX);
+        let all = key(first, 0)..=key(last, i32::MAX);
         let stored = self.stored.range(all.clone()).map(|(key, _)| key);
         let keys = stored.chain(self.staged.range(all).map(|(key, _)| key));
         keys.filter_map(|key| Some((key.1, self.get(key)?)))
-            .collect()
     }
 
     fn check_room(&self, new: usize) -> Result<(), ErrorCode> {

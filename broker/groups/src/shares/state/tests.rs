@@ -22,6 +22,7 @@ fn write(owner: u64, version: u64, snapshot: Snapshot) -> Request {
         owner,
         version,
         snapshot,
+        partitions: 0,
     };
     Request::Write(vec![(P, entry)])
 }
@@ -32,7 +33,7 @@ fn at(next: i64) -> Snapshot {
 
 /// Serves a request of the group `g`. Returns the answer's states, and how many records it appends.
 fn serve(table: &mut Table, request: Request) -> (Vec<Snapshot>, usize) {
-    let states = table.stage(&Arc::from("g"), request).unwrap();
+    let states = table.stage(&Arc::from("g"), request, |_| 2).unwrap();
     let staged = std::mem::take(&mut table.staged);
     let appended = staged.len();
     for (key, entry) in staged {
@@ -41,6 +42,25 @@ fn serve(table: &mut Table, request: Request) -> (Vec<Snapshot>, usize) {
         table.commit(key, entry);
     }
     (states.into_iter().map(|it| it.1).collect(), appended)
+}
+
+#[test]
+fn a_partition_that_is_added_later_starts_at_its_beginning() {
+    let table = &mut Table::default();
+    serve(table, open(7, Some(3)));
+    serve(table, write(7, 1, at(9)));
+    for (index, start) in [(1, 5), (2, 0)] {
+        let opening = Request::Open {
+            leader: BrokerId(1),
+            partition: PartitionId {
+                index: PartitionIndex(index),
+                ..P
+            },
+            owner: 7,
+            start: Some(Offset(5)),
+        };
+        assert_eq!(serve(table, opening).0, [at(start)]);
+    }
 }
 
 #[test]
@@ -76,7 +96,7 @@ fn a_change_that_was_overtaken_is_rejected() {
             Request::Alter(5, vec![(P, Offset(9))]),
             Request::Delete(5, None),
         ] {
-            let answer = table.stage(&Arc::from("g"), late);
+            let answer = table.stage(&Arc::from("g"), late, |_| 2);
             assert_eq!(answer, Err(ErrorCode::NonEmptyGroup));
         }
         assert_eq!(serve(table, Request::Read), (vec![at(3)], 0));
