@@ -143,5 +143,5 @@ def test_a_request_in_flight_gets_no_rights_from_a_new_user_of_its_name(request,
                     response = new.code == 0 and new.call("Produce v9", **fields)
                     return response and not errors(response) and response
 
-            assert values(until(has_written, "the new user writes", LIMIT_S), "base_offset") == [0]
+            assert list(values(until(has_written, "the new user writes", LIMIT_S), "base_offset")) == [0]
     cluster.kill()
