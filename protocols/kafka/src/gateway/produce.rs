@@ -90,6 +90,8 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<Pending, End> {
         let indexes = topic.partition_data.iter().map(|data| data.index);
         ranks.add(&name_of(&topic.name, topic.topic_id), indexes);
     }
+    // Read before the waits for channels, which must not outlast the memory of an earlier failure.
+    let now = job.context.env.now();
     for (leader, part) in split(call, std::mem::take(&mut request.topic_data)).await {
         let channel = job.upstreams.channel(call, leader, Traffic::Records).await;
         let way = Way::of(channel.as_ref());
@@ -99,7 +101,6 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<Pending, End> {
         routed.push((part, channel, way));
     }
     // All are admitted before any is sent: a request that closes the connection has no effect.
-    let now = job.context.env.now();
     for (part, _, way) in &routed {
         for batch in part.batches.iter().flatten() {
             order.begin(batch, way, now).map_err(|_| End::Overtaking)?;
