@@ -53,7 +53,7 @@ SASL = Setup("sasl", secured=True, sasl=True)
 SETUPS = {
     **dict.fromkeys(["0135", "0142", "do_test_DescribeConsumerGroups_with_authorized_ops"], SASL),
     **dict.fromkeys(["0109", "0115", "0119"], ACLS),
-    "0101": Setup("racks", kafka_nodes=3),
+    "0101": Setup("racks", has_racks=True, kafka_nodes=3),
     "0081": Setup("admin", secured=True, unrestricted=True),
 }
 

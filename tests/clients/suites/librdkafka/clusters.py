@@ -40,6 +40,8 @@ class Setup:
     # Clients are super users, so a test may delete any ACL.
     unrestricted: bool = False
     sasl: bool = False
+    # Kafka's brokers always have them.
+    has_racks: bool = False
     # Mainstem always has three nodes. Three of Kafka's start too slowly on a busy machine to be the default.
     kafka_nodes: int = 1
 
@@ -70,6 +72,9 @@ def client_settings(setup: Setup, addresses: list[str], password: str = "") -> S
 def mainstem(directory: Path, setup: Setup) -> Iterator[Settings]:
     """Yields the settings of a client. Every node must survive the tests and shut down cleanly."""
     cluster = (SecuredCluster if setup.secured else Cluster)(directory, NODES, setup.settings())
+    if setup.has_racks:
+        for node in cluster.nodes.values():
+            node.settings = {**node.settings, "broker.rack": f"RACK{node.number}"}
     try:
         cluster.start()
         if isinstance(cluster, SecuredCluster):
