@@ -298,7 +298,14 @@ impl Coordinator {
             if !is_free() {
                 return Ok(false);
             }
-            self.change_starts(group, &Reset::Delete(None)).await?;
+            let topics = self.change_starts(group, &Reset::Delete(None)).await?.len();
+            if topics > 0 {
+                tracing::warn!(
+                    group = %group.name,
+                    topics,
+                    "deleted start offsets that had no group; the new share group starts by share.auto.offset.reset"
+                );
+            }
             Ok(true)
         };
         clearing.await.inspect_err(|_| self.drop_if_vacant(group))

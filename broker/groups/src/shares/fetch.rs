@@ -117,15 +117,12 @@ impl Turn<'_> {
                 true => !is_short && self.acquire(&sources, limits).await,
                 false => sources.have(bytes_min),
             };
-            if is_answered {
-                return;
-            }
             // A session may outlast its membership, and so a reset of the offsets.
             let now = self.group.core.env.now();
             for (_, partition) in sources.all.iter().filter(|it| it.1.note_idle(now)) {
                 self.group.write(partition);
             }
-            if is_last {
+            if is_answered || is_last {
                 return;
             }
             (self.call.reserve)(0);

@@ -21,7 +21,7 @@ use super::state::Entry;
 /// The size of a record and of a batch that the first read assumes.
 const FIRST_MEAN_BYTES: (usize, usize) = (128, 16 << 10);
 
-/// How long fetches may find nothing before a write shows whether the offsets have been reset.
+/// How long a partition may be fetched without a write, which shows whether the offsets have been reset.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Below every record.
@@ -52,7 +52,7 @@ struct State {
     is_reading: bool,
     /// The mean size of a record and of a batch in the last read.
     mean_bytes: (usize, usize),
-    /// Since when fetches have found nothing, if no write was asked for meanwhile.
+    /// The time of the first fetch since a write was asked for.
     idle_since: Option<Duration>,
 }
 
@@ -165,7 +165,7 @@ impl SharePartition {
         })
     }
 
-    /// Notes that a fetch has found nothing. Returns whether the stored state is due to be checked.
+    /// Notes a fetch. Returns whether the stored state is due to be checked.
     pub(super) fn note_idle(&self, now: Duration) -> bool {
         let since = *self.state.lock().idle_since.get_or_insert(now);
         now.saturating_sub(since) >= IDLE_CHECK_INTERVAL
