@@ -21,6 +21,8 @@ RECORDS = 300_000
 RECORD_BYTES = 200
 # Also the most that a worker takes at a time, so that 16 workers fit into the default of 2,000 locks.
 BATCH_RECORDS = 100
+# Three batches. With the default of 50 MB, Kafka reads the batch headers of most of the backlog for each fetch.
+FETCH = {"fetch.max.bytes": 65_536, "message.max.bytes": 65_536}
 LIMIT_S = 120.0
 PROBE_EVERY_S = 0.05
 
@@ -50,7 +52,7 @@ class Pool:
 
     def work(self, offsets: list[int | None]) -> None:
         config = {"bootstrap.servers": self.bootstrap, "group.id": self.name, "max.poll.records": BATCH_RECORDS}
-        with ShareConsumer({**config, "log_level": 3}) as consumer:
+        with ShareConsumer({**config, **FETCH, "log_level": 3}) as consumer:
             consumer.subscribe([self.name])
             while not self.ended.is_set():
                 # Each poll accepts the records of the one before, in the same request as its fetch.
