@@ -18,6 +18,8 @@ OF_GATEWAYS = [
     answers.Explanation(["DescribeLogDirs *"], ["topics/dirs=absent"]),
     # Like any node, it has the configs of its own id only.
     answers.Explanation(["DescribeConfigs *"], ["results/1/error_code=INVALID_REQUEST"]),
+    # It has no session with the leader, as after a change of leader.
+    answers.Explanation(["ShareAcknowledge v2: partition that was never*"], ["error_code=NOT_LEADER_FOR_PARTITION"]),
 ]
 pytestmark = pytest.mark.long
 
