@@ -11,6 +11,7 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from harness import tier
+from harness.broker import free_ports
 from harness.cluster_load import LibrdkafkaLoad
 from harness.group_reader import GroupReader
 from harness.load import Listener, MqttLoad
@@ -45,7 +46,9 @@ def store(make_store):
 
 @pytest.fixture(scope="module")
 def cluster(request, store):
-    cluster = SecuredCluster(request.session.directory / "monitoring", 3, store.settings(SETTINGS))
+    # The metrics of the login service exist only with one. No client needs it.
+    service = {"mainstem.auth.http.url": f"http://127.0.0.1:{free_ports(1)[0]}/login"}
+    cluster = SecuredCluster(request.session.directory / "monitoring", 3, store.settings(SETTINGS | service))
     request.session.clusters.append(cluster)
     return cluster.start()
 
