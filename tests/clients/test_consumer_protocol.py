@@ -87,12 +87,15 @@ def test_members_share_the_topics_that_match_as_these_come_grow_and_go(broker, a
     group.wait_balanced(topics | {late: 1})
     admin.create_partitions([NewPartitions(late, PARTITIONS)])[late].result(LIMIT_S)
     group.wait_balanced(topics | {late: PARTITIONS})
-    values += produce(group, late)
-    group.wait_read(values)
+    # librdkafka returns to a partition's start if it gets another assignment while it looks that start up.
+    firsts = produce(group, late)
+    values += firsts
+    group.wait_read(values, firsts)
     group.leave("second")
     group.wait_balanced(topics | {late: PARTITIONS})
-    values += produce(group) + produce(group, late)
-    group.wait_read(values)
+    seconds = produce(group, late)
+    values += produce(group) + seconds
+    group.wait_read(values, firsts + seconds)
     admin.delete_topics([late])[late].result(LIMIT_S)
     left = {(group.name, index) for index in range(PARTITIONS)}
     until(

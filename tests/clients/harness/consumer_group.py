@@ -10,7 +10,7 @@ is the machine's monotonic clock in nanoseconds.
 
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -96,10 +96,16 @@ class ConsumerGroup:
         """What present and former members have read."""
         return sorted(value for member in self.everybody for value in member.read().values)
 
-    def wait_read(self, values: list[str]) -> None:
-        """Until these are read, each exactly once."""
+    def wait_read(self, values: list[str], may_repeat: Collection[str] = ()) -> None:
+        """Until these are read, each exactly once. The member that has read one of `may_repeat` may read it again."""
         until(lambda: set(self.values()) >= set(values), self._describe, LIMIT_S)
-        assert self.values() == sorted(values)
+        read = [
+            value
+            for member in self.everybody
+            for at, value in enumerate(member.values)
+            if value not in may_repeat or value not in member.values[:at]
+        ]
+        assert sorted(read) == sorted(values), ([it.values for it in self.everybody], self._describe())
 
     def assert_orderly(self) -> None:
         """No partition had two owners at any time, and no member was fenced."""
