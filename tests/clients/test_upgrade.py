@@ -2,12 +2,13 @@
 
 import subprocess
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from differential.session import Session
-from harness import transactional
+from harness import openapi, transactional
 from harness.api import Api
 from harness.broker import binary
 from harness.cluster import SECRET, Cluster
@@ -131,7 +132,9 @@ def test_features_of_level_2_work_between_old_and_new_nodes(request, released, e
         share_jobs(nodes, stage)
         for node in nodes:
             assert "keeper" in [session["client_id"] for session in Operator(node).items("sessions")]
-            assert len(Api(node).records(topic="payments")) == len(paid)
+            # The OpenAPI file describes this build, so a released node's response is not checked against it.
+            with patch.object(openapi, "check_response"):
+                assert len(Api(node).records(topic="payments")) == len(paid)
 
     work("released")
     for node in nodes:
