@@ -142,7 +142,7 @@ def outcomes(job: Job, log: Path, exit_code: int) -> dict[str, Outcome]:
     for seconds, name, state in END.findall(text):
         if state == "SKIPPED":
             found[name] = Outcome("skipped", dict(SKIP.findall(text)).get(name, ""), log)
-        elif float(seconds) < SHORTEST_TEST_S:
+        elif float(seconds) < SHORTEST_TEST_S and f"kafka instance {name}#" not in text:
             found[name] = Outcome("skipped", "returned at once", log)
         else:
             found[name] = Outcome("passed", f"{seconds} s", log)
