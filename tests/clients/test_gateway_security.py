@@ -10,6 +10,8 @@ from harness.gateways import Gateways
 from harness.kafka_connection import KafkaConnection, errors, logged_in, values
 from harness.secured_cluster import KafkaLogin, SecuredCluster
 from harness.wait import until
+from released import RELEASES
+from test_upgrade import released, run_release  # noqa: F401
 
 LIMIT_S = 60
 # Long enough for two commands, and too short for a gateway to count as lost.
@@ -144,4 +146,29 @@ def test_a_request_in_flight_gets_no_rights_from_a_new_user_of_its_name(request,
                     return response and not errors(response) and response
 
             assert list(values(until(has_written, "the new user writes", LIMIT_S), "base_offset")) == [0]
+    cluster.kill()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("released", RELEASES[1:], indirect=True)
+@pytest.mark.parametrize("old", ["broker", "gateway"])
+def test_a_user_is_served_between_a_released_node_and_a_new_one(request, released, tmp_path, old):  # noqa: F811
+    cluster = SecuredCluster(tmp_path, 1, {"mainstem.feature.level.max": 2} if old == "gateway" else {})
+    request.session.clusters.append(cluster)
+    if old == "broker":
+        run_release(cluster.nodes[1], released)
+    broker = cluster.start().nodes[1]
+    broker.add_user(USER, PASSWORD, roles=["writers"])
+    broker.allow("Role:writers", "write", "--topic", "open")
+    with Gateways(cluster) as gateways:
+        gateway = gateways.create()
+        if old == "gateway":
+            del gateway.settings["mainstem.feature.level.max"]
+            run_release(gateway, released)
+        gateway.start()
+        gateways.wait_live()
+        tier.create_topic(gateways, "open", 1, {}, 1)
+        with KafkaLogin(gateway, USER, PASSWORD) as user:
+            until(lambda: not errors(user.call("Produce v9", **records("open", batch()))), "a write", LIMIT_S)
     cluster.kill()
