@@ -55,6 +55,14 @@ pub(crate) fn load(file: Option<&Path>, sources: Sources) -> Loaded {
     }
 }
 
+fn rejection(key: &str, place: Option<&Place>, reason: String) -> ConfigErrors {
+    ConfigErrors(vec![ConfigError {
+        place: place.cloned().unwrap_or(Place::Default),
+        key: key.to_owned(),
+        problem: Problem::Other(reason),
+    }])
+}
+
 /// EMQX fills placeholders into this URL, so a copied one would ask about a user named `${username}`.
 fn check_login_url(mut loaded: Loaded) -> Loaded {
     const KEY: &str = "mainstem.auth.http.url";
@@ -62,11 +70,7 @@ fn check_login_url(mut loaded: Loaded) -> Loaded {
         && (config.security.http_url.as_ref()).is_some_and(|url| url.contains("${"))
     {
         let reason = "placeholders are not filled in; the service gets the values in the body";
-        loaded.config = Err(ConfigErrors(vec![ConfigError {
-            place: loaded.places.get(KEY).cloned().unwrap_or(Place::Default),
-            key: KEY.to_owned(),
-            problem: Problem::Other(reason.to_owned()),
-        }]));
+        loaded.config = Err(rejection(KEY, loaded.places.get(KEY), reason.to_owned()));
     }
     loaded
 }
@@ -77,22 +81,14 @@ fn check_mapping_rules(mut loaded: Loaded) -> Loaded {
     if let Ok(config) = &loaded.config
         && let Err(error) = PrincipalMapper::parse(&config.tls.principal_mapping_rules)
     {
-        loaded.config = Err(ConfigErrors(vec![ConfigError {
-            place: loaded.places.get(KEY).cloned().unwrap_or(Place::Default),
-            key: KEY.to_owned(),
-            problem: Problem::Other(error.to_string()),
-        }]));
+        loaded.config = Err(rejection(KEY, loaded.places.get(KEY), error.to_string()));
     }
     for key in &loaded.listener_keys {
         if loaded.config.is_ok()
             && key.name.ends_with(".principal.mapping.rules")
             && let Some(Err(error)) = key.value.as_deref().map(PrincipalMapper::parse)
         {
-            loaded.config = Err(ConfigErrors(vec![ConfigError {
-                place: key.place.clone(),
-                key: key.name.clone(),
-                problem: Problem::Other(error.to_string()),
-            }]));
+            loaded.config = Err(rejection(&key.name, Some(&key.place), error.to_string()));
         }
     }
     loaded

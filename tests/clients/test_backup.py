@@ -245,7 +245,8 @@ def restore_retained_of_a_replaced_user(source, target, file):
     source.cli("backup", file)
     source.stop()
     warnings = target.cli("restore", file).stderr
-    listed = until(lambda: target.cli("mqtt", "retained").stdout, "the restored message", LIMIT_S)
+    until(lambda: "home/door" in target.cli("mqtt", "retained").stdout, "the restored message", LIMIT_S)
+    listed = target.cli("mqtt", "retained").stdout
     target.stop()
     return warnings, "withheld=true" in listed
 
