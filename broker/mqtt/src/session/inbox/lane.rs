@@ -25,7 +25,8 @@ pub(super) struct Lane {
     pub(super) acked_queue: VecDeque<(u64, Delivery)>,
     /// Of `acked_queue`; present once QoS 0 has met messages there.
     waiting_topics: Option<Box<WaitingTopics>>,
-    /// QoS 0 that [`Lane::rewind`] has dropped below the `online_from` of its feed, and that is read again.
+    /// QoS 0 that [`Lane::rewind`] has dropped below the `online_from` of its feed, and that comes again:
+    /// from a read, or from the dispatcher if the feed had read ahead of it.
     unsent: BTreeSet<(PartitionId, Offset)>,
     /// Whether a retained message may be in `acked_queue`.
     may_hold_retained: bool,
@@ -202,13 +203,17 @@ impl Lane {
         for delivery in deliveries.drain(..) {
             let offset = delivery.token.offset;
             // Behind an open transaction, the dispatcher finds what was published while it was offline.
-            if offset < from || (offset < online_from && delivery.qos == QoS::AtMostOnce) {
+            let is_offline = offset < online_from && delivery.qos == QoS::AtMostOnce;
+            if offset < from || (is_offline && !self.unsent.contains(&(partition, offset))) {
                 continue;
             }
             pushed.wake = true;
             if self.push(delivery, &mut spare).is_err() {
                 self.set_mode(partition, Mode::Behind(offset));
                 return pushed;
+            }
+            if is_offline {
+                self.unsent.remove(&(partition, offset));
             }
             passed = offset.next();
         }

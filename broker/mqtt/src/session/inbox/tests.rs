@@ -380,6 +380,23 @@ fn qos_0_passes_a_full_window_unless_its_topic_waits_there() {
     assert_eq!(take(1), [2, 3]);
 }
 
+/// The session has read further than the dispatcher, so it is live again below what it gave up.
+#[test]
+fn qos_0_that_a_stall_gave_up_comes_once_from_the_dispatcher() {
+    use Step::{Append, Follow, Read, Send, Stall, Take};
+    let given_up = [Append(5), Follow(5), Read(4), Take(2), Send];
+    let given_up = [&given_up[..], &[Append(2), Read(3), Stall]].concat();
+    let live_again = [Take(1), Read(1), Take(1), Send, Read(1), Follow(2)];
+    for last in [&[][..], &[Stall]] {
+        let mut world = World::new();
+        for step in [&given_up, &live_again[..], last].concat() {
+            world.apply(step);
+        }
+        world.finish();
+        assert_eq!(world.taken, [0, 1, 2, 3, 4, 5, 6]);
+    }
+}
+
 #[test]
 fn what_is_not_sent_before_the_next_call_is_let_go() {
     let mut world = World::new();
