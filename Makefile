@@ -5,6 +5,8 @@
 
 export CARGO_TARGET_DIR ?= $(CURDIR)/target
 export BROKER_CLIENTS ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/mainstem/clients
+# Property tests try the same cases in every run, except in `make test-properties`.
+export PROPTEST_RNG_SEED ?= 1
 BINARY := $(CARGO_TARGET_DIR)/release/mainstem
 TEST_BINARY := $(CARGO_TARGET_DIR)/debug/mainstem
 STATIC := $(CARGO_TARGET_DIR)/static
@@ -23,7 +25,7 @@ beside = log=$$(mktemp); nice -n 5 env --default-signal=INT $(1) >"$$log" 2>&1 &
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help run cluster build build-static build-tarball package package-test print-binary tools test test-durability test-long test-scheduler test-binary \
-	unit clients clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt
+	test-properties unit clients clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -86,6 +88,10 @@ test-long: test-binary build clients-install test-scheduler ## more seeds, plant
 	@for scheduler in mainstem tokio; do BROKER_SCHEDULER=$$scheduler $(NEXTEST) $(call only,tests) || exit; done
 	@BROKER_BINARY="$(BINARY)" ./scripts/client-tests test_matrix.py
 	@BROKER_BINARY="$(BINARY)" BROKER_SEED=$(or $(BROKER_SEED),1) ./scripts/client-tests -m long --ignore test_matrix.py
+
+test-properties: tools ## the property tests, with new cases until one fails or MINUTES (10) have passed
+	@names=$$(git grep -l 'proptest! {' -- '*.rs' | xargs sed -sn '/proptest! {/,/^}/s/^ *fn \(\w*\)(.*/\1/p' | paste -sd '|'); \
+		env -u PROPTEST_RNG_SEED $(NEXTEST) $(PACKAGES) --fail-fast --stress-duration $(or $(MINUTES),10)m -E "test(/\b($$names)$$/)"
 
 test-scheduler: tools ## the model check of the scheduler's wake-ups
 	@RUSTFLAGS="$$RUSTFLAGS --cfg scheduler_model" $(CARGO) test --profile model --locked -p mainstem-env --lib scheduler::model

@@ -1,4 +1,4 @@
-//! What the property tests of this crate share: a plain model of a batch, strategies, and a fixed seed.
+//! What the property tests of this crate share: a plain model of a batch, and strategies.
 
 use bytes::BytesMut;
 use mainstem_record::{
@@ -8,7 +8,6 @@ use mainstem_record::{
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
-use proptest::test_runner::RngSeed;
 
 /// A name and a nullable value.
 pub(crate) type ModelHeader = (Vec<u8>, Option<Vec<u8>>);
@@ -65,18 +64,6 @@ impl ModelBatch {
         }
         builder.finish().expect("a batch with records")
     }
-}
-
-/// The same cases in every run; `PROPTEST_CASES` and `PROPTEST_RNG_SEED` change them.
-pub(crate) fn config() -> ProptestConfig {
-    let mut config = ProptestConfig {
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    };
-    if config.rng_seed == RngSeed::Random {
-        config.rng_seed = RngSeed::Fixed(0x6d61_696e_7374_656d);
-    }
-    config
 }
 
 pub(crate) fn codec() -> impl Strategy<Value = Codec> {

@@ -1,4 +1,4 @@
-//! A short fuzz with a fixed seed over everything that reads bytes of strangers: nothing panics,
+//! A short fuzz over everything that reads bytes of strangers: nothing panics,
 //! nothing wrong is accepted, nothing grows beyond its cap.
 
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
-use crate::common::{self, BYTES_MAX, ModelRecord, batch, codec, config, payload, sealed};
+use crate::common::{self, BYTES_MAX, ModelRecord, batch, codec, payload, sealed};
 
 /// What a bomb unpacks to, and what is allowed of it.
 const BOMB_BYTES: usize = 64 << 20;
@@ -101,8 +101,6 @@ fn walk(bytes: &[u8]) {
 }
 
 proptest! {
-    #![proptest_config(config())]
-
     #[test]
     fn arbitrary_bytes_never_panic(bytes in vec(any::<u8>(), 0..400)) {
         read_every_way(&bytes);

@@ -11,11 +11,9 @@ use mainstem_record::{
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use crate::common::{BYTES_MAX, ModelRecord, batch, codec, config, payload, record, sealed};
+use crate::common::{BYTES_MAX, ModelRecord, batch, codec, payload, record, sealed};
 
 proptest! {
-    #![proptest_config(config())]
-
     #[test]
     fn a_built_batch_reads_back(model in batch()) {
         let bytes = model.build();
