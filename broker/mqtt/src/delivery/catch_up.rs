@@ -236,12 +236,9 @@ impl OwnFilters {
     ) {
         let (deliverer, client_id) = (&hub.delivery, &entry.client_id);
         let feed = (self.replay, partition);
-        let matched = match fetched {
-            Fetched::Matched(matched) => matched,
-            Fetched::Gap(next, why) => {
-                deliverer.record_gap(client_id, partition, from..next, why);
-                Matched::none(next)
-            }
+        let (matched, lost) = match fetched {
+            Fetched::Matched(matched) => (matched, None),
+            Fetched::Gap(next, why) => (Matched::none(next), Some(why)),
             Fetched::Gone => return entry.state.lock().inbox.remove_feed(feed),
             Fetched::Retry | Fetched::Outdated => return,
         };
@@ -255,6 +252,9 @@ impl OwnFilters {
             // What lies behind it is read again.
             let expired = matched.expired.partition_point(|offset| *offset < reached);
             deliverer.record_drops(Dropped::Expired, client_id, expired as u64, partition);
+            if let Some(why) = lost {
+                deliverer.record_gap(client_id, partition, from..reached, why);
+            }
         }
         deliverer.record_drops(Dropped::Behind, client_id, pushed.dropped, partition);
     }

@@ -1,12 +1,12 @@
 //! A queue and the feeds that fill it. A session has one lane for all its plain subscriptions, and
 //! one for each replay.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 
 use mainstem_broker_mapping::{Message, QoS};
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Feed, Mode, Pushed, Qos0, QueueLimits, topics::WaitingTopics};
+use super::{Feed, Mode, Pushed, Qos0, QueueLimits, rewind::GivenUp, topics::WaitingTopics};
 use crate::{
     Delivery,
     delivery::{Origin, Token, route_order::RouteOrder},
@@ -25,9 +25,7 @@ pub(super) struct Lane {
     pub(super) acked_queue: VecDeque<(u64, Delivery)>,
     /// Of `acked_queue`; present once QoS 0 has met messages there.
     waiting_topics: Option<Box<WaitingTopics>>,
-    /// QoS 0 that [`Lane::rewind`] has dropped below the `online_from` of its feed, and that comes again:
-    /// from a read, or from the dispatcher if the feed had read ahead of it.
-    unsent: BTreeSet<(PartitionId, Offset)>,
+    pub(super) given_up: GivenUp,
     /// Whether a retained message may be in `acked_queue`.
     may_hold_retained: bool,
     sequence: u64,
@@ -82,7 +80,7 @@ impl Lane {
             unacked_queue: VecDeque::new(),
             acked_queue: VecDeque::new(),
             waiting_topics: None,
-            unsent: BTreeSet::new(),
+            given_up: GivenUp::default(),
             may_hold_retained: false,
             sequence: 0,
             bytes: 0,
@@ -143,10 +141,10 @@ impl Lane {
 
     /// What becomes of a delivery that `feed` reads from the log.
     pub(super) fn fate_of(&self, feed: &Feed, delivery: &Delivery) -> Qos0 {
-        let record = (delivery.token.partition, delivery.token.offset);
-        match feed.fate_of(delivery, self.limits.lag) {
-            Qos0::Offline if self.unsent.contains(&record) => Qos0::Deliver,
-            fate => fate,
+        match self.given_up.is_due(&delivery.token) {
+            Some(true) => Qos0::Deliver,
+            Some(false) => Qos0::Offline,
+            None => feed.fate_of(delivery, self.limits.lag),
         }
     }
 
@@ -203,17 +201,14 @@ impl Lane {
         for delivery in deliveries.drain(..) {
             let offset = delivery.token.offset;
             // Behind an open transaction, the dispatcher finds what was published while it was offline.
-            let is_offline = offset < online_from && delivery.qos == QoS::AtMostOnce;
-            if offset < from || (is_offline && !self.unsent.contains(&(partition, offset))) {
+            let is_kept = offset >= online_from || delivery.qos > QoS::AtMostOnce;
+            if offset < from || !self.given_up.is_due(&delivery.token).unwrap_or(is_kept) {
                 continue;
             }
             pushed.wake = true;
             if self.push(delivery, &mut spare).is_err() {
                 self.set_mode(partition, Mode::Behind(offset));
                 return pushed;
-            }
-            if is_offline {
-                self.unsent.remove(&(partition, offset));
             }
             passed = offset.next();
         }
@@ -237,10 +232,11 @@ impl Lane {
         let Some(feed) = self.feeds.get(&partition) else {
             return pushed;
         };
-        if feed.mode != Mode::Behind(from) {
+        let limit = self.read_limit.take();
+        if feed.mode != Mode::Behind(from) || limit.is_some_and(|limit| limit <= from) {
             return pushed;
         }
-        let next = self.read_limit.take().map_or(next, |limit| limit.min(next));
+        let next = limit.map_or(next, |limit| limit.min(next));
         deliveries.truncate(deliveries.partition_point(|delivery| delivery.token.offset < next));
         let mut shed = Vec::new();
         deliveries.retain(|delivery| {
@@ -259,8 +255,6 @@ impl Lane {
             pushed.wake = true;
         }
         self.set_mode(partition, Mode::Behind(reached));
-        self.unsent
-            .retain(|(other, offset)| *other != partition || *offset >= reached);
         // What lies behind it is read again, and counted then.
         pushed.dropped = shed.partition_point(|offset| *offset < reached) as u64;
         pushed.reached = Some(reached);
@@ -307,6 +301,7 @@ impl Lane {
     pub(super) fn retain_feeds(&mut self, mut keep: impl FnMut(PartitionId) -> bool) {
         self.feeds.retain(|partition, _| keep(*partition));
         self.order.retain(keep);
+        self.given_up.forget_passed(&self.feeds);
         let feeds = &self.feeds;
         self.behind
             .retain(|partition| feeds.contains_key(partition));
@@ -387,50 +382,13 @@ impl Lane {
 
     /// A burst must not cost an idle session its memory for ever.
     fn give_back_memory(&mut self) {
+        self.given_up.forget_passed(&self.feeds);
         self.waiting_topics.take_if(|_| self.acked_queue.is_empty());
         for queue in [&mut self.unacked_queue, &mut self.acked_queue] {
             if queue.is_empty() && queue.capacity() > 64 {
                 queue.shrink_to(0);
             }
         }
-    }
-
-    /// Drops what its feeds have queued. They fall behind, and read it from the log again.
-    pub(super) fn rewind(&mut self) {
-        let is_fed = |delivery: &&Delivery| delivery.token.is_fed();
-        // Per partition the lowest offset that is dropped, and the lowest of `unacked_queue`.
-        let mut lowest: BTreeMap<PartitionId, (Offset, Option<Offset>)> = BTreeMap::new();
-        for Delivery { token, .. } in self.unacked_queue.iter().map(|it| &it.1).filter(is_fed) {
-            let first = (token.offset, Some(token.offset));
-            lowest.entry(token.partition).or_insert(first);
-        }
-        let mut qos0 = Vec::new();
-        self.remove(|_, Delivery { token, qos, .. }| {
-            if token.is_fed() {
-                let (first, _) = lowest
-                    .entry(token.partition)
-                    .or_insert((token.offset, None));
-                *first = token.offset.min(*first);
-                qos0.extend((*qos == QoS::AtMostOnce).then_some((token.partition, token.offset)));
-            }
-            token.is_fed()
-        });
-        self.unacked_queue.shrink_to_fit();
-        self.acked_queue.shrink_to_fit();
-        for (partition, (first, first_qos0)) in lowest {
-            if let Some(feed) = self.feeds.get_mut(&partition).filter(|_| !self.is_ordered) {
-                // QoS 0 of other topics has passed what waits for the window, and must not be sent twice.
-                let (Mode::Live(passed) | Mode::Behind(passed)) = feed.mode;
-                feed.online_from = feed.online_from.max(first_qos0.unwrap_or(passed));
-            }
-            self.set_mode(partition, Mode::Behind(first));
-        }
-        qos0.retain(|(partition, offset)| {
-            let feed = self.feeds.get(partition);
-            feed.is_some_and(|feed| *offset < feed.online_from)
-        });
-        self.unsent.extend(qos0);
-        self.order.reset();
     }
 
     /// Per partition the lowest offset that has not gone out. `handed` is what has left this lane and

@@ -20,6 +20,7 @@
 //! - [`turns`]: which feed may go on.
 //! - [`topics`]: which QoS 0 has to wait for the window.
 //! - [`flow`]: the node's budget for clients that do not read.
+//! - [`rewind`]: how a session that does not fit it gives its queue up.
 //! - [`backlog`]: the optional limits on what waits.
 
 mod backlog;
@@ -29,6 +30,7 @@ mod lazy;
 mod overtakers;
 mod owed;
 mod replays;
+mod rewind;
 mod topics;
 mod turns;
 mod withdraw;
@@ -256,10 +258,14 @@ impl Inbox {
 
     /// By partition, from where every record is still to come from its feed.
     pub(super) fn live_starts(&self) -> BTreeMap<PartitionId, Offset> {
-        let feeds = self.own.feeds.iter();
-        feeds
-            .map(|(id, feed)| (*id, feed.position.begun().max(feed.online_from)))
-            .collect()
+        let start = |(id, feed): (&PartitionId, &Feed)| {
+            let furthest = self.own.given_up.furthest(*id, feed);
+            (
+                *id,
+                furthest.max(feed.position.begun()).max(feed.online_from),
+            )
+        };
+        self.own.feeds.iter().map(start).collect()
     }
 
     /// What of retained messages comes before anything that was published later, so that none comes after what

@@ -12,7 +12,7 @@ use std::{
 use mainstem_broker_mapping::QoS;
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Feed, Inbox};
+use super::Inbox;
 use crate::{
     delivery::{Origin, Token},
     session::{
@@ -109,7 +109,8 @@ impl Inbox {
         all.dedup_by(|one, other| Arc::ptr_eq(one, other));
         let mut passed = BTreeMap::new();
         for (id, start) in all.iter().flat_map(|starts| starts.iter()) {
-            let next = self.own.feeds.get(id).map(Feed::next);
+            let feed = self.own.feeds.get(id);
+            let next = feed.map(|feed| self.own.given_up.furthest(*id, feed));
             passed.extend(next.filter(|next| next > start).map(|next| (*id, next)));
         }
         passed.into_iter().collect()

@@ -15,6 +15,8 @@ use crate::{
     session::records::{Options, OutboundRecord},
 };
 
+mod stalls;
+
 const LIMITS: QueueLimits = QueueLimits {
     messages: 4,
     bytes: 10_000,
@@ -59,6 +61,8 @@ fn delivery(offset: i64) -> Delivery {
 /// A partition, its dispatcher, a session and its client, step by step.
 struct World {
     log_end: i64,
+    /// The QoS of the subscription.
+    granted: QoS,
     position: Arc<Position>,
     inbox: Inbox,
     handed: VecDeque<Delivery>,
@@ -85,6 +89,7 @@ enum Step {
     Crash,
     Checkpoint,
     Stall,
+    Resubscribe(QoS),
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -106,6 +111,7 @@ impl World {
     fn new() -> Self {
         let mut world = Self {
             log_end: 0,
+            granted: QoS::ExactlyOnce,
             position: Arc::new(Position::new(Offset::ZERO)),
             inbox: Inbox::new(LIMITS),
             handed: VecDeque::new(),
@@ -179,6 +185,14 @@ impl World {
         self.attach(at);
     }
 
+    fn found(&self, offsets: std::ops::Range<i64>) -> Vec<Delivery> {
+        let granted = |offset| Delivery {
+            qos: qos_of(offset).min(self.granted),
+            ..delivery(offset)
+        };
+        offsets.map(granted).collect()
+    }
+
     fn apply(&mut self, step: Step) {
         match step {
             Step::Append(count) => self.log_end += i64::from(count),
@@ -186,7 +200,7 @@ impl World {
                 let from = self.position.done().0;
                 let end = (from + i64::from(count)).min(self.log_end);
                 self.position.begin(Offset(end));
-                let mut found: Vec<Delivery> = (from..end).map(delivery).collect();
+                let mut found = self.found(from..end);
                 self.inbox.push_live(partition(), &mut found);
                 self.position.finish(Offset(end));
             }
@@ -198,7 +212,7 @@ impl World {
                     return;
                 };
                 let end = (from.0 + i64::from(count)).min(self.log_end);
-                let found = (from.0..end).map(delivery).collect();
+                let found = self.found(from.0..end);
                 self.inbox
                     .push_read((None, partition), (from, Offset(end)), found);
             }
@@ -254,6 +268,7 @@ impl World {
             }
             Step::Checkpoint => self.checkpoint(),
             Step::Stall => self.inbox.stall(),
+            Step::Resubscribe(qos) => self.granted = qos,
         }
     }
 
@@ -339,7 +354,10 @@ proptest! {
 
     #[test]
     fn each_topic_comes_whole_and_in_order_whatever_its_qos(
-        steps in prop::collection::vec(step(), 1..100)
+        steps in prop::collection::vec(
+            prop_oneof![20 => step(), 1 => (0i64..3).prop_map(qos_of).prop_map(Step::Resubscribe)],
+            1..100,
+        )
     ) {
         let mut world = World::new();
         world.inbox.own.limits.lag = i64::MAX;
@@ -378,23 +396,6 @@ fn qos_0_passes_a_full_window_unless_its_topic_waits_there() {
     };
     assert_eq!(take(0), [6]);
     assert_eq!(take(1), [2, 3]);
-}
-
-/// The session has read further than the dispatcher, so it is live again below what it gave up.
-#[test]
-fn qos_0_that_a_stall_gave_up_comes_once_from_the_dispatcher() {
-    use Step::{Append, Follow, Read, Send, Stall, Take};
-    let given_up = [Append(5), Follow(5), Read(4), Take(2), Send];
-    let given_up = [&given_up[..], &[Append(2), Read(3), Stall]].concat();
-    let live_again = [Take(1), Read(1), Take(1), Send, Read(1), Follow(2)];
-    for last in [&[][..], &[Stall]] {
-        let mut world = World::new();
-        for step in [&given_up, &live_again[..], last].concat() {
-            world.apply(step);
-        }
-        world.finish();
-        assert_eq!(world.taken, [0, 1, 2, 3, 4, 5, 6]);
-    }
 }
 
 #[test]
@@ -463,21 +464,4 @@ fn what_is_in_flight_is_above_no_position_while_the_dispatcher_is_at_it() {
     inbox.sent(1, &taken[0]);
     assert_eq!(inbox.inflight_count(), 1);
     assert_eq!(inbox.positions(), [(partition(), Offset(3))]);
-}
-
-#[test]
-fn stalled_sessions_share_the_budget_and_give_it_back() {
-    let fill = |budget: &Arc<StallBudget>| {
-        let mut world = World::new();
-        world.inbox.set_budget(budget.clone());
-        for step in [Step::Read(1), Step::Append(3), Step::Follow(3), Step::Stall] {
-            world.apply(step);
-        }
-        world
-    };
-    let budget = Arc::new(StallBudget::new(4 * delivery(0).message.queued_bytes()));
-    let (first, second) = (fill(&budget), fill(&budget));
-    assert_eq!((first.inbox.queued(), second.inbox.queued()), (3, 0));
-    drop(first);
-    assert_eq!(fill(&budget).inbox.queued(), 3);
 }
