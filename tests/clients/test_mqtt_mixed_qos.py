@@ -64,3 +64,18 @@ def test_qos_0_follows_what_is_sent_again_through_a_smaller_window(broker):
     witness.payloads(1)
     hub.send(puback)
     assert hub.payloads(3) == [b"2", b"3", b"4"]
+
+
+def test_a_stalled_session_that_lowers_its_qos_gets_what_was_waiting(make_broker):
+    node = make_broker("lowered-qos", {"mqtt.max.stalled.bytes": "0"})
+    device, hub, witness = Client(node), Client(node, window=1), Client(node)
+    device.publish("lowered/created", b"")
+    assert hub.subscribe("lowered/a") == witness.subscribe("lowered/a") == [1]
+    device.store("lowered/a", [b"1", b"2", b"3", b"4"])
+    witness.payloads(4)
+    puback, _ = hub.hold()
+    assert hub.subscribe("lowered/a", qos=0) == [0]
+    hub.send(puback)
+    device.publish("lowered/a", b"last")
+    assert hub.payloads_until(b"last") == [b"2", b"3", b"4"]
+    node.stop()

@@ -236,18 +236,18 @@ impl OwnFilters {
     ) {
         let (deliverer, client_id) = (&hub.delivery, &entry.client_id);
         let feed = (self.replay, partition);
-        let (matched, lost) = match fetched {
+        let (mut matched, lost) = match fetched {
             Fetched::Matched(matched) => (matched, None),
             Fetched::Gap(next, why) => (Matched::none(next), Some(why)),
             Fetched::Gone => return entry.state.lock().inbox.remove_feed(feed),
             Fetched::Retry | Fetched::Outdated => return,
         };
         let read = (from, matched.next);
-        let pushed = entry
-            .state
-            .lock()
-            .inbox
-            .push_read(feed, read, matched.deliveries);
+        let pushed = {
+            let inbox = &mut entry.state.lock().inbox;
+            inbox.retain_due(feed, &mut matched.expired);
+            inbox.push_read(feed, read, matched.deliveries)
+        };
         if let Some(reached) = pushed.reached {
             // What lies behind it is read again.
             let expired = matched.expired.partition_point(|offset| *offset < reached);

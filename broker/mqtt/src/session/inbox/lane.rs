@@ -141,7 +141,8 @@ impl Lane {
 
     /// What becomes of a delivery that `feed` reads from the log.
     pub(super) fn fate_of(&self, feed: &Feed, delivery: &Delivery) -> Qos0 {
-        match self.given_up.is_due(&delivery.token) {
+        let token = &delivery.token;
+        match self.given_up.is_due(token.partition, token.offset) {
             Some(true) => Qos0::Deliver,
             Some(false) => Qos0::Offline,
             None => feed.fate_of(delivery, self.limits.lag),
@@ -202,7 +203,7 @@ impl Lane {
             let offset = delivery.token.offset;
             // Behind an open transaction, the dispatcher finds what was published while it was offline.
             let is_kept = offset >= online_from || delivery.qos > QoS::AtMostOnce;
-            if offset < from || !self.given_up.is_due(&delivery.token).unwrap_or(is_kept) {
+            if offset < from || !self.given_up.is_due(partition, offset).unwrap_or(is_kept) {
                 continue;
             }
             pushed.wake = true;
@@ -232,11 +233,10 @@ impl Lane {
         let Some(feed) = self.feeds.get(&partition) else {
             return pushed;
         };
-        let limit = self.read_limit.take();
-        if feed.mode != Mode::Behind(from) || limit.is_some_and(|limit| limit <= from) {
+        if feed.mode != Mode::Behind(from) || self.read_limit.is_some_and(|limit| limit <= from) {
             return pushed;
         }
-        let next = limit.map_or(next, |limit| limit.min(next));
+        let next = self.read_limit.take().map_or(next, |limit| limit.min(next));
         deliveries.truncate(deliveries.partition_point(|delivery| delivery.token.offset < next));
         let mut shed = Vec::new();
         deliveries.retain(|delivery| {
@@ -318,11 +318,11 @@ impl Lane {
         })
     }
 
-    /// How far a feed that is behind lags, in records.
+    /// How far a feed that is behind lags, in records. Giving up the queue adds nothing to it.
     pub(super) fn lag(&self) -> i64 {
         let lags = self
             .feeds_behind()
-            .map(|(_, feed, next)| feed.position.lag(next));
+            .map(|(id, feed, _)| feed.position.lag(self.given_up.furthest(id, feed)));
         lags.max().unwrap_or(0)
     }
 

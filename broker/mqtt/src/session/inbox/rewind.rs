@@ -11,7 +11,7 @@ use std::{
 
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Feed, Mode, lane::Lane};
+use super::{Feed, Inbox, Mode, lane::Lane};
 use crate::delivery::{Origin, Token};
 
 /// What the feeds of a lane have to bring a second time.
@@ -30,11 +30,10 @@ struct Stretch {
 
 impl GivenUp {
     /// Whether a record is to be delivered; `None` if its feed meets it for the first time.
-    pub(super) fn is_due(&self, token: &Token) -> Option<bool> {
-        let stretch = self.0.get(&token.partition);
-        let runs = &stretch.filter(|it| token.offset < it.end)?.queued;
-        let run = runs.get(runs.partition_point(|run| run.end <= token.offset));
-        Some(run.is_some_and(|run| run.contains(&token.offset)))
+    pub(super) fn is_due(&self, partition: PartitionId, offset: Offset) -> Option<bool> {
+        let runs = &self.0.get(&partition).filter(|it| offset < it.end)?.queued;
+        let run = runs.get(runs.partition_point(|run| run.end <= offset));
+        Some(run.is_some_and(|run| run.contains(&offset)))
     }
 
     /// The first offset that the feed of a partition has never met.
@@ -51,10 +50,14 @@ impl GivenUp {
 
     /// Notes the records that are dropped, before their feed moves back.
     fn add(&mut self, partition: PartitionId, feed: &Feed, mut queued: Vec<Range<Offset>>) {
-        let (next, end) = (feed.next(), self.furthest(partition, feed));
-        let former = self.0.remove(&partition).into_iter();
-        let unread = former.flat_map(|it| it.queued).filter(|run| run.end > next);
-        queued.extend(unread.map(|run| run.start.max(next)..run.end));
+        // Not where the dispatcher is: that moves back when the topic's isolation level changes.
+        let (Mode::Live(next) | Mode::Behind(next)) = feed.mode;
+        let mut end = next;
+        if let Some(former) = self.0.remove(&partition) {
+            let unread = former.queued.into_iter().filter(|run| run.end > next);
+            queued.extend(unread.map(|run| run.start.max(next)..run.end));
+            end = end.max(former.end);
+        }
         queued.sort_unstable_by_key(|run| run.start);
         queued.dedup_by(|run, before| {
             let is_joined = run.start <= before.end;
@@ -101,5 +104,20 @@ impl Lane {
             }
         }
         self.order.reset();
+    }
+}
+
+// === impl Inbox ===
+
+impl Inbox {
+    /// Leaves out of `offsets` what a feed had settled before it gave its queue up.
+    pub(crate) fn retain_due(
+        &mut self,
+        (replay, partition): (Option<u64>, PartitionId),
+        offsets: &mut Vec<Offset>,
+    ) {
+        if let Some(lane) = self.lane_mut(replay) {
+            offsets.retain(|offset| lane.given_up.is_due(partition, *offset) != Some(false));
+        }
     }
 }

@@ -53,6 +53,9 @@ fn a_higher_qos_repeats_nothing() {
     let (passed, _) = world.inbox.take(0, usize::MAX, 0);
     assert_eq!(passed.last().unwrap().token.offset, Offset(2));
     world.apply(Stall);
+    let mut expired = [1, 2, 3].map(Offset).into();
+    world.inbox.retain_due((None, partition()), &mut expired);
+    assert_eq!(expired, [1, 3].map(Offset));
     world.apply(Resubscribe(QoS::ExactlyOnce));
     assert_eq!(taken(world), [1]);
 }
@@ -114,6 +117,28 @@ fn a_read_that_began_before_is_made_again() {
     inbox.push_read((None, other), (Offset(1), Offset(2)), vec![later]);
     assert_eq!(inbox.queued(), 0);
     assert_eq!(inbox.positions()[1], (other, Offset(1)));
+}
+
+#[test]
+fn a_stall_does_not_make_a_session_too_slow() {
+    let mut world = after(&QUEUED);
+    world.position.begin(Offset(50));
+    world.inbox.push_live(partition(), &mut vec![delivery(49)]);
+    world.position.finish(Offset(50));
+    world.apply(Stall);
+    assert_eq!(world.inbox.queued(), 0);
+    assert!(!world.inbox.is_too_slow());
+}
+
+/// It had passed an open transaction, and then the topic became `read_committed`.
+#[test]
+fn records_come_after_the_dispatcher_has_moved_back() {
+    let mut world = after(&QUEUED);
+    world.position.jump(Offset(6));
+    world.apply(Stall);
+    world.position.jump(Offset(3));
+    world.apply(Append(3));
+    assert_eq!(taken(world), [0, 1, 2, 3, 4, 5]);
 }
 
 #[test]
