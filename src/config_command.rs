@@ -42,10 +42,7 @@ pub(crate) fn run(command: &ConfigCommand) -> ExitCode {
 /// The layers with a file, if it can be read.
 pub(crate) fn load(file: Option<&Path>, sources: Sources) -> Loaded {
     match file.map(load_file).transpose() {
-        Ok(file) => check_login_url(check_mapping_rules(load_in_detail(Sources {
-            file,
-            ..sources
-        }))),
+        Ok(file) => check_mapping_rules(load_in_detail(Sources { file, ..sources })),
         Err(errors) => Loaded {
             config: Err(errors),
             warnings: Vec::new(),
@@ -61,18 +58,6 @@ fn rejection(key: &str, place: Option<&Place>, reason: String) -> ConfigErrors {
         key: key.to_owned(),
         problem: Problem::Other(reason),
     }])
-}
-
-/// EMQX fills placeholders into this URL, so a copied one would ask about a user named `${username}`.
-fn check_login_url(mut loaded: Loaded) -> Loaded {
-    const KEY: &str = "mainstem.auth.http.url";
-    if let Ok(config) = &loaded.config
-        && (config.security.http_url.as_ref()).is_some_and(|url| url.contains("${"))
-    {
-        let reason = "placeholders are not filled in; the service gets the values in the body";
-        loaded.config = Err(rejection(KEY, loaded.places.get(KEY), reason.to_owned()));
-    }
-    loaded
 }
 
 /// The configuration crate keeps the rules as text; the network crate knows their syntax.

@@ -176,6 +176,11 @@ fn check_login_sources(config: &Config, fail: &mut impl FnMut(&'static str, Prob
         let why = "passwords would leave this machine unencrypted: use https:, or set insecure";
         fail(SERVICE, Problem::Other(why.to_owned()));
     }
+    // EMQX fills placeholders into this URL, so a copied one would ask about a user named `${username}`.
+    if url.is_some_and(|url| url.contains("${")) {
+        let why = "placeholders are not filled in; the service gets the values in the body";
+        fail(SERVICE, Problem::Other(why.to_owned()));
+    }
     if security.http_ca_file.is_some() && url.is_some_and(|url| url.starts_with("http:")) {
         let needs = "an https: URL in mainstem.auth.http.url";
         fail("mainstem.auth.http.ca.file", Problem::Needs(needs));
