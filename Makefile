@@ -17,15 +17,13 @@ only = -p $(if $(filter mainstem,$(1)),mainstem,mainstem-$(patsubst mainstem-%,%
 # CRATE=broker means all its layers; CRATE=broker-groups is one of them.
 PACKAGES = $(if $(CRATE),$(call only,$(CRATE:%broker=%broker*)),--workspace)
 NEXTEST = BROKER_BINARY="$(TEST_BINARY)" $(CARGO) nextest run --locked
-CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile
-# Runs two commands at once, and fails if either does. The first has a lower priority, and its output comes last.
-beside = log=$$(mktemp); nice -n 5 env --default-signal=INT $(1) >"$$log" 2>&1 & $(2); code=$$?; \
-	wait $$! || code=$$?; cat "$$log"; rm "$$log"; exit $$code
+CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile --verbose
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .PHONY: help run cluster build build-static build-tarball package package-test print-binary tools test test-durability test-long test-scheduler test-binary \
-	test-properties unit clients clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt
+	test-properties unit clients clients-install suites chaos chaos-log sim sim-metadata fuzz bench bench-log bench-cluster profile lint fmt \
+	test-extra simulations smoke durability-rust durability-clients
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 18
@@ -67,22 +65,43 @@ print-binary: ## print the path of the binary that `make build` makes
 tools:
 	@./scripts/need-tools
 
-# `make unit` and `make clients`. Simulations run in virtual time, so they can use what the client tests leave of the cores.
-test: tools ## every feature, with few seeds: what a change must pass
-	@$(call beside,$(MAKE) -s clients-install,$(MAKE) -s test-binary)
-	@$(NEXTEST) --workspace -E 'not package(mainstem-simulation-*)'
-	@$(call beside,$(NEXTEST) $(call only,simulation-*) --profile background,$(CLIENTS) -n 3 -m 'not chaos and not long')
+# The Rust tests that need strace or an S3 server.
+EXTRA_TESTS = package(mainstem-tests) & test(sync_before_ack::) | test(hot_paths_stay) | test(s3::s3_conforms)
+
+# Simulations run in virtual time, so they can use what the client tests leave of the cores.
+test: tools ## every feature once: the Rust tests, short simulations and clients from PyPI; needs Python, and no root
+	@./scripts/install-clients python
+	@$(MAKE) -s test-binary
+	@$(NEXTEST) --workspace -E 'not (package(mainstem-simulation-*) | $(EXTRA_TESTS))'
+	@./scripts/beside simulations smoke
+
+simulations:
+	@$(NEXTEST) $(call only,simulation-*) --profile background
+
+smoke:
+	@$(CLIENTS) -n 3 --smoke=only
+
+test-extra: clients-install test-binary ## what `make test` leaves of `make unit` and `make clients`: Java, Node.js, the browser, S3, strace, namespaces
+	@./scripts/need-tools strace
+	@$(NEXTEST) --workspace -E '$(EXTRA_TESTS)'
+	@$(CLIENTS) -n 3 -m 'not chaos and not long' --smoke=skip
 
 # The slowest comes first. These tests load their clusters, so only two run at a time.
 DURABILITY_FILES = test_cluster_chaos.py test_cluster_drain.py test_cluster_power.py test_cluster_rolling.py \
 	test_tier_upload.py test_transactions_chaos.py test_mqtt_qos2_chaos.py
 DURABILITY_CRATES = $(call only,simulation-node) -p mainstem-log -p mainstem-replication
-test-durability: test-binary clients-install ## the long tests that look for lost data, on the test binary: about 10 minutes
-	@$(call beside,BROKER_LONG=1 $(NEXTEST) $(DURABILITY_CRATES) --profile durability, \
-		BROKER_SEED=$(or $(BROKER_SEED),1) $(CLIENTS) -n 2 --no-loadscope-reorder -m long $(DURABILITY_FILES))
+test-durability: clients-install test-binary ## the long tests that look for lost data, on the test binary: about 10 minutes
+	@./scripts/beside durability-rust durability-clients
+
+durability-rust:
+	@BROKER_LONG=1 $(NEXTEST) $(DURABILITY_CRATES) --profile durability
+
+durability-clients:
+	@BROKER_SEED=$(or $(BROKER_SEED),1) $(CLIENTS) -n 2 --no-loadscope-reorder -m long $(DURABILITY_FILES)
 
 # Its client tests run the release binary.
 test-long: test-binary build clients-install test-scheduler ## more seeds, planted bugs, rule switches, the client matrix, 20 faults
+	@./scripts/need-tools strace
 	@./scripts/check-test-switches "$(TEST_BINARY)" "$(BINARY)"
 	@BROKER_LONG=1 $(NEXTEST) --workspace --profile long
 	@for scheduler in mainstem tokio; do BROKER_SCHEDULER=$$scheduler $(NEXTEST) $(call only,tests) || exit; done
@@ -101,9 +120,10 @@ test-binary: tools
 	@$(CARGO) build --locked --workspace --bin mainstem --tests
 
 unit: tools $(if $(filter-out tests mainstem-tests,$(CRATE)),,test-binary) ## the Rust tests; of one crate with CRATE=broker, by name with FILTER=text
+	@$(if $(filter-out tests mainstem-tests mainstem,$(CRATE)),,./scripts/need-tools strace)
 	@$(NEXTEST) $(PACKAGES) $(ARGS) $(if $(FILTER),--ignore-default-filter $(FILTER))
 
-clients: test-binary clients-install ## whole-binary tests with real clients; by name with FILTER=text
+clients: clients-install test-binary ## whole-binary tests with real clients; by name with FILTER=text
 	@$(CLIENTS) -n 3 $(if $(FILTER),-m 'not chaos' -k '$(FILTER)',-m 'not chaos and not long') $(ARGS)
 
 clients-install: ## install the clients and the S3 server that the tests use, in a private environment
@@ -150,11 +170,13 @@ bench-log: tools ## docs/reference/benchmarks.md: the log beside the disk by its
 bench-cluster: build clients-install ## docs/reference/benchmarks.md: three nodes beside three Kafka brokers (30 minutes)
 	@BROKER_BINARY="$(BINARY)" ./scripts/bench-cluster
 
-lint: tools ## rustfmt, clippy, licences and bans, dependency arrows; ruff and mypy on new Python files; tsc and eslint on the console
+lint: tools ## rustfmt, clippy, licences and bans, dependency arrows, released Rust signatures; actionlint; ruff and mypy on new Python files; tsc and eslint on the console
 	@cargo fmt --all --check
 	@$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	@$(CARGO) deny --log-level error check bans licenses sources
 	@$(NEXTEST) $(call only,tests) --status-level fail arrows::
+	@./scripts/check-rust-api
+	@./scripts/lint-workflows
 	@./scripts/lint-python
 	@./scripts/console check
 

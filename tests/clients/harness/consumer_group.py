@@ -20,7 +20,7 @@ from .wait import until
 LIMIT_S = 60.0
 ROOT = Path(__file__).resolve().parents[1]
 PROGRAMS = {
-    "librdkafka": ["env", f"PYTHONPATH={ROOT}", sys.executable, str(ROOT / "members" / "consumer_member.py")],
+    "librdkafka": [sys.executable, str(ROOT / "members" / "consumer_member.py")],
     "java": [*process.JAVA, "ConsumerMember"],
 }
 

@@ -8,7 +8,7 @@ import yaml  # type: ignore[import-untyped]
 from jsonschema import Draft202012Validator
 from jsonschema.exceptions import best_match
 
-FILE = Path(__file__).resolve().parents[3] / "src" / "http_api" / "openapi.yaml"
+FILE = Path(__file__).resolve().parents[3] / "admin" / "api" / "openapi.yaml"
 JSON = "application/json"
 
 

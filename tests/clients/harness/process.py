@@ -48,7 +48,7 @@ class Driver:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
-                env=node_environment(),
+                env={**node_environment(), "PYTHONPATH": str(HERE)},
             )
         self.reader = threading.Thread(target=self._read, daemon=True)
         self.reader.start()
