@@ -25,7 +25,7 @@ tests:
             exp_annotations:
               summary: Node a does not answer scrapes.
               description: See "Node down" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#node-down
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#node-down
 
   - name: Service discovery loses every target
     interval: 1m
@@ -43,7 +43,7 @@ tests:
             exp_annotations:
               summary: Prometheus has no Mainstem target.
               description: See "Node down" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#node-down
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#node-down
 
   - name: A broker stays fenced
     interval: 1m
@@ -62,7 +62,7 @@ tests:
             exp_annotations:
               summary: Cluster mainstem has 1 fenced broker(s).
               description: See "Node down" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#node-down
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#node-down
 
   - name: The controller moves to another node, and then there is none
     interval: 1m
@@ -81,7 +81,7 @@ tests:
             exp_annotations:
               summary: Cluster mainstem has no active controller.
               description: See "No controller" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#no-controller
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#no-controller
 
   - name: A fail-over is quiet, and one that does not end fires
     interval: 1m
@@ -100,7 +100,7 @@ tests:
             exp_annotations:
               summary: 2 partition(s) of mainstem have no leader.
               description: See "Leaderless partitions" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#leaderless-partitions
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#leaderless-partitions
 
   - name: A short dip is quiet, and a lasting one fires
     interval: 1m
@@ -119,7 +119,7 @@ tests:
             exp_annotations:
               summary: 2 partition(s) of mainstem reject acks=all, QoS 1 and QoS 2.
               description: See "Under-replicated partitions" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#under-replicated-partitions
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#under-replicated-partitions
 
   - name: A change of controller does not restart the wait
     interval: 1m
@@ -138,7 +138,7 @@ tests:
             exp_annotations:
               summary: 3 partition(s) of mainstem are under-replicated.
               description: See "Under-replicated partitions" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#under-replicated-partitions
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#under-replicated-partitions
 
   - name: Free space falls from 20% to 10%
     interval: 1m
@@ -156,7 +156,7 @@ tests:
             exp_annotations:
               summary: The disk of a has 10% free.
               description: See "Disk space" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#disk-space
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#disk-space
 
   - name: The disk share deletes once
     interval: 1m
@@ -172,7 +172,7 @@ tests:
             exp_annotations:
               summary: Node a deletes records before their topic's retention.
               description: See "Early deletion" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#early-deletion
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#early-deletion
       - {eval_time: 75m, alertname: MainstemEarlyDeletion, exp_alerts: []}
 
   - name: An early deletion before the first scrape fires
@@ -188,7 +188,7 @@ tests:
             exp_annotations:
               summary: Node a deletes records before their topic's retention.
               description: See "Early deletion" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#early-deletion
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#early-deletion
       - {eval_time: 65m, alertname: MainstemEarlyDeletion, exp_alerts: []}
 
   - name: Only a fills fast with little left; b is steady, and c is mostly empty
@@ -215,7 +215,7 @@ tests:
             exp_annotations:
               summary: At the rate of the last hour, the disk of a is full within 4 hours.
               description: See "Disk space" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#disk-space
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#disk-space
 
   - name: The alert holds while the gauge flaps, and ends afterwards
     interval: 1m
@@ -231,7 +231,7 @@ tests:
             exp_annotations:
               summary: Node a rejects records because its disk is full.
               description: See "Full or slow disk" in Mainstem's docs/tasks/recovery.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/tasks/recovery.md#full-or-slow-disk
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/recovery.md#full-or-slow-disk
       - {eval_time: 14m, alertname: MainstemDiskFull, exp_alerts: []}
 
   - name: A disk stalls for a minute
@@ -248,7 +248,7 @@ tests:
             exp_annotations:
               summary: Node a hands over its partitions because its disk is stalled.
               description: See "Disk faults" in Mainstem's docs/reference/failures.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/failures.md#disk-faults
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#disk-faults
       - {eval_time: 14m, alertname: MainstemDiskFault, exp_alerts: []}
 
   - name: An fsync fails
@@ -265,7 +265,7 @@ tests:
             exp_annotations:
               summary: 1 I/O shard(s) of a no longer acknowledge writes.
               description: See "Failed fsync" in Mainstem's docs/reference/failures.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/failures.md#failed-fsync
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#failed-fsync
 
   - name: A node restarts itself after a disk failure
     interval: 1m
@@ -283,7 +283,7 @@ tests:
             exp_annotations:
               summary: Node a has restarted itself after a disk failure.
               description: See "Failed fsync" in Mainstem's docs/reference/failures.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/failures.md#failed-fsync
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#failed-fsync
       - {eval_time: 21m, alertname: MainstemDiskRestart, exp_alerts: []}
 
   - name: A repaired segment is quiet, and one that stays corrupt fires
@@ -303,7 +303,7 @@ tests:
             exp_annotations:
               summary: Node a has corrupt segments or failed partitions.
               description: See "Corrupt or missing files" in Mainstem's docs/reference/failures.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/failures.md#corrupt-or-missing-files
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#corrupt-or-missing-files
 
   - name: An unclean recovery is counted before the first scrape
     interval: 1m
@@ -321,7 +321,7 @@ tests:
             exp_annotations:
               summary: Partitions continue behind a gap, and may have lost acknowledged records; see the log of a.
               description: See "Unclean recovery" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#unclean-recovery
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#unclean-recovery
       - {eval_time: 75m, alertname: MainstemUncleanRecovery, exp_alerts: []}
 
   - name: A partition fails
@@ -340,7 +340,7 @@ tests:
             exp_annotations:
               summary: Node a has corrupt segments or failed partitions.
               description: See "Corrupt or missing files" in Mainstem's docs/reference/failures.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/failures.md#corrupt-or-missing-files
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#corrupt-or-missing-files
 
   - name: Only the group that stops fires, also when its coordinator moves
     interval: 1m
@@ -365,7 +365,7 @@ tests:
             exp_annotations:
               summary: Group stopped is 5k records behind and is not catching up.
               description: See "Consumer lag" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#consumer-lag
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#consumer-lag
 
   - name: A torn transaction is named for an hour
     interval: 1m
@@ -383,7 +383,7 @@ tests:
             exp_annotations:
               summary: A transaction of payer (producer 7) may be committed without its records in ledger-1.
               description: See "Torn transactions" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#torn-transactions
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#torn-transactions
       - {eval_time: 71m, alertname: MainstemTransactionTorn, exp_alerts: []}
 
   - name: One lost message fires, and expiry does not
@@ -404,7 +404,7 @@ tests:
             exp_annotations:
               summary: Cluster mainstem drops MQTT messages (queue_full).
               description: See "Dropped messages" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#dropped-messages
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#dropped-messages
       - {eval_time: 25m, alertname: MainstemMqttMessagesDropped, exp_alerts: []}
 
   - name: Failures add up over the nodes; a few are quiet, as are successes
@@ -425,7 +425,7 @@ tests:
             exp_annotations:
               summary: 12 mqtt logins a minute fail on mainstem.
               description: See "Failed logins" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#failed-logins
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#failed-logins
 
   - name: half of the calls to the login service fail from minute 10; denials are no failures
     interval: 1m
@@ -443,7 +443,7 @@ tests:
             exp_annotations:
               summary: 50% of the calls from a to the login service fail.
               description: See "When the service fails" in Mainstem's docs/tasks/login-service.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/tasks/login-service.md#when-the-service-fails
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/login-service.md#when-the-service-fails
 
   - name: 31, 29 and 6 days are left; the last is for the critical alert
     interval: 1m
@@ -459,7 +459,7 @@ tests:
             exp_annotations:
               summary: The certificate of a expires within 30 days.
               description: See "TLS" in Mainstem's docs/tasks/security.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/tasks/security.md#tls
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/security.md#tls
       - {eval_time: 2m, alertname: MainstemCertificateExpiring, exp_alerts: []}
 
   - name: 8 days are left, then 6, and then the certificate is renewed
@@ -476,7 +476,7 @@ tests:
             exp_annotations:
               summary: The certificate of a expires within 7 days, or has expired.
               description: See "TLS" in Mainstem's docs/tasks/security.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/tasks/security.md#tls
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/security.md#tls
       - {eval_time: 2m, alertname: MainstemCertificateExpiryImminent, exp_alerts: []}
 
   - name: A short outage is quiet, and a long one fires
@@ -494,7 +494,7 @@ tests:
             exp_annotations:
               summary: Node a cannot use the object store.
               description: See "Faults" in Mainstem's docs/reference/tiering.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/tiering.md#faults
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/tiering.md#faults
 
   - name: A large backlog is quiet while uploads keep up, and fires once they stop
     interval: 1m
@@ -516,7 +516,7 @@ tests:
             exp_annotations:
               summary: 2GiB of mainstem wait for the object store.
               description: See "Tier backlog" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#tier-backlog
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#tier-backlog
 
   - name: A data directory is put back, and the store is ahead of it
     interval: 1m
@@ -532,7 +532,7 @@ tests:
             exp_annotations:
               summary: The object store of mainstem is ahead of its metadata.
               description: See "Faults" in Mainstem's docs/reference/tiering.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/tiering.md#faults
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/tiering.md#faults
 
   - name: Hourly backups stop
     interval: 1m
@@ -550,7 +550,7 @@ tests:
             exp_annotations:
               summary: The scheduled backup of mainstem is overdue.
               description: See "Scheduled backups" in Mainstem's docs/tasks/backups.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/tasks/backups.md#scheduled-backups
+              runbook_url: file:///usr/share/doc/mainstem/docs/tasks/backups.md#scheduled-backups
 
   - name: A reader finds a corrupt object
     interval: 1m
@@ -566,7 +566,7 @@ tests:
             exp_annotations:
               summary: Cluster mainstem found a corrupt or missing object in its store.
               description: See "Verify" in Mainstem's docs/reference/tiering.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/tiering.md#verify
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/tiering.md#verify
 
   - name: One link loses its remote and is overtaken by retention, and another is paused
     interval: 1m
@@ -596,7 +596,7 @@ tests:
             exp_annotations:
               summary: "Link centre of mainstem is disconnected or blocked."
               description: See "Links" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
       - {eval_time: 75m, alertname: MainstemLinkLag, exp_alerts: []}
       - eval_time: 85m
         alertname: MainstemLinkLag
@@ -605,7 +605,7 @@ tests:
             exp_annotations:
               summary: "Link centre of mainstem is over an hour behind."
               description: See "Links" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
       - eval_time: 20m
         alertname: MainstemLinkSkipped
         exp_alerts:
@@ -613,7 +613,7 @@ tests:
             exp_annotations:
               summary: "Link moved of mainstem has skipped records: retention."
               description: See "Links" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
       - {eval_time: 85m, alertname: MainstemLinkSkipped, exp_alerts: []}
       - eval_time: 95m
         alertname: MainstemLinkSkipped
@@ -622,4 +622,4 @@ tests:
             exp_annotations:
               summary: "Link centre of mainstem has skipped records: retention."
               description: See "Links" in Mainstem's docs/reference/alerts.md.
-              runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links

@@ -1,5 +1,5 @@
 # Alert rules for Mainstem. docs/reference/alerts.md explains them, and alerts.test.yaml tests them.
-# Each runbook_url is a placeholder, which that page shows how to replace.
+# Each runbook_url names a page of the manual. That page shows how to point the links at another copy.
 #
 # A cluster is one `job`. Aggregations also keep `namespace`, which tells clusters apart on Kubernetes.
 groups:
@@ -13,7 +13,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} does not answer scrapes."
           description: See "Node down" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#node-down
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#node-down
 
       - alert: MainstemNotScraped
         expr: absent(up{job=~".*mainstem.*"})
@@ -23,7 +23,7 @@ groups:
         annotations:
           summary: "Prometheus has no Mainstem target."
           description: See "Node down" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#node-down
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#node-down
 
       # Also covers a node that service discovery has dropped, or that only its peers cannot reach.
       - alert: MainstemBrokerFenced
@@ -34,7 +34,7 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.job }} has {{ $value }} fenced broker(s)."
           description: See "Node down" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#node-down
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#node-down
 
       # Only the active controller counts unhealthy partitions, so the alerts below are silent without one.
       - alert: MainstemNoController
@@ -45,7 +45,7 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.job }} has no active controller."
           description: See "No controller" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#no-controller
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#no-controller
 
       - alert: MainstemLeaderlessPartitions
         expr: max by (job, namespace) (mainstem_cluster_leaderless_partitions) > 0
@@ -55,7 +55,7 @@ groups:
         annotations:
           summary: "{{ $value }} partition(s) of {{ $labels.job }} have no leader."
           description: See "Leaderless partitions" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#leaderless-partitions
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#leaderless-partitions
 
       - alert: MainstemUnderMinIsrPartitions
         expr: max by (job, namespace) (mainstem_cluster_under_min_isr_partitions) > 0
@@ -65,7 +65,7 @@ groups:
         annotations:
           summary: "{{ $value }} partition(s) of {{ $labels.job }} reject acks=all, QoS 1 and QoS 2."
           description: See "Under-replicated partitions" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#under-replicated-partitions
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#under-replicated-partitions
 
       - alert: MainstemUnderReplicatedPartitions
         expr: max by (job, namespace) (mainstem_cluster_under_replicated_partitions) > 0
@@ -75,7 +75,7 @@ groups:
         annotations:
           summary: "{{ $value }} partition(s) of {{ $labels.job }} are under-replicated."
           description: See "Under-replicated partitions" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#under-replicated-partitions
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#under-replicated-partitions
 
   - name: mainstem-disk
     rules:
@@ -87,7 +87,7 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} has {{ $value | humanizePercentage }} free."
           description: See "Disk space" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#disk-space
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#disk-space
 
       # A mostly empty disk is left out: it fills until retention begins to delete.
       - alert: MainstemDiskFillingUp
@@ -100,7 +100,7 @@ groups:
         annotations:
           summary: "At the rate of the last hour, the disk of {{ $labels.instance }} is full within 4 hours."
           description: See "Disk space" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#disk-space
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#disk-space
 
       # Around the limit the gauge flaps, as retention frees space and producers take it.
       - alert: MainstemDiskFull
@@ -110,7 +110,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} rejects records because its disk is full."
           description: See "Full or slow disk" in Mainstem's docs/tasks/recovery.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/tasks/recovery.md#full-or-slow-disk
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/recovery.md#full-or-slow-disk
 
       - alert: MainstemDiskFault
         expr: max_over_time(mainstem_log_disk_fault[5m]) == 1
@@ -119,7 +119,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} hands over its partitions because its disk is {{ $labels.fault }}."
           description: See "Disk faults" in Mainstem's docs/reference/failures.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/failures.md#disk-faults
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#disk-faults
 
       - alert: MainstemEarlyDeletion
         expr: |
@@ -130,7 +130,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} deletes records before their topic's retention."
           description: See "Early deletion" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#early-deletion
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#early-deletion
 
       - alert: MainstemShardFailed
         expr: mainstem_log_shard_failed > 0
@@ -139,7 +139,7 @@ groups:
         annotations:
           summary: "{{ $value }} I/O shard(s) of {{ $labels.instance }} no longer acknowledge writes."
           description: See "Failed fsync" in Mainstem's docs/reference/failures.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/failures.md#failed-fsync
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#failed-fsync
 
       # The restart can come before the failure was scraped.
       - alert: MainstemDiskRestart
@@ -149,7 +149,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} has restarted itself after a disk failure."
           description: See "Failed fsync" in Mainstem's docs/reference/failures.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/failures.md#failed-fsync
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#failed-fsync
 
       # The wait gives repair the time to copy a segment from another replica.
       - alert: MainstemCorruptData
@@ -160,7 +160,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} has corrupt segments or failed partitions."
           description: See "Corrupt or missing files" in Mainstem's docs/reference/failures.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/failures.md#corrupt-or-missing-files
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#corrupt-or-missing-files
 
       # A node that recovers as it starts may count that before its first scrape, which `increase` would miss.
       - alert: MainstemUncleanRecovery
@@ -172,7 +172,7 @@ groups:
         annotations:
           summary: "Partitions continue behind a gap, and may have lost acknowledged records; see the log of {{ $labels.instance }}."
           description: See "Unclean recovery" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#unclean-recovery
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#unclean-recovery
 
   - name: mainstem-clients
     rules:
@@ -188,7 +188,7 @@ groups:
         annotations:
           summary: "Group {{ $labels.group }} is {{ $value | humanize }} records behind and is not catching up."
           description: See "Consumer lag" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#consumer-lag
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#consumer-lag
 
       - alert: MainstemTransactionTorn
         expr: time() - (mainstem_transaction_torn_timestamp_seconds > 0) < 3600
@@ -197,7 +197,7 @@ groups:
         annotations:
           summary: "A transaction of {{ $labels.transactional_id }} (producer {{ $labels.producer_id }}) may be committed without its records in {{ $labels.partition }}."
           description: See "Torn transactions" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#torn-transactions
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#torn-transactions
 
       # The publisher asked for an expiry, and `header` drops only a header.
       - alert: MainstemMqttMessagesDropped
@@ -207,7 +207,7 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.job }} drops MQTT messages ({{ $labels.reason }})."
           description: See "Dropped messages" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#dropped-messages
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#dropped-messages
 
   - name: mainstem-security
     rules:
@@ -219,7 +219,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} {{ $labels.protocol }} logins a minute fail on {{ $labels.job }}."
           description: See "Failed logins" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#failed-logins
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#failed-logins
 
       - alert: MainstemLoginServiceFailing
         expr: >-
@@ -231,7 +231,7 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the calls from {{ $labels.instance }} to the login service fail."
           description: See "When the service fails" in Mainstem's docs/tasks/login-service.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/tasks/login-service.md#when-the-service-fails
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/login-service.md#when-the-service-fails
 
       - alert: MainstemCertificateExpiring
         expr: mainstem_certificate_expiry_seconds < 30 * 86400 >= 7 * 86400
@@ -240,7 +240,7 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 30 days."
           description: See "TLS" in Mainstem's docs/tasks/security.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/tasks/security.md#tls
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/security.md#tls
 
       - alert: MainstemCertificateExpiryImminent
         expr: mainstem_certificate_expiry_seconds < 7 * 86400
@@ -249,7 +249,7 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires within 7 days, or has expired."
           description: See "TLS" in Mainstem's docs/tasks/security.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/tasks/security.md#tls
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/security.md#tls
 
   - name: mainstem-tiering
     rules:
@@ -261,7 +261,7 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} cannot use the object store."
           description: See "Faults" in Mainstem's docs/reference/tiering.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/tiering.md#faults
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/tiering.md#faults
 
       # Relative to the uploads, because the normal backlog grows with the throughput and the number of partitions.
       - alert: MainstemTierBacklog
@@ -274,7 +274,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize1024 }}B of {{ $labels.job }} wait for the object store."
           description: See "Tier backlog" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#tier-backlog
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#tier-backlog
 
       - alert: MainstemTierAhead
         expr: sum by (job, namespace) (mainstem_tier_partitions_ahead) > 0
@@ -283,7 +283,7 @@ groups:
         annotations:
           summary: "The object store of {{ $labels.job }} is ahead of its metadata."
           description: See "Faults" in Mainstem's docs/reference/tiering.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/tiering.md#faults
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/tiering.md#faults
 
       - alert: MainstemBackupOverdue
         expr: mainstem_backup_age_seconds > 2 * mainstem_backup_interval_seconds
@@ -293,7 +293,7 @@ groups:
         annotations:
           summary: "The scheduled backup of {{ $labels.job }} is overdue."
           description: See "Scheduled backups" in Mainstem's docs/tasks/backups.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/tasks/backups.md#scheduled-backups
+          runbook_url: file:///usr/share/doc/mainstem/docs/tasks/backups.md#scheduled-backups
 
       - alert: MainstemTierDamaged
         expr: sum by (job, namespace) (increase(mainstem_tier_damaged_total[1h])) > 0
@@ -302,7 +302,7 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.job }} found a corrupt or missing object in its store."
           description: See "Verify" in Mainstem's docs/reference/tiering.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/tiering.md#verify
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/tiering.md#verify
 
   # By link, because a link moves between nodes.
   - name: mainstem-links
@@ -315,7 +315,7 @@ groups:
         annotations:
           summary: "Link {{ $labels.link }} of {{ $labels.job }} is disconnected or blocked."
           description: See "Links" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
 
       - alert: MainstemLinkLag
         expr: max by (job, namespace, link) (mainstem_link_lag_seconds) > 3600
@@ -325,7 +325,7 @@ groups:
         annotations:
           summary: "Link {{ $labels.link }} of {{ $labels.job }} is over an hour behind."
           description: See "Links" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
 
       # A link can skip records as it starts at a node, before the first scrape of its counter.
       - alert: MainstemLinkSkipped
@@ -339,4 +339,4 @@ groups:
         annotations:
           summary: "Link {{ $labels.link }} of {{ $labels.job }} has skipped records: {{ $labels.reason }}."
           description: See "Links" in Mainstem's docs/reference/alerts.md.
-          runbook_url: https://example.invalid/mainstem/blob/main/docs/reference/alerts.md#links
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links

@@ -112,13 +112,16 @@ def test_the_commands_of_the_readme_give_a_secured_cluster(services, tmp_path):
         peers["mainstem-3"].assert_rules_of_alice(password.strip())
 
 
-def test_the_image_build_gets_every_file_that_the_binary_embeds():
+def test_the_image_build_gets_the_manual_and_every_file_that_the_binary_embeds():
     embedded = [*(ROOT / "console" / "dist").rglob("*")]
-    for source in (ROOT / "src").rglob("*.rs"):
+    search = ["git", "grep", "--untracked", "-lE", "include_(str|bytes)!", "--", "*.rs", ":!tests"]
+    for source in (ROOT / name for name in subprocess.check_output(search, cwd=ROOT, text=True).splitlines()):
         code = source.read_text().partition("#[cfg(test)]\nmod tests {")[0]
         names = re.findall(r'include_(?:str|bytes)!\(\s*"([^"]+)"', code)
         embedded += [(source.parent / name).resolve() for name in names]
     assert embedded
+    for directory in ("docs", "deploy/grafana", "deploy/prometheus", "scripts"):
+        embedded += (ROOT / directory).iterdir()
     patterns = re.findall(r"^[^#\n].*", (ROOT / ".dockerignore").read_text(), re.M)
     for path in (file.relative_to(ROOT) for file in embedded):
         assert not [one for one in patterns for part in (path, *path.parents) if fnmatch.fnmatch(str(part), one)], path

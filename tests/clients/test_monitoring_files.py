@@ -3,7 +3,6 @@
 import re
 import shutil
 import subprocess
-import tomllib
 
 import pytest
 
@@ -57,10 +56,9 @@ def test_panels_are_described_and_follow_the_variables():
 
 @each_rule
 def test_alert_links_to_its_procedure_as_the_manual_does(rule):
-    repository = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["repository"]
-    base, _, link = rule["annotations"]["runbook_url"].partition("/blob/main/docs/")
+    base, _, link = rule["annotations"]["runbook_url"].partition("/docs/")
     page, anchor = link.split("#")
-    assert base == repository
+    assert base == "file:///usr/share/doc/mainstem"
     assert anchor in anchors(ROOT / "docs" / page)
     assert rule["annotations"]["summary"]
     heading, named = re.fullmatch(r'See "(.+)" in Mainstem.s docs/(.+)\.', rule["annotations"]["description"]).groups()

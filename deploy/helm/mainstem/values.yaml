@@ -1,7 +1,7 @@
 # The defaults give three brokers with TLS and login on every listener. docs/start/install.md has the procedures.
 
 image:
-  # Required. No image is published: build the repository's Dockerfile, and push it to your registry.
+  # Required. The chart of a release names that release's image. Otherwise build the Dockerfile, and push it to your registry.
   repository: ""
   # Empty: the chart's appVersion.
   tag: ""
