@@ -59,6 +59,8 @@ package-test: package clients-install ## install the .deb, the tarball and `carg
 	@BROKER_BINARY="$(STATIC)/release/mainstem" BROKER_PACKAGES="$(STATIC)/packages" BROKER_INSTALL_TARGET="$(STATIC)" \
 		./scripts/client-tests test_packages.py test_helm_api_server.py
 
+include deploy/release.mk
+
 print-binary: ## print the path of the binary that `make build` makes
 	@echo "$(BINARY)"
 
