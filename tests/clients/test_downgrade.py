@@ -1,9 +1,10 @@
-"""While mainstem.feature.level.max holds the level at 2, release 0.2.0 can run again on the same data."""
+"""While mainstem.feature.level.max holds the level at that of a release, the release can run again on the same data."""
 
 import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
+import test_released_data as checks
 from harness import tier, transactional
 from harness.broker import Broker, binary
 from harness.cluster import SECRET, Cluster
@@ -13,8 +14,11 @@ from harness.operations import ask, rejection
 from harness.records import Message
 from harness.tier_objects import alter
 from harness.wait import until
+from released import LEVELS, write_data, write_level_3
+from released.contents import Contents
+from released.deployment import Deployment
 from test_retention_trim import LOWERED, RECORDS, SETTINGS, log_start, wait_freed
-from test_upgrade import exchange_messages, level_of, released, share_jobs  # noqa: F401
+from test_upgrade import exchange_messages, level_of, level_supported_by, released, share_jobs  # noqa: F401
 
 HELD = {"mainstem.feature.level.max": 2}
 # A node stores a snapshot of the metadata after so many commands.
@@ -22,9 +26,9 @@ SNAPSHOT_ENTRIES = 5000
 to_level_2 = pytest.mark.parametrize("released", ["a197609c"], indirect=True)
 
 
-def run_held(node, program):
-    """The variable stays set for the release too, which ignores it."""
-    node.command = lambda: ["env", "MAINSTEM_FEATURE_LEVEL_MAX=2", program, *type(node).command(node)[1:]]
+def run_held(node, program, level=2):
+    """The variable stays set for the release too. Release 0.2.0 ignores it."""
+    node.command = lambda: ["env", f"MAINSTEM_FEATURE_LEVEL_MAX={level}", program, *type(node).command(node)[1:]]
 
 
 class Clients:
@@ -112,23 +116,34 @@ class Clients:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
-@to_level_2
-@pytest.mark.parametrize(("count", "is_killed"), [(1, False), (1, True), (3, False)])
+@pytest.mark.parametrize(
+    ("released", "count", "is_killed"),
+    [
+        ("a197609c", 1, False),
+        ("a197609c", 1, True),
+        ("a197609c", 3, False),
+        ("48b3056b", 1, True),
+        ("48b3056b", 3, False),
+    ],
+    indirect=["released"],
+)
 def test_the_release_reads_a_held_cluster(request, released, make_store, end_cluster, count, is_killed):  # noqa: F811
-    name = f"downgrade-{count}-{is_killed}"
+    level = level_supported_by(released)
+    name = f"downgrade-{level}-{count}-{is_killed}"
     settings = make_store(name).settings({**SETTINGS, "cluster.secret": SECRET})
     cluster = Cluster(request.session.directory / name, count, settings)
     request.session.clusters.append(cluster)
     nodes = cluster.brokers()
     for node in nodes:
-        run_held(node, released)
+        run_held(node, released, level)
     clients = Clients(cluster.start())
 
     for node in nodes:
-        run_held(node, binary())
+        run_held(node, binary(), level)
         clients.restart(node)
         bundle = ask(node, "debug", "bundle", cluster.directory / f"bundle-{node.number}.tar.gz")
-        assert bundle["nodes"] == list(range(1, node.number + 1))
+        # Nodes of 0.2.0 give no files to a bundle.
+        assert bundle["nodes"] == list(range(1, (node.number if level == 2 else count) + 1))
         assert all("older release" in one["error"] for one in bundle["unreachable"])
     clients.subscribe_and_leave("sleeper", "alarm/#")
     for node in nodes:
@@ -137,10 +152,10 @@ def test_the_release_reads_a_held_cluster(request, released, make_store, end_clu
     assert 0 < start < RECORDS
     if count == 1 and not is_killed:
         clients.force_snapshot()
-    assert {level_of(node) for node in nodes} == {"2"}
+    assert {level_of(node) for node in nodes} == {str(level)}
 
     for node in nodes:
-        run_held(node, released)
+        run_held(node, released, level)
         clients.restart(node, is_killed)
     assert tier.consume(cluster, "trimmed", RECORDS - start, start) == tier.numbered(RECORDS - start, start)
     sleeper = Device(nodes[-1], "sleeper").start(clean=False, expiry=3600)
@@ -148,11 +163,46 @@ def test_the_release_reads_a_held_cluster(request, released, make_store, end_clu
     sleeper.stop()
 
     for node in nodes:
-        assert level_of(node) == "2"
+        assert level_of(node) == str(level)
         del node.command
         clients.restart(node)
     until(lambda: {level_of(node) for node in nodes} == {"3"}, "feature level 3", 30)
     end_cluster(cluster)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("released", [release for release, level in LEVELS.items() if level >= 3], indirect=True)
+@pytest.mark.parametrize("direction", ["upgrade", "downgrade"])
+def test_features_of_level_3_continue_with_the_other_binary(released, direction, tmp_path):  # noqa: F811
+    """One binary writes the first half of a fixture, a mixed cluster writes the rest, and the other binary reads."""
+    before, after = (released, binary()) if direction == "upgrade" else (binary(), released)
+    level = level_supported_by(released)
+    contents = Contents(nodes=3, killed=False, settings=write_data.SETTINGS | write_level_3.SETTINGS)
+    with Deployment(tmp_path, contents.nodes, contents.settings | checks.PATIENT) as deployment:
+
+        def replace(node):
+            node.stop()
+            run_held(node, after, level)
+            node.start()
+            deployment.wait_in_sync()
+
+        for node in deployment.nodes:
+            run_held(node, before, level)
+        deployment.start()
+        writer = write_level_3.Writer(deployment, contents)
+        writer.before_restart()
+        replace(deployment.nodes[0])
+        writer.after_restart()
+        for node in deployment.nodes[1:]:
+            replace(node)
+
+        assert {level_of(node) for node in deployment.nodes} == {str(level)}
+        checks.check_presence(deployment, contents, "shutdown")
+        checks.check_delayed(deployment, contents)
+        checks.resume_links(deployment, contents)
+        checks.resume_share_groups(deployment, contents)
+        checks.finish_qos_2(deployment, contents)
 
 
 @pytest.mark.long

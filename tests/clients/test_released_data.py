@@ -7,15 +7,17 @@ from pathlib import Path
 import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions, ConsumerGroupType, KafkaError, TopicPartition
 
-from harness import tier, transactional
+from harness import backups, presence, share_workers, tier, transactional
 from harness.cluster import crc32c
-from harness.device import Device
+from harness.device import V311, Device
+from harness.history import Client
 from harness.kafka_connection import errors
 from harness.operations import call
+from harness.packet_client import PUBREC
 from harness.records import Record, kafka_topic_of
 from harness.wait import until
-from released import FIXTURES, LIMIT_S, RELEASES, wire
-from released.contents import BACKUP, NEVER_S, has_snapshot, message_row, record_row, unpack
+from released import FIXTURES, LEVELS, LIMIT_S, RELEASES, wire
+from released.contents import BACKUP, BACKUPS, NEVER_S, has_snapshot, is_repacked, message_row, record_row, unpack
 from released.deployment import Deployment
 from released.write_data import KINDS
 
@@ -42,6 +44,7 @@ def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_pat
     with Deployment(tmp_path, contents.nodes, contents.settings_in(tmp_path) | PATIENT) as deployment:
         for node in deployment.nodes:
             assert has_snapshot(node.data_dir) == (archive.name == "metadata-snapshot.tar.xz")
+            assert not contents.repacked or is_repacked(node.data_dir)
             if contents.killed:
                 set_boot_id(node.data_dir, "another" if rebooted else this_boot_id())
             node.verify()
@@ -55,11 +58,18 @@ def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_pat
         check_tiered(deployment, contents)
         check_transactions(deployment, contents)
         check_users(deployment, contents)
+        check_presence(deployment, contents, "node_lost" if contents.killed else "shutdown")
+        check_delayed(deployment, contents)
+        replay_repacked(deployment, contents)
         devices = resume_sessions(deployment, contents)
 
         resume_members(deployment, contents)
         resume_shares(deployment, contents)
         publish_to_routes(deployment, contents)
+        resume_links(deployment, contents)
+        resume_share_groups(deployment, contents)
+        finish_qos_2(deployment, contents)
+        cancel_delayed(deployment, contents)
         end_open_transactions(deployment, contents)
         write_as_idempotent_producers(deployment, contents)
         write_records(deployment, contents)
@@ -74,6 +84,7 @@ def test_released_data_is_served_and_takes_new_writes(archive, rebooted, tmp_pat
         check_groups(deployment, contents)
         check_retained(deployment, contents)
         check_transactions(deployment, contents)
+        check_delayed(deployment, contents)
 
         deployment.stop()
         for node in deployment.nodes:
@@ -110,6 +121,42 @@ def test_a_released_backup_and_store_are_restored(release, tmp_path):
         publish_to_sessions(deployment, contents, resume_sessions(deployment, contents))
         resume_shares(deployment, contents)
         publish_to_routes(deployment, contents, has_records=False)
+        check_delayed(deployment, contents)
+        check_links_are_paused(deployment, contents)
+
+
+@pytest.mark.parametrize("release", [release for release, level in LEVELS.items() if level >= 3])
+def test_a_released_backup_with_records_is_restored(release, tmp_path):
+    contents = unpack(FIXTURES / release / "metadata-snapshot.tar.xz", tmp_path)
+    assert all([contents.links, contents.share_groups, contents.presence, contents.delayed, contents.repacked])
+    assert all([contents.takes, contents.unreleased])
+    for name in ("node-1", "store"):
+        shutil.rmtree(tmp_path / name)
+    (tmp_path / "store").mkdir()
+    with Deployment(tmp_path, 1, contents.settings_in(tmp_path) | PATIENT) as deployment:
+        deployment.start()
+        deployment.command("restore", "--from", f"file://{tmp_path / BACKUPS}")
+        until(deployment.nodes[0].ready, "the end of the restore", LIMIT_S)
+        deployment.wait_in_sync()
+
+        for name, topic in contents.topics.items():
+            found = backups.records(deployment, name, contents.partitions[name])
+            rows = [record_row(Record(key, value, (), time[1], *place)) for *place, time, key, value in found]
+            assert rows == [{**row, "headers": []} for row in topic["records"]], name
+        # A backup leaves out the aborted and the open transactions.
+        for name in {transaction["topic"] for transaction in contents.transactions}:
+            assert deployment.values(name) == values_of(contents, name, "committed"), name
+        check_groups(deployment, contents)
+        check_retained(deployment, contents)
+        check_users(deployment, contents)
+        check_presence(deployment, contents, "node_lost")
+        check_delayed(deployment, contents)
+        replay_repacked(deployment, contents)
+        for device in resume_sessions(deployment, contents):
+            device.stop()
+        resume_shares(deployment, contents)
+        resume_links(deployment, contents)
+        resume_share_groups(deployment, contents)
 
 
 def this_boot_id():
@@ -150,7 +197,7 @@ def check_groups(deployment, contents):
         found = [(p.topic, p.partition, p.offset, p.metadata or "") for p in futures[group].result().topic_partitions]
         assert sorted(found) == [(c["topic"], c["partition"], c["offset"], c["metadata"]) for c in commits], group
     listed = admin.list_consumer_groups(request_timeout=LIMIT_S).result().valid
-    assert {group.group_id for group in listed} == set(contents.groups)
+    assert {group.group_id for group in listed} - set(contents.share_groups) == set(contents.groups)
 
 
 def check_retained(deployment, contents):
@@ -303,6 +350,94 @@ def check_users(deployment, contents, has_records=True):
         stranger = deployment.device(None, name, "a wrong password").start()
         assert stranger.reason == BAD_PASSWORD
         stranger.drop()
+
+
+# === what feature level 3 added ===
+
+
+def check_presence(deployment, contents, reason):
+    """The records are still there, and a client that was connected has got its end, with `reason`."""
+    for client_id, records in contents.presence.items():
+        story = presence.story(records)
+        ending = [reason] if story[-1] == "connected" else []
+        assert presence.wait_story(deployment, client_id, *story, *ending)[: len(records)] == records
+        deployment.device(client_id).start().stop()
+        presence.wait_story(deployment, client_id, *story, *ending, "connected", "client")
+
+
+def check_delayed(deployment, contents):
+    """The message that was cancelled and the one that was published do not wait again."""
+    if contents.delayed:
+        until(lambda: len(deployment.delayed()) >= len(contents.delayed), "the delayed messages", LIMIT_S, 0.2)
+        for found, message in zip(deployment.delayed(), contents.delayed, strict=True):
+            assert found.items() >= message.items()
+
+
+def cancel_delayed(deployment, contents):
+    if contents.delayed:
+        deployment.command("mqtt", "delayed", "cancel", contents.delayed.pop()["id"])
+
+
+def replay_repacked(deployment, contents):
+    """check_records reads these topics as a Kafka consumer."""
+    for name in contents.repacked:
+        records = contents.topics[name]["records"]
+        client = Client(deployment.nodes[-1])
+        client.subscribe(f"$replay/earliest/{name}/#")
+        messages = [client.message() for _ in records]
+        client.close()
+        assert [(m.topic, m.payload.decode()) for m in messages] == [
+            (f"{name}/{r['key']}", r["value"]) for r in records
+        ]
+
+
+def check_links_are_paused(deployment, contents):
+    for link in contents.links:
+        assert json.loads(deployment.command("link", "show", link["name"], "--json"))["state"] == "paused"
+
+
+def resume_links(deployment, contents):
+    """Each link continues at its checkpoint, so it copies the waiting record and repeats none."""
+    check_links_are_paused(deployment, contents)
+    for link in contents.links:
+        assert deployment.values(link["target"]) == contents.orders[:-1]
+        # A Kafka link keeps the record's timestamp, which is in the year 2100.
+        deployment.command("topic", "alter", link["target"], "message.timestamp.after.max.ms=unlimited")
+        deployment.resume_links([link])
+        deployment.wait_values(link["target"], contents.orders)
+        deployment.command("link", "remove", link["name"])
+
+
+def resume_share_groups(deployment, contents):
+    """A member gets the released records with their delivery counts, and none that was accepted or rejected."""
+    for name, group in contents.share_groups.items():
+        deployment.publish(f"{group['topic']}/print", "new")
+        with share_workers.Consumer(deployment, name, group["topic"]) as consumer:
+            *released, new = consumer.accept(len(group["released"]) + 1)
+        assert [(message.offset(), message.delivery_count()) for message in released] == [
+            (offset, 2) for offset in group["released"]
+        ]
+        assert (new.value(), new.delivery_count()) == (b"new", 1)
+
+
+def finish_qos_2(deployment, contents):
+    """The resent publish is not stored again, and its message goes only to the member that had taken it."""
+    node = deployment.nodes[0]
+    for publish, take in zip(contents.unreleased, contents.takes, strict=True):
+        rival = Device(node).start()
+        assert rival.subscribe(take["filter"]) == [2]
+        sender = Client(node, publish["client_id"], level=4, clean=False)
+        sender.send(sender.publish_packet(publish["topic"], publish["payload"].encode(), 2, publish["packet_id"]))
+        sender.expect(PUBREC)
+        sender.release([publish["packet_id"]])
+        assert sender.publish(publish["topic"], b"new", 2) == 0
+        sender.leave()
+        assert deployment.values(kafka_topic_of(publish["topic"])[0]) == [publish["payload"], "new"]
+        rival.expect_payloads(b"new", limit_s=LIMIT_S)
+        taker = Device(node, take["client_id"], V311).start(clean=False)
+        taker.expect_payloads(take["payload"].encode(), limit_s=LIMIT_S)
+        for device in (taker, rival):
+            device.stop()
 
 
 # === new writes ===

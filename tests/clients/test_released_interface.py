@@ -10,7 +10,7 @@ import pytest
 
 from harness.broker import Broker, binary, free_ports
 from harness.wait import until
-from released import FIXTURES, LIMIT_S, RELEASES, ROOT, interface, metrics
+from released import FIXTURES, LIMIT_S, RELEASES, ROOT, interface, metrics, pipes
 from released.deployment import environment
 
 
@@ -28,6 +28,11 @@ def released(release):
 def node(tmp_path_factory):
     with interface.one_node(tmp_path_factory.mktemp("interface")) as deployment:
         yield deployment
+
+
+@pytest.fixture(scope="module")
+def piped_output(tmp_path_factory):
+    return pipes.observe(tmp_path_factory.mktemp("pipes"))
 
 
 def test_commands_and_flags_parse(released):
@@ -108,6 +113,23 @@ def test_json_output_of_commands_has_its_keys(release, released, node, tmp_path)
     assert interface.missing_items({"cluster nodes": [".[].node", ".[].absent"]}, found) == [
         "cluster nodes: .[].absent"
     ]
+
+
+def test_pipes_get_their_lines_and_fields(released, piped_output):
+    # The snapshots before 0.3.0 have no such part.
+    assert pipes.missing_lines(released.get("piped_output", {}), piped_output) == []
+
+
+def test_piped_output_may_only_gain_lines_and_last_fields():
+    def passes(command, *lines):
+        return not pipes.missing_lines({command: ["topic=a size=N", "  partition=N"]}, {command: lines})
+
+    assert passes("topic describe", 'topic=a size=N note="b c" id=UUID', "  rate=N", "  partition=N")
+    for first in ("topic=a", "topic=a bytes=N", "size=N topic=a", "topic=a id=UUID size=N", "topic=a size=NKiB"):
+        assert not passes("topic describe", first, "  partition=N"), first
+    assert not passes("topic describe", "topic=a size=N")
+    assert not passes("topic describe", "  partition=N", "topic=a size=N")
+    assert not passes("topic consume", "a heading", "topic=a size=N", "  partition=N")
 
 
 def test_kafka_api_versions_are_advertised(released, node):

@@ -17,7 +17,7 @@ from harness.gateways import Gateways
 from harness.mqtt_operator import Operator
 from harness.secured_cluster import SecuredMember
 from harness.wait import let_pass, until
-from released import FIRST_RELEASE, RELEASES
+from released import FIRST_RELEASE, LEVELS, RELEASES
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
@@ -33,6 +33,11 @@ def released(request):
         pytest.skip(f"release {request.param} is not in this checkout's history")
     assert built.returncode == 0
     return built.stdout.strip()
+
+
+def level_supported_by(binary):
+    """The feature level of a binary that the fixture `released` has given."""
+    return LEVELS[Path(binary).parent.name]
 
 
 def run_release(node, binary):
@@ -138,7 +143,7 @@ def test_features_of_level_2_work_between_old_and_new_nodes(request, released, e
 
     work("released")
     for node in nodes:
-        assert {level_of(one) for one in nodes} == {"2"}
+        assert {level_of(one) for one in nodes} == {str(level_supported_by(released))}
         # The transaction is open while the node is upgraded.
         records = [(partition, f"during the upgrade of node {node.number}") for partition in range(3)]
         payer.write("payments", records)

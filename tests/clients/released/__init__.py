@@ -5,6 +5,8 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[3]
 FIXTURES = ROOT / "tests" / "fixtures"
 FIRST_RELEASE = "51fa2d1"
-RELEASES = [FIRST_RELEASE, "a197609c"]
+# Release -> the highest feature level that it supports, oldest first.
+LEVELS = {FIRST_RELEASE: 1, "a197609c": 2, "48b3056b": 3}
+RELEASES = list(LEVELS)
 # Bounds every wait. Only a failing test waits this long, so it allows for a very busy machine.
 LIMIT_S = 60.0

@@ -6,7 +6,7 @@ import os
 import shutil
 from pathlib import Path
 
-from . import FIRST_RELEASE, FIXTURES, interface, write_data
+from . import FIXTURES, LEVELS, interface, write_data
 
 
 def to_json(recorded: interface.Interface) -> str:
@@ -25,7 +25,7 @@ def to_json(recorded: interface.Interface) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/pin-release", description=__doc__)
     parser.add_argument("binary", type=Path, help="the released binary, built from this checkout")
-    parser.add_argument("name", help="the name of the release")
+    parser.add_argument("name", choices=LEVELS, help="the name of the release, as LEVELS has it")
     arguments = parser.parse_args()
     release = FIXTURES / arguments.name
     if not shutil.which("faketime"):
@@ -36,7 +36,7 @@ def main() -> None:
     release.mkdir(exist_ok=True)
     for name, kind in write_data.KINDS.items():
         if not (archive := release / f"{name}.tar.xz").exists():
-            write_data.write_fixture(archive, kind, level=1 if arguments.name == FIRST_RELEASE else 2)
+            write_data.write_fixture(archive, kind, LEVELS[arguments.name])
     if not (path := release / "interface.json").exists():
         path.write_text(to_json(interface.record(release)))
     for path in sorted(release.iterdir()):

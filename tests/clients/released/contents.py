@@ -9,6 +9,8 @@ from typing import Any, TypedDict
 from harness.records import Message, Record
 
 CONTENTS, STORE, BACKUP = "contents.json", "store", "cluster.backup"
+# The store of the backup that has records.
+BACKUPS = "backups"
 # The session expiry interval that MQTT 5 defines as "never".
 NEVER_S = 0xFFFFFFFF
 
@@ -93,6 +95,38 @@ class User(TypedDict):
     topic: str
 
 
+class Link(TypedDict):
+    """A paused link that copies the topic "orders" to the topic `target` of its own cluster."""
+
+    name: str
+    scheme: str
+    target: str
+
+
+class ShareGroup(TypedDict):
+    """A Kafka share group that has finished every record of `topic`, except those at the offsets `released`."""
+
+    topic: str
+    released: list[int]
+
+
+class Take(TypedDict):
+    """An offline member of a shared subscription. A QoS 2 message was sent to it, and it has not answered."""
+
+    client_id: str
+    filter: str
+    payload: str
+
+
+class Unreleased(TypedDict):
+    """A QoS 2 publish of an offline client that got its PUBREC, and has sent no PUBREL."""
+
+    client_id: str
+    topic: str
+    payload: str
+    packet_id: int
+
+
 @dataclass
 class Contents:
     nodes: int
@@ -118,6 +152,19 @@ class Contents:
     users: list[User] = field(default_factory=list)
     # Admin route -> its answer, for ACLs, quotas and bans.
     rules: dict[str, Any] = field(default_factory=dict)
+    # What feature level 3 added.
+    links: list[Link] = field(default_factory=list)
+    # The values in the topic "orders". The links have copied all but the last.
+    orders: list[str] = field(default_factory=list)
+    share_groups: dict[str, ShareGroup] = field(default_factory=dict)
+    # Client id -> its records in `mqtt.presence`.
+    presence: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
+    # The waiting messages, as `mainstem mqtt delayed --json` lists them.
+    delayed: list[dict[str, Any]] = field(default_factory=list)
+    takes: list[Take] = field(default_factory=list)
+    unreleased: list[Unreleased] = field(default_factory=list)
+    # The names of the topics whose sealed segments are repacked.
+    repacked: list[str] = field(default_factory=list)
 
     def settings_in(self, directory: Path) -> dict[str, str]:
         """The settings for a copy of the fixture in `directory`."""
@@ -128,6 +175,15 @@ def has_snapshot(data_dir: Path) -> bool:
     """Whether the metadata has a Raft snapshot. Its description is JSON, which RocksDB stores uncompressed."""
     files = [path for path in (data_dir / "metadata").iterdir() if path.suffix in (".log", ".sst")]
     return any(b'"snapshot_id"' in path.read_bytes() for path in files)
+
+
+def is_repacked(data_dir: Path) -> bool:
+    """Whether the first of the readings that MQTT has stored without compression is now compressed."""
+    first_reading = b'{"number": 0, "status": "to be repacked"}'
+    try:
+        return not any(first_reading in path.read_bytes() for path in data_dir.glob("log/partitions/*/*/*.log"))
+    except FileNotFoundError:
+        return False
 
 
 def record_row(record: Record) -> dict[str, Any]:
@@ -158,7 +214,8 @@ def pack(archive: Path, directory: Path, contents: Contents) -> None:
 
     (directory / CONTENTS).write_text(json.dumps(asdict(contents), indent=1) + "\n")
     with tarfile.open(archive, "w:xz") as tar:
-        for path in (one for name in (CONTENTS, "node-*/data", STORE, BACKUP) for one in sorted(directory.glob(name))):
+        patterns = (CONTENTS, "node-*/data", STORE, BACKUP, BACKUPS)
+        for path in (one for pattern in patterns for one in sorted(directory.glob(pattern))):
             tar.add(path, str(path.relative_to(directory)), filter=anonymous)
 
 

@@ -11,6 +11,7 @@ from typing import Any
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, ConfigSource, NewTopic  # type: ignore[attr-defined, unused-ignore]
 
+from harness import backups
 from harness.broker import Broker, binary, free_ports
 from harness.cluster import Cluster
 from harness.device import Device
@@ -20,6 +21,7 @@ from harness.secured import ADMIN, basic
 from harness.wait import until
 
 from . import LIMIT_S, wire
+from .contents import Link
 
 # Leadership is changing, or too few replicas are in sync: the same batch may be sent again.
 RETRIABLE = {3, 5, 6, 7, 19, 20, 56}
@@ -101,6 +103,14 @@ class Deployment:
     def bootstrap(self) -> str:
         return ",".join(node.bootstrap for node in self.nodes)
 
+    def librdkafka(self) -> dict[str, str]:
+        return {"bootstrap.servers": self.bootstrap}
+
+    def url(self, scheme: str) -> str:
+        """The address by which a link reaches the first node. The scheme is "mqtt" or "kafka"."""
+        node = self.nodes[0]
+        return f"{scheme}://{node.host}:{node.ports[scheme]}"
+
     def admin(self) -> Any:
         """The caller must hold the client until its futures are done."""
         return AdminClient({"bootstrap.servers": self.bootstrap, "log_level": 0})
@@ -139,6 +149,16 @@ class Deployment:
         done = run(*arguments, "--admin", f"{node.host}:{node.ports['admin']}", *login)
         assert done.returncode == 0, f"{done.args}: exit code {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout
+
+    def resume_links(self, links: Sequence[Link]) -> None:
+        """Gives each paused link the present address of its own cluster, and resumes the link."""
+        for link in links:
+            self.command("link", "alter", link["name"], "--url", self.url(link["scheme"]))
+            self.command("link", "resume", link["name"])
+
+    def delayed(self) -> list[dict[str, Any]]:
+        """The delayed messages that wait."""
+        return list(json.loads(self.command("mqtt", "delayed", "--json"))["items"])
 
     def create_topic(self, name: str, partitions: int, configs: Mapping[str, str]) -> None:
         admin = self.admin()
@@ -182,6 +202,15 @@ class Deployment:
         """Topic -> all its records, by partition and offset."""
         read = self.client.consume(topics)
         return {topic: sorted(read.get(topic, []), key=lambda r: (r.partition, r.offset)) for topic in topics}
+
+    def values(self, topic: str) -> list[str]:
+        """The committed values of a topic with one partition."""
+        return [value.decode() for *_, value in backups.records(self, topic)]
+
+    def wait_values(self, topic: str, values: Sequence[str]) -> None:
+        """Waits until the last of `values` is in the topic, which must then hold exactly these."""
+        until(lambda: values[-1] in self.values(topic), f"{values[-1]!r} is in {topic}", LIMIT_S, 0.2)
+        assert self.values(topic) == list(values), topic
 
     def watermarks(self, topic: str, partitions: int) -> list[list[int]]:
         """The log start offset and the high watermark of each partition."""

@@ -17,7 +17,7 @@ from confluent_kafka.admin import ConfigResource, NewTopic  # type: ignore[attr-
 
 from harness import openapi
 
-from . import LIMIT_S, ROOT, metrics, wire
+from . import LIMIT_S, ROOT, metrics, pipes, wire
 from .contents import unpack
 from .deployment import Deployment, json_lines, run
 
@@ -32,6 +32,7 @@ SERVICE_LINKS = ["MAINSTEM_PORT", "MAINSTEM_PORT_9092_TCP_ADDR", "MAINSTEM_SERVI
 # The first of these that a flag or a positional argument takes is recorded as its value.
 VALUES = ["1", "127.0.0.1:1", "127.0.0.1", "00000000-0000-0000-0000-000000000000/0", "User:a", "read"]
 VALUES += ["user", "bash", "producer_byte_rate", "producer_byte_rate=1", "earliest"]
+VALUES += ["00000000-0000-0000-0000-000000000000", "10", "2.0", "auto", "sha256", "prefix", "true"]
 FREE_PORT = "127.0.0.1:0"
 LISTENERS = dict.fromkeys(
     ["kafka.listen", "mqtt.listen", "mqtt.ws.listen", "admin.listen", "cluster.listen"], FREE_PORT
@@ -53,6 +54,8 @@ class Interface(TypedDict):
     api: dict[str, list[str]]
     # Command -> JSON keys.
     json_output: dict[str, list[str]]
+    # Command -> the lines that a pipe gets.
+    piped_output: dict[str, list[str]]
     # API key -> lowest and highest version.
     kafka_apis: dict[str, list[int]]
     # Name -> type, then labels.
@@ -269,6 +272,7 @@ def record(release: Path) -> Interface:
             http=http(deployment, [*ROUTES, f"/metrics {OPENMETRICS}"]),
             api=api(),
             json_output=json_output(deployment, release, Path(scratch, "fixture")),
+            piped_output=pipes.observe(Path(scratch, "pipes")),
             kafka_apis={str(key): list(span) for key, span in sorted(wire.api_versions(deployment.bootstrap).items())},
             metrics={name: _shape(family) for name, family in families.items()},
             make_targets=make_targets((ROOT / "Makefile").read_text()),

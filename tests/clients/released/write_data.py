@@ -19,7 +19,7 @@ from harness.kafka_clients import CODECS
 from harness.records import Message, Record, kafka_topic_of
 from harness.wait import until
 
-from . import LIMIT_S, wire, write_level_2
+from . import LIMIT_S, wire, write_level_2, write_level_3
 from .contents import NEVER_S, Commit, Contents, LastBatch, Session, Topic, has_snapshot, message_row, pack, record_row
 from .deployment import Deployment, json_lines
 
@@ -38,6 +38,8 @@ KINDS = {
     "three-nodes-killed": Kind(3, killed=True),
     "metadata-snapshot": Kind(1, killed=True, snapshot=True),
 }
+# The writers of what each feature level from 2 on has added.
+LATER_WRITERS = (write_level_2.Writer, write_level_3.Writer)
 # A node takes a snapshot of the metadata after this many commands.
 SNAPSHOT_COMMANDS = 5000
 # The wall clock of the nodes that write: 2100-01-01. Producer state expires by the broker's clock, after 25 days at
@@ -269,7 +271,7 @@ class Writer:
     def describe(self) -> None:
         """Completes the contents with what the broker chose, and checks that it serves what was written."""
         deployment, contents = self.deployment, self.contents
-        read = deployment.records([*TOPICS, MQTT_TOPIC])
+        read = deployment.records([*TOPICS, MQTT_TOPIC, *contents.repacked])
         for name, records in self.records.items():
             assert read[name] == sorted(records, key=lambda record: (record.partition, record.offset)), name
             assert deployment.configs(name) == self.configs[name], deployment.configs(name)
@@ -307,6 +309,8 @@ def write_fixture(archive: Path, kind: Kind, level: int) -> None:
     killed, settings = kind.killed, SETTINGS
     if level >= 2:
         settings = settings | write_level_2.SETTINGS | (write_level_2.SECURITY if kind.snapshot else {})
+    if level >= 3:
+        settings = settings | write_level_3.SETTINGS
     contents = Contents(kind.nodes, killed, settings)
     with (
         tempfile.TemporaryDirectory() as scratch,
@@ -320,19 +324,21 @@ def write_fixture(archive: Path, kind: Kind, level: int) -> None:
                 node.host = f"127.51.{1 + killed}.{node.number}"
             deployment.cluster.seeds = [node.peer_address for node in deployment.nodes]
         writer = Writer(deployment, contents)
-        additions = write_level_2.Writer(deployment, contents) if level >= 2 else None
+        additions = [of_level(deployment, contents) for of_level in LATER_WRITERS[: level - 1]]
         deployment.start()
         writer.before_restart()
-        if additions:
-            additions.before_restart()
+        for addition in additions:
+            addition.before_restart()
         if kind.snapshot:
             writer.force_snapshot()
         deployment.stop()
         deployment.start()
         deployment.wait_in_sync()
         writer.after_restart()
-        if additions:
-            additions.after_restart()
+        for addition in additions:
+            addition.after_restart()
+        for addition in additions if deployment.is_secured else []:
+            addition.back_up()
         deployment.wait_in_sync()
         writer.describe()
         if killed:

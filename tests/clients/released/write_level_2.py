@@ -71,7 +71,9 @@ class Writer:
             self.add_user("bob", "compacted")
             for route in ("/acls", "/quotas", "/bans"):
                 contents.rules[route] = json.loads(deployment.nodes[0].get(route)[2])
-            deployment.command("backup", deployment.directory / BACKUP)
+
+    def back_up(self) -> None:
+        self.deployment.command("backup", self.deployment.directory / BACKUP)
 
     def transaction(self, name: str, topic: str, state: str, *offsets: Commit, count: int = 2) -> None:
         number = len(self.contents.transactions)

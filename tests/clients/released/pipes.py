@@ -1,0 +1,175 @@
+"""What the commands print to a pipe, which scripts take apart by names and by positions."""
+
+import re
+import shlex
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from harness import tier, transactional
+from harness.records import Message
+from harness.wait import until
+
+from . import LIMIT_S, metrics, write_level_2
+from .deployment import Deployment, run
+
+# They run in this order on one node, and are never edited: a release's snapshot has them as its keys.
+COMMANDS = """
+topic create orders --partitions 1 --config retention.ms=1d
+topic produce orders --key ann --header unit=kg --value '{"weight":2}'
+topic list
+topic describe orders --segments
+topic consume orders
+topic consume orders --keys
+topic consume orders --details
+topic consume --filter sensors/# --keys
+topic search orders --where weight>1
+topic search orders --fields weight --csv
+log dump --no-batches --partition {orders} {directory}/node-1/data
+topic alter orders retention.ms=2d
+topic alter orders --partitions 2
+topic protect orders
+topic protect orders --off
+topic reassign orders
+group reset billing --topic orders --to earliest
+group list
+group describe billing
+group config billing consumer.session.timeout.ms=50000
+group delete billing
+topic trim orders --before latest
+mqtt route add --filter fleet/{id}/position --topic orders --key {id}
+mqtt route list
+mqtt route test fleet/7/position
+mqtt route remove --filter fleet/{id}/position
+mqtt publish sensors/hall --message warm --retain
+mqtt clients
+mqtt sessions list
+mqtt sessions show sleeper
+mqtt device sleeper
+mqtt subscriptions
+mqtt retained list
+mqtt retained show sensors/hall
+mqtt tree sensors/#
+mqtt retained delete sensors/hall
+mqtt delayed
+mqtt delayed cancel --filter sensors/#
+mqtt kick pump
+mqtt sessions delete sleeper
+user add ann --no-password --role readers
+user list
+acl add --principal User:ann --allow read --topic orders
+acl list
+acl check --principal User:ann --op read --topic orders
+acl remove --principal User:ann --allow read --topic orders
+quota set --user ann producer_byte_rate=1000000
+quota list
+quota remove --user ann producer_byte_rate
+ban add client thief
+ban list
+ban remove client thief
+link add uplink --url {mqtt} --out sensors/# --remote-prefix site/ --as ann --paused --no-check
+link list
+link show uplink
+link pause uplink
+link remove uplink
+user remove ann
+cluster status
+cluster health
+cluster nodes
+cluster usage
+cluster transactions
+cluster config log.retention.ms=30d
+cluster elect
+cluster wait
+tier status
+backup {directory}/cluster.backup
+backup --to file://{directory}/backups
+backup list --from file://{directory}/backups
+backup verify --from file://{directory}/backups
+debug bundle {directory}/bundle.tar.gz
+topic delete orders --dry-run
+topic delete orders
+""".strip().splitlines()
+# These commands read files, and call no node.
+LOCAL = ("backup list", "backup verify", "log ")
+# These commands print the records themselves, so another line would be taken for a record.
+RECORDS = ("topic consume", "topic search")
+SETTINGS = metrics.SETTINGS | write_level_2.SETTINGS | write_level_2.SECURITY | {"mqtt.emqx.topics": "true"}
+# Patterns of the values that differ between runs, each with its replacement.
+VARYING = [
+    (r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", "UUID"),
+    (r"(?<=\bid=)[0-9a-f-]{16,}|(?<=\bring=)[0-9a-f]+", "HEX"),
+    (r"\d{4}-\d\d-\d\dT[\d:.]+Z", "TIME"),
+    (r"\d+\.\d+\.\d+(\.\d+:\d+)", "ADDRESS"),
+    (r"\d+\.\d+\.\d+(-dev)?(?![.\d])", "VERSION"),
+    (r"\d+", "N"),
+    (r"(?<=\S) +", " "),
+]
+
+
+def observe(directory: Path) -> dict[str, list[str]]:
+    """Command -> the lines that it prints, without the values that differ between runs."""
+    for store in ("store", "backups"):
+        (directory / store).mkdir(parents=True)
+    settings = {key: value.replace("{directory}", str(directory)) for key, value in SETTINGS.items()}
+    with Deployment(directory, 1, settings) as deployment:
+        deployment.start()
+        clients = _connect_clients(deployment)
+        found = {command: _output(deployment, command) for command in COMMANDS}
+        del clients
+    return found
+
+
+def _connect_clients(deployment: Deployment) -> list[object]:
+    """Gives the listings a row each. The caller must hold the clients that are returned."""
+    deployment.create_topic("history", 1, tier.TOPIC)
+    deployment.create_topic("sensors", 1, {})
+    sleeper = deployment.device("sleeper").start(clean=False, expiry=3600)
+    sleeper.subscribe("sensors/#", qos=1)
+    sleeper.stop()
+    pump = deployment.device("pump").start()
+    for topic in ("sensors/pump", "$delayed/3600/sensors/pump"):
+        assert pump.publish_message(Message(topic, b"on", 1)) == 0
+    payer = transactional.Librdkafka(deployment.bootstrap, "payer", write_level_2.TIMEOUT_MS)
+    payer.write("history", [(0, "open")])
+    until(deployment.delayed, "the delayed message is listed", LIMIT_S)
+    return [pump, payer]
+
+
+def _output(deployment: Deployment, command: str) -> list[str]:
+    places = {"{directory}": str(deployment.directory), "{mqtt}": deployment.url("mqtt")}
+    if "{orders}" in command:
+        places["{orders}"] = re.findall(r" id=(\S+)", deployment.command("topic", "describe", "orders"))[0] + "/0"
+    words = shlex.split(command)
+    for name, place in places.items():
+        words = [word.replace(name, place) for word in words]
+    if command.startswith(LOCAL):
+        done = run(*words)
+        assert done.returncode == 0, f"{command}: {done.stderr}"
+        text = done.stdout
+    else:
+        text = deployment.command(*words)
+    text = text.replace(str(deployment.directory), "DIRECTORY")
+    text = text.replace(deployment.nodes[0].status()["cluster_id"], "CLUSTER")
+    for pattern, replacement in VARYING:
+        text = re.sub(pattern, replacement, text)
+    return text.splitlines()
+
+
+def missing_lines(released: Mapping[str, Sequence[str]], found: Mapping[str, Sequence[str]]) -> list[str]:
+    """The released lines that are not printed in their order. New lines, and new fields at a line's end, may come."""
+    missing = []
+    for command, lines in released.items():
+        rest = list(found.get(command, []))
+        for line in lines:
+            at = next((at for at, other in enumerate(rest) if _extends(other, line)), None)
+            if at is None:
+                missing.append(f"{command}: {line}")
+            else:
+                del rest[: at + 1]
+        if command.startswith(RECORDS) and list(found.get(command, [])) != list(lines):
+            missing.append(f"{command}: prints something else than its records")
+    return missing
+
+
+def _extends(line: str, released: str) -> bool:
+    return line.startswith(released) and re.fullmatch(r'( \w+=("[^"]*"|\S*))*', line[len(released) :]) is not None
