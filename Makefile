@@ -56,6 +56,7 @@ package: build-tarball ## a .deb, a tarball with OpenSSL linked statically, and 
 	@BROKER_BINARY="$(STATIC)/release/mainstem" TARBALL_BINARY="$(STATIC)/mainstem-tarball" ./scripts/package "$(STATIC)/packages"
 
 package-test: package clients-install ## install the .deb, the tarball and `cargo install` in a private root (as root); the chart on an API server
+	@./scripts/need-tools strace
 	@BROKER_BINARY="$(STATIC)/release/mainstem" BROKER_PACKAGES="$(STATIC)/packages" BROKER_INSTALL_TARGET="$(STATIC)" \
 		./scripts/client-tests test_packages.py test_helm_api_server.py
 

@@ -2,13 +2,11 @@
 //!
 //! The binary, the simulation and the test harnesses all start a node through [`Node::start`], each
 //! with an [`Env`](mainstem_env::Env) and a metadata store of its own. What belongs to a process
-//! stays in the binary: the command line, signals, the data directory's lock and admin HTTP.
+//! is left to the binary: the command line, signals, the data directory's lock and admin HTTP.
 
-pub mod http_client;
-pub mod mosquitto;
 mod node;
 
-pub use node::{
-    ClientAddresses, KafkaAddress, Listeners, MqttAddress, Node, NodeDeps, StartError,
-    unusable_files,
-};
+pub use mainstem_http_client as http_client;
+pub use mainstem_mosquitto as mosquitto;
+pub use mainstem_process::addresses::{ClientAddresses, KafkaAddress, MqttAddress};
+pub use node::{Listeners, Node, NodeDeps, StartError, unusable_files};

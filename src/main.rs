@@ -1,88 +1,74 @@
-//! The binary: command line, admin HTTP and signals around the node that the library wires. No
-//! protocol and no storage logic lives here.
+//! The binary: it gives the command line the node that the library wires, and runs that node as a process.
 
-mod banner;
-mod cli;
-mod cluster_status;
-mod config_command;
-mod data_dir;
-mod escape;
-mod http_api;
-mod import;
-mod init;
-mod log_command;
-mod logging;
-mod manual;
-mod openmetrics;
-mod process;
-mod remote_command;
 mod restart;
 mod serve;
 mod systemd;
-mod watchdog;
 
-use std::{io::Write as _, num::NonZeroUsize, process::ExitCode, time::Duration};
+use std::{io::Write as _, num::NonZeroUsize, process::ExitCode, sync::Arc, time::Duration};
 
+use mainstem::{Node, NodeDeps, unusable_files};
+use mainstem_cli::{ServeArguments, Wiring};
 use mainstem_config::{Config, SchedulerKind};
-use mainstem_env::{Scheduler, SchedulerOptions, TokioWorkers, Workers};
-
-use crate::watchdog::Limits;
+use mainstem_env::{Env, Scheduler, SchedulerOptions, TokioWorkers, Workers};
+use mainstem_import::{Failure, ImportNode};
+use mainstem_metadata::StoreKind;
+use mainstem_process::{
+    BLOCKED_THREADS_WAIT_MAX, data_dir, escape, logging, settings,
+    watchdog::{self, Limits},
+};
 
 /// Tokio's variable for the number of workers that run at once.
 const WORKERS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
 /// As many as there can be I/O shards.
 const WORKERS_MAX: usize = 1024;
 
-/// How long the exit waits for blocking calls, after the log and the metadata are closed. A call to the
-/// object store, on a mount or through a resolver that hangs, may never return.
-const BLOCKED_THREADS_WAIT_MAX: Duration = Duration::from_secs(5);
-
 fn main() -> ExitCode {
     exit_on_panic();
-    let arguments = remote_command::hoist_command(std::env::args_os().collect());
-    let arguments = remote_command::topic::rename_topic_configs(arguments);
-    let arguments = remote_command::link::rename_ca(arguments);
-    match cli::parse(arguments).command {
-        cli::Command::Init(arguments) => init::run(&arguments),
-        cli::Command::Import(command) => import::run(&command),
-        cli::Command::Serve(arguments) => serve_command(&arguments),
-        cli::Command::Config(command) => config_command::run(&command),
-        cli::Command::Topic(command) => command.run(),
-        cli::Command::Group(command) => command.run(),
-        cli::Command::User(command) => command.run(),
-        cli::Command::Acl(command) => command.run(),
-        cli::Command::Quota(command) => command.run(),
-        cli::Command::Ban(command) => command.run(),
-        cli::Command::Link(command) => command.run(),
-        cli::Command::Mqtt(command) => command.run(),
-        cli::Command::Cluster(command) => command.run(),
-        cli::Command::Backup(command) => remote_command::exit_code(command.run()),
-        cli::Command::Restore(command) => remote_command::exit_code(command.run()),
-        cli::Command::Tier(command) => command.run(),
-        cli::Command::Debug(command) => command.run(),
-        cli::Command::Profile(command) => command.run(),
-        cli::Command::Log(command) => log_command::run(&command),
-        cli::Command::Completions { shell } => manual::completions(shell),
-        cli::Command::Man { directory } => manual::man(&directory),
+    mainstem_cli::run(&Wiring {
+        serve: serve_command,
+        start_import_node: |env, config| Box::pin(start_import_node(env, config)),
+        unusable_files: |env, config| Box::pin(unusable_files(env, config)),
+    })
+}
+
+/// Starts a node without listeners on a new data directory.
+async fn start_import_node(env: Env, config: Config) -> Result<ImportNode, Failure> {
+    let problems = unusable_files(&env, &config).await;
+    if !problems.is_empty() {
+        return Err(Failure(problems.join("\n")));
     }
+    let lock = data_dir::lock(&env, &config.data_dir)?;
+    if config.security.enable {
+        data_dir::restrict(&config.data_dir, true);
+    }
+    let deps = NodeDeps::load(env, Arc::new(config), StoreKind::RocksDb).await?;
+    let node = Node::start(deps).await?;
+    Ok(ImportNode {
+        broker: node.broker.clone(),
+        links: node.links.clone(),
+        drain: Box::pin(async move {
+            let _lock = lock;
+            node.try_drain().await
+        }),
+    })
 }
 
 /// Runs a node until it is told to stop. Exit codes: 0 after a drain, 1 on a failure, 2 on a wrong
 /// configuration.
-fn serve_command(arguments: &cli::ServeArguments) -> ExitCode {
-    let loaded = config_command::load(arguments.file().as_deref(), arguments.sources());
+fn serve_command(arguments: &ServeArguments) -> ExitCode {
+    let loaded = settings::load(arguments.file().as_deref(), arguments.sources());
     let Ok(config) = &loaded.config else {
         eprintln!("mainstem: invalid configuration:");
-        config_command::report(&loaded);
-        return ExitCode::from(config_command::INVALID);
+        settings::report(&loaded);
+        return ExitCode::from(settings::INVALID);
     };
     let Some(workers) = workers() else {
         eprintln!("mainstem: {WORKERS_VARIABLE} must be a number from 1 to {WORKERS_MAX}");
-        return ExitCode::from(config_command::INVALID);
+        return ExitCode::from(settings::INVALID);
     };
     if let Err(error) = logging::start(config) {
         eprintln!("mainstem: {}", escape::line(&error));
-        return ExitCode::from(config_command::INVALID);
+        return ExitCode::from(settings::INVALID);
     }
     for warning in &loaded.warnings {
         tracing::warn!(%warning, "check the configuration");

@@ -4,21 +4,21 @@
 use std::{io::Write as _, sync::Arc};
 
 use mainstem::{Listeners, Node, NodeDeps, StartError};
+use mainstem_admin_api::{Admin, Started};
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_metadata::{MetadataError, StoreKind};
 use mainstem_net::{Listening, Tls};
+use mainstem_process::{
+    addresses::Addresses,
+    banner,
+    data_dir::{self, DataDirError},
+    logging,
+    metrics::{self, ProcessMetrics},
+};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::{
-    banner::{self, Addresses},
-    data_dir::{self, DataDirError},
-    http_api::{self, Admin, Started},
-    logging,
-    process::{self, ProcessMetrics},
-    restart::Restart,
-    systemd,
-};
+use crate::{restart::Restart, systemd};
 
 /// Why a node does not start, or cannot go on.
 #[derive(Debug, thiserror::Error)]
@@ -121,7 +121,7 @@ async fn start(
     let listeners = Listeners::bind(&env, &config).await?;
     env.spawn("sighup", reload_on(hangup, listeners.tls().to_vec()));
     let admin = Arc::new(Admin::new(deps.registry.clone()));
-    let handler = http_api::handler(&env, &config, admin.clone());
+    let handler = mainstem_admin_api::handler(&env, &config, admin.clone());
     let admin_listening = listeners.serve_admin(&env, &config, handler).await;
     let admin_listening = admin_listening.map_err(ServeError::Admin)?;
     let reported = admin.clone();
@@ -131,7 +131,7 @@ async fn start(
     });
     deps.advertised = listeners.advertised();
     deps.mqtt_addresses = listeners.mqtt_addresses(&config);
-    deps.open_files_max = process::open_files_max(config.storage.open_files_max);
+    deps.open_files_max = metrics::open_files_max(config.storage.open_files_max);
     let mut node = Node::start(deps).await?;
     let addresses = Addresses {
         cluster: node.cluster_address(),
@@ -146,9 +146,9 @@ async fn start(
     }
     node.serve(listeners)?;
     if let Some(peers) = node.peers() {
-        http_api::debug::serve(&env, peers, &admin);
+        mainstem_admin_api::debug::serve(&env, peers, &admin);
     }
-    admin.started(Started::new(&node, addresses, process));
+    admin.started(started(&node, addresses, process));
     // A closed standard output is no reason to stop.
     let _ = writeln!(std::io::stdout(), "{banner}");
     let took_ms = (env.now() - began).as_millis();
@@ -158,6 +158,24 @@ async fn start(
         tracing::warn!("insecure: {risk}");
     }
     Ok((node, admin_listening))
+}
+
+/// Returns the parts of `node` that the admin API reads.
+fn started(node: &Node, addresses: Addresses, process: ProcessMetrics) -> Started {
+    Started {
+        config: node.config.clone(),
+        addresses,
+        core: node.core.clone(),
+        log: node.log.clone(),
+        metadata: node.metadata.clone(),
+        peers: node.peers().cloned(),
+        process,
+        security: node.security.clone(),
+        quotas: node.broker.as_ref().map(|broker| broker.quotas().clone()),
+        broker: node.broker.clone(),
+        operator: node.operator.clone(),
+        links: node.links.clone(),
+    }
 }
 
 async fn reload_on(mut hangup: Signal, tls: Vec<Tls>) {

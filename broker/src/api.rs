@@ -1,4 +1,4 @@
-//! The calls of [`Broker`] that its parts carry out.
+//! The calls of [`Broker`] that its [`KafkaBroker`] carries out.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,19 +10,19 @@ use mainstem_record::{
 
 use crate::*;
 
-/// Methods that call the method of [`Core`] with the same name.
+/// Methods that call the method of [`KafkaBroker`] with the same name.
 macro_rules! delegate {
-    ($(fn $name:ident($($arg:ident: $type:ty),*) -> $out:ty;)+) => {$(
-        #[doc = concat!("See [`Core::", stringify!($name), "`].")]
+    ($(fn $name:ident($($arg:ident: $type:ty),*) $(-> $out:ty)?;)+) => {$(
+        #[doc = concat!("See [`KafkaBroker::", stringify!($name), "`].")]
         #[inline]
-        pub fn $name(&self, $($arg: $type),*) -> $out {
-            self.core.$name($($arg),*)
+        pub fn $name(&self, $($arg: $type),*) $(-> $out)? {
+            self.kafka.$name($($arg),*)
         }
     )+};
     ($(async fn $name:ident($($arg:ident: $type:ty),*) -> $out:ty;)+) => {$(
-        #[doc = concat!("See [`Core::", stringify!($name), "`].")]
+        #[doc = concat!("See [`KafkaBroker::", stringify!($name), "`].")]
         pub async fn $name(&self, $($arg: $type),*) -> $out {
-            self.core.$name($($arg),*).await
+            self.kafka.$name($($arg),*).await
         }
     )+};
 }
@@ -35,7 +35,7 @@ pub struct Tunnels(tunnel::Tunnels);
 impl Tunnels {
     /// Links are opened when they are first needed.
     pub fn new(broker: Broker) -> Self {
-        Self(tunnel::Tunnels::new(broker.core, broker.security.is_some()))
+        Self(broker.kafka.tunnels())
     }
 
     /// A new channel, on which `to` serves `caller`. `None` if that broker is unreachable.
@@ -78,6 +78,25 @@ impl Broker {
             request: (LeaderEpoch, Isolation),
             consumer: (&str, Offset)
         ) -> Option<FetchPartition>;
+        fn serve_tunnels(accept: Acceptor);
+        fn fetch_partition(
+            caller: &Caller,
+            topic: &TopicRef<'_>,
+            index: PartitionIndex,
+            current_leader_epoch: LeaderEpoch,
+            isolation: Isolation
+        ) -> Result<FetchPartition, ErrorCode>;
+        fn epoch_end(
+            caller: &Caller,
+            partition: (&TopicRef<'_>, PartitionIndex),
+            current_leader_epoch: LeaderEpoch,
+            asked: LeaderEpoch
+        ) -> Result<(LeaderEpoch, Offset), ErrorCode>;
+        fn describe_configs(
+            caller: &Caller,
+            resource: &ConfigResource,
+            keys: Option<&[String]>
+        ) -> Result<Vec<ConfigEntry>, TopicError>;
     }
 
     delegate! {
@@ -97,250 +116,81 @@ impl Broker {
             index: PartitionIndex
         ) -> Option<Placement>;
         async fn init_producer_id() -> Result<(ProducerId, ProducerEpoch), ErrorCode>;
-    }
-
-    /// Accepts the channels of gateways from now on.
-    pub fn serve_tunnels(&self, accept: Acceptor) {
-        self.core.serve_tunnels(self.security.is_some(), accept);
-    }
-
-    /// The topic that a produce names by id. An unknown one is looked up again in the newest metadata,
-    /// so that a later batch cannot overtake a rejected first one.
-    pub async fn topic_to_produce(&self, id: TopicId) -> Result<Arc<Topic>, ErrorCode> {
-        let topic = TopicRef::Id(id);
-        self.core.topic_to_produce(&topic, PartitionIndex(0)).await
-    }
-
-    /// See [`Core::unregister`].
-    pub async fn unregister(&self, caller: &Caller, id: BrokerId) -> Result<(), TopicError> {
-        let permit = self.core.rights(caller).cluster(op::Alter)?;
-        self.core.unregister(permit, id).await
-    }
-
-    /// See [`Core::fetch_partition`].
-    pub fn fetch_partition(
-        &self,
-        caller: &Caller,
-        topic: &TopicRef<'_>,
-        index: PartitionIndex,
-        current_leader_epoch: LeaderEpoch,
-        isolation: Isolation,
-    ) -> Result<FetchPartition, ErrorCode> {
-        let topic = self.core.rights(caller).topic(op::Read, *topic)?;
-        self.core
-            .fetch_partition(topic, index, current_leader_epoch, isolation)
-    }
-
-    /// See [`Core::list_offset`].
-    pub async fn list_offset(
-        &self,
-        caller: &Caller,
-        partition: (&TopicRef<'_>, PartitionIndex),
-        current_leader_epoch: LeaderEpoch,
-        isolation: Isolation,
-        query: OffsetQuery,
-    ) -> Result<FoundOffset, ErrorCode> {
-        let partition = (
-            self.core.rights(caller).topic(op::Describe, *partition.0)?,
-            partition.1,
-        );
-        self.core
-            .list_offset(partition, current_leader_epoch, isolation, query)
-            .await
-    }
-
-    /// See [`Core::epoch_end`].
-    pub fn epoch_end(
-        &self,
-        caller: &Caller,
-        partition: (&TopicRef<'_>, PartitionIndex),
-        current_leader_epoch: LeaderEpoch,
-        asked: LeaderEpoch,
-    ) -> Result<(LeaderEpoch, Offset), ErrorCode> {
-        let partition = (
-            self.core
-                .rights(caller)
-                .topic(op::DescribeEpochs, *partition.0)?,
-            partition.1,
-        );
-        self.core.epoch_end(partition, current_leader_epoch, asked)
-    }
-
-    /// See [`Core::delete_records`].
-    pub async fn delete_records(
-        &self,
-        caller: &Caller,
-        partition: (&TopicRef<'_>, PartitionIndex),
-        before: Offset,
-    ) -> Result<Offset, ErrorCode> {
-        let partition = (
-            self.core.rights(caller).topic(op::Delete, *partition.0)?,
-            partition.1,
-        );
-        self.core.delete_records(partition, before).await
-    }
-
-    /// See [`Core::produce`].
-    pub async fn produce(
-        &self,
-        caller: &Caller,
-        topic: &TopicRef<'_>,
-        index: PartitionIndex,
-        batch: Bytes,
-        acks: Acks,
-    ) -> Result<ProduceTicket, ProduceError> {
-        self.produce_in(caller, None, topic, index, batch, acks)
-            .await
-    }
-
-    /// As [`Broker::produce`]. A transactional batch needs [`Broker::verify_transaction`] first.
-    pub async fn produce_in(
-        &self,
-        caller: &Caller,
-        verified: Option<&Verified>,
-        topic: &TopicRef<'_>,
-        index: PartitionIndex,
-        batch: Bytes,
-        acks: Acks,
-    ) -> Result<ProduceTicket, ProduceError> {
-        if let TopicRef::Id(id) = topic {
-            // The check needs the name, which this node may not know yet.
-            self.topic_to_produce(*id).await?;
-        }
-        let topic = self.core.rights(caller).topic(op::Write, *topic)?;
-        self.core.produce(verified, topic, index, batch, acks).await
-    }
-
-    /// See [`Core::alter_configs`].
-    pub async fn alter_configs(
-        &self,
-        caller: &Caller,
-        resource: &ConfigResource,
-        ops: Vec<(String, AlterOp, Option<String>)>,
-        validate_only: bool,
-    ) -> Result<(), TopicError> {
-        let permit = self
-            .core
-            .rights(caller)
-            .configs(op::AlterConfigs, resource)?;
-        self.core.alter_configs(permit, ops, validate_only).await
-    }
-
-    /// See [`Core::replace_configs`].
-    pub async fn replace_configs(
-        &self,
-        caller: &Caller,
-        resource: &ConfigResource,
-        configs: Vec<(String, Option<String>)>,
-        validate_only: bool,
-    ) -> Result<(), TopicError> {
-        let permit = self
-            .core
-            .rights(caller)
-            .configs(op::AlterConfigs, resource)?;
-        self.core
-            .replace_configs(permit, configs, validate_only)
-            .await
-    }
-
-    /// See [`Core::describe_configs`].
-    pub fn describe_configs(
-        &self,
-        caller: &Caller,
-        resource: &ConfigResource,
-        keys: Option<&[String]>,
-    ) -> Result<Vec<ConfigEntry>, TopicError> {
-        let permit = self
-            .core
-            .rights(caller)
-            .configs(op::DescribeConfigs, resource)?;
-        self.core.describe_configs(permit, keys)
-    }
-
-    /// See [`Core::create_partitions`].
-    pub async fn create_partitions(
-        &self,
-        caller: &Caller,
-        requests: Vec<NewPartitionsRequest>,
-        validate_only: bool,
-        quota: &dyn MutationQuota,
-    ) -> Vec<Result<(), TopicError>> {
-        let check = |request| self.core.rights(caller).topic(op::Alter, request);
-        let requests = requests.into_iter().map(check).collect();
-        self.core
-            .create_partitions(requests, validate_only, quota)
-            .await
-    }
-
-    /// As [`Broker::create_topics_within`], without a quota.
-    pub async fn create_topics(
-        &self,
-        caller: &Caller,
-        requests: Vec<NewTopicRequest>,
-        validate_only: bool,
-    ) -> Vec<Result<CreatedTopic, TopicError>> {
-        self.create_topics_within(caller, requests, validate_only, &())
-            .await
-    }
-
-    /// See [`Core::create_topics`].
-    pub async fn create_topics_within(
-        &self,
-        caller: &Caller,
-        requests: Vec<NewTopicRequest>,
-        validate_only: bool,
-        quota: &dyn MutationQuota,
-    ) -> Vec<Result<CreatedTopic, TopicError>> {
-        let check = |request| self.core.rights(caller).topic(op::CreateTopic, request);
-        let requests = requests.into_iter().map(check).collect();
-        self.core
-            .create_topics(requests, validate_only, quota)
-            .await
-    }
-
-    /// See [`Core::auto_create_topics`].
-    pub async fn auto_create_topics(
-        &self,
-        caller: &Caller,
-        names: &[String],
-    ) -> Vec<Result<Arc<Topic>, TopicError>> {
-        let check = |name| self.core.rights(caller).topic(op::CreateTopic, name);
-        let names = names.iter().map(String::as_str).map(check).collect();
-        self.core.auto_create_topics(names).await
-    }
-
-    /// See [`Core::delete_topics`].
-    pub async fn delete_topics(
-        &self,
-        caller: &Caller,
-        topics: Vec<Result<TopicRef<'_>, TopicError>>,
-        quota: &dyn MutationQuota,
-    ) -> Vec<Result<Arc<Topic>, TopicError>> {
-        let check = |topic| Ok(self.core.rights(caller).topic(op::DeleteTopic, topic)?);
-        let topics = topics.into_iter().map(|it| it.and_then(check)).collect();
-        self.core.delete_topics(topics, quota).await
-    }
-
-    /// See [`Transactions::verify_transaction`].
-    pub async fn verify_transaction(
-        &self,
-        transaction: TransactionRef<'_>,
-        targets: &[(TopicRef<'_>, PartitionIndex)],
-    ) -> Verified {
-        self.transactions
-            .verify_transaction(transaction, targets)
-            .await
-    }
-
-    /// See [`Transactions::commit_offsets_in`].
-    pub async fn commit_offsets_in(
-        &self,
-        caller: &Caller,
-        transaction: TransactionRef<'_>,
-        request: CommitRequest,
-    ) -> Vec<CommitTopicAnswer> {
-        self.transactions
-            .commit_offsets_in(caller, transaction, request)
-            .await
+        async fn topic_to_produce(id: TopicId) -> Result<Arc<Topic>, ErrorCode>;
+        async fn unregister(caller: &Caller, id: BrokerId) -> Result<(), TopicError>;
+        async fn list_offset(
+            caller: &Caller,
+            partition: (&TopicRef<'_>, PartitionIndex),
+            current_leader_epoch: LeaderEpoch,
+            isolation: Isolation,
+            query: OffsetQuery
+        ) -> Result<FoundOffset, ErrorCode>;
+        async fn delete_records(
+            caller: &Caller,
+            partition: (&TopicRef<'_>, PartitionIndex),
+            before: Offset
+        ) -> Result<Offset, ErrorCode>;
+        async fn produce(
+            caller: &Caller,
+            topic: &TopicRef<'_>,
+            index: PartitionIndex,
+            batch: Bytes,
+            acks: Acks
+        ) -> Result<ProduceTicket, ProduceError>;
+        async fn produce_in(
+            caller: &Caller,
+            verified: Option<&Verified>,
+            topic: &TopicRef<'_>,
+            index: PartitionIndex,
+            batch: Bytes,
+            acks: Acks
+        ) -> Result<ProduceTicket, ProduceError>;
+        async fn alter_configs(
+            caller: &Caller,
+            resource: &ConfigResource,
+            ops: Vec<(String, AlterOp, Option<String>)>,
+            validate_only: bool
+        ) -> Result<(), TopicError>;
+        async fn replace_configs(
+            caller: &Caller,
+            resource: &ConfigResource,
+            configs: Vec<(String, Option<String>)>,
+            validate_only: bool
+        ) -> Result<(), TopicError>;
+        async fn create_partitions(
+            caller: &Caller,
+            requests: Vec<NewPartitionsRequest>,
+            validate_only: bool,
+            quota: &dyn MutationQuota
+        ) -> Vec<Result<(), TopicError>>;
+        async fn create_topics(
+            caller: &Caller,
+            requests: Vec<NewTopicRequest>,
+            validate_only: bool
+        ) -> Vec<Result<CreatedTopic, TopicError>>;
+        async fn create_topics_within(
+            caller: &Caller,
+            requests: Vec<NewTopicRequest>,
+            validate_only: bool,
+            quota: &dyn MutationQuota
+        ) -> Vec<Result<CreatedTopic, TopicError>>;
+        async fn auto_create_topics(
+            caller: &Caller,
+            names: &[String]
+        ) -> Vec<Result<Arc<Topic>, TopicError>>;
+        async fn delete_topics(
+            caller: &Caller,
+            topics: Vec<Result<TopicRef<'_>, TopicError>>,
+            quota: &dyn MutationQuota
+        ) -> Vec<Result<Arc<Topic>, TopicError>>;
+        async fn verify_transaction(
+            transaction: TransactionRef<'_>,
+            targets: &[(TopicRef<'_>, PartitionIndex)]
+        ) -> Verified;
+        async fn commit_offsets_in(
+            caller: &Caller,
+            transaction: TransactionRef<'_>,
+            request: CommitRequest
+        ) -> Vec<CommitTopicAnswer>;
     }
 }

@@ -14,7 +14,8 @@
 //! formats of clients, sockets or files.
 //!
 //! ```text
-//! mqtt -> security -> mapping -> core <- groups
+//! mqtt  -> security -> mapping -> core
+//! kafka -> security, groups ----> core
 //! ```
 
 mod api;
@@ -50,6 +51,7 @@ pub use mainstem_broker_groups::{
     ShareHeartbeat, SyncAnswer, SyncRequest, TRANSACTION_PARTITIONS_MAX, TRANSACTION_STATES,
     TopicAssignment, TransactionFilter, Transactions,
 };
+use mainstem_broker_kafka::KafkaBroker;
 pub use mainstem_broker_mapping::{
     Message, MessageProperties, QoS, USER_PROPERTIES_MAX, topic::has_control_character,
 };
@@ -137,12 +139,8 @@ fn restore(
 #[derive(Clone)]
 pub struct Broker {
     core: Arc<Core>,
-    groups: Groups,
-    transactions: Transactions,
-    shares: Shares,
+    kafka: KafkaBroker,
     mqtt: Mqtt,
-    security: Option<Security>,
-    quotas: Quotas,
     job: backup::Job,
 }
 
@@ -156,23 +154,14 @@ impl Broker {
         secrets: Option<LoginSecrets>,
     ) -> Result<Self, BrokerError> {
         let core = Core::start(deps).await?;
-        let security = Security::start(&core, secrets).await?;
-        let quotas = Quotas::start(&core, security.as_ref().map(|on| on.audit().clone()));
-        let shares = Shares::start(&core)?;
-        let groups = Groups::start(&core).await?;
-        groups.use_share_states(shares.states().clone());
-        let transactions = Transactions::start(&core, groups.clone())?;
-        let mqtt = Mqtt::start(&core, security.clone()).await?;
+        let kafka = KafkaBroker::start(core.clone(), secrets).await?;
+        let mqtt = Mqtt::start(&core, kafka.security().cloned()).await?;
         mainstem_broker_core::partition::maintenance::start(&core)?;
-        metrics::start(&core, Some(&groups))?;
+        metrics::start(&core, Some(kafka.groups()))?;
         let broker = Self {
             core,
-            groups,
-            transactions,
-            shares,
+            kafka,
             mqtt,
-            security,
-            quotas,
             job: backup::Job::default(),
         };
         backup::start_schedule(&broker)?;
@@ -194,8 +183,7 @@ impl Broker {
     /// whoever started them, after this.
     pub async fn close(&self) {
         self.mqtt.close().await;
-        self.transactions.close();
-        self.groups.close().await;
+        self.kafka.close().await;
         self.core.close().await;
     }
 
@@ -207,17 +195,22 @@ impl Broker {
 
     /// The consumer groups that this node coordinates.
     pub fn groups(&self) -> &Groups {
-        &self.groups
+        self.kafka.groups()
     }
 
     /// The transactions that this node coordinates.
     pub fn transactions(&self) -> &Transactions {
-        &self.transactions
+        self.kafka.transactions()
     }
 
     /// The share sessions of this node, and the way to the state of share groups.
     pub fn shares(&self) -> &Shares {
-        &self.shares
+        self.kafka.shares()
+    }
+
+    /// The parts that serve Kafka's requests.
+    pub fn kafka(&self) -> &KafkaBroker {
+        &self.kafka
     }
 
     /// The MQTT side.
@@ -227,11 +220,11 @@ impl Broker {
 
     /// Authentication and authorization; `None` while `mainstem.security.enable` is false.
     pub fn security(&self) -> Option<&Security> {
-        self.security.as_ref()
+        self.kafka.security()
     }
 
     /// Client quotas, which apply with or without security.
     pub fn quotas(&self) -> &Quotas {
-        &self.quotas
+        self.kafka.quotas()
     }
 }

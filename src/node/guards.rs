@@ -57,7 +57,7 @@ pub async fn unusable_files(env: &Env, config: &Config) -> Vec<String> {
     if let Err(error) = LoginSecrets::check_password_file(env, config).await {
         problems.push(error.to_string());
     }
-    if let Err(error) = crate::http_client::login_service(env, config).await {
+    if let Err(error) = mainstem_http_client::login_service(env, config).await {
         problems.push(error.to_string());
     }
     problems

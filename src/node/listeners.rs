@@ -9,12 +9,10 @@ use mainstem_env::Env;
 use mainstem_kafka::{KafkaDeps, KafkaProtocol};
 use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
 use mainstem_net::{Bound, Handler, Listening, NetMetrics, Tls};
+use mainstem_process::addresses::{ClientAddresses, KafkaAddress, MqttAddress};
 use prometheus::Registry;
 
-use super::{
-    ClientAddresses, KafkaAddress, MqttAddress, Node, StartError, evacuation::Serving,
-    guards::Guards,
-};
+use super::{Node, StartError, evacuation::Serving, guards::Guards};
 
 /// Every client address, bound; nothing is accepted yet.
 pub struct Listeners {

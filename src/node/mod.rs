@@ -3,7 +3,6 @@
 //! Start: connections to other nodes, metadata, log, broker, clients. Drain: partitions are handed
 //! over, listeners stop accepting, protocols finish what they have, then broker, log, metadata and connections to other nodes close.
 
-mod addresses;
 mod cluster;
 mod evacuation;
 mod guards;
@@ -27,15 +26,11 @@ use mainstem_peers::{Peers, PeersError};
 use mainstem_tier::Store;
 use prometheus::Registry;
 
-pub use self::{
-    addresses::{ClientAddresses, KafkaAddress, MqttAddress},
-    guards::unusable_files,
-    listeners::Listeners,
-};
 use self::{
     cluster::{Cluster, start_metadata},
     log::{set_producer_expiry, start_log},
 };
+pub use self::{guards::unusable_files, listeners::Listeners};
 
 /// Why a node does not start.
 #[derive(Debug, thiserror::Error)]
@@ -129,7 +124,7 @@ pub struct Node {
 
 fn https_get(env: &Env) -> HttpsGet {
     let env = env.clone();
-    Arc::new(move |url| Box::pin(crate::http_client::get(env.clone(), url)))
+    Arc::new(move |url| Box::pin(mainstem_http_client::get(env.clone(), url)))
 }
 
 // === impl NodeDeps ===
@@ -182,7 +177,7 @@ impl Node {
     pub fn start(deps: NodeDeps) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             let secrets = LoginSecrets::load(&deps.env, &deps.config, https_get(&deps.env)).await?;
-            let service = crate::http_client::login_service(&deps.env, &deps.config).await?;
+            let service = mainstem_http_client::login_service(&deps.env, &deps.config).await?;
             let secrets = secrets.map(|secrets| secrets.with_service(service));
             (deps.on_step)(
                 "waiting for metadata: needs a majority of voters, or all seeds on the first start (the log names them)",

@@ -67,7 +67,8 @@ def test_every_decision_is_in_the_index():
 
 
 def test_make_targets_exist():
-    targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M)
+    rules = (ROOT / "Makefile").read_text() + (ROOT / "deploy/release.mk").read_text()
+    targets = re.findall(r"^([a-z-]+):", rules, re.M)
     assert [found for found in cited(r"(?:^|[ (])make (?:-s )?([a-z][a-z-]*)") if found[0] not in targets] == []
 
 

@@ -19,7 +19,7 @@ impl FeatureLevel {
     pub const V1: Self = Self(1);
     /// Release 0.2.0: metadata format 4 and the rest that `docs/internals/feature-levels.md` lists.
     pub const V2: Self = Self(2);
-    /// Not released yet, so new formats belong to it.
+    /// Release 0.3.0: metadata format 5 and the rest of that list. The first new format opens level 4.
     pub const V3: Self = Self(3);
     /// The highest level that this build supports.
     pub const LATEST: Self = Self::V3;

@@ -1,4 +1,4 @@
-// Types from src/http_api/openapi.yaml. `scripts/console check` generates ./schema.
+// Types from admin/api/openapi.yaml. `scripts/console check` generates ./schema.
 
 import type { paths } from "./schema";
 

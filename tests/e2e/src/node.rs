@@ -328,8 +328,9 @@ impl Node {
     }
 
     fn signal(&self, name: &str) {
-        let status = Command::new("kill")
-            .args([format!("-{name}"), self.pid().to_string()])
+        // The shell's builtin is used because a minimal system has no `kill` program.
+        let status = Command::new("sh")
+            .args(["-c", &format!("kill -{name} {}", self.pid())])
             .status()
             .expect("kill");
         assert!(status.success(), "kill -{name}: {status}");

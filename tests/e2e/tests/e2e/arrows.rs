@@ -60,8 +60,17 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "mainstem-broker-kafka",
+        &[
+            "mainstem-broker-core",
+            "mainstem-broker-groups",
+            "mainstem-broker-security",
+        ],
+    ),
+    (
         "mainstem-broker",
         &[
+            "mainstem-broker-kafka",
             "mainstem-broker-core",
             "mainstem-broker-mapping",
             "mainstem-broker-groups",
@@ -74,8 +83,36 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &["mainstem-env", "mainstem-record", "mainstem-config"],
     ),
     // Kafka and MQTT meet as records of a partition, never as code.
-    ("mainstem-kafka", PROTOCOL),
-    ("mainstem-mqtt", PROTOCOL),
+    (
+        "mainstem-kafka-server",
+        &[
+            "mainstem-env",
+            "mainstem-config",
+            "mainstem-record",
+            "mainstem-net",
+            "mainstem-broker-kafka",
+        ],
+    ),
+    (
+        "mainstem-kafka",
+        &[
+            "mainstem-env",
+            "mainstem-config",
+            "mainstem-broker",
+            "mainstem-net",
+            "mainstem-kafka-server",
+        ],
+    ),
+    (
+        "mainstem-mqtt",
+        &[
+            "mainstem-env",
+            "mainstem-record",
+            "mainstem-config",
+            "mainstem-broker",
+            "mainstem-net",
+        ],
+    ),
     // Links are clients of both protocols.
     (
         "mainstem-links",
@@ -94,8 +131,80 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "mainstem-http-client",
+        &[
+            "mainstem-env",
+            "mainstem-config",
+            "mainstem-broker-security",
+        ],
+    ),
+    // The parts of the binary. None of them wires a node, which is left to `mainstem`.
+    (
+        "mainstem-process",
+        &[
+            "mainstem-env",
+            "mainstem-config",
+            "mainstem-broker-core",
+            "mainstem-broker-security",
+            "mainstem-net",
+        ],
+    ),
+    (
+        "mainstem-admin-api",
+        &[
+            "mainstem-env",
+            "mainstem-config",
+            "mainstem-record",
+            "mainstem-log",
+            "mainstem-peers",
+            "mainstem-metadata",
+            "mainstem-replication",
+            "mainstem-broker",
+            "mainstem-net",
+            "mainstem-links",
+            "mainstem-process",
+        ],
+    ),
+    ("mainstem-mosquitto", &["mainstem-broker"]),
+    (
+        "mainstem-import",
+        &[
+            "mainstem-env",
+            "mainstem-config",
+            "mainstem-broker",
+            "mainstem-links",
+            "mainstem-process",
+            "mainstem-mosquitto",
+        ],
+    ),
+    (
+        "mainstem-cli",
+        &[
+            "mainstem-env",
+            "mainstem-config",
+            "mainstem-record",
+            "mainstem-log",
+            "mainstem-tier",
+            "mainstem-metadata",
+            "mainstem-broker",
+            "mainstem-net",
+            "mainstem-links",
+            "mainstem-process",
+            "mainstem-admin-api",
+            "mainstem-import",
+            "mainstem-mosquitto",
+            "mainstem-http-client",
+        ],
+    ),
+    (
         "mainstem",
         &[
+            "mainstem-http-client",
+            "mainstem-process",
+            "mainstem-admin-api",
+            "mainstem-mosquitto",
+            "mainstem-import",
+            "mainstem-cli",
             "mainstem-env",
             "mainstem-record",
             "mainstem-config",
@@ -156,27 +265,28 @@ const BELOW_BROKER: &[&str] = &[
     "mainstem-replication",
 ];
 
-const PROTOCOL: &[&str] = &[
-    "mainstem-env",
-    "mainstem-record",
-    "mainstem-config",
-    "mainstem-broker",
-    "mainstem-net",
-];
-
 /// An outside crate that only these of ours may use.
 const CONFINED: &[(&str, &[&str])] = &[
     ("rocksdb", &["mainstem-metadata"]),
     ("openraft", &["mainstem-metadata"]),
     (
         "kafka-protocol",
-        &["mainstem-kafka", "mainstem-links", "mainstem-fuzz"],
+        &["mainstem-kafka-server", "mainstem-links", "mainstem-fuzz"],
     ),
     ("tokio-tungstenite", &["mainstem-mqtt"]),
     ("hmac", &["mainstem-peers"]),
     ("sha2", &["mainstem-peers"]),
-    ("axum", &["mainstem"]),
-    ("clap", &["mainstem"]),
+    ("axum", &["mainstem-admin-api"]),
+    (
+        "clap",
+        &[
+            "mainstem-admin-api",
+            "mainstem-cli",
+            "mainstem-import",
+            "mainstem-mosquitto",
+            "mainstem-process",
+        ],
+    ),
 ];
 
 /// The record model, the configuration and the mapping run without a runtime.
@@ -296,7 +406,15 @@ fn tests_of_one_crate_compile_no_second_variant_of_anything() {
 
 #[test]
 fn tests_of_the_brokers_layers_compile_no_protocol() {
-    for layer in ["", "-core", "-mapping", "-security", "-groups", "-mqtt"] {
+    for layer in [
+        "",
+        "-core",
+        "-mapping",
+        "-security",
+        "-groups",
+        "-kafka",
+        "-mqtt",
+    ] {
         let used = variants(&format!("-p mainstem-broker{layer}"));
         assert!(used.iter().any(|it| it.starts_with("mainstem-log ")));
         assert!(
@@ -304,6 +422,14 @@ fn tests_of_the_brokers_layers_compile_no_protocol() {
             "mainstem-broker{layer}"
         );
     }
+}
+
+#[test]
+fn the_kafka_server_compiles_without_the_mqtt_engine() {
+    let used = variants("-p mainstem-kafka-server");
+    let uses = |name: &str| used.iter().any(|package| package.starts_with(name));
+    assert!(uses("mainstem-broker-groups "));
+    assert!(!uses("mainstem-broker-mqtt "));
 }
 
 /// `make test-long` also looks for their symbols in the release binary.

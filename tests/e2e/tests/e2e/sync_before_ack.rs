@@ -41,7 +41,7 @@ fn start(trace: &Path) -> Node {
         .status();
     assert!(
         found.is_ok_and(|status| status.success()),
-        "no strace: scripts/need-tools installs it (Debian package strace)"
+        "no strace: `scripts/need-tools strace` installs it (Debian package strace)"
     );
     Node::start_with(NodeOptions {
         settings: vec![("mainstem.flush".to_owned(), "always".to_owned())],

@@ -1,0 +1,100 @@
+//! The routes under `/backup` and `/restore`, which `mainstem backup` and `mainstem restore` call in turn.
+
+use std::collections::BTreeSet;
+
+use mainstem_broker::backup::{Begin, Chunk, RestoreFrom, Store};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{
+    call::{BODY_BYTES_MAX, Call, LIST_BODY_BYTES_MAX},
+    reply::{Rejection, Reply, as_json},
+};
+
+/// The values of a catalog, which cannot be sent in parts. The most topics, ACLs, quotas and bans fit.
+const CATALOG_VALUES_MAX: usize = 4 << 20;
+
+/// The body of `POST /backup/records`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ReadRecords {
+    pub store: Store,
+    pub partition: i32,
+    pub from: i64,
+}
+
+/// The body of `POST /restore/records`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WriteRecords {
+    pub run: Uuid,
+    /// `None` finishes the restore.
+    pub chunk: Option<Chunk>,
+}
+
+/// The body of `POST /backup/start`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StartBackup {
+    pub to: String,
+    /// Empty for all.
+    #[serde(default)]
+    pub topics: BTreeSet<String>,
+}
+
+pub(super) async fn start(mut call: Call) -> Reply {
+    let StartBackup { to, topics } = call.json(BODY_BYTES_MAX).await?;
+    let status = call.broker()?.start_backup(&call.caller, &to, topics)?;
+    call.audit("backup", &format!("cluster to {to}"));
+    Ok(as_json(&status))
+}
+
+pub(super) async fn start_restore(mut call: Call) -> Reply {
+    let asked: RestoreFrom = call.json(BODY_BYTES_MAX).await?;
+    let resource = format!("backup from {}", asked.from);
+    let status = call.broker()?.start_restore_from(&call.caller, asked)?;
+    call.audit("restore", &resource);
+    Ok(as_json(&status))
+}
+
+pub(super) fn status(call: &Call) -> Reply {
+    let none =
+        || Rejection::NotFound("no backup or restore has run since this node started".to_owned());
+    Ok(as_json(&call.broker()?.backup_job().ok_or_else(none)?))
+}
+
+pub(super) async fn records(mut call: Call) -> Reply {
+    let read: ReadRecords = call.json(BODY_BYTES_MAX).await?;
+    let (broker, partition) = (call.broker()?, (read.store, read.partition));
+    let caller = call.caller.clone();
+    Ok(as_json(
+        &broker.backup_page(&caller, partition, read.from).await?,
+    ))
+}
+
+pub(super) async fn catalog(call: Call) -> Reply {
+    let (broker, caller) = (call.broker()?, call.caller.clone());
+    let catalog = broker.backup_catalog(&caller).await?;
+    call.audit("backup", "cluster");
+    Ok(as_json(&catalog))
+}
+
+pub(super) async fn begin(mut call: Call) -> Reply {
+    let begin: Begin = call
+        .json_of(LIST_BODY_BYTES_MAX, CATALOG_VALUES_MAX)
+        .await?;
+    let (broker, caller) = (call.broker()?, call.caller.clone());
+    let restored = broker.begin_restore(&caller, &begin).await?;
+    call.audit("restore", &format!("backup {}", begin.catalog.id));
+    Ok(as_json(&restored))
+}
+
+pub(super) async fn write(mut call: Call) -> Reply {
+    let WriteRecords { run, chunk } = call.json(LIST_BODY_BYTES_MAX).await?;
+    let (broker, caller) = (call.broker()?, call.caller.clone());
+    match chunk {
+        Some(chunk) => broker.restore_chunk(&caller, run, chunk).await?,
+        None => broker.finish_restore(&caller, run).await?,
+    }
+    Ok(as_json(&()))
+}

@@ -1,0 +1,72 @@
+//! The routes that drain and remove nodes.
+
+use mainstem_record::BrokerId;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    call::{BODY_BYTES_MAX, Call},
+    reply::{Rejection, Reply, as_json},
+};
+
+/// The query of `GET /cluster/drain/status`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NodeQuery {
+    pub node: String,
+}
+
+/// The body of `POST /cluster/drain`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Drain {
+    pub node: i32,
+    #[serde(default)]
+    pub cancel: bool,
+}
+
+/// The body of `POST /cluster/remove`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Remove {
+    pub node: i32,
+    /// Gives up the records that only an offline node has.
+    #[serde(default)]
+    pub force: bool,
+    /// Checks that the quorum can do without the node, and changes nothing.
+    #[serde(default)]
+    pub validate_only: bool,
+}
+
+async fn status_of(call: &Call, node: i32) -> Reply {
+    let core = call.admin().node()?.core.clone();
+    let status = core.drain_status(BrokerId(node)).await;
+    Ok(as_json(&status?))
+}
+
+pub(super) async fn status(mut call: Call) -> Reply {
+    let NodeQuery { node } = call.parameters().await?;
+    let invalid = |_| Rejection::Invalid("invalid query: node must be a number".to_owned());
+    let node = node.parse().map_err(invalid)?;
+    status_of(&call, node).await
+}
+
+pub(super) async fn drain(mut call: Call) -> Reply {
+    let Drain { node, cancel } = call.json(BODY_BYTES_MAX).await?;
+    let core = call.admin().node()?.core.clone();
+    core.set_draining(BrokerId(node), !cancel).await?;
+    let operation = if cancel { "cancel-drain" } else { "drain" };
+    call.audit(operation, &format!("node {node}"));
+    status_of(&call, node).await
+}
+
+pub(super) async fn remove(mut call: Call) -> Reply {
+    let asked: Remove = call.json(BODY_BYTES_MAX).await?;
+    let (core, node) = (call.admin().node()?.core.clone(), BrokerId(asked.node));
+    if asked.validate_only {
+        core.check_removal(node).await?;
+    } else {
+        core.remove_node(node, asked.force).await?;
+        call.audit("remove", &format!("node {node}"));
+    }
+    status_of(&call, asked.node).await
+}

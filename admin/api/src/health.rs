@@ -1,0 +1,123 @@
+//! The verdict on the cluster, from the metadata and from the status of every node.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use mainstem_record::BrokerId;
+use mainstem_replication::Counts;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Admin, Started,
+    call::Call,
+    debug::{self, File},
+    reply::{Reply, as_json},
+};
+
+/// How long the other nodes have to report their status.
+const ANSWER_WAIT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    Healthy,
+    /// Something is at fault, but the cluster can take writes to every partition.
+    Degraded,
+    /// Some requests of clients fail.
+    Impaired,
+}
+
+/// The body of `GET /cluster/health`.
+#[derive(Serialize, Deserialize)]
+pub struct Health {
+    pub verdict: Verdict,
+    /// The serious ones first.
+    pub reasons: Vec<String>,
+}
+
+/// A part of a node's `/status`.
+#[derive(Deserialize)]
+struct Status {
+    not_ready_because: Vec<String>,
+    degraded: Vec<String>,
+}
+
+fn partitions(count: u64, state: &str) -> Option<String> {
+    let plural = if count == 1 { "" } else { "s" };
+    (count > 0).then(|| format!("{count} partition{plural} {state}"))
+}
+
+fn not_ready(node: BrokerId, reasons: Vec<String>) -> impl Iterator<Item = String> {
+    let line = move |reason| format!("Node {node} is not ready: {reason}");
+    reasons.into_iter().map(line)
+}
+
+fn degraded(node: BrokerId, faults: Vec<String>) -> impl Iterator<Item = String> {
+    let line = move |fault| format!("Node {node}: {fault}");
+    faults.into_iter().map(line)
+}
+
+async fn status_of(admin: Arc<Admin>, node: BrokerId) -> Result<Status, String> {
+    let here = admin.node().map_err(|why| why.to_string())?;
+    let file = debug::remote(here, node, File::Status).await;
+    let file = file.map_err(|why| why.to_string())?;
+    serde_json::from_str(&file.text).map_err(|why| why.to_string())
+}
+
+/// What is wrong with the nodes other than this one.
+async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<String> {
+    let (env, image, quorum) = (&here.core.env, here.core.image(), here.metadata.status());
+    let brokers = image.brokers.values().filter(|it| !it.removed);
+    let mut nodes: BTreeSet<_> = brokers.map(|it| it.id).collect();
+    nodes.extend(quorum.members.iter().map(|it| it.node));
+    nodes.remove(&here.core.node_id());
+    let (mut faults, mut asked) = (Vec::new(), Vec::new());
+    for node in nodes {
+        match image.brokers.get(&node) {
+            Some(broker) if broker.removed => {}
+            Some(broker) if broker.fenced => faults.push(format!("Node {node} is down")),
+            _ => asked.push((node, env.start("health", status_of(admin.clone(), node)))),
+        }
+    }
+    let deadline = env.now() + ANSWER_WAIT;
+    for (node, answer) in asked {
+        let left = deadline.saturating_sub(env.now());
+        let why = match env.timeout(left, answer).await {
+            Ok(Ok(Ok(status))) => {
+                faults.extend(not_ready(node, status.not_ready_because));
+                faults.extend(degraded(node, status.degraded));
+                continue;
+            }
+            Ok(Ok(Err(why))) => why,
+            _ => "request timed out".to_owned(),
+        };
+        faults.push(format!("Node {node} is down or does not report: {why}"));
+    }
+    faults
+}
+
+pub(super) async fn health(call: Call) -> Reply {
+    let admin = call.admin().clone();
+    let here = admin.node()?;
+    let mut minor = faults_of_others(&admin, here).await;
+    let (me, counts) = (here.core.node_id(), Counts::of(&here.core.image()));
+    minor.extend(partitions(counts.under_replicated, "under-replicated"));
+    minor.extend(degraded(me, here.core.degraded()));
+    let mut reasons = Vec::new();
+    if here.metadata.status().leader.is_none() {
+        reasons.push("The metadata quorum has no leader".to_owned());
+    }
+    // The metadata of a node that is not ready may be outdated.
+    reasons.extend(not_ready(me, here.core.readiness()));
+    reasons.extend(partitions(counts.leaderless, "without a leader"));
+    reasons.extend(partitions(
+        counts.under_min_isr,
+        "below min.insync.replicas",
+    ));
+    let verdict = match (reasons.is_empty(), minor.is_empty()) {
+        (true, true) => Verdict::Healthy,
+        (true, false) => Verdict::Degraded,
+        (false, _) => Verdict::Impaired,
+    };
+    reasons.append(&mut minor);
+    Ok(as_json(&Health { verdict, reasons }))
+}

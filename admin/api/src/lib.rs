@@ -1,0 +1,124 @@
+//! Admin HTTP: health, metrics and status, the admin API and the web console. It is served before
+//! anything else: a node may wait long for others, and must say so.
+//!
+//! ```text
+//! connection ─► routes ─► browser ─► login ─► status, topics, records, groups, mqtt, users, …
+//! (time, size)  (table)   (403)      (401, 403)
+//! ```
+//!
+//! Every request passes [`dispatch::respond`], which checks the caller before it calls a handler or
+//! reads a body. [`api`] holds the JSON bodies, which the command line shares. `openapi.yaml` describes
+//! the routes, and a test compares it with them.
+
+#![expect(missing_docs, reason = "openapi.yaml describes the keys of the bodies")]
+
+mod acls;
+pub mod api;
+pub mod backup;
+mod bans;
+mod body;
+mod browser;
+mod call;
+mod changes;
+pub mod cluster;
+mod cluster_status;
+mod connection;
+mod console;
+pub mod debug;
+mod dispatch;
+mod groups;
+pub mod health;
+pub mod links;
+mod login;
+pub mod mqtt;
+mod openmetrics;
+pub mod query;
+mod quotas;
+mod records;
+mod reply;
+mod routes;
+mod status;
+pub mod tier;
+mod tokens;
+mod topics;
+pub mod user_test;
+mod users;
+
+use std::sync::{Arc, OnceLock};
+
+use mainstem_broker::{
+    Core, Operator,
+    security::{Quotas, Security},
+};
+use mainstem_config::Config;
+use mainstem_log::Log;
+use mainstem_metadata::Metadata;
+use mainstem_peers::Peers;
+use mainstem_process::{addresses::Addresses, metrics::ProcessMetrics};
+use parking_lot::Mutex;
+use prometheus::Registry;
+
+use self::{reply::Rejection, tokens::Tokens};
+
+pub use self::connection::handler;
+
+/// What the routes look at.
+pub struct Admin {
+    registry: Registry,
+    /// The step that the node's start has reached.
+    step: Mutex<&'static str>,
+    node: OnceLock<Started>,
+    tokens: Tokens,
+    bodies: body::Budgets,
+}
+
+/// A node that has started.
+pub struct Started {
+    pub config: Arc<Config>,
+    pub addresses: Addresses,
+    pub core: Arc<Core>,
+    pub log: Log,
+    pub metadata: Metadata,
+    /// `None` on a node that is configured to be alone.
+    pub peers: Option<Peers>,
+    pub process: ProcessMetrics,
+    pub security: Option<Security>,
+    /// `None` on a node that is not a broker.
+    pub quotas: Option<Quotas>,
+    /// `None` on a node that is not a broker.
+    pub broker: Option<mainstem_broker::Broker>,
+    /// `None` on a node that is not a broker.
+    pub operator: Option<Operator>,
+    /// `None` on a node that is not a broker.
+    pub links: Option<mainstem_links::Links>,
+}
+
+// === impl Admin ===
+
+impl Admin {
+    pub fn new(registry: Registry) -> Self {
+        Self {
+            registry,
+            step: Mutex::new("opening listeners"),
+            node: OnceLock::new(),
+            tokens: Tokens::default(),
+            bodies: body::Budgets::new(),
+        }
+    }
+
+    /// Records the step of the start, for callers that ask why the node is not ready.
+    pub fn starts(&self, step: &'static str) {
+        *self.step.lock() = step;
+    }
+
+    /// From now on every route is served.
+    pub fn started(&self, node: Started) {
+        // A node starts once.
+        let _ = self.node.set(node);
+    }
+
+    fn node(&self) -> Result<&Started, Rejection> {
+        let starting = || Rejection::Starting(*self.step.lock());
+        self.node.get().ok_or_else(starting)
+    }
+}

@@ -1,0 +1,93 @@
+//! The handlers under `/links`, and their bodies.
+
+use mainstem_links::{AddOptions, LinkSpec, Links};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::{
+    call::{BODY_BYTES_MAX, Call},
+    reply::{Rejection, Reply, as_json},
+};
+
+/// The body of `/links/add`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AddLink {
+    pub name: String,
+    pub options: LinkSpec,
+    #[serde(default)]
+    pub paused: bool,
+    /// Whether the connection is tried first; by default it is.
+    pub check: Option<bool>,
+}
+
+/// The body of `/links/alter`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AlterLink {
+    pub name: String,
+    /// Those that change; null stands for the default.
+    pub options: Map<String, Value>,
+    pub check: Option<bool>,
+}
+
+/// The body or query of the other routes of one link.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LinkName {
+    pub name: String,
+}
+
+fn links(call: &Call) -> Result<Links, Rejection> {
+    let links = call.admin().node()?.links.clone();
+    links.ok_or(Rejection::NotBroker)
+}
+
+pub(super) async fn list(call: Call) -> Reply {
+    let links = links(&call)?;
+    Ok(as_json(&links.list().await))
+}
+
+pub(super) async fn show(call: Call) -> Reply {
+    let (links, LinkName { name }) = (links(&call)?, call.query()?);
+    Ok(as_json(&links.show(&name).await?))
+}
+
+pub(super) async fn add(mut call: Call) -> Reply {
+    let links = links(&call)?;
+    let body: AddLink = call.json(BODY_BYTES_MAX).await?;
+    let options = AddOptions {
+        paused: body.paused,
+        check: body.check.unwrap_or(true),
+    };
+    let added = links.add(&call.caller, &body.name, body.options, options);
+    Ok(as_json(&added.await?))
+}
+
+pub(super) async fn alter(mut call: Call) -> Reply {
+    let links = links(&call)?;
+    let body: AlterLink = call.json(BODY_BYTES_MAX).await?;
+    let check = body.check.unwrap_or(true);
+    let altered = links.alter(&call.caller, &body.name, body.options, check);
+    Ok(as_json(&altered.await?))
+}
+
+pub(super) async fn set_paused(mut call: Call, paused: bool) -> Reply {
+    let links = links(&call)?;
+    let LinkName { name } = call.json(BODY_BYTES_MAX).await?;
+    let changed = links.set_paused(&call.caller, &name, paused);
+    Ok(as_json(&changed.await?))
+}
+
+pub(super) async fn skip(mut call: Call) -> Reply {
+    let links = links(&call)?;
+    let LinkName { name } = call.json(BODY_BYTES_MAX).await?;
+    Ok(as_json(&links.skip(&call.caller, &name).await?))
+}
+
+pub(super) async fn remove(mut call: Call) -> Reply {
+    let links = links(&call)?;
+    let body: LinkName = call.json(BODY_BYTES_MAX).await?;
+    links.remove(&call.caller, &body.name).await?;
+    Ok(as_json(&body))
+}

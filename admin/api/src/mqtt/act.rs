@@ -1,0 +1,50 @@
+//! The routes that kick, delete, publish, and start or stop a trace.
+
+use mainstem_broker::mqtt_api::TRACE_SECONDS_DEFAULT;
+
+use super::requests::{OfClient, OfTopic, OfTrace, StartTrace};
+use crate::{
+    call::{BODY_BYTES_MAX, Call},
+    reply::{Reply, as_json},
+};
+
+pub(crate) async fn kick(mut call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    let OfClient { client_id } = call.json(BODY_BYTES_MAX).await?;
+    Ok(as_json(&mqtt.admin().kick(&call.caller, &client_id).await?))
+}
+
+pub(crate) async fn delete_session(mut call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    let OfClient { client_id } = call.json(BODY_BYTES_MAX).await?;
+    let ended = mqtt.admin().delete_session(&call.caller, &client_id);
+    Ok(as_json(&ended.await?))
+}
+
+pub(crate) async fn delete_retained(mut call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    let OfTopic { topic } = call.json(BODY_BYTES_MAX).await?;
+    mqtt.admin().delete_retained(&call.caller, &topic).await?;
+    Ok(as_json(&OfTopic { topic }))
+}
+
+pub(crate) async fn publish(mut call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    let message = call.published(1).await?;
+    Ok(as_json(&mqtt.admin().publish(&call.caller, message).await?))
+}
+
+pub(crate) async fn start_trace(mut call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    let StartTrace { client_id, seconds } = call.json(BODY_BYTES_MAX).await?;
+    let seconds = seconds.unwrap_or(TRACE_SECONDS_DEFAULT);
+    let trace = mqtt.admin().start_trace(&call.caller, &client_id, seconds);
+    Ok(as_json(&trace.await?))
+}
+
+pub(crate) async fn stop_trace(mut call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    let trace: OfTrace = call.json(BODY_BYTES_MAX).await?;
+    mqtt.admin().stop_trace(&trace.id).await?;
+    Ok(as_json(&trace))
+}

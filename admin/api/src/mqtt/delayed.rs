@@ -1,0 +1,42 @@
+//! The routes that list and cancel delayed messages.
+
+use mainstem_broker::mqtt_api::Error;
+use serde::{Deserialize, Serialize};
+
+use super::requests::RetainedQuery;
+use crate::{
+    call::{BODY_BYTES_MAX, Call},
+    query::paging,
+    reply::{Reply, as_json},
+};
+
+/// The body of `/mqtt/delayed/cancel`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct CancelDelayed {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub filter: Option<String>,
+}
+
+pub(crate) async fn list(mut call: Call) -> Reply {
+    let query: RetainedQuery = call.parameters().await?;
+    let (mqtt, paging) = (call.mqtt()?, paging(query.limit, query.cursor)?);
+    let page = mqtt
+        .admin()
+        .delayed(&call.caller, query.filter.as_deref(), &paging);
+    Ok(as_json(&page.await?))
+}
+
+pub(crate) async fn cancel(mut call: Call) -> Reply {
+    let mqtt = call.mqtt()?;
+    let CancelDelayed { id, filter } = call.json(BODY_BYTES_MAX).await?;
+    let (admin, caller) = (mqtt.admin(), &call.caller);
+    let done = match (id, filter) {
+        (Some(id), None) => admin.cancel_delayed(caller, &id).await,
+        (None, Some(filter)) => admin.cancel_delayed_matching(caller, &filter).await,
+        _ => Err(Error::Invalid("give either `id` or `filter`".to_owned())),
+    };
+    Ok(as_json(&done?))
+}

@@ -1,0 +1,105 @@
+//! The routes that describe one device.
+
+use mainstem_broker::{
+    Principal,
+    mqtt_api::Device,
+    security::{AclFilter, Security},
+};
+use serde::{Deserialize, Serialize};
+
+use super::requests::{OfClient, PresenceQuery};
+use crate::{
+    api::Rule,
+    call::Call,
+    reply::{Reply, as_json},
+};
+
+/// The ACLs that are listed.
+const ACLS_LISTED_MAX: usize = 200;
+
+/// The body of `GET /mqtt/device`.
+#[derive(Serialize, Deserialize)]
+pub struct Described {
+    pub client_id: String,
+    #[serde(flatten)]
+    pub device: Device,
+    /// `None` without security, without a session, or while the node has not loaded the users.
+    pub rights: Option<Rights>,
+    /// Whether the cluster has `mqtt.presence`, so that `/mqtt/presence` may have a record.
+    #[serde(default)]
+    pub has_presence: bool,
+}
+
+/// What binds the user of a session.
+#[derive(Serialize, Deserialize)]
+pub struct Rights {
+    pub principal: String,
+    /// No ACL binds a super user.
+    pub super_user: bool,
+    /// Whether `mqtt.allow.without.acl` allows what no ACL denies.
+    pub allow_without_acl: bool,
+    pub roles: Vec<String>,
+    /// The number of the ACLs of the user, its roles and `User:*`.
+    pub acl_count: usize,
+    /// The first of them, in this order.
+    pub acls: Vec<Rule>,
+}
+
+fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Option<Rights> {
+    let named = |name: &str| Principal(format!("User:{name}").into());
+    let user = device.session.as_ref()?.user.as_deref();
+    let principal = user.map_or_else(Principal::anonymous, named);
+    let authorizer = security.authorizer();
+    let mut roles = match device.by_service {
+        true => Vec::new(),
+        false => security.users().roles(principal.name()),
+    };
+    roles.extend(device.login_rights.iter().flat_map(|it| it.roles.clone()));
+    roles.sort_unstable();
+    roles.dedup();
+    let super_user = authorizer.is_super_user(&principal);
+    let of_roles = roles.iter().map(|role| format!("Role:{role}"));
+    let holders = std::iter::once(principal.to_string()).chain(of_roles);
+    let holders = holders.chain(["User:*".to_owned()]).filter(|_| !super_user);
+    let acls = holders.flat_map(|holder| {
+        authorizer.acls(&AclFilter {
+            principal: Some(holder),
+            ..AclFilter::default()
+        })
+    });
+    let acls: Vec<_> = acls.collect();
+    let listed = acls.iter().take(ACLS_LISTED_MAX);
+    Some(Rights {
+        principal: principal.to_string(),
+        super_user,
+        allow_without_acl,
+        roles,
+        acl_count: acls.len(),
+        acls: listed.map(|acl| Rule::from(&**acl)).collect(),
+    })
+}
+
+pub(crate) async fn show(mut call: Call) -> Reply {
+    let OfClient { client_id } = call.parameters().await?;
+    let mqtt = call.mqtt()?;
+    let device = mqtt.admin().device(&call.caller, &client_id).await?;
+    let node = call.admin().node()?;
+    let is_open = node.config.security.mqtt_allow_without_acl;
+    // Without the users, their roles would not count.
+    let security = node.security.as_ref();
+    let security = security.filter(|it| it.users().check_held().is_ok());
+    let rights = security.and_then(|security| rights(security, &device, is_open));
+    Ok(as_json(&Described {
+        client_id,
+        device,
+        rights,
+        has_presence: node.metadata.image().presence_topic().is_some(),
+    }))
+}
+
+pub(crate) async fn presence(mut call: Call) -> Reply {
+    let PresenceQuery { client } = call.parameters().await?;
+    let mqtt = call.mqtt()?;
+    let record = mqtt.admin().presence(&call.caller, &client).await?;
+    Ok(as_json(&record))
+}

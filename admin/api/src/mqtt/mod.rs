@@ -1,0 +1,8 @@
+//! The routes under `/mqtt`. Each module has the handlers of one resource.
+
+pub(super) mod act;
+pub mod delayed;
+pub mod device;
+pub(super) mod inspect;
+pub mod requests;
+pub mod routes;

@@ -1,0 +1,104 @@
+//! Query strings (`application/x-www-form-urlencoded`), to and from structs of text fields.
+
+use std::{fmt::Display, str::FromStr};
+
+use mainstem_broker::mqtt_api::{PAGE_ITEMS_DEFAULT, Paging};
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, Error as _},
+};
+use serde_json::{Map, Value};
+
+use super::reply::Rejection;
+
+/// The parameters of a listing with a search.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SearchQuery {
+    #[serde(default)]
+    pub(super) search: String,
+    pub(super) limit: Option<String>,
+    pub(super) cursor: Option<String>,
+}
+
+/// The value of the parameter `name`, if it is given.
+pub(super) fn parsed<T>(name: &str, text: Option<String>) -> Result<Option<T>, Rejection>
+where
+    T: FromStr<Err: Display>,
+{
+    let value = text.map(|text| text.parse()).transpose();
+    value.map_err(|error| Rejection::Invalid(format!("invalid {name}: {error}")))
+}
+
+pub(super) fn paging(limit: Option<String>, cursor: Option<String>) -> Result<Paging, Rejection> {
+    let limit = parsed("limit", limit)?.unwrap_or(PAGE_ITEMS_DEFAULT);
+    Ok(Paging { cursor, limit })
+}
+
+/// The fields that are set, as `name=value&…`.
+pub fn encode(parameters: &impl Serialize) -> Result<String, serde_json::Error> {
+    let fields = serde_json::to_value(parameters)?;
+    let fields = fields.as_object().into_iter().flatten();
+    let pairs = fields.filter_map(|(name, value)| {
+        let escaped: String = value.as_str()?.bytes().map(escape).collect();
+        Some(format!("{name}={escaped}"))
+    });
+    Ok(pairs.collect::<Vec<_>>().join("&"))
+}
+
+pub(super) fn decode<T: DeserializeOwned>(query: &str) -> Result<T, serde_json::Error> {
+    let mut fields = Map::new();
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        let invalid = |what| serde_json::Error::custom(format!("`{name}` {what}"));
+        let value = unescape(value).ok_or_else(|| invalid("is not percent-encoded UTF-8"))?;
+        if fields.insert(name.to_owned(), value.into()).is_some() {
+            return Err(invalid("is given twice"));
+        }
+    }
+    serde_json::from_value(Value::Object(fields))
+}
+
+fn escape(byte: u8) -> String {
+    match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
+    }
+}
+
+fn unescape(text: &str) -> Option<String> {
+    let mut bytes = text.bytes();
+    let mut plain = Vec::with_capacity(text.len());
+    while let Some(byte) = bytes.next() {
+        let mut digit = || char::from(bytes.next()?).to_digit(16);
+        plain.push(match byte {
+            b'%' => u8::try_from(digit()? * 16 + digit()?).ok()?,
+            b'+' => b' ',
+            other => other,
+        });
+    }
+    String::from_utf8(plain).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn any_text_survives_a_round_trip() {
+        let name = "a b+c&d=e%2F/#?\n\u{202e}ü";
+        let query = encode(&json!({ "name": name, "unset": null })).expect("encoded");
+        assert!(query.bytes().all(|byte| byte.is_ascii_graphic()), "{query}");
+        let decoded: Value = decode(&query).expect("decoded");
+        assert_eq!(decoded, json!({ "name": name }));
+    }
+
+    #[test]
+    fn malformed_queries_are_rejected() {
+        for query in ["a=%", "a=%4", "a=%zz", "a=%ff", "a=1&a=2"] {
+            assert!(decode::<Value>(query).is_err(), "{query}");
+        }
+    }
+}

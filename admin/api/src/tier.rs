@@ -1,0 +1,43 @@
+//! The routes under `/tier`.
+
+use std::collections::BTreeSet;
+
+use mainstem_broker::{force_restore, restore_status, start_restore, tier_status};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    call::{BODY_BYTES_MAX, Call},
+    reply::{Rejection, Reply, as_json},
+};
+
+/// The body of `/tier/restore`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StartRestore {
+    /// Empty for all.
+    #[serde(default)]
+    pub topics: BTreeSet<String>,
+    /// Whether the store is taken over without watching for an owner that still runs. It is left out
+    /// while false, because a node of release 0.2.0 rejects it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
+}
+
+pub(super) fn status(call: &Call) -> Reply {
+    let image = call.admin().node()?.core.image();
+    Ok(as_json(&tier_status(&image)))
+}
+
+pub(super) async fn restore(mut call: Call) -> Reply {
+    let StartRestore { topics, force } = call.json(BODY_BYTES_MAX).await?;
+    let node = call.admin().node()?;
+    let start = if force { force_restore } else { start_restore };
+    let status = start(&node.core, node.security.clone(), &call.caller, topics)?;
+    Ok(as_json(&status))
+}
+
+pub(super) fn restoring(call: &Call) -> Reply {
+    let status = restore_status(&call.admin().node()?.core);
+    let none = || Rejection::NotFound("no restore has run since this node started".to_owned());
+    Ok(as_json(&status.ok_or_else(none)?))
+}

@@ -1,0 +1,84 @@
+//! `POST /users/test`: what a login with a password would get.
+
+use mainstem_broker::{
+    Caller, Protocol,
+    mqtt_api::ShownRights,
+    security::{LoginError, LoginTest},
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    call::{BODY_BYTES_MAX, Call},
+    reply::{Reply, as_json},
+};
+
+/// The request. It holds a password, so it is not `Debug`.
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct TestUser {
+    pub name: String,
+    pub password: String,
+    /// Absent: the user's name.
+    pub client_id: Option<String>,
+    /// Whether it is a login by SASL PLAIN, and not by MQTT.
+    #[serde(default)]
+    pub kafka: bool,
+}
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum TestResult {
+    Allowed,
+    Denied,
+    Unavailable,
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct UserTested {
+    pub result: TestResult,
+    /// Whether the login service was asked.
+    pub by_service: bool,
+    /// Why it is not allowed.
+    pub reason: Option<String>,
+    pub expires_at_ms: Option<i64>,
+    /// `None` if the login brings none.
+    pub rights: Option<ShownRights>,
+}
+
+pub(super) async fn test(mut call: Call) -> Reply {
+    let security = call.security()?;
+    let body: TestUser = call.json(BODY_BYTES_MAX).await?;
+    security.users().check_held()?;
+    call.audit("test-user", &body.name);
+    let protocol = match body.kafka {
+        true => Protocol::Kafka,
+        false => Protocol::Mqtt,
+    };
+    let client_id = body.client_id.as_ref().unwrap_or(&body.name);
+    let mut caller = Caller::anonymous(protocol, call.caller.address, client_id);
+    let (authenticator, password) = (security.authenticator(), body.password.as_bytes());
+    let LoginTest {
+        is_of_service,
+        outcome,
+    } = authenticator.test(&caller, &body.name, password).await;
+    let outcome = outcome.and_then(|login| {
+        login.apply(&mut caller);
+        match security.bans().is_banned(&caller) {
+            true => Err((LoginError::Banned, LoginError::Banned.to_string())),
+            false => Ok(login),
+        }
+    });
+    let login = outcome.as_ref().ok();
+    let rights = login.and_then(|login| login.rights.as_deref());
+    Ok(as_json(&UserTested {
+        result: match &outcome {
+            Ok(_) => TestResult::Allowed,
+            Err((LoginError::BadCredentials | LoginError::Banned, _)) => TestResult::Denied,
+            Err((LoginError::Busy | LoginError::Unavailable, _)) => TestResult::Unavailable,
+        },
+        by_service: is_of_service,
+        reason: outcome.as_ref().err().map(|(_, reason)| reason.clone()),
+        expires_at_ms: login.and_then(|login| login.expires_at_ms),
+        rights: rights.filter(|it| it.has_any()).map(ShownRights::from),
+    }))
+}

@@ -1,0 +1,276 @@
+//! `mainstem import mosquitto`: a directory from which a node starts in a Mosquitto's place.
+//!
+//! All of Mosquitto's files are read first. A node without listeners then stores their content in the new
+//! data directory, and stops. The configuration gets its name last, so that no node starts on half an import.
+
+mod bridges;
+mod conf;
+mod listeners;
+mod options;
+mod settings;
+mod source;
+mod store;
+
+use std::{
+    fmt::Display,
+    fs::{self, OpenOptions},
+    io::{self, Write as _},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use clap::{Args, Subcommand};
+use mainstem_broker::{Broker, security::generate_password};
+use mainstem_config::{Config, Sources};
+use mainstem_env::{BoxFuture, Env, Scheduler, SchedulerOptions};
+use mainstem_links::Links;
+use mainstem_mosquitto::Version;
+use mainstem_process::{
+    BLOCKED_THREADS_WAIT_MAX, escape,
+    settings::{load, path},
+};
+
+use self::{bridges::Bridges, conf::Conf, settings::Settings, source::Source};
+
+/// Not `admin`, which is often a user of Mosquitto or the name in a certificate.
+const SUPER_USER: &str = "mainstem-admin";
+const CONFIG: &str = "mainstem.toml";
+const UNFINISHED_CONFIG: &str = "unfinished.toml";
+const PASSWORD: &str = "admin.password";
+const DATA: &str = "data";
+const LINK_SECRETS: &str = "link-secrets";
+/// The number of losses that an error lists.
+const LOSSES_SHOWN_MAX: usize = 20;
+
+/// The brokers from which a node can be imported.
+#[derive(Debug, Subcommand)]
+pub enum ImportCommand {
+    /// Create a node's configuration and data from those of a stopped Mosquitto.
+    ///
+    /// Carries over listeners, certificates, limits, users, ACLs, bridges, retained messages and
+    /// persistent sessions, and lists what it could not. Changes nothing of Mosquitto's.
+    ///
+    /// Exit codes: 0 success, 1 nothing was written, 2 usage error.
+    Mosquitto(MosquittoArguments),
+}
+
+/// The arguments of `mainstem import mosquitto`.
+#[derive(Debug, Args)]
+pub struct MosquittoArguments {
+    /// Mosquitto's configuration file. Relative paths in it start at the working directory.
+    #[arg(value_parser = path())]
+    conf: PathBuf,
+    /// The directory for the node's configuration and data. It must be empty or missing.
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    out: PathBuf,
+    /// The Kafka topic of the route for `#`, which keeps all MQTT topics in one order.
+    #[arg(long, value_name = "TOPIC", default_value = "mqtt")]
+    route_topic: String,
+    /// Add no route: the first level of each MQTT topic names its Kafka topic.
+    #[arg(long, conflicts_with = "route_topic")]
+    no_route: bool,
+    /// Import even if messages are lost that Mosquitto would have delivered. The report lists them.
+    #[arg(long)]
+    allow_message_loss: bool,
+    /// The version of Mosquitto, which decides what `%u` and `%c` mean in the rules of dynamic security.
+    /// Unless it is given or the files show it, those rules grant only what both versions grant.
+    #[arg(long, value_name = "VERSION")]
+    mosquitto_version: Option<Version>,
+}
+
+/// Why nothing was written, in one or more lines.
+pub struct Failure(pub String);
+
+/// A node without clients, in which an import stores what it has read.
+pub struct ImportNode {
+    /// The node's broker, or `None` if the node only votes on metadata.
+    pub broker: Option<Broker>,
+    /// The node's links, or `None` as `broker`.
+    pub links: Option<Links>,
+    /// Stops the node when it is awaited, and then releases its data directory.
+    pub drain: BoxFuture<'static, Result<(), String>>,
+}
+
+/// Starts the node of a configuration. The binary provides this function, since it wires a node.
+pub type StartNode = fn(Env, Config) -> BoxFuture<'static, Result<ImportNode, Failure>>;
+
+/// Runs the import, and prints its report or the reason why nothing was written.
+pub fn run(command: &ImportCommand, start_node: StartNode) -> ExitCode {
+    let ImportCommand::Mosquitto(arguments) = command;
+    match import(arguments, start_node) {
+        Ok(report) => {
+            for line in report {
+                // A closed standard output is no failure.
+                let _ = writeln!(io::stdout(), "{}", escape::line(&line));
+            }
+            ExitCode::SUCCESS
+        }
+        Err(Failure(reason)) => {
+            for line in reason.lines().chain(["nothing was written"]) {
+                eprintln!("mainstem: {}", escape::line(line));
+            }
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Returns the lines of the report.
+fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Vec<String>, Failure> {
+    let conf = Conf::read(&arguments.conf)?;
+    let source = Source::read(&conf, arguments.mosquitto_version)?;
+    let dir = std::path::absolute(&arguments.out).map_err(at(&arguments.out))?;
+    let mut settings = Settings::of(&conf, &source, &dir)?;
+    let bridges = Bridges::of(&conf, settings.has_security)?;
+    if !bridges.links.is_empty() {
+        settings.set_path("mainstem.link.secrets.dir", &dir.join(LINK_SECRETS))?;
+    }
+    let is_new = !dir.exists();
+    fs::create_dir_all(&dir).map_err(at(&dir))?;
+    if fs::read_dir(&dir).map_err(at(&dir))?.next().is_some() {
+        return Err(at(&dir)("the directory is not empty"));
+    }
+    // Of two imports into one directory, only one gets past this.
+    create(&dir.join(UNFINISHED_CONFIG), 0o644, b"")?;
+    let stored =
+        write(&dir, &settings, &source, &bridges, arguments, start_node).inspect_err(|_| {
+            // The first error is the one to report.
+            let _ = fs::remove_dir_all(dir.join(DATA));
+            let _ = fs::remove_dir_all(dir.join(LINK_SECRETS));
+            for name in [CONFIG, PASSWORD, UNFINISHED_CONFIG] {
+                let _ = fs::remove_file(dir.join(name));
+            }
+            if is_new {
+                let _ = fs::remove_dir(&dir);
+            }
+        })?;
+    let mut report = vec![format!(
+        "Imported into {}: {} users, {} ACLs, {} retained messages, {} sessions, {} queued messages",
+        dir.display(),
+        source.users.len(),
+        source.acls.len(),
+        stored.retained,
+        stored.sessions,
+        stored.queued,
+    )];
+    let notes = [
+        conf.left_out(),
+        settings.notes,
+        source.notes,
+        bridges.notes,
+        stored.notes,
+    ]
+    .concat();
+    if !notes.is_empty() {
+        report.push("Not carried over, or not exactly:".to_owned());
+        report.extend(notes.iter().map(|note| format!("  {note}")));
+    }
+    if !stored.lost.is_empty() {
+        report.push("Lost, although Mosquitto would have delivered them:".to_owned());
+        report.extend(stored.lost.iter().map(|loss| format!("  {loss}")));
+    }
+    if settings.has_security {
+        let file = dir.join(PASSWORD);
+        let file = file.display();
+        report.push(format!(
+            "The password of the super user {SUPER_USER} is in {file}"
+        ));
+    }
+    let config = dir.join(CONFIG);
+    report.push(format!(
+        "Start the node: mainstem serve --config {}",
+        config.display()
+    ));
+    let paused = bridges.links.iter().map(|(name, _)| name);
+    report.extend(paused.map(|name| format!("Then start its link: mainstem link resume {name}")));
+    Ok(report)
+}
+
+fn write(
+    dir: &Path,
+    settings: &Settings,
+    source: &Source,
+    bridges: &Bridges,
+    arguments: &MosquittoArguments,
+    start_node: StartNode,
+) -> Result<store::Stored, Failure> {
+    let route = (!arguments.no_route).then_some(arguments.route_topic.as_str());
+    let unfinished = dir.join(UNFINISHED_CONFIG);
+    let written = fs::write(&unfinished, settings.toml());
+    let synced = written.and_then(|()| fs::File::open(&unfinished)?.sync_all());
+    synced.map_err(at(&unfinished))?;
+    if settings.has_security {
+        let password = generate_password(&*Env::real().random);
+        create(
+            &dir.join(PASSWORD),
+            0o600,
+            format!("{password}\n").as_bytes(),
+        )?;
+    }
+    bridges.write_secrets(&dir.join(LINK_SECRETS))?;
+    let loaded = load(Some(&unfinished), Sources::default());
+    let config = loaded.config.map_err(|errors| {
+        let lines: Vec<_> = errors.0.iter().map(ToString::to_string).collect();
+        Failure(lines.join("\n"))
+    })?;
+    let scheduler = Scheduler::start(SchedulerOptions::new(std::thread::available_parallelism()?))?;
+    let env = scheduler.env();
+    let stored = scheduler.block_on(Box::pin(async {
+        let node = start_node(env.clone(), config).await?;
+        let stored = store::store(&env, &node, source, bridges, route).await;
+        let drained = node.drain.await;
+        let stored = stored?;
+        drained.map_err(Failure)?;
+        Ok::<_, Failure>(stored)
+    }));
+    scheduler.shut_down(BLOCKED_THREADS_WAIT_MAX);
+    let stored = stored?;
+    if !stored.lost.is_empty() && !arguments.allow_message_loss {
+        let shown = &stored.lost[..stored.lost.len().min(LOSSES_SHOWN_MAX)];
+        return Err(Failure(format!(
+            "{}\nMosquitto would have delivered these messages: to import without them and list \
+             them all, add --allow-message-loss",
+            shown.join("\n")
+        )));
+    }
+    fs::rename(&unfinished, dir.join(CONFIG)).map_err(at(dir))?;
+    let synced = fs::File::open(dir).and_then(|dir| dir.sync_all());
+    synced.map_err(at(dir))?;
+    Ok(stored)
+}
+
+fn create(path: &Path, mode: u32, content: &[u8]) -> Result<(), Failure> {
+    let mut options = OpenOptions::new();
+    let options = options.write(true).create_new(true).mode(mode);
+    let mut file = options.open(path).map_err(at(path))?;
+    let written = file.write_all(content);
+    written.and_then(|()| file.sync_all()).map_err(at(path))
+}
+
+/// Names the file in each line of an error.
+fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> Failure {
+    move |error| {
+        let error = error.to_string();
+        let lines = error.lines();
+        let lines: Vec<_> = lines
+            .map(|it| format!("{}: {it}", path.display()))
+            .collect();
+        Failure(lines.join("\n"))
+    }
+}
+
+/// The content of a regular file. A device or a pipe might never end.
+fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+    match fs::metadata(path).map_err(at(path))?.is_file() {
+        true => fs::read(path).map_err(at(path)),
+        false => Err(at(path)("not a regular file")),
+    }
+}
+
+// === impl Failure ===
+
+impl<E: std::error::Error> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self(error.to_string())
+    }
+}

@@ -1,0 +1,451 @@
+//! Stores users, rules, the route, messages and sessions in a new node that has no clients.
+//!
+//! Messages come before sessions, so no subscription matches them, and each session then adopts its own
+//! queue. The QoS 2 publishes that Mosquitto has not passed on come last, and reach every subscriber.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{Ipv4Addr, SocketAddr},
+    time::Duration,
+};
+
+use mainstem_broker::{
+    Broker, Caller, ConnectError, ConnectRequest, Disconnect, Location, NewRoute, Principal,
+    Protocol, Publish, PublishError, QoS, Queued, Rejection, Sender, Session,
+    security::{AdminError, ImportedUser, NewPassword, Security, Subject},
+};
+use mainstem_env::Env;
+use mainstem_links::AddOptions;
+use mainstem_mosquitto::{Database, Exchange, SavedMessage, SavedSession, Stage};
+
+use super::{Failure, ImportNode, SUPER_USER, bridges::Bridges, source::Source};
+
+/// How long the node may take to become ready, or to apply the users.
+const WAIT_MAX: Duration = Duration::from_secs(120);
+const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(10);
+/// Messages that are appended before the first is waited for.
+const APPENDS_AT_ONCE: usize = 256;
+/// Filters that are stored together.
+const FILTERS_AT_ONCE: usize = 100;
+const LEAVE: Disconnect = Disconnect {
+    publish_will: false,
+    session_expiry_s: None,
+};
+
+/// What was stored of the database.
+#[derive(Default)]
+pub(super) struct Stored {
+    pub(super) retained: usize,
+    pub(super) sessions: usize,
+    pub(super) queued: usize,
+    pub(super) notes: Vec<String>,
+    /// Messages that Mosquitto would deliver, and the node will not.
+    pub(super) lost: Vec<String>,
+}
+
+struct Importer<'a> {
+    broker: &'a Broker,
+    source: &'a Source,
+    database: &'a Database,
+    /// The time against which everything expires, in seconds since the Unix epoch.
+    now_s: i64,
+    stored: Stored,
+}
+
+pub(super) async fn store(
+    env: &Env,
+    node: &ImportNode,
+    source: &Source,
+    bridges: &Bridges,
+    route: Option<&str>,
+) -> Result<Stored, Failure> {
+    let no_broker = || Failure("the node is no broker".to_owned());
+    let broker = node.broker.as_ref().ok_or_else(no_broker)?;
+    until(env, || broker.readiness().is_empty()).await?;
+    let admin = caller(broker, Protocol::Admin, SUPER_USER, "import");
+    if let Some(security) = broker.security() {
+        store_security(security, &admin, source)
+            .await
+            .map_err(rejected)?;
+        let is_known = |name: &String| security.users().id_of(name).is_some();
+        until(env, || source.users.keys().all(is_known)).await?;
+    }
+    if let Some(topic) = route {
+        let route = NewRoute {
+            filter: "#".to_owned(),
+            topic: topic.to_owned(),
+            key: None,
+            partitions: Some(1),
+            from_now: false,
+        };
+        let routes = broker.mqtt().routes();
+        routes.add(&admin, &route).await.map_err(rejected)?;
+    }
+    let mut importer = Importer {
+        broker,
+        source,
+        database: &source.database,
+        now_s: env.wall_ms() / 1000,
+        stored: Stored::default(),
+    };
+    importer.stored.lost.clone_from(&source.lost);
+    importer.run(source.checks_retained).await?;
+    // Last, so that they send no imported message again. Paused, so that the import connects nowhere.
+    let options = AddOptions {
+        paused: true,
+        check: false,
+    };
+    for (name, spec) in &bridges.links {
+        let links = node.links.as_ref().ok_or_else(no_broker)?;
+        links.add(&admin, name, spec.clone(), options).await?;
+    }
+    Ok(importer.stored)
+}
+
+fn rejected(error: AdminError) -> Failure {
+    Failure(error.message)
+}
+
+async fn until(env: &Env, is_done: impl Fn() -> bool) -> Result<(), Failure> {
+    let deadline = env.now() + WAIT_MAX;
+    while !is_done() {
+        if env.now() > deadline {
+            return Err(Failure("the new node did not become ready".to_owned()));
+        }
+        env.sleep(LOOK_AGAIN_AFTER).await;
+    }
+    Ok(())
+}
+
+/// `user` is empty for an anonymous client. Without security every client is one.
+fn caller(broker: &Broker, protocol: Protocol, user: &str, client_id: &str) -> Caller {
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let mut caller = Caller::anonymous(protocol, address, client_id);
+    if broker.security().is_some() && !user.is_empty() {
+        caller.principal = Principal::user(user);
+    }
+    caller
+}
+
+async fn store_security(
+    security: &Security,
+    admin: &Caller,
+    source: &Source,
+) -> Result<(), AdminError> {
+    let users = security.users();
+    let hashed = source.users.values().filter_map(|user| {
+        let (name, hash) = (user.name.clone(), user.hash.clone()?);
+        Some(ImportedUser { name, hash })
+    });
+    let hashed: Vec<_> = hashed.collect();
+    if !hashed.is_empty() {
+        users.import(admin, hashed).await?;
+    }
+    for user in source.users.values() {
+        let roles = user.roles.clone();
+        if user.hash.is_none() {
+            users
+                .add(admin, &user.name, NewPassword::None, roles)
+                .await?;
+        } else if !roles.is_empty() {
+            users.set_roles(admin, &user.name, roles).await?;
+        }
+    }
+    if !source.acls.is_empty() {
+        let acls = source.acls.iter().cloned().collect();
+        security.authorizer().create_acls(admin, acls).await?;
+    }
+    Ok(())
+}
+
+// === impl Importer ===
+
+impl Importer<'_> {
+    async fn run(&mut self, checks_retained: bool) -> Result<(), Failure> {
+        let database = self.database;
+        let mut sessions: Vec<_> = database.sessions.iter().collect();
+        sessions.retain(|(_, session)| self.session_expiry_s(session) > 0);
+        let is_live = |id: &u64| self.remaining_s(database.messages[id].expires_s) != Some(0);
+        let retained: BTreeSet<u64> = database.retained.iter().copied().filter(is_live).collect();
+        let exchanges = sessions.iter().flat_map(|(_, session)| &session.exchanges);
+        // An expired message of QoS 2 may be at the client, which then waits for PUBREL.
+        let queued = exchanges.filter(|it| match it.qos {
+            _ if it.stage == Stage::Inbound => false,
+            QoS::AtMostOnce => false,
+            QoS::AtLeastOnce => is_live(&it.message),
+            QoS::ExactlyOnce => true,
+        });
+        let queued: BTreeSet<u64> = queued.map(|it| it.message).collect();
+        let locations = self.append(queued, false, false).await?;
+        if locations.values().any(Option::is_none) {
+            return Err(Failure("a queued message has no offset".to_owned()));
+        }
+        self.stored.retained = self.append(retained, true, checks_retained).await?.len();
+        let mut subscribed = Vec::new();
+        for (client_id, saved) in sessions {
+            if let Some(session) = self.connect(client_id, saved).await? {
+                self.subscribe(&session, saved).await?;
+                session.disconnect(LEAVE).await;
+                self.stored.sessions += 1;
+                subscribed.extend((!saved.exchanges.is_empty()).then_some((client_id, saved)));
+            }
+        }
+        for (client_id, saved) in subscribed {
+            if let Some(session) = self.connect(client_id, saved).await? {
+                self.receive(&session, saved).await?;
+                let queue = self.queue(client_id, saved, &locations);
+                session.adopt(&queue).await?;
+                session.disconnect(LEAVE).await;
+                self.count(client_id, saved, &queue);
+            }
+        }
+        Ok(())
+    }
+
+    /// The seconds until a time of the database; `None` if that is not set.
+    fn remaining_s(&self, expires_s: i64) -> Option<u32> {
+        let remaining = expires_s.saturating_sub(self.now_s).max(0);
+        (expires_s != 0).then(|| u32::try_from(remaining).unwrap_or(u32::MAX))
+    }
+
+    fn session_expiry_s(&self, saved: &SavedSession) -> u32 {
+        match (saved.expiry_s, self.remaining_s(saved.expires_s)) {
+            // A saved session that names no expiry is kept.
+            (0, None) => u32::MAX,
+            (interval, remaining) => remaining.unwrap_or(interval),
+        }
+    }
+
+    fn publish_of(&self, message: &SavedMessage, retain: bool) -> Publish {
+        let mut properties = message.properties.clone();
+        properties.expiry_s = self.remaining_s(message.expires_s).map(|it| it.max(1));
+        Publish {
+            topic: message.topic.clone(),
+            payload: message.payload.clone(),
+            qos: message.qos,
+            retain,
+            packet_id: 0,
+            properties,
+        }
+    }
+
+    /// A rejected message is lost, and any other error ends the import. `is_checked` is whether Mosquitto
+    /// too would check the publisher's rights before it delivers the message.
+    fn accepted<T>(
+        &mut self,
+        topic: &str,
+        is_checked: bool,
+        result: Result<T, PublishError>,
+    ) -> Result<Option<T>, Failure> {
+        if let Err(PublishError::Rejected(reason)) = &result {
+            let is_denied = matches!(reason, Rejection::NotAuthorized);
+            let text = format!("a message on {topic}: {reason}");
+            match is_denied && is_checked && self.source.has_exact_rules() {
+                true => self.stored.notes.push(format!("{text}, as in Mosquitto")),
+                false => self.stored.lost.push(text),
+            }
+            return Ok(None);
+        }
+        Ok(Some(result?))
+    }
+
+    /// Appends messages in the name of their publishers, or else of the super user. Returns those that
+    /// are stored.
+    async fn append(
+        &mut self,
+        ids: BTreeSet<u64>,
+        retain: bool,
+        as_publisher: bool,
+    ) -> Result<BTreeMap<u64, Option<Location>>, Failure> {
+        let (broker, database) = (self.broker, self.database);
+        let mut stored = BTreeMap::new();
+        for ids in Vec::from_iter(ids).chunks(APPENDS_AT_ONCE) {
+            let mut tickets = Vec::new();
+            for id in ids {
+                let message = &database.messages[id];
+                let user = match as_publisher && !message.client_id.is_empty() {
+                    true => message.user.as_str(),
+                    false => SUPER_USER,
+                };
+                let sender = Sender {
+                    caller: &caller(broker, Protocol::Mqtt, user, &message.client_id),
+                    user_id: broker.security().and_then(|it| it.users().id_of(user)),
+                    meter: None,
+                    must_keep_retain: true,
+                };
+                let publish = self.publish_of(message, retain);
+                let ticket = broker.mqtt().publisher().append(sender, publish).await;
+                let ticket = self.accepted(&message.topic, as_publisher, ticket)?;
+                tickets.extend(ticket.map(|ticket| (*id, ticket)));
+            }
+            for (id, ticket) in tickets {
+                let location = ticket.located().await;
+                let location =
+                    self.accepted(&database.messages[&id].topic, as_publisher, location)?;
+                stored.extend(location.map(|location| (id, location)));
+            }
+        }
+        Ok(stored)
+    }
+
+    async fn connect(
+        &mut self,
+        client_id: &str,
+        saved: &SavedSession,
+    ) -> Result<Option<Session>, Failure> {
+        let caller = caller(self.broker, Protocol::Mqtt, &saved.user, client_id);
+        let request = ConnectRequest {
+            client_id: client_id.to_owned(),
+            clean_start: false,
+            session_expiry_s: self.session_expiry_s(saved),
+            v5: true,
+            hands_over: false,
+            will: None,
+            receive_maximum: u16::MAX,
+        };
+        // With the user's id, the session ends when that user is removed.
+        let security = self.broker.security();
+        let user_id = security.and_then(|it| it.users().id_of(&saved.user));
+        let mqtt = self.broker.mqtt();
+        match mqtt.connect_as(&caller, user_id, request).await {
+            Ok(connected) => Ok(Some(connected.session)),
+            Err(error @ (ConnectError::ClientIdentifier | ConnectError::NotAuthorized)) => {
+                let text = format!("session {client_id}: {error}");
+                match saved.exchanges.len() {
+                    0 => self.stored.notes.push(text),
+                    count => self
+                        .stored
+                        .lost
+                        .push(format!("{text}, with {count} messages")),
+                }
+                Ok(None)
+            }
+            Err(error) => Err(Failure(format!("session {client_id}: {error}"))),
+        }
+    }
+
+    async fn subscribe(&mut self, session: &Session, saved: &SavedSession) -> Result<(), Failure> {
+        for filters in saved.subscriptions.chunks(FILTERS_AT_ONCE) {
+            let answers = session.subscribe(filters.to_vec()).await?;
+            for (asked, answer) in filters.iter().zip(answers) {
+                if let Err(code) = answer {
+                    let (client_id, filter) = (session.client_id(), &asked.filter);
+                    self.stored.notes.push(format!(
+                        "session {client_id}: the subscription {filter} is rejected with code {code:#x}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Repeats the QoS 2 publishes that the client has not released, so that its own repeat is known.
+    async fn receive(&mut self, session: &Session, saved: &SavedSession) -> Result<(), Failure> {
+        let database = self.database;
+        for exchange in saved
+            .exchanges
+            .iter()
+            .filter(|it| it.stage == Stage::Inbound)
+        {
+            let message = &database.messages[&exchange.message];
+            let publish = Publish {
+                qos: QoS::ExactlyOnce,
+                packet_id: exchange.packet_id,
+                ..self.publish_of(message, message.retain)
+            };
+            let stored = Box::pin(async { session.publish(publish).await?.await }).await;
+            self.accepted(&message.topic, false, stored)?;
+        }
+        Ok(())
+    }
+
+    /// Counts the messages of `queue` that the client will get. Its rights are checked when it returns.
+    fn count(&mut self, client_id: &str, saved: &SavedSession, queue: &[Queued]) {
+        let (broker, source) = (self.broker, self.source);
+        let rights_of = |user: &str| {
+            let security = broker.security()?;
+            let subject = Subject::of(&caller(broker, Protocol::Mqtt, user, client_id));
+            Some(security.authorizer().mqtt_rights(&subject))
+        };
+        let as_saved = || rights_of(&saved.user).filter(|_| !saved.is_user_unsure);
+        let there = as_saved();
+        let here = match source.proves_users {
+            true => as_saved(),
+            false => rights_of(""),
+        };
+        let waiting = queue.iter().filter(|it| !it.is_released);
+        let mut waiting: BTreeSet<u16> = waiting.map(|it| it.packet_id).collect();
+        let (mut withheld, mut lost) = (0, 0);
+        for exchange in &saved.exchanges {
+            if exchange.stage == Stage::Inbound || !waiting.remove(&exchange.packet_id) {
+                continue;
+            }
+            let topic = &source.database.messages[&exchange.message].topic;
+            let [is_denied_there, is_denied_here] = [&there, &here]
+                .map(|rights| rights.as_ref().is_some_and(|it| !it.may_read(topic, None)));
+            if !is_denied_here {
+                self.stored.queued += 1;
+            } else if is_denied_there && source.has_exact_rules() {
+                withheld += 1;
+            } else {
+                lost += 1;
+            }
+        }
+        let text = |count: usize| {
+            format!("session {client_id}: {count} queued messages that its client may not read")
+        };
+        if withheld > 0 {
+            self.stored
+                .notes
+                .push(format!("{}, as in Mosquitto", text(withheld)));
+        }
+        if lost > 0 {
+            self.stored.lost.push(text(lost));
+        }
+    }
+
+    fn queue(
+        &mut self,
+        client_id: &str,
+        saved: &SavedSession,
+        locations: &BTreeMap<u64, Option<Location>>,
+    ) -> Vec<Queued> {
+        let (mut queue, mut packet_ids, mut unnumbered) = (Vec::new(), BTreeSet::from([0]), 0);
+        let outbound = saved
+            .exchanges
+            .iter()
+            .filter(|it| it.stage != Stage::Inbound);
+        for &Exchange {
+            message,
+            packet_id,
+            qos,
+            retain,
+            stage,
+            subscription_id,
+        } in outbound
+        {
+            let is_expired =
+                self.remaining_s(self.database.messages[&message].expires_s) == Some(0);
+            if qos == QoS::AtMostOnce || !packet_ids.insert(packet_id) {
+                unnumbered += usize::from(!is_expired);
+            } else if let Some(&Some(location)) = locations.get(&message)
+                && (!is_expired || qos == QoS::ExactlyOnce)
+            {
+                queue.push(Queued {
+                    location,
+                    packet_id,
+                    qos,
+                    retain,
+                    is_released: is_expired || stage == Stage::Released,
+                    subscription_id,
+                });
+            }
+        }
+        if unnumbered > 0 {
+            self.stored.lost.push(format!(
+                "session {client_id}: {unnumbered} queued messages of QoS 0, or beyond 65,535"
+            ));
+        }
+        queue
+    }
+}

@@ -1,0 +1,348 @@
+//! The commands and their arguments.
+
+use std::{ffi::OsString, path::PathBuf};
+
+use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use mainstem_config::Sources;
+use mainstem_process::settings::{config_from_environment, path};
+use mainstem_record::PartitionId;
+
+use crate::{
+    init::InitArguments,
+    log_command,
+    manual::Shell,
+    remote_command::{
+        Invocation, acl::AclAction, ban::BanAction, cluster::ClusterAction, debug::DebugAction,
+        group::GroupAction, mqtt::MqttAction, profile::ProfileAction, quota::QuotaAction,
+        tier::TierAction, topic::TopicAction, user::UserAction,
+    },
+};
+
+const EXIT_CODES: &str = "Exit codes: 0 done, 1 failed, 2 usage error.";
+
+/// One broker for MQTT devices and Kafka clients, over one segment log.
+#[derive(Debug, Parser)]
+#[command(name = "mainstem", version, max_term_width = 100)]
+pub(crate) struct Cli {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Create a directory for a secured node: configuration, certificates and an admin password.
+    ///
+    /// Overwrites nothing. Exit codes: 0 success, 1 nothing was written, 2 usage error.
+    Init(InitArguments),
+    /// Create a node's configuration and data from those of another broker.
+    #[command(subcommand)]
+    Import(mainstem_import::ImportCommand),
+    /// Run a node until SIGTERM or SIGINT.
+    Serve(Box<ServeArguments>),
+    /// Check a configuration file, or show the effective configuration.
+    #[command(subcommand)]
+    Config(ConfigCommand),
+    /// List, create, describe, change or delete the topics of a running cluster, or produce and consume.
+    #[command(after_help = EXIT_CODES)]
+    Topic(Invocation<TopicAction>),
+    /// List, describe or delete the consumer groups of a running cluster, or reset their offsets.
+    #[command(after_help = EXIT_CODES)]
+    Group(Invocation<GroupAction>),
+    /// Add, change, remove, list or import the users of a running cluster.
+    #[command(after_help = EXIT_CODES)]
+    User(Invocation<UserAction>),
+    /// Add, remove, list, check or import the access rules of a running cluster.
+    #[command(after_help = "Exit codes: 0 done, 1 failed, 2 usage error, 3 `check` denies.")]
+    Acl(Invocation<AclAction>),
+    /// Set, remove or list the client quotas of a running cluster.
+    #[command(after_help = EXIT_CODES)]
+    Quota(Invocation<QuotaAction>),
+    /// Ban users, client ids or IP addresses from a running cluster.
+    #[command(after_help = EXIT_CODES)]
+    Ban(Invocation<BanAction>),
+    /// Inspect and manage the MQTT side of a running cluster.
+    #[command(after_help = EXIT_CODES)]
+    Mqtt(Invocation<MqttAction>),
+    /// Copy messages to and from another MQTT broker or a Kafka cluster, also across outages.
+    #[command(after_help = EXIT_CODES)]
+    Link(Invocation<crate::remote_command::link::LinkAction>),
+    /// Show the cluster state, change broker configs, drain and remove nodes, or recover a majority.
+    Cluster(Invocation<ClusterAction>),
+    /// Back a running cluster up to an object store or a file.
+    ///
+    /// Both hold topics, configs, routes, users, ACLs, group offsets, MQTT sessions and retained
+    /// messages. With --to, the backup also holds the records of topics, and sends only those that the
+    /// store lacks. Repeating the command resumes an interrupted backup.
+    #[command(after_help = EXIT_CODES)]
+    Backup(crate::remote_command::backup::BackupArguments),
+    /// Restore a backup into a running, empty cluster.
+    #[command(after_help = EXIT_CODES)]
+    Restore(crate::remote_command::backup::RestoreArguments),
+    /// Inspect and manage tiered storage.
+    Tier(Invocation<TierAction>),
+    /// Collect what a bug report needs from a running cluster.
+    #[command(after_help = EXIT_CODES)]
+    Debug(Invocation<DebugAction>),
+    /// Store the address and login of a cluster under a name, so that commands need no options.
+    #[command(after_help = EXIT_CODES)]
+    Profile(Invocation<ProfileAction>),
+    /// Inspect a node's log files, read-only. The node may be running or stopped.
+    #[command(subcommand)]
+    Log(LogCommand),
+    /// Print the completion script for a shell.
+    ///
+    /// For example, `source <(mainstem completions bash)`.
+    Completions {
+        /// The shell.
+        shell: Shell,
+    },
+    /// Write the man pages: mainstem.1, and one for each subcommand.
+    Man {
+        /// Created if it is missing. Pages in it are overwritten.
+        #[arg(value_parser = path())]
+        directory: PathBuf,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum LogCommand {
+    /// Verify every record batch, index, digest and synced position, and report corruption.
+    ///
+    /// Prints one line per finding, then a summary. `damage`: durably stored data is corrupt or
+    /// missing; the line gives the file, byte position and offsets. This includes an offset gap
+    /// between two segments, and a missing segment that is known to have been synced. `unreadable`:
+    /// a file system error prevented the check. `note`: expected after a crash or on a running
+    /// node, such as a torn write above the synced position, which the next start truncates.
+    /// Killing a node causes no damage.
+    ///
+    /// Cluster metadata is not read, so the loss of a partition's oldest segments looks like
+    /// retention, and the loss of a whole partition looks like a deleted topic.
+    ///
+    /// Exit codes: 0 no damage, 1 read error, 2 usage error, 3 damage found.
+    Verify(VerifyArguments),
+    /// Print the contents of the log files: synced positions, segments, index files, producer state
+    /// and record batches.
+    ///
+    /// Prints one line per item: its kind, then `name=value` pairs. Corrupt batches are marked and
+    /// skipped.
+    ///
+    /// Exit codes: 0 success, 1 read error, 2 usage error.
+    Dump(DumpArguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct VerifyArguments {
+    /// A node's data directory, or its log directory.
+    #[arg(value_parser = path())]
+    pub(crate) dir: PathBuf,
+    /// Print one JSON object per line instead of text.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DumpArguments {
+    /// A node's data directory, or its log directory.
+    #[arg(value_parser = path())]
+    pub(crate) dir: PathBuf,
+    /// Dump only this partition, given as in its directory path.
+    #[arg(long, value_name = "TOPIC-ID/INDEX", value_parser = log_command::parse_partition)]
+    pub(crate) partition: Option<PartitionId>,
+    /// Omit record batches and journal records.
+    #[arg(long, conflicts_with = "records")]
+    pub(crate) no_batches: bool,
+    /// Print the records of each batch: offset, timestamp, key, sizes and header names.
+    #[arg(long)]
+    pub(crate) records: bool,
+    /// Print every entry in each section of the index files.
+    #[arg(long)]
+    pub(crate) index: bool,
+    /// Print one JSON object per line instead of text.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ConfigCommand {
+    /// Validate a configuration file and report every unknown key and invalid value.
+    ///
+    /// A TLS or bootstrap password file that is bad or missing on this machine is a warning.
+    Check {
+        /// The configuration file: TOML, or Kafka's server.properties.
+        #[arg(value_parser = path())]
+        file: PathBuf,
+    },
+    /// Print every key with its effective value and its source, for the same file, environment and
+    /// flags as `serve` takes. Secrets are hidden.
+    Show(Box<ShowArguments>),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ShowArguments {
+    /// The same as --config.
+    #[arg(value_parser = path(), conflicts_with = "config")]
+    pub(crate) file: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) serve: ServeArguments,
+    /// Print JSON instead of TOML.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// Flags override environment variables (`MAINSTEM_DATA_DIR` for data.dir and so on), which
+/// override the configuration file.
+#[derive(Debug, Args)]
+pub struct ServeArguments {
+    /// Configuration file: TOML, or Kafka's server.properties. Every key is described in
+    /// config/mainstem.toml [default: the variable MAINSTEM_CONFIG].
+    #[arg(long, value_name = "FILE", value_parser = path())]
+    config: Option<PathBuf>,
+    /// Data directory, created on the first start [default: ./data].
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// Node id in the cluster; cannot change once the data directory exists [default: 1].
+    #[arg(long, value_name = "N")]
+    node_id: Option<String>,
+    /// Inter-node listen address [default: none, or 127.0.0.1:9301 with --cluster-seeds].
+    #[arg(long, value_name = "ADDRESS")]
+    cluster_listen: Option<String>,
+    /// Inter-node addresses of the initial nodes, the same list on every node. Once all have
+    /// started they bootstrap the cluster; later nodes join through any of them. Non-loopback
+    /// addresses also require cluster.secret.
+    #[arg(long, value_name = "HOST:PORT,...")]
+    cluster_seeds: Option<String>,
+    /// Kafka listen address. Every listen address is HOST:PORT, or :PORT for all interfaces; port 0
+    /// picks a free port, and an empty address switches the listener off [default: 127.0.0.1:9092].
+    #[arg(long, value_name = "ADDRESS")]
+    kafka_listen: Option<String>,
+    /// MQTT listen address [default: 127.0.0.1:1883].
+    #[arg(long, value_name = "ADDRESS")]
+    mqtt_listen: Option<String>,
+    /// MQTT over WebSocket listen address [default: 127.0.0.1:8083].
+    #[arg(long, value_name = "ADDRESS")]
+    mqtt_ws_listen: Option<String>,
+    /// MQTT over TLS listen address, usually with port 8883 [default: none].
+    #[arg(long, value_name = "ADDRESS")]
+    mqtt_tls_listen: Option<String>,
+    /// MQTT over secure WebSocket listen address, usually with port 8084 [default: none].
+    #[arg(long, value_name = "ADDRESS")]
+    mqtt_wss_listen: Option<String>,
+    /// Admin HTTP listen address for metrics, health and status [default: 127.0.0.1:9404].
+    #[arg(long, value_name = "ADDRESS")]
+    admin_listen: Option<String>,
+    /// Host and port advertised to Kafka clients [default: the listen address].
+    #[arg(long, value_name = "HOST:PORT")]
+    kafka_advertise: Option<String>,
+    /// Allow listeners on non-loopback addresses without security or without TLS. It turns no
+    /// check off.
+    #[arg(long)]
+    insecure: bool,
+    /// Set any configuration key, for example --set num.partitions=4. May be repeated.
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+}
+
+/// Parses the arguments, or exits as clap does.
+pub(crate) fn parse(arguments: Vec<OsString>) -> Cli {
+    let matches = with_aliases(Cli::command()).get_matches_from(arguments);
+    Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
+}
+
+/// Lets `remove` and `delete` stand for each other, at every depth.
+fn with_aliases(mut command: clap::Command) -> clap::Command {
+    for (name, alias) in [("remove", "delete"), ("delete", "remove")] {
+        if command.find_subcommand(alias).is_none() {
+            command = command.mut_subcommands(|one| match one.get_name() == name {
+                true => one.alias(alias),
+                false => one,
+            });
+        }
+    }
+    command.mut_subcommands(with_aliases)
+}
+
+/// The keys and values of `--set` options.
+pub(crate) fn settings(pairs: &[String]) -> Vec<(String, String)> {
+    let settings = pairs.iter().map(|pair| {
+        // Without `=` the value is empty, but a slip must not switch a listener off.
+        let is_listener = pair.ends_with(".listen") && pair != "cluster.listen";
+        let missing = if is_listener { "(missing)" } else { "" };
+        let (key, value) = pair.split_once('=').unwrap_or((pair, missing));
+        (key.trim().to_owned(), value.trim().to_owned())
+    });
+    settings.collect()
+}
+
+// === impl ServeArguments ===
+
+impl ServeArguments {
+    /// The configuration file that a flag or the environment names.
+    pub fn file(&self) -> Option<PathBuf> {
+        self.config.clone().or_else(config_from_environment)
+    }
+
+    /// The environment and the flags.
+    pub fn sources(&self) -> Sources {
+        let mut flags = settings(&self.set);
+        let data_dir = self
+            .data_dir
+            .as_ref()
+            .map(|dir| dir.to_string_lossy().into_owned());
+        let named = [
+            ("data.dir", &data_dir),
+            ("node.id", &self.node_id),
+            ("cluster.listen", &self.cluster_listen),
+            ("cluster.seeds", &self.cluster_seeds),
+            ("kafka.listen", &self.kafka_listen),
+            ("mqtt.listen", &self.mqtt_listen),
+            ("mqtt.ws.listen", &self.mqtt_ws_listen),
+            ("mqtt.tls.listen", &self.mqtt_tls_listen),
+            ("mqtt.wss.listen", &self.mqtt_wss_listen),
+            ("admin.listen", &self.admin_listen),
+            ("kafka.advertise", &self.kafka_advertise),
+        ];
+        for (key, value) in named {
+            flags.extend(value.clone().map(|value| (key.to_owned(), value)));
+        }
+        if self.insecure {
+            flags.push(("insecure".to_owned(), "true".to_owned()));
+        }
+        Sources {
+            file: None,
+            env: mainstem_config::process_env(),
+            flags,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_consistent() {
+        with_aliases(Cli::command()).debug_assert();
+    }
+
+    #[test]
+    fn remove_and_delete_stand_for_each_other() {
+        let parsed = |line: String| {
+            let matches = with_aliases(Cli::command()).try_get_matches_from(line.split(' '));
+            let cli = Cli::from_arg_matches(&matches.expect(&line));
+            format!("{:?}", cli.expect(&line))
+        };
+        for command in [
+            "topic",
+            "group",
+            "user",
+            "profile",
+            "mqtt sessions",
+            "mqtt retained",
+        ] {
+            assert_eq!(
+                parsed(format!("m {command} remove a")),
+                parsed(format!("m {command} delete a"))
+            );
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! `mainstem config`: checks a file, or shows what a node would run with.
+
+use std::{
+    io::{self, Write as _},
+    path::Path,
+    process::ExitCode,
+};
+
+use mainstem_config::{
+    BrokerKey, Config, ConfigKind, HOME, Place, Sources, broker_keys, process_env, toml_assignment,
+};
+use mainstem_env::Env;
+use mainstem_process::{
+    escape,
+    settings::{INVALID, load, report},
+};
+use serde_json::{Map, json};
+
+use crate::{
+    UnusableFiles,
+    arguments::{ConfigCommand, ShowArguments},
+};
+
+pub(crate) fn run(command: &ConfigCommand, unusable_files: UnusableFiles) -> ExitCode {
+    let text = match command {
+        ConfigCommand::Check { file } => check(file, unusable_files),
+        ConfigCommand::Show(arguments) => show(arguments),
+    };
+    let Some(text) = text else {
+        return ExitCode::from(INVALID);
+    };
+    match io::stdout().write_all(text.as_bytes()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            eprintln!("mainstem: {error}");
+            ExitCode::FAILURE
+        }
+        _ => ExitCode::SUCCESS,
+    }
+}
+
+fn check(file: &Path, unusable_files: UnusableFiles) -> Option<String> {
+    let mut sources = Sources {
+        env: process_env(),
+        ..Sources::default()
+    };
+    sources.env.retain(|(name, _)| name == HOME);
+    warn_of_files(report(&load(Some(file), sources))?, unusable_files);
+    Some(format!("{}: valid\n", file.display()))
+}
+
+/// They are no errors, because the node may run on another machine.
+fn warn_of_files(config: &Config, unusable_files: UnusableFiles) {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let checking = async { unusable_files(&Env::real(), config).await };
+    let problems = match runtime {
+        Ok(runtime) => runtime.block_on(checking),
+        Err(error) => vec![format!("failed to check the files that it names: {error}")],
+    };
+    for problem in problems {
+        eprintln!("warning: {}", escape::line(&problem));
+    }
+}
+
+fn show(arguments: &ShowArguments) -> Option<String> {
+    let file = arguments.file.clone().or_else(|| arguments.serve.file());
+    let loaded = load(file.as_deref(), arguments.serve.sources());
+    let mut config = report(&loaded)?.clone();
+    config.cluster.listen = config.cluster.listen_address();
+    let mut keys: Vec<&BrokerKey> = broker_keys().iter().collect();
+    keys.sort_by_key(|key| key.name);
+    let (mut text, mut object) = (String::new(), Map::new());
+    for key in keys {
+        let source = loaded.places.get(key.name).unwrap_or(&Place::Default);
+        let is_hidden = key.kind == ConfigKind::Password && *source != Place::Default;
+        let value = config.value_of(key.name).filter(|_| !is_hidden);
+        let line = match &value {
+            Some(value) => format!("{}  # {source}", toml_assignment(key, value)),
+            None => format!("# {} is hidden  # {source}", key.name),
+        };
+        text.push_str(&escape::line(&line));
+        text.push('\n');
+        let shown = json!({ "value": value, "source": source.to_string() });
+        object.insert(key.name.to_owned(), shown);
+    }
+    for key in &loaded.listener_keys {
+        let (name, source) = (&key.name, &key.place);
+        let line = match &key.value {
+            Some(value) => format!("{name} = {}  # {source}", json!(value)),
+            None => format!("# {name} is hidden  # {source}"),
+        };
+        text.push_str(&escape::line(&line));
+        text.push('\n');
+        let shown = json!({ "value": key.value, "source": source.to_string() });
+        object.insert(name.clone(), shown);
+    }
+    Some(match arguments.json {
+        true => escape::json(&format!("{:#}\n", json!(object))),
+        false => text,
+    })
+}

@@ -1,0 +1,63 @@
+//! The command line of `mainstem`: its arguments, and every command but `serve`.
+//!
+//! Most commands call the admin API of a running node (`remote_command`). The three that need a node
+//! in their own process get it from the binary, through [`Wiring`].
+
+mod arguments;
+mod config_command;
+mod init;
+mod log_command;
+mod manual;
+mod remote_command;
+
+use std::process::ExitCode;
+
+use mainstem_config::Config;
+use mainstem_env::{BoxFuture, Env};
+use mainstem_import::StartNode;
+
+use self::arguments::Command;
+pub use self::arguments::ServeArguments;
+
+/// Returns a message for each file that a configuration names and that a node could not use.
+pub type UnusableFiles = for<'a> fn(&'a Env, &'a Config) -> BoxFuture<'a, Vec<String>>;
+
+/// The functions of the binary that wire a node.
+pub struct Wiring {
+    /// Runs `mainstem serve`.
+    pub serve: fn(&ServeArguments) -> ExitCode,
+    /// Starts the node that `mainstem import` fills.
+    pub start_import_node: StartNode,
+    /// Checks the files for `mainstem config check`.
+    pub unusable_files: UnusableFiles,
+}
+
+/// Runs the command that the arguments of the process name, and returns its exit code.
+pub fn run(wiring: &Wiring) -> ExitCode {
+    let words = remote_command::hoist_command(std::env::args_os().collect());
+    let words = remote_command::topic::rename_topic_configs(words);
+    let words = remote_command::link::rename_ca(words);
+    match arguments::parse(words).command {
+        Command::Init(arguments) => init::run(&arguments),
+        Command::Import(command) => mainstem_import::run(&command, wiring.start_import_node),
+        Command::Serve(arguments) => (wiring.serve)(&arguments),
+        Command::Config(command) => config_command::run(&command, wiring.unusable_files),
+        Command::Topic(command) => command.run(),
+        Command::Group(command) => command.run(),
+        Command::User(command) => command.run(),
+        Command::Acl(command) => command.run(),
+        Command::Quota(command) => command.run(),
+        Command::Ban(command) => command.run(),
+        Command::Link(command) => command.run(),
+        Command::Mqtt(command) => command.run(),
+        Command::Cluster(command) => command.run(),
+        Command::Backup(command) => remote_command::exit_code(command.run()),
+        Command::Restore(command) => remote_command::exit_code(command.run()),
+        Command::Tier(command) => command.run(),
+        Command::Debug(command) => command.run(),
+        Command::Profile(command) => command.run(),
+        Command::Log(command) => log_command::run(&command),
+        Command::Completions { shell } => manual::completions(shell),
+        Command::Man { directory } => manual::man(&directory),
+    }
+}

@@ -1,0 +1,320 @@
+//! `mainstem acl`.
+
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use clap::{ArgGroup, Args, Subcommand};
+use mainstem_admin_api::api::{
+    self, CheckQuery, Checked, MQTT_RESOURCE, Rule, Rules, RulesAdded, RulesQuery, RulesRemoved,
+};
+use mainstem_broker::security::{
+    Acl, CLUSTER_NAME, FILTER_PREFIX, METRICS_NAME, Operation, PatternType, Permission,
+    ResourceType,
+};
+use mainstem_process::{escape, settings::path};
+
+use super::{
+    Action, CommandError, client::Client, hints, input, options::ConnectionOptions, output,
+    spelling,
+};
+
+/// The exit code of `acl check` for a denial.
+pub(super) const DENIED: u8 = 3;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum AclAction {
+    /// Add an ACL for each operation. A Deny overrides every Allow.
+    ///
+    /// A rule on --topic holds over Kafka and MQTT. An Allow on --mqtt holds over MQTT only. A Deny
+    /// on --mqtt also closes, over Kafka, each whole topic that could store a matching message; the
+    /// command names those topics.
+    ///
+    /// Example: mainstem acl add --principal Role:device --allow read,write --mqtt 'sensors/%u/#'
+    Add(RuleArguments),
+    /// Remove the ACLs that `add` creates with the same arguments. Fails if none of them exists.
+    Remove(RuleArguments),
+    /// List the ACLs, one per line. A filter rule is a topic ACL named mqtt:FILTER.
+    List {
+        /// List only the ACLs that name exactly this principal.
+        #[arg(long, value_parser = api::principal)]
+        principal: Option<String>,
+    },
+    /// Ask whether a principal may do something, and print the deciding rule.
+    ///
+    /// With --mqtt it asks about access over MQTT, otherwise over Kafka. Exit codes: 0 allowed or
+    /// partly allowed, 1 the query failed, 2 usage error, 3 denied.
+    Check(CheckArguments),
+    /// Add the rules of a Mosquitto ACL file.
+    ///
+    /// Nothing changes if a line is bad, or would grant other rights here than in Mosquitto. `topic`
+    /// lines become filter rules of their `user` (before any: User:ANONYMOUS), `pattern` lines of
+    /// User:*, and `deny` is Deny All. User:* also gets Read on the group prefix mqtt:, for shared
+    /// subscriptions. No ACL is removed.
+    Import {
+        /// The ACL file.
+        #[arg(long, value_name = "FILE", value_parser = path())]
+        mosquitto: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("permission").required(true))]
+pub(crate) struct RuleArguments {
+    /// Whom the rule is about: User:NAME, User:* or Role:NAME.
+    #[arg(long, value_parser = api::principal)]
+    principal: String,
+    /// The operations to allow: read, write, create, delete, alter, describe, describe-configs,
+    /// alter-configs, idempotent-write, cluster-action or all. With --mqtt: read, write or all.
+    #[arg(long, group = "permission", value_name = "OP,...")]
+    #[arg(value_delimiter = ',', value_parser = api::operation)]
+    allow: Vec<Operation>,
+    /// The operations to deny.
+    #[arg(long, group = "permission", value_name = "OP,...")]
+    #[arg(value_delimiter = ',', value_parser = api::operation)]
+    deny: Vec<Operation>,
+    #[command(flatten)]
+    resource: ResourceArguments,
+    /// Match every name that begins with the resource's name.
+    #[arg(long, conflicts_with_all = ["mqtt", "cluster", "metrics"])]
+    prefixed: bool,
+    /// Apply the rule only to clients with this IP address.
+    #[arg(long, value_name = "IP", default_value = "*", value_parser = host)]
+    host: String,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CheckArguments {
+    /// Who asks: User:NAME.
+    #[arg(long, value_parser = api::principal)]
+    principal: String,
+    /// The operation, such as read or write.
+    #[arg(long, value_parser = api::operation)]
+    op: Operation,
+    #[command(flatten)]
+    resource: ResourceArguments,
+    /// The client's IP address. Without it, an Allow for any host counts, and a Deny only for all.
+    #[arg(long, value_name = "IP")]
+    host: Option<IpAddr>,
+    /// The client id that stands for %c. Without it, an Allow reads %c as any level.
+    #[arg(long, value_name = "ID")]
+    client_id: Option<String>,
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+struct ResourceArguments {
+    /// A Kafka topic; in a rule, * is every topic.
+    #[arg(long, value_name = "NAME")]
+    topic: Option<String>,
+    /// A consumer group; the shared subscription $share/G/... is the group mqtt:G.
+    #[arg(long, value_name = "NAME")]
+    group: Option<String>,
+    /// A transactional id.
+    #[arg(long, value_name = "NAME")]
+    transactional_id: Option<String>,
+    /// The cluster, which includes admin HTTP.
+    #[arg(long)]
+    cluster: bool,
+    /// Only /metrics of admin HTTP; its one operation is describe.
+    #[arg(long)]
+    metrics: bool,
+    /// An MQTT topic filter; in a rule, a level may be %u (the user) or %c (the client id).
+    #[arg(long, value_name = "FILTER")]
+    mqtt: Option<String>,
+}
+
+/// Kept as written: Kafka's tools store other spellings of an IPv6 address.
+fn host(text: &str) -> Result<String, &'static str> {
+    match text == "*" || text.parse::<IpAddr>().is_ok() {
+        true => Ok(text.to_owned()),
+        false => Err("expected an IP address or *"),
+    }
+}
+
+fn add(
+    client: &Client,
+    options: &ConnectionOptions,
+    acls: &[Acl],
+) -> Result<ExitCode, CommandError> {
+    let added: RulesAdded = client.post("/acls/add", &body(acls))?;
+    output::show(options, &added, |added| {
+        let mut summary = format!("added {}", output::counted(added.added, "ACL"));
+        if added.existing > 0 {
+            summary += &format!(" ({} already existed)", added.existing);
+        }
+        let closed = added.closed_topics.iter().map(|(principal, topics)| {
+            let topics = match topics.iter().any(|topic| topic == "*") {
+                true => "every topic (*)".to_owned(),
+                false => output::list(topics),
+            };
+            let principal = escape::value(principal);
+            format!("over Kafka, the Deny closes whole topics to {principal}: {topics}")
+        });
+        std::iter::once(summary).chain(closed).collect()
+    })
+}
+
+fn remove(options: &ConnectionOptions, acls: &[Acl]) -> Result<ExitCode, CommandError> {
+    let removed: RulesRemoved = Client::new(options)?.post("/acls/remove", &body(acls))?;
+    for operation in acls.iter().map(|acl| acl.operation.name()) {
+        let mut rules = removed.removed.iter();
+        if !rules.any(|rule| rule.operation == operation) {
+            output::warn(&format!("there was no such ACL for {operation}"));
+        }
+    }
+    output::show(options, &removed, |removed| {
+        let rules = removed.removed.iter();
+        let lines = rules.map(|rule| format!("removed {}", line(rule)));
+        lines.collect()
+    })
+}
+
+fn list(options: &ConnectionOptions, principal: Option<String>) -> Result<ExitCode, CommandError> {
+    let rules: Vec<Rule> = Client::new(options)?.query("/acls", &RulesQuery { principal })?;
+    output::show(options, &rules, |rules| rules.iter().map(line).collect())
+}
+
+fn check(options: &ConnectionOptions, query: &CheckQuery) -> Result<ExitCode, CommandError> {
+    let checked: Checked = Client::new(options)?.query("/acls/check", query)?;
+    let (verdict, code) = match checked.allowed {
+        true if checked.partly => ("partly allowed", ExitCode::SUCCESS),
+        true => ("allowed", ExitCode::SUCCESS),
+        false => ("denied", ExitCode::from(DENIED)),
+    };
+    output::show(options, &checked, |checked| {
+        vec![format!("{verdict}: {}", escape::line(&checked.reason))]
+    })?;
+    Ok(code)
+}
+
+fn import(options: &ConnectionOptions, path: &Path) -> Result<ExitCode, CommandError> {
+    let file = mainstem_mosquitto::parse_acls(&input::import_file(path)?);
+    let file = file.map_err(|lines| CommandError::import(path, lines))?;
+    for warning in &file.warnings {
+        output::warn(&format!("{}: {warning}", path.display()));
+    }
+    if file.acls.is_empty() {
+        output::warn(&format!("{}: the file has no rules", path.display()));
+    }
+    add(&Client::new(options)?, options, &file.acls)
+}
+
+fn body(acls: &[Acl]) -> Rules {
+    let acls = acls.iter().map(Rule::from).collect();
+    Rules { acls }
+}
+
+pub(super) fn line(rule: &Rule) -> String {
+    let pairs = [
+        ("principal", &rule.principal),
+        ("permission", &rule.permission),
+        ("operation", &rule.operation),
+        ("resource", &rule.resource),
+        ("name", &rule.name),
+        ("pattern", &rule.pattern),
+        ("host", &rule.host),
+    ];
+    let pairs = pairs.map(|(name, value)| format!("{name}={}", escape::value(value)));
+    pairs.join(" ")
+}
+
+// === impl AclAction ===
+
+impl Action for AclAction {
+    fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        match self {
+            Self::Add(rule) => {
+                let acls = rule.acls();
+                // They differ only in their operation.
+                acls.iter()
+                    .take(1)
+                    .flat_map(spelling::doubts)
+                    .for_each(output::warn);
+                let client = Client::new(options)?;
+                let code = add(&client, options, &acls)?;
+                hints::warn_of_unknown_user(&client, &rule.principal);
+                Ok(code)
+            }
+            Self::Remove(rule) => remove(options, &rule.acls()),
+            Self::List { principal } => list(options, principal.clone()),
+            Self::Check(arguments) => check(options, &arguments.query()),
+            Self::Import { mosquitto } => import(options, mosquitto),
+        }
+    }
+}
+
+// === impl RuleArguments ===
+
+impl RuleArguments {
+    fn acls(&self) -> Vec<Acl> {
+        let (permission, operations) = match self.deny.is_empty() {
+            true => (Permission::Allow, &self.allow),
+            false => (Permission::Deny, &self.deny),
+        };
+        let pattern = match self.prefixed {
+            true => PatternType::Prefixed,
+            false => PatternType::Literal,
+        };
+        let (resource, name) = self.resource.in_acl();
+        let acls = operations.iter().map(|operation| Acl {
+            principal: self.principal.clone(),
+            resource,
+            name: name.clone(),
+            pattern,
+            host: self.host.clone(),
+            operation: *operation,
+            permission,
+        });
+        acls.collect()
+    }
+}
+
+// === impl CheckArguments ===
+
+impl CheckArguments {
+    fn query(&self) -> CheckQuery {
+        let (resource, name) = match (&self.resource.mqtt, self.resource.in_acl()) {
+            (Some(filter), _) => (MQTT_RESOURCE, filter.clone()),
+            (None, (resource, name)) => (resource.name(), name),
+        };
+        CheckQuery {
+            principal: self.principal.clone(),
+            operation: self.op.name().to_owned(),
+            resource: resource.to_owned(),
+            name: Some(name),
+            host: self.host,
+            client_id: self.client_id.clone(),
+        }
+    }
+}
+
+// === impl ResourceArguments ===
+
+impl ResourceArguments {
+    /// The type and the name that the resource has in an ACL.
+    fn in_acl(&self) -> (ResourceType, String) {
+        let filter_rule = self
+            .mqtt
+            .as_ref()
+            .map(|filter| format!("{FILTER_PREFIX}{filter}"));
+        let named = [
+            (ResourceType::Topic, &self.topic),
+            (ResourceType::Topic, &filter_rule),
+            (ResourceType::Group, &self.group),
+            (ResourceType::TransactionalId, &self.transactional_id),
+        ];
+        let mut named = named.into_iter();
+        let given = named.find_map(|(resource, name)| Some((resource, name.clone()?)));
+        // clap has checked that exactly one is given.
+        debug_assert_eq!(given.is_none(), self.cluster || self.metrics);
+        let name = if self.metrics {
+            METRICS_NAME
+        } else {
+            CLUSTER_NAME
+        };
+        given.unwrap_or_else(|| (ResourceType::Cluster, name.to_owned()))
+    }
+}

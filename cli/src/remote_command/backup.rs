@@ -1,0 +1,292 @@
+//! `mainstem backup` and `mainstem restore`, and their file.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions},
+    io::{BufRead, BufReader, Read, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    process::ExitCode,
+    time::Duration,
+};
+
+use clap::Args;
+use mainstem_admin_api::backup::{ReadRecords, StartBackup, WriteRecords};
+use mainstem_broker::backup::{
+    Begin, Catalog, LINE_BYTES_MAX, Line, Lines, Newest, Page, RestoreFrom, Restored, Store,
+    UserIds,
+};
+use serde::Serialize;
+use uuid::Uuid;
+
+use super::{
+    CommandError,
+    backup_store::{StoreAction, run_job},
+    client::Client,
+    options::ConnectionOptions,
+    output,
+};
+
+/// The users that a warning names.
+const NAMED_USERS_MAX: usize = 20;
+/// How long the node has to create all topics.
+const BEGIN_WAIT_MAX: Duration = Duration::from_secs(3600);
+/// What every restore ends with.
+const OFFSETS_WARNING: &str = "take a new backup now, so that a later restore knows the offsets of this \
+    cluster; if another cluster was restored from this backup and then recovered uncleanly, reset \
+    consumers that keep their own offsets";
+
+#[derive(Debug, Args)]
+#[command(subcommand_negates_reqs = true)]
+pub(crate) struct BackupArguments {
+    /// The file to write, without records. It must not exist.
+    #[arg(value_parser = mainstem_process::settings::path(), required_unless_present = "to")]
+    file: Option<PathBuf>,
+    /// The store that the node writes to: file:///DIRECTORY on that node, or s3://BUCKET[/PREFIX].
+    #[arg(long, value_name = "URL", conflicts_with = "file")]
+    to: Option<String>,
+    /// With --to, store only the records of these topics, separated by commas [default: all].
+    #[arg(
+        long,
+        value_name = "NAMES",
+        value_delimiter = ',',
+        conflicts_with = "file"
+    )]
+    topics: Vec<String>,
+    #[command(subcommand)]
+    action: Option<StoreAction>,
+    #[command(flatten)]
+    options: ConnectionOptions,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RestoreArguments {
+    /// A file that `mainstem backup` has written.
+    #[arg(value_parser = mainstem_process::settings::path(), required_unless_present = "from")]
+    file: Option<PathBuf>,
+    /// The store that the node reads from: file:///DIRECTORY on that node, or s3://BUCKET[/PREFIX].
+    #[arg(long, value_name = "URL", conflicts_with = "file")]
+    from: Option<String>,
+    /// With --from, the id of the backup [default: the newest].
+    #[arg(long, value_name = "ID", conflicts_with = "file")]
+    backup: Option<Uuid>,
+    /// Take over a restore of this backup that was interrupted.
+    #[arg(long)]
+    resume: bool,
+    /// Create tiered topics that `mainstem tier restore` has not restored, without tiering.
+    #[arg(long)]
+    without_tier: bool,
+    #[command(flatten)]
+    options: ConnectionOptions,
+}
+
+/// What a backup holds.
+#[derive(Default, Serialize)]
+struct Summary {
+    topics: usize,
+    #[serde(flatten)]
+    counts: BTreeMap<Store, usize>,
+}
+
+impl Summary {
+    fn add(&mut self, line: &Line) {
+        match line {
+            Line::Records(chunk) => *self.counts.entry(chunk.store).or_default() += chunk.count(),
+            Line::Catalog(catalog) => self.topics = catalog.topics.len(),
+            Line::MainstemBackup(_) => self.counts = Store::ALL.map(|store| (store, 0)).into(),
+            Line::Crc32c(_) => {}
+        }
+    }
+
+    fn show(&self, options: &ConnectionOptions, verb: &str) -> Result<ExitCode, CommandError> {
+        let [users, offsets, sessions, retained] =
+            Store::ALL.map(|store| self.counts.get(&store).copied().unwrap_or(0));
+        let optional = [(Store::Delayed, "delayed"), (Store::Shares, "shares")];
+        let optional = optional
+            .map(|(store, name)| {
+                let count = self.counts.get(&store);
+                count.map_or_else(String::new, |count| format!(" {name}={count}"))
+            })
+            .concat();
+        output::show(options, self, |summary| {
+            vec![format!(
+                "{verb} topics={} users={users} offsets={offsets} sessions={sessions} \
+                 retained={retained}{optional}",
+                summary.topics
+            )]
+        })
+    }
+}
+
+impl BackupArguments {
+    pub(crate) fn run(&self) -> Result<ExitCode, CommandError> {
+        match (&self.action, &self.file, &self.to) {
+            (Some(action), None, None) if self.topics.is_empty() => action.run(&self.options),
+            (None, Some(path), None) => self.write_file(path),
+            (None, None, Some(to)) => {
+                let body = StartBackup {
+                    to: to.clone(),
+                    topics: self.topics.iter().cloned().collect(),
+                };
+                run_job(&self.options, ("/backup/start", &body), "backed up")
+            }
+            _ => Err(CommandError::Usage(
+                "give one of FILE, --to URL, `list` and `verify`".to_owned(),
+            )),
+        }
+    }
+
+    fn write_file(&self, path: &Path) -> Result<ExitCode, CommandError> {
+        check_is_file(path, "--to")?;
+        let client = Client::for_secrets(&self.options)?;
+        let mut options = OpenOptions::new();
+        let file = options.write(true).create_new(true).mode(0o600).open(path);
+        let file = file.map_err(|error| CommandError::file(path, error))?;
+        let written = Self::write(&client, path, file).inspect_err(|_| {
+            // A restore would reject what is left anyway.
+            let _ = fs::remove_file(path);
+        });
+        written?.show(&self.options, "backed up")
+    }
+
+    fn write(client: &Client, path: &Path, mut file: File) -> Result<Summary, CommandError> {
+        let failed = |error| CommandError::file(path, error);
+        let (mut summary, mut lines) = (Summary::default(), Lines::default());
+        let mut write = |line: Option<Line>| -> Result<(), CommandError> {
+            let line = line.unwrap_or_else(|| lines.checksum());
+            summary.add(&line);
+            file.write_all(&lines.encode(&line)?).map_err(failed)
+        };
+        write(Some(Line::FIRST))?;
+        let mut copy = |store: Store| -> Result<(), CommandError> {
+            let (mut partition, mut partitions) = (0, 1);
+            while partition < partitions {
+                let (mut newest, mut next) = (Newest::default(), Some(0));
+                while let Some(from) = next {
+                    let read = ReadRecords {
+                        store,
+                        partition,
+                        from,
+                    };
+                    let page: Page = client.post("/backup/records", &read)?;
+                    (partitions, next) = (page.partitions, page.next);
+                    newest.add(page);
+                }
+                for chunk in newest.into_chunks(store, partition) {
+                    write(Some(Line::Records(chunk)))?;
+                }
+                partition += 1;
+            }
+            Ok(())
+        };
+        Store::ALL.into_iter().try_for_each(&mut copy)?;
+        let mut catalog: Box<Catalog> = client.post("/backup/catalog", &())?;
+        // An older node does not know this store. Its offsets must not lie beyond the catalog's ends.
+        if catalog.has(Store::Shares) {
+            copy(Store::Shares)?;
+            catalog = client.post("/backup/catalog", &())?;
+        }
+        // Nor does it know this one. Its records name no offsets, so they may be newer.
+        if catalog.has(Store::Delayed) {
+            copy(Store::Delayed)?;
+        }
+        write(Some(Line::Catalog(catalog)))?;
+        write(None)?;
+        file.sync_all().map_err(failed)?;
+        Ok(summary)
+    }
+}
+
+/// Fails if `path` is the URL of a store, which belongs behind `flag`.
+fn check_is_file(path: &Path, flag: &str) -> Result<(), CommandError> {
+    let text = path.to_string_lossy();
+    if text.starts_with("file://") || text.starts_with("s3://") {
+        let reason = format!("FILE is a URL; give a store with {flag} URL");
+        return Err(CommandError::Usage(reason));
+    }
+    Ok(())
+}
+
+/// Gives each line to `each`, and fails unless the file is whole.
+fn read(
+    path: &Path,
+    mut each: impl FnMut(Line) -> Result<(), CommandError>,
+) -> Result<(), CommandError> {
+    let failed = |error| CommandError::file(path, error);
+    let mut file = BufReader::new(File::open(path).map_err(failed)?);
+    let mut lines = Lines::default();
+    loop {
+        let mut bytes = Vec::new();
+        let mut limited = file.by_ref().take(LINE_BYTES_MAX);
+        limited.read_until(b'\n', &mut bytes).map_err(failed)?;
+        match lines
+            .decode(&bytes)
+            .map_err(|reason| CommandError::file(path, reason))?
+        {
+            Some(line) => each(line)?,
+            None => return Ok(()),
+        }
+    }
+}
+
+fn warn_of_uncertain(users: &[String]) {
+    if users.is_empty() {
+        return;
+    }
+    output::warn(&format!(
+        "this backup cannot tell {} (such as {}) from removed users of the same name, whose retained \
+         messages it restores as theirs; if you have removed a user and added it again, check its \
+         messages with `mainstem mqtt retained` before clients connect",
+        output::counted(users.len(), "user"),
+        output::list(&users[..users.len().min(NAMED_USERS_MAX)]),
+    ));
+}
+
+impl RestoreArguments {
+    pub(crate) fn run(&self) -> Result<ExitCode, CommandError> {
+        let Some(path) = &self.file else {
+            let body = RestoreFrom {
+                from: self.from.clone().unwrap_or_default(),
+                backup: self.backup,
+                resume: self.resume,
+                without_tier: self.without_tier,
+            };
+            let code = run_job(&self.options, ("/restore/start", &body), "restored")?;
+            output::warn(OFFSETS_WARNING);
+            return Ok(code);
+        };
+        check_is_file(path, "--from")?;
+        let (mut summary, mut catalog) = (Summary::default(), None);
+        let mut user_ids = UserIds::default();
+        read(path, |line| {
+            summary.add(&line);
+            match line {
+                Line::Catalog(found) => catalog = Some(*found),
+                Line::Records(chunk) => user_ids.add(&chunk),
+                Line::MainstemBackup(_) | Line::Crc32c(_) => {}
+            }
+            Ok(())
+        })?;
+        let begin = Begin {
+            catalog: catalog.ok_or_else(|| CommandError::file(path, "it has no catalog"))?,
+            resume: self.resume,
+            without_tier: self.without_tier,
+        };
+        let client = Client::for_secrets(&self.options)?.waiting(BEGIN_WAIT_MAX);
+        let Restored { run, warnings } = client.post("/restore/catalog", &begin)?;
+        for warning in &warnings {
+            output::warn(warning);
+        }
+        warn_of_uncertain(&user_ids.uncertain());
+        let write = |chunk| client.post::<()>("/restore/records", &WriteRecords { run, chunk });
+        let written = read(path, |line| match line {
+            Line::Records(chunk) => write(Some(user_ids.mark_removed(chunk))),
+            _ => Ok(()),
+        });
+        written.and_then(|()| write(None)).map_err(|error| {
+            CommandError::rejected(format!("{error}; repeat the restore with --resume"))
+        })?;
+        output::warn(OFFSETS_WARNING);
+        summary.show(&self.options, "restored")
+    }
+}

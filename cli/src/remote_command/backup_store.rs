@@ -1,0 +1,208 @@
+//! Backups in an object store: following a node's job, and `mainstem backup list` and `verify`.
+
+use std::{process::ExitCode, time::Duration};
+
+use clap::{Args, Subcommand};
+use mainstem_broker::backup::{Archive, ArchiveError, BackupInfo, JobStatus};
+use mainstem_config::{Sources, process_env};
+use mainstem_env::Env;
+use mainstem_process::{escape, settings};
+use serde::Serialize;
+use uuid::Uuid;
+
+use super::{
+    CommandError, client::Client, listing, options::ConnectionOptions, output,
+    progress::ProgressLines,
+};
+use crate::{arguments, log_command};
+
+/// The pause between two requests for the status.
+const POLL_PAUSE: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Subcommand)]
+pub(super) enum StoreAction {
+    /// List the backups in a store, oldest first. It needs no cluster.
+    ///
+    /// Exit codes: 0 success, 1 the store cannot be read, 2 usage error, 3 damage found.
+    List(StoreArguments),
+    /// Read the backups in a store whole, and check them against their digests. It needs no cluster.
+    ///
+    /// Exit codes: 0 no damage, 1 the store cannot be read, 2 usage error, 3 damage found.
+    Verify(StoreArguments),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct StoreArguments {
+    /// The store [default: mainstem.backup.url].
+    #[arg(long, value_name = "URL")]
+    from: Option<String>,
+    /// Only the backup with this id.
+    #[arg(long, value_name = "ID")]
+    backup: Option<Uuid>,
+    /// Set a configuration key, for example --set mainstem.tier.s3.region=eu-west-1. May be repeated.
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+}
+
+/// A line of the output.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Line {
+    Backup(BackupInfo),
+    Damage { damage: String, id: Option<Uuid> },
+}
+
+/// What a job has done.
+#[derive(Serialize)]
+struct Done {
+    #[serde(flatten)]
+    backup: BackupInfo,
+    transferred_bytes: u64,
+}
+
+fn describe(backup: &BackupInfo) -> String {
+    let topics: Vec<String> = backup.topics.iter().cloned().collect();
+    format!(
+        "id={} time={} cluster={} scheduled={} topics={} bytes={}",
+        backup.id,
+        listing::time(Some(backup.time_ms)),
+        escape::value(&backup.cluster_id),
+        backup.scheduled,
+        if topics.is_empty() {
+            "*".to_owned()
+        } else {
+            output::list(&topics)
+        },
+        backup.bytes,
+    )
+}
+
+/// Starts a job by a request to `path`, and shows its progress and its result.
+pub(super) fn run_job(
+    options: &ConnectionOptions,
+    (path, body): (&str, &impl Serialize),
+    verb: &str,
+) -> Result<ExitCode, CommandError> {
+    let client = Client::new(options)?;
+    let mut status: JobStatus = client.post(path, body)?;
+    let (id, mut progress) = (status.id, ProgressLines::new());
+    while let Some(step) = &status.step {
+        progress.show(|| match (status.total, status.bytes >> 20) {
+            (0, mib) => format!("{step}: {mib} MiB"),
+            (total, mib) => format!("{step}: {} of {total} partitions, {mib} MiB", status.done),
+        });
+        std::thread::sleep(POLL_PAUSE);
+        status = client.get("/backup/status")?;
+        if status.id != id {
+            let reason = "it has ended, and the node has begun another; its log has the result";
+            return Err(CommandError::rejected(reason));
+        }
+    }
+    for warning in &status.warnings {
+        output::warn(warning);
+    }
+    let Some(backup) = status.backup else {
+        return Err(CommandError::rejected(status.error.unwrap_or_default()));
+    };
+    let done = Done {
+        backup,
+        transferred_bytes: status.bytes,
+    };
+    output::show(options, &done, |done| {
+        let (backup, bytes) = (describe(&done.backup), done.transferred_bytes);
+        vec![format!("{verb} {backup} transferred_bytes={bytes}")]
+    })
+}
+
+async fn inspect(
+    archive: &Archive,
+    id: Option<Uuid>,
+    verifies: bool,
+) -> Result<Vec<Line>, ArchiveError> {
+    let line = |error: ArchiveError, id| Line::Damage {
+        damage: error.to_string(),
+        id,
+    };
+    let (backups, damage) = archive.list(None, id).await?;
+    let mut lines: Vec<Line> = damage.into_iter().map(|it| line(it, None)).collect();
+    let mut progress = ProgressLines::new();
+    for backup in backups {
+        let (id, total) = (backup.info.id, backup.info.bytes >> 20);
+        let mut show = |bytes: u64| {
+            progress.show(|| format!("backup {id}: verified {} of {total} MiB", bytes >> 20));
+        };
+        let verified = match verifies {
+            true => archive.verify(&backup, &mut show).await,
+            false => Ok(()),
+        };
+        // Its cluster may have pruned it meanwhile.
+        if verified.is_err() && archive.list(None, Some(id)).await?.0.is_empty() {
+            continue;
+        }
+        lines.push(match verified {
+            Ok(()) => Line::Backup(backup.info),
+            Err(error @ ArchiveError::Damaged { .. }) => line(error, Some(id)),
+            Err(error) => return Err(error),
+        });
+    }
+    Ok(lines)
+}
+
+impl StoreAction {
+    pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        if options.names_a_node() {
+            let text = "this command reads the store itself: give --from or --config, not --admin";
+            return Err(CommandError::Usage(text.to_owned()));
+        }
+        let (Self::List(arguments) | Self::Verify(arguments)) = self;
+        let verifies = matches!(self, Self::Verify(_));
+        let mut set = arguments.set.clone();
+        set.extend(
+            arguments
+                .from
+                .iter()
+                .map(|url| format!("mainstem.backup.url={url}")),
+        );
+        let sources = Sources {
+            file: None,
+            env: process_env(),
+            flags: arguments::settings(&set),
+        };
+        let mut loaded = settings::load(options.node_file().as_deref(), sources);
+        // They are the node's to report.
+        loaded.warnings.clear();
+        let Some(config) = settings::report(&loaded) else {
+            return Ok(ExitCode::from(settings::INVALID));
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        let lines = runtime
+            .map_err(CommandError::Runtime)?
+            .block_on(Box::pin(async {
+                let archive =
+                    Archive::open(&Env::real(), config, None).map_err(CommandError::Usage)?;
+                let lines = inspect(&archive, arguments.backup, verifies).await;
+                lines.map_err(CommandError::rejected)
+            }))?;
+        if verifies && lines.is_empty() {
+            return Err(CommandError::rejected(match arguments.backup {
+                Some(_) => "the store has no such backup",
+                None => "the store has no backups",
+            }));
+        }
+        let code = output::show_lines(options, &lines, |line| match line {
+            Line::Backup(backup) if verifies => format!("good {}", describe(backup)),
+            Line::Backup(backup) => describe(backup),
+            Line::Damage { damage, id } => {
+                escape::line(&format!("damage id={} {damage}", listing::number(*id)))
+            }
+        })?;
+        Ok(
+            match lines.iter().any(|it| matches!(it, Line::Damage { .. })) {
+                true => ExitCode::from(log_command::DAMAGED),
+                false => code,
+            },
+        )
+    }
+}

@@ -1,0 +1,86 @@
+//! `mainstem ban`.
+
+use std::{num::NonZeroU32, process::ExitCode};
+
+use clap::{Args, Subcommand};
+use mainstem_admin_api::api::{AddBan, Ban, BanKind, RemoveBan};
+use mainstem_process::escape;
+
+use super::{Action, CommandError, client::Client, options::ConnectionOptions, output, spelling};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum BanAction {
+    /// Ban a user, a client id or an IP address.
+    ///
+    /// On every node and protocol, its connections are closed, their wills are dropped and its logins
+    /// are rejected. No ban applies to the bootstrap user.
+    Add {
+        #[command(flatten)]
+        target: TargetArguments,
+        /// End the ban after this many seconds [default: never].
+        #[arg(long = "for", value_name = "SECONDS")]
+        seconds: Option<NonZeroU32>,
+    },
+    /// End a ban. Fails if there is none.
+    Remove(TargetArguments),
+    /// List the bans in force, one per line.
+    List,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct TargetArguments {
+    /// What the value is.
+    kind: BanKind,
+    /// The name (without `User:`), client id or address.
+    value: String,
+}
+
+fn line(ban: &Ban) -> String {
+    let left = ban.seconds_left.map(|seconds| seconds.to_string());
+    let (kind, value) = (ban.kind.name(), escape::value(&ban.value));
+    let left = left.as_deref().unwrap_or("-");
+    format!("kind={kind} value={value} seconds_left={left}")
+}
+
+// === impl BanAction ===
+
+impl Action for BanAction {
+    fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        match self {
+            Self::Add { target, seconds } => {
+                if matches!(target.kind, BanKind::User) {
+                    spelling::check_user(&target.value)?;
+                }
+                let body = AddBan {
+                    kind: target.kind,
+                    value: target.checked_value()?,
+                    seconds: *seconds,
+                };
+                let ban: Ban = Client::new(options)?.post("/bans/add", &body)?;
+                output::show(options, &ban, |ban| vec![format!("banned {}", line(ban))])
+            }
+            Self::Remove(target) => {
+                let (kind, value) = (target.kind, target.checked_value()?);
+                let body = RemoveBan { kind, value };
+                let removed: RemoveBan = Client::new(options)?.post("/bans/remove", &body)?;
+                output::show(options, &removed, |ban| {
+                    let value = escape::value(&ban.value);
+                    vec![format!("removed the ban of {} {value}", kind.name())]
+                })
+            }
+            Self::List => {
+                let bans: Vec<Ban> = Client::new(options)?.get("/bans")?;
+                output::show(options, &bans, |bans| bans.iter().map(line).collect())
+            }
+        }
+    }
+}
+
+// === impl TargetArguments ===
+
+impl TargetArguments {
+    fn checked_value(&self) -> Result<String, CommandError> {
+        self.kind.target(&self.value).map_err(CommandError::Usage)?;
+        Ok(self.value.clone())
+    }
+}

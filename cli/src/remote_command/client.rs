@@ -1,0 +1,275 @@
+//! Blocking JSON calls to a node's admin listener.
+
+use std::time::Duration;
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use hyper::{Method, Request, Response, StatusCode, header};
+use mainstem_admin_api::{api::Failure, query};
+use mainstem_env::Env;
+use mainstem_http_client::{HttpError, Limits, Server};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::runtime::Runtime;
+
+use super::{
+    CommandError, hints,
+    options::{ConnectionOptions, Target},
+    output,
+};
+
+/// The maximum size of a response. All ACLs of a cluster fit.
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
+/// The longest query string that is sent, which proxies pass too.
+const QUERY_BYTES_MAX: usize = 4 << 10;
+/// How long the node has for a request, which may be an import of all ACLs.
+pub(super) const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(120);
+
+/// Where the routes are that older versions lack.
+const API_V1: &str = "/api/v1/";
+/// One of them that needs no rights.
+const API_V1_INFO: &str = "/api/v1/info";
+
+pub(super) struct Client {
+    runtime: Runtime,
+    target: Target,
+    limits: Limits,
+}
+
+/// Whether requests to it leave this machine in clear text.
+fn is_exposed(server: &Server) -> bool {
+    let mut addresses = server.addresses.iter();
+    server.tls.is_none() && addresses.any(|one| !one.ip().to_canonical().is_loopback())
+}
+
+// === impl Client ===
+
+impl Client {
+    pub(super) fn new(options: &ConnectionOptions) -> Result<Self, CommandError> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        let client = Self {
+            runtime: runtime.map_err(CommandError::Runtime)?,
+            target: options.target()?,
+            limits: Limits {
+                response_bytes_max: RESPONSE_BYTES_MAX,
+                wait_max: RESPONSE_WAIT_MAX,
+            },
+        };
+        if client.target.login.is_some() {
+            client.warn_of_clear_text();
+        }
+        Ok(client)
+    }
+
+    /// As [`Self::new`], for requests that carry passwords or hashes themselves.
+    pub(super) fn for_secrets(options: &ConnectionOptions) -> Result<Self, CommandError> {
+        let client = Self::new(options)?;
+        if client.target.login.is_none() {
+            client.warn_of_clear_text();
+        }
+        Ok(client)
+    }
+
+    /// The same with another time limit for each request.
+    pub(super) fn waiting(mut self, wait_max: Duration) -> Self {
+        self.limits.wait_max = wait_max;
+        self
+    }
+
+    pub(super) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, CommandError> {
+        self.call(Method::GET, path, Vec::new())
+    }
+
+    pub(super) fn query<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        parameters: &impl Serialize,
+    ) -> Result<T, CommandError> {
+        let result = self.get(&format!("{path}?{}", query::encode(parameters)?));
+        result.map_err(|error| self.with_hint(error, path, parameters))
+    }
+
+    /// As [`Self::query`], at a route that takes long parameters in a POST.
+    pub(super) fn look_up<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        parameters: &impl Serialize,
+    ) -> Result<T, CommandError> {
+        match query::encode(parameters)?.len() <= QUERY_BYTES_MAX {
+            true => self.query(path, parameters),
+            false => self.post(path, parameters),
+        }
+    }
+
+    pub(super) fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, CommandError> {
+        let result = self.call(Method::POST, path, serde_json::to_vec(body)?);
+        result.map_err(|error| self.with_hint(error, path, body))
+    }
+
+    /// Adds what to try to the rejection of a name that does not exist.
+    fn with_hint(
+        &self,
+        mut error: CommandError,
+        path: &str,
+        parameters: &impl Serialize,
+    ) -> CommandError {
+        if error.status() == Some(StatusCode::NOT_FOUND)
+            && let CommandError::Rejected { reason, .. } = &mut error
+            && let Ok(parameters) = serde_json::to_value(parameters)
+            && let Some(hint) = hints::for_missing(self, path, &parameters, reason)
+        {
+            *reason = format!("{reason}; {hint}");
+        }
+        error
+    }
+
+    fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+    ) -> Result<T, CommandError> {
+        let response = self.send(method, path, body)?;
+        match response.status() {
+            StatusCode::OK => {}
+            StatusCode::NOT_FOUND if path.starts_with(API_V1) && self.lacks_api_v1() => {
+                let reason =
+                    "no /api/v1 here: upgrade the node, or check that this is its admin.listen";
+                return Err(self.unreachable(reason.to_owned()));
+            }
+            _ => return Err(self.rejected(&response)),
+        }
+        serde_json::from_slice(response.body()).map_err(|error| self.unexpected(&error.to_string()))
+    }
+
+    fn lacks_api_v1(&self) -> bool {
+        let response = self.send(Method::GET, API_V1_INFO, Vec::new());
+        response.is_ok_and(|response| response.status() == StatusCode::NOT_FOUND)
+    }
+
+    fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Vec<u8>,
+    ) -> Result<Response<Bytes>, CommandError> {
+        let mut request = Request::builder().method(method).uri(path);
+        if !body.is_empty() {
+            request = request.header(header::CONTENT_TYPE, "application/json");
+        }
+        if let Some((name, password)) = &self.target.login {
+            let credentials = STANDARD.encode([name.as_bytes(), password].join(&b':'));
+            request = request.header(header::AUTHORIZATION, format!("Basic {credentials}"));
+        }
+        let request = request.body(Bytes::from(body));
+        let request = request.map_err(|error| CommandError::Encode(error.to_string()))?;
+        let response = self.runtime.block_on(async {
+            let env = Env::real();
+            self.target.server.send(&env, request, self.limits).await
+        });
+        response.map_err(|error| self.failed(&error))
+    }
+
+    /// The error with what to do about it.
+    fn failed(&self, error: &HttpError) -> CommandError {
+        let hint = match error {
+            HttpError::Connect(_) => "; is the node running, and is this its admin.listen?",
+            HttpError::Untrusted(_) => "; use --ca with the node's CA, or --config with its file",
+            HttpError::Tls(_) => "; is this a node's admin.listen, with admin.tls.enable?",
+            HttpError::Http(_) if self.target.server.tls.is_none() => {
+                "; is this a node's admin.listen? With admin.tls.enable, use --config or https://"
+            }
+            _ => "",
+        };
+        let reason = format!("{error}{hint}");
+        match error {
+            HttpError::Http(_) | HttpError::TooLarge(_) | HttpError::Timeout(_) => {
+                self.unanswered(reason)
+            }
+            _ => self.unreachable(reason),
+        }
+    }
+
+    fn rejected(&self, response: &Response<Bytes>) -> CommandError {
+        let (status, body) = (response.status(), response.body());
+        match serde_json::from_slice::<Failure>(body) {
+            Ok(_) if status == StatusCode::UNAUTHORIZED && self.target.login.is_none() => {
+                let reason = "login required: use --config, or --login and --login-password-file";
+                self.unreachable(reason.to_owned())
+            }
+            Ok(Failure { error, .. }) if status == StatusCode::UNAUTHORIZED => {
+                self.unreachable(format!("login failed: {error}"))
+            }
+            Ok(Failure { error, index }) => CommandError::Rejected {
+                reason: error,
+                index,
+                status: Some(status),
+            },
+            // The node is starting, and says at which step.
+            Err(_) if status == StatusCode::SERVICE_UNAVAILABLE => {
+                self.unreachable(String::from_utf8_lossy(body).trim_end().to_owned())
+            }
+            Err(_) => self.unexpected(&format!("status {status}")),
+        }
+    }
+
+    pub(super) fn unexpected(&self, what: &str) -> CommandError {
+        self.unanswered(format!(
+            "unexpected response, not from a Mainstem admin listener of this version: {what}"
+        ))
+    }
+
+    fn unreachable(&self, reason: String) -> CommandError {
+        let node = self.node();
+        CommandError::Unreachable { node, reason }
+    }
+
+    fn unanswered(&self, reason: String) -> CommandError {
+        let node = self.node();
+        CommandError::Unanswered { node, reason }
+    }
+
+    fn node(&self) -> String {
+        let addresses = self.target.server.addresses.iter();
+        let addresses: Vec<_> = addresses.map(ToString::to_string).collect();
+        addresses.join(",")
+    }
+
+    fn warn_of_clear_text(&self) {
+        if is_exposed(&self.target.server) {
+            output::warn(&format!(
+                "sending a password in clear text to {}; set admin.tls.enable and use https://",
+                self.node()
+            ));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_http_client::Trust;
+
+    use super::*;
+
+    #[test]
+    fn only_plain_http_beyond_loopback_is_exposed() {
+        let exposed = |address: &str, has_tls: bool| {
+            let trust = Trust::Pinned(Vec::new().into());
+            is_exposed(&Server {
+                host: String::new(),
+                addresses: vec![address.parse().expect("an address")],
+                tls: has_tls.then(|| trust.config().expect("a configuration")),
+            })
+        };
+        assert!(exposed("192.0.2.1:1", false));
+        assert!(!exposed("192.0.2.1:1", true));
+        for loopback in ["127.0.0.1:1", "[::1]:1", "[::ffff:127.0.0.1]:1"] {
+            assert!(!exposed(loopback, false), "{loopback}");
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! `mainstem cluster drain` and `remove`.
+
+use std::{process::ExitCode, time::Duration};
+
+use clap::Args;
+use mainstem_admin_api::cluster::{Drain, NodeQuery, Remove};
+use mainstem_broker::{DrainState, DrainStatus};
+
+use crate::remote_command::{
+    CommandError, client::Client, options::ConnectionOptions, output, progress::ProgressLines,
+};
+
+/// The pause between two requests for the status.
+const POLL_PAUSE: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Args)]
+pub(crate) struct DrainArguments {
+    /// The id of the broker.
+    node: i32,
+    /// Put the broker back into service.
+    #[arg(long)]
+    cancel: bool,
+    /// Start the drain or show its progress, and do not wait for its end.
+    #[arg(long, conflicts_with = "cancel")]
+    no_wait: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RemoveArguments {
+    /// The id of the broker or controller.
+    node: i32,
+    /// Remove an offline broker even if it has the last copy of some records. They are lost.
+    #[arg(long)]
+    force: bool,
+}
+
+fn progress(status: &DrainStatus) -> String {
+    let clients = status.mqtt_clients;
+    format!(
+        "leaders={} open_segments={} sealed_segments={} sealed_bytes={} mqtt_clients={}",
+        status.leaders,
+        status.open_segments,
+        status.sealed_segments,
+        status.sealed_bytes,
+        clients.map_or("-".to_owned(), |count| count.to_string()),
+    )
+}
+
+fn show(options: &ConnectionOptions, status: &DrainStatus) -> Result<ExitCode, CommandError> {
+    output::show(options, status, |status| {
+        let node = status.node;
+        vec![match status.state {
+            DrainState::Active => format!("node {node} is not draining"),
+            DrainState::Draining => format!("node {node} is draining: {}", progress(status)),
+            DrainState::Drained => format!("node {node} is drained"),
+            DrainState::Removed => format!("node {node} is removed"),
+        }]
+    })
+}
+
+fn start(client: &Client, node: i32) -> Result<DrainStatus, CommandError> {
+    let cancel = false;
+    let status: DrainStatus = client.post("/cluster/drain", &Drain { node, cancel })?;
+    if status.under_replicated > 0 {
+        output::warn(&format!(
+            "{} partitions have fewer replicas than they should until another broker joins",
+            status.under_replicated
+        ));
+    }
+    Ok(status)
+}
+
+/// Polls until the drain is over.
+fn wait(client: &Client, mut status: DrainStatus) -> Result<DrainStatus, CommandError> {
+    let (node, mut lines) = (status.node, ProgressLines::new());
+    while status.state == DrainState::Draining {
+        lines.show(|| {
+            let offline = status.offline.iter().copied();
+            let offline = offline.chain(status.fenced.then_some(node));
+            let offline: Vec<String> = offline.map(|id| id.to_string()).collect();
+            let (progress, offline) = (progress(&status), output::list(&offline));
+            format!("draining node {node}: {progress} offline_brokers={offline}")
+        });
+        std::thread::sleep(POLL_PAUSE);
+        let node = node.to_string();
+        status = client.query("/cluster/drain/status", &NodeQuery { node })?;
+    }
+    match status.state {
+        DrainState::Active => Err(CommandError::rejected(format!(
+            "the drain of node {node} was cancelled by another operator"
+        ))),
+        _ => Ok(status),
+    }
+}
+
+impl DrainArguments {
+    pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        let (client, node, cancel) = (Client::new(options)?, self.node, self.cancel);
+        let status = match (cancel, self.no_wait) {
+            (true, _) => client.post("/cluster/drain", &Drain { node, cancel })?,
+            (false, true) => start(&client, node)?,
+            (false, false) => wait(&client, start(&client, node)?)?,
+        };
+        show(options, &status)
+    }
+}
+
+impl RemoveArguments {
+    pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        let client = Client::new(options)?;
+        let mut remove = Remove {
+            node: self.node,
+            force: self.force,
+            validate_only: true,
+        };
+        let status: DrainStatus = client.post("/cluster/remove", &remove)?;
+        if status.broker && !status.fenced {
+            wait(&client, start(&client, self.node)?)?;
+        }
+        remove.validate_only = false;
+        show(options, &client.post("/cluster/remove", &remove)?)
+    }
+}

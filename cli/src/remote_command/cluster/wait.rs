@@ -1,0 +1,198 @@
+//! `mainstem cluster wait`: the pause between two nodes of a rolling restart.
+
+use std::{process::ExitCode, time::Duration};
+
+use clap::Args;
+use mainstem_broker::operator_api::{Partition, Topic};
+use mainstem_env::Env;
+use mainstem_process::escape;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::remote_command::{
+    CommandError, client::Client, listing, options::ConnectionOptions, output,
+};
+
+/// The pause between two requests for the status.
+const POLL_PAUSE: Duration = Duration::from_secs(1);
+/// How long the node has for one. The command can outlast its timeout by this much.
+const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(5);
+/// How long requests may fail in a row: longer than a node takes to reload a renewed certificate. A node that
+/// stays silent hangs or is starting, and its replacement must not be held up.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// How many partitions the warning names.
+const NAMED_MAX: usize = 20;
+
+#[derive(Debug, Args)]
+pub(crate) struct WaitArguments {
+    /// Give up after this long. With 0, look only once.
+    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
+    timeout: u32,
+}
+
+/// A part of `/cluster/status`.
+#[derive(Deserialize)]
+struct Status {
+    node_id: i32,
+    leader: Option<i32>,
+    fenced: Vec<i32>,
+    draining: Vec<i32>,
+    leaderless: u64,
+    under_replicated: u64,
+    /// Nodes of release 0.2.0 and earlier lack it.
+    under_replicated_here: Option<u64>,
+}
+
+/// Warns of the partitions of topics with one replica that go offline with `node`.
+fn warn_of_only_replicas(client: &Client, node: i32) -> Result<(), CommandError> {
+    let env = Env::real();
+    let deadline = env.now() + RESPONSE_WAIT_MAX;
+    let query = json!({ "internal": "true" });
+    let topics: Vec<Topic> = listing::all(client, "/api/v1/topics", &query, &mut Vec::new())?;
+    let (mut names, mut is_partial) = (Vec::new(), false);
+    for topic in topics.iter().filter(|it| it.replication_factor == 1) {
+        if names.len() > NAMED_MAX || env.now() >= deadline {
+            is_partial = true;
+            break;
+        }
+        let (path, query) = ("/api/v1/topics/partitions", json!({ "name": topic.name }));
+        let Ok(all) = listing::all::<Partition>(client, path, &query, &mut Vec::new()) else {
+            is_partial = true;
+            continue;
+        };
+        let here = all.iter().filter(|it| it.replicas == [node]);
+        names.extend(here.map(|it| format!("{}-{}", topic.name, it.partition)));
+    }
+    if is_partial || names.len() > NAMED_MAX {
+        names.truncate(NAMED_MAX);
+        names.push("possibly others".to_owned());
+    }
+    if !names.is_empty() {
+        let names = names.join(", ");
+        output::warn(&format!(
+            "partitions whose only replica is on node {node} go offline with it: {names}"
+        ));
+    }
+    Ok(())
+}
+
+// === impl Status ===
+
+impl Status {
+    /// Why the node should not stop now. Its own faults are no reason: a restart may be their cure.
+    fn obstacles(&self) -> Vec<String> {
+        let mut found = Vec::new();
+        if self.leader.is_none() {
+            found.push("the metadata has no leader".to_owned());
+        }
+        let stopping = self.draining.iter().filter(|id| !self.fenced.contains(id));
+        let offline = self.fenced.iter().map(|id| (id, "offline"));
+        for (id, state) in offline.chain(stopping.map(|id| (id, "stopping"))) {
+            if *id != self.node_id {
+                found.push(format!("node {id} is {state}"));
+            }
+        }
+        let behind = self.under_replicated_here.unwrap_or(self.under_replicated);
+        for (count, what) in [
+            (self.leaderless, "leaderless"),
+            (behind, "under-replicated"),
+        ] {
+            if count > 0 {
+                found.push(format!("{what} partitions: {count}"));
+            }
+        }
+        found
+    }
+}
+
+// === impl WaitArguments ===
+
+impl WaitArguments {
+    pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        let node = self.wait(options)?;
+        output::show(options, &json!({ "node": node }), |_| {
+            vec![format!("node {node} can stop")]
+        })
+    }
+
+    /// Returns the id of the node.
+    fn wait(&self, options: &ConnectionOptions) -> Result<i32, CommandError> {
+        let connect = || Client::new(options).map(|client| client.waiting(RESPONSE_WAIT_MAX));
+        let (env, mut client) = (Env::real(), connect()?);
+        let mut answered = env.now();
+        let deadline = answered + Duration::from_secs(self.timeout.into());
+        let mut shown = String::new();
+        loop {
+            let answer = client.get::<Status>("/cluster/status");
+            let now = env.now();
+            match answer {
+                Ok(status) => {
+                    let (node, obstacles) = (status.node_id, status.obstacles().join("; "));
+                    if obstacles.is_empty() {
+                        // A controller, for one, lists no topics, and can stop all the same.
+                        warn_of_only_replicas(&client, node).ok();
+                        return Ok(node);
+                    }
+                    if now >= deadline {
+                        let reason = format!("node {node} should not stop yet: {obstacles}");
+                        return Err(CommandError::rejected(reason));
+                    }
+                    if obstacles != shown {
+                        eprintln!("mainstem: waiting: {}", escape::line(&obstacles));
+                    }
+                    (answered, shown) = (now, obstacles);
+                }
+                Err(error) if now >= deadline.min(answered + SILENCE_MAX) => return Err(error),
+                // Reads the node's certificate again.
+                Err(_) => client = connect()?,
+            }
+            std::thread::sleep(POLL_PAUSE.min(deadline.saturating_sub(now)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    fn obstacles(changes: &Value) -> String {
+        let mut status = json!({
+            "node_id": 1, "leader": 2, "fenced": [], "draining": [], "leaderless": 0, "under_replicated": 0,
+        });
+        for (name, value) in changes.as_object().expect("an object") {
+            status[name.as_str()] = value.clone();
+        }
+        let status: Status = serde_json::from_value(status).expect("a status");
+        status.obstacles().join("; ")
+    }
+
+    #[test]
+    fn a_node_waits_for_the_faults_of_others() {
+        for (changes, expected) in [
+            (json!({ "leader": null }), "the metadata has no leader"),
+            (
+                json!({ "fenced": [2], "draining": [2, 3] }),
+                "node 2 is offline; node 3 is stopping",
+            ),
+            (json!({ "leaderless": 1 }), "leaderless partitions: 1"),
+            (
+                json!({ "under_replicated": 4, "under_replicated_here": 2 }),
+                "under-replicated partitions: 2",
+            ),
+            (
+                json!({ "under_replicated": 4 }),
+                "under-replicated partitions: 4",
+            ),
+        ] {
+            assert_eq!(obstacles(&changes), expected);
+        }
+    }
+
+    #[test]
+    fn a_node_does_not_wait_for_its_own_faults() {
+        let own = json!({ "fenced": [1], "under_replicated": 4, "under_replicated_here": 0 });
+        assert_eq!(obstacles(&own), "");
+    }
+}

@@ -1,0 +1,155 @@
+//! `mainstem debug`: what a bug report needs.
+
+mod archive;
+
+use std::{
+    fs::{self, OpenOptions},
+    io,
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use clap::Subcommand;
+use mainstem_admin_api::debug::{Content, File, ReadFile};
+use mainstem_broker::mqtt_api::Unreachable;
+use mainstem_env::Env;
+use mainstem_process::escape;
+use serde::{Deserialize, Serialize};
+
+use self::archive::Archive;
+use super::{Action, CommandError, client::Client, options::ConnectionOptions, output};
+
+/// The directory in the archive.
+const ROOT: &str = "mainstem-debug";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum DebugAction {
+    /// Write one archive for a bug report, with the version, effective configuration, status,
+    /// metrics, metadata and recent warnings of every node.
+    ///
+    /// It holds no passwords, keys, tokens or message contents. It does name hosts, paths, topics,
+    /// groups and clients. A node that does not answer is named in a warning and left out, and the
+    /// command succeeds. With security it needs Alter on Cluster.
+    Bundle {
+        /// The file to write. It must not exist [default: mainstem-debug-TIME.tar.gz].
+        #[arg(value_parser = mainstem_process::settings::path())]
+        file: Option<PathBuf>,
+    },
+}
+
+/// What is read of `/cluster/status`.
+#[derive(Deserialize)]
+struct AskedNode {
+    node_id: i32,
+}
+
+/// What is read of an item of `/cluster/nodes`.
+#[derive(Deserialize)]
+struct ListedNode {
+    node: i32,
+}
+
+/// What the archive holds and lacks: its `manifest.json`.
+#[derive(Serialize)]
+struct Manifest {
+    command_version: &'static str,
+    created_ms: u64,
+    asked_node: i32,
+    /// The nodes of which it has every file.
+    nodes: Vec<i32>,
+    /// The others. It has the files that they sent before they failed.
+    unreachable: Vec<Unreachable>,
+    /// The files that lack their last lines.
+    truncated: Vec<String>,
+}
+
+/// What the command prints.
+#[derive(Serialize)]
+struct Summary {
+    file: String,
+    #[serde(flatten)]
+    manifest: Manifest,
+}
+
+impl Action for DebugAction {
+    fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        let Self::Bundle { file } = self;
+        let client = Client::new(options)?;
+        let created_ms = u64::try_from(Env::real().wall_ms()).unwrap_or(0);
+        let default = || PathBuf::from(format!("{ROOT}-{}.tar.gz", created_ms / 1000));
+        let path = file.clone().unwrap_or_else(default);
+        let mut open = OpenOptions::new();
+        let out = open.write(true).create_new(true).mode(0o600).open(&path);
+        let out = out.map_err(|error| CommandError::file(&path, error))?;
+        let manifest = write(&client, &path, out, created_ms).inspect_err(|_| {
+            // What is left is no archive, and the first error is the one to report.
+            let _ = fs::remove_file(&path);
+        })?;
+        for Unreachable { node, error } in &manifest.unreachable {
+            output::warn(&format!("files of node {node} are missing: {error}"));
+        }
+        for name in &manifest.truncated {
+            output::warn(&format!("{name} is too large, and lacks its last lines"));
+        }
+        let file = path.display().to_string();
+        output::show(options, &Summary { file, manifest }, |summary| {
+            vec![format!(
+                "wrote file={} nodes={} unreachable={}",
+                escape::value(&summary.file),
+                summary.manifest.nodes.len(),
+                summary.manifest.unreachable.len()
+            )]
+        })
+    }
+}
+
+fn write(
+    client: &Client,
+    path: &Path,
+    out: fs::File,
+    created_ms: u64,
+) -> Result<Manifest, CommandError> {
+    let failed = |error: io::Error| CommandError::file(path, error);
+    let AskedNode { node_id } = client.get("/cluster/status")?;
+    let listed: Vec<ListedNode> = client.get("/cluster/nodes")?;
+    let others = listed.iter().map(|it| it.node).filter(|id| *id != node_id);
+    let mut archive = Archive::new(out, created_ms / 1000);
+    let mut manifest = Manifest {
+        command_version: env!("CARGO_PKG_VERSION"),
+        created_ms,
+        asked_node: node_id,
+        nodes: Vec::new(),
+        unreachable: Vec::new(),
+        truncated: Vec::new(),
+    };
+    'nodes: for node in std::iter::once(node_id).chain(others) {
+        for (file, name) in File::ALL {
+            let read = client.post::<Content>("/api/v1/debug/file", &ReadFile { node, file });
+            let content = match read {
+                Ok(content) => content,
+                // As for a missing right: no other node would do better.
+                Err(error) if node == node_id => return Err(error),
+                // A silent node is waited for once, not for each file.
+                Err(error) => {
+                    let error = error.to_string();
+                    manifest.unreachable.push(Unreachable { node, error });
+                    continue 'nodes;
+                }
+            };
+            let name = format!("node-{node}/{name}");
+            let added = archive.add(&format!("{ROOT}/{name}"), content.text.as_bytes());
+            added.map_err(failed)?;
+            if content.truncated {
+                manifest.truncated.push(name);
+            }
+        }
+        manifest.nodes.push(node);
+    }
+    manifest.nodes.sort_unstable();
+    let text = escape::json(&serde_json::to_string_pretty(&manifest)?) + "\n";
+    let added = archive.add(&format!("{ROOT}/manifest.json"), text.as_bytes());
+    let out = added.and_then(|()| archive.finish()).map_err(failed)?;
+    out.sync_all().map_err(failed)?;
+    Ok(manifest)
+}

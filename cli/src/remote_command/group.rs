@@ -1,0 +1,240 @@
+//! `mainstem group`.
+
+use std::process::ExitCode;
+
+use clap::{Args, Subcommand};
+use hyper::StatusCode;
+use mainstem_broker::{
+    mqtt_api::Unreachable,
+    operator_api::{Group, GroupOffset, GroupReset, Member, Origin, ResetGroup},
+};
+use mainstem_process::escape;
+use serde::Serialize;
+use serde_json::json;
+
+use super::{
+    Action, CommandError,
+    client::Client,
+    input,
+    listing::{self, PageArguments, number, optional},
+    options::ConnectionOptions,
+    origin, output,
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum GroupAction {
+    /// List the consumer groups and share groups of all nodes, with their state and lag.
+    ///
+    /// On a terminal, a + marks a lag that omits partitions without a commit.
+    List {
+        /// Only groups whose id contains this text.
+        #[arg(long, value_name = "TEXT")]
+        search: Option<String>,
+        #[command(flatten)]
+        page: PageArguments,
+    },
+    /// Show a group's members, and its committed offset and lag in each partition.
+    ///
+    /// For a share group, `committed` is its start offset: it is done with all records before that.
+    Describe {
+        /// The group id.
+        group: String,
+    },
+    /// Move the committed offsets of a group without members. Needs Read on it and on its topics.
+    Reset(ResetArguments),
+    /// Delete a group without members and all its offsets, or only its offsets in one topic.
+    ///
+    /// Prints the offsets that are lost. A consumer without an offset starts where its
+    /// auto.offset.reset says. Needs Delete on the group, and with --topic Read on the topic.
+    Delete(super::group_delete::DeleteArguments),
+    /// Show or change the configs of a share group, or of a group of the consumer protocol.
+    Config(super::configs::GroupConfigArguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ResetArguments {
+    /// The group id. With --topic, a group that does not exist is created as a consumer group, after
+    /// a warning.
+    group: String,
+    /// Where to: earliest, latest, an offset, an age (90s, 15m, 2h, 7d), an RFC 3339 time, a date
+    /// in UTC, or @MILLISECONDS since the Unix epoch.
+    #[arg(long, value_name = "PLACE", value_parser = origin::parse)]
+    to: Origin,
+    /// Every partition of this topic [default: the partitions that the group has committed in].
+    #[arg(long, short)]
+    topic: Option<String>,
+    /// Only this partition of --topic.
+    #[arg(long, short, value_name = "N", requires = "topic")]
+    #[arg(value_parser = clap::value_parser!(i32).range(0..))]
+    partition: Option<i32>,
+    /// Print the new offsets, and change nothing.
+    #[arg(long)]
+    dry_run: bool,
+    /// Create a group that does not exist without asking. Only a terminal is ever asked.
+    #[arg(long, short)]
+    yes: bool,
+}
+
+#[derive(Serialize)]
+struct Description {
+    group: Group,
+    members: Vec<Member>,
+    offsets: Vec<GroupOffset>,
+    unreachable: Vec<Unreachable>,
+}
+
+fn line(group: &Group) -> String {
+    let protocol = Some(group.protocol_type.as_str()).filter(|name| !name.is_empty());
+    let is_partial = group.lag.is_some() && group.uncommitted_partitions.is_some();
+    let mark = if is_partial && output::has_tables() {
+        "+"
+    } else {
+        ""
+    };
+    format!(
+        "group={} state={} type={} protocol_type={} members={} lag={}{mark} coordinator={}",
+        escape::value(&group.id),
+        escape::value(&group.state),
+        escape::value(&group.group_type),
+        optional(protocol),
+        group.members,
+        number(group.lag),
+        group.node,
+    )
+}
+
+fn member_line(member: &Member) -> String {
+    let assigned = member.assignment.iter().flat_map(|(topic, partitions)| {
+        partitions
+            .iter()
+            .map(move |index| format!("{topic}-{index}"))
+    });
+    format!(
+        "  member={} client_id={} host={} instance_id={} assignment={}",
+        escape::value(&member.member_id),
+        escape::value(&member.client_id),
+        escape::value(&member.host),
+        optional(member.instance_id.as_deref()),
+        output::list(&assigned.collect::<Vec<_>>()),
+    )
+}
+
+fn offset_line(offset: &GroupOffset) -> String {
+    format!(
+        "  topic={} partition={} committed={} end_offset={} lag={} member={}",
+        escape::value(&offset.topic),
+        offset.partition,
+        number(offset.committed),
+        number(offset.end_offset),
+        number(offset.lag),
+        optional(offset.member_id.as_deref()),
+    )
+}
+
+fn describe(id: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    let client = Client::new(options)?;
+    let (query, mut unreachable) = (json!({ "id": id }), Vec::new());
+    let description = Description {
+        group: client.look_up("/api/v1/groups/show", &query)?,
+        members: listing::all(&client, "/api/v1/groups/members", &query, &mut unreachable)?,
+        offsets: listing::all(&client, "/api/v1/groups/offsets", &query, &mut unreachable)?,
+        unreachable,
+    };
+    if let Some(count) = description.group.uncommitted_partitions {
+        let partitions = output::counted(count, "partition");
+        output::warn(&format!("the lag omits {partitions} without a commit"));
+    }
+    output::show(options, &description, |description| {
+        let mut lines = vec![line(&description.group)];
+        lines.extend(description.members.iter().map(member_line));
+        lines.extend(description.offsets.iter().map(offset_line));
+        lines
+    })
+}
+
+fn reset_lines(reset: &GroupReset) -> Vec<String> {
+    let moves = reset.offsets.iter().map(|moved| {
+        let (topic, previous) = (escape::value(&moved.topic), number(moved.previous));
+        let (partition, offset) = (moved.partition, moved.offset);
+        format!("  topic={topic} partition={partition} previous={previous} offset={offset}")
+    });
+    let count = output::counted(reset.offsets.len(), "offset");
+    let group = escape::value(&reset.id);
+    let summary = match reset.dry_run {
+        true => format!("dry run: would reset {count} of group {group}"),
+        false => format!("reset {count} of group {group}"),
+    };
+    std::iter::once(summary).chain(moves).collect()
+}
+
+/// Warns if the reset creates its group, which a typing mistake does too, and asks a terminal.
+fn announce_creation(client: &Client, reset: &ResetGroup, asks: bool) -> Result<(), CommandError> {
+    let found = client.look_up::<Group>("/api/v1/groups/show", &json!({ "id": reset.id }));
+    let Err(missing) = found else {
+        return Ok(());
+    };
+    match missing.status() {
+        Some(StatusCode::NOT_FOUND) => {}
+        // The reset names the right that it lacks.
+        Some(StatusCode::FORBIDDEN) => return Ok(()),
+        _ => return Err(missing),
+    }
+    // A reset that would fail creates nothing, so its error comes first.
+    let mut trial = serde_json::to_value(reset)?;
+    trial["dry_run"] = json!(true);
+    client.post::<GroupReset>("/api/v1/groups/reset", &trial)?;
+    let id = escape::value(&reset.id);
+    let creates = if reset.dry_run {
+        "would create"
+    } else {
+        "creates"
+    };
+    output::warn(&format!(
+        "the reset {creates} group {id}, because {missing}"
+    ));
+    match asks {
+        true => input::confirm(&format!("Create group {id}?")),
+        false => Ok(()),
+    }
+}
+
+// === impl GroupAction ===
+
+impl Action for GroupAction {
+    fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        match self {
+            Self::List { search, page } => {
+                let client = Client::new(options)?;
+                let fetch = |(limit, cursor)| {
+                    let query = json!({ "search": search, "limit": limit, "cursor": cursor });
+                    client.look_up("/api/v1/groups", &query)
+                };
+                let hint = match search {
+                    Some(_) => "no group id contains that text; try without --search",
+                    None => {
+                        "no groups that you may describe; start a Kafka consumer with a group.id, as in kcat -G"
+                    }
+                };
+                page.list_or_hint(options, fetch, line, Some(hint))
+            }
+            Self::Delete(arguments) => arguments.run(options),
+            Self::Config(arguments) => arguments.run(options),
+            Self::Describe { group } => describe(group, options),
+            Self::Reset(arguments) => {
+                let body = ResetGroup {
+                    id: arguments.group.clone(),
+                    topic: arguments.topic.clone(),
+                    partition: arguments.partition,
+                    to: arguments.to,
+                    dry_run: arguments.dry_run,
+                };
+                let client = Client::new(options)?;
+                if body.topic.is_some() {
+                    announce_creation(&client, &body, !arguments.yes && !body.dry_run)?;
+                }
+                let reset = client.post("/api/v1/groups/reset", &body)?;
+                output::show(options, &reset, reset_lines)
+            }
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! `mainstem link`.
+
+use std::{ffi::OsString, process::ExitCode};
+
+use clap::{Args, Subcommand};
+use mainstem_admin_api::links::{AddLink, AlterLink, LinkName};
+use mainstem_broker::operator_api::Origin;
+use mainstem_links::{LinkSpec, api::LinkInfo};
+use mainstem_process::escape;
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use super::{
+    Action, CommandError,
+    client::Client,
+    listing::{number, optional},
+    options::ConnectionOptions,
+    origin, output,
+};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum LinkAction {
+    /// Add a link, which copies messages to and from another MQTT broker or a Kafka cluster.
+    ///
+    /// It tries the connection first. Files are read by the brokers, from mainstem.link.secrets.dir.
+    Add {
+        #[command(flatten)]
+        link: Box<LinkArguments>,
+        /// Where to begin: now, earliest, an age such as 15m, or a time such as 2026-01-31T08:00:00Z
+        /// [default: now].
+        #[arg(long, value_name = "WHEN", value_parser = start)]
+        from: Option<String>,
+        /// Do not start the link until `link resume`.
+        #[arg(long)]
+        paused: bool,
+    },
+    /// Change the given options of a link, which keeps its positions. A list is replaced whole.
+    Alter {
+        #[command(flatten)]
+        link: Box<LinkArguments>,
+        /// Set an option back to its default, as in `--reset max-bytes-per-second`. Repeatable.
+        #[arg(long, value_name = "OPTION")]
+        reset: Vec<String>,
+    },
+    /// Remove a link and its positions. Its session at an MQTT remote stays there.
+    Remove(Named),
+    /// Disconnect a link. It keeps its positions, and retention goes on.
+    Pause(Named),
+    /// Start a paused link, or have another try again at once.
+    Resume(Named),
+    /// Pass the one record at which a link is blocked. That record is not copied.
+    Skip(Named),
+    /// Print a link's state, figures, last error and options.
+    Show(Named),
+    /// List the links, one per line.
+    List,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Named {
+    /// The link.
+    name: String,
+}
+
+/// In JSON, the options of the API.
+#[derive(Debug, Args, Serialize)]
+pub(crate) struct LinkArguments {
+    /// The link.
+    #[serde(skip)]
+    name: String,
+    /// Do not try the connection first.
+    #[arg(long)]
+    #[serde(skip)]
+    no_check: bool,
+    /// mqtt://, mqtts://, kafka:// or kafkas://, and HOST[:PORT] with commas between several.
+    #[arg(long)]
+    url: Option<String>,
+    /// An MQTT filter or a Kafka topic to send, without its prefix. Repeatable.
+    #[arg(long, value_name = "FILTER")]
+    out: Vec<String>,
+    /// An MQTT filter or a Kafka topic to receive, without its prefix. Repeatable.
+    #[arg(long = "in", value_name = "FILTER")]
+    #[serde(rename = "in")]
+    inbound: Vec<String>,
+    /// What the topics begin with here.
+    #[arg(long, value_name = "PREFIX")]
+    local_prefix: Option<String>,
+    /// What the topics begin with at the remote.
+    #[arg(long, value_name = "PREFIX")]
+    remote_prefix: Option<String>,
+    /// The user name at the remote.
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// The file whose first line is that user's password.
+    #[arg(long, value_name = "FILE")]
+    password_file: Option<String>,
+    /// The PEM file of the remote's CAs [default: the system's]. After `add` or `alter`, --ca means
+    /// this; the admin listener's --ca goes before that word.
+    #[arg(long, value_name = "FILE")]
+    #[serde(rename = "ca")]
+    remote_ca: Option<String>,
+    /// The PEM file of the client certificate.
+    #[arg(long, value_name = "FILE")]
+    cert: Option<String>,
+    /// The PEM file of its unencrypted key.
+    #[arg(long, value_name = "FILE")]
+    key: Option<String>,
+    /// A protocol to offer in the TLS handshake. Repeatable.
+    #[arg(long, value_name = "PROTOCOL")]
+    alpn: Vec<String>,
+    /// The local user whose ACLs bind the link in both directions. Required with security.
+    #[arg(long = "as", value_name = "USER")]
+    #[serde(rename = "as")]
+    local_user: Option<String>,
+    /// The most messages in a second, in each direction [default: no limit].
+    #[arg(long, value_name = "N")]
+    max_messages_per_second: Option<u64>,
+    /// The most bytes of messages in a second, in each direction [default: no limit].
+    #[arg(long, value_name = "N")]
+    max_bytes_per_second: Option<u64>,
+    /// The client id at the remote [default: mainstem-CLUSTER-NAME].
+    #[arg(long, value_name = "ID")]
+    client_id: Option<String>,
+    /// MQTT: 5 or 3.1.1 [default: 5].
+    #[arg(long, value_name = "VERSION")]
+    protocol: Option<String>,
+    /// MQTT: the QoS of publishes and subscriptions; 0 can lose messages [default: 1].
+    #[arg(long, value_name = "QOS")]
+    qos: Option<u8>,
+    /// MQTT: the keep alive [default: 30].
+    #[arg(long, value_name = "SECONDS")]
+    keep_alive: Option<u16>,
+    /// MQTT: the most unacknowledged messages, within the remote's Receive Maximum [default: 100].
+    #[arg(long, value_name = "N")]
+    max_inflight: Option<u16>,
+    /// MQTT: send every message without RETAIN.
+    #[arg(long)]
+    no_retain: bool,
+    /// Kafka: PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512 [default: PLAIN].
+    #[arg(long, value_name = "NAME")]
+    sasl_mechanism: Option<String>,
+    /// Kafka: create missing topics.
+    #[arg(long)]
+    create_topics: bool,
+}
+
+/// After `link add` or `link alter`, turns `--ca` into `--remote-ca`. To clap, `--ca` is the connection
+/// option. The command must have been hoisted.
+pub(crate) fn rename_ca(mut arguments: Vec<OsString>) -> Vec<OsString> {
+    let is_link = arguments.get(1).is_some_and(|command| command == "link");
+    let action = arguments.iter().position(|it| it == "add" || it == "alter");
+    let first = action.filter(|_| is_link).unwrap_or(arguments.len());
+    for argument in &mut arguments[first..] {
+        let rest = argument.to_str().and_then(|word| word.strip_prefix("--ca"));
+        if let Some(rest) = rest.filter(|rest| rest.is_empty() || rest.starts_with('=')) {
+            *argument = format!("--remote-ca{rest}").into();
+        }
+    }
+    arguments
+}
+
+/// `--from` as the API has it.
+fn start(text: &str) -> Result<String, &'static str> {
+    match (text, origin::parse(text)) {
+        ("now" | "earliest", _) => Ok(text.to_owned()),
+        (_, Ok(Origin::TimeMs(ms))) => Ok(ms.to_string()),
+        _ => Err(
+            "expected now, earliest, an age such as 15m, or a time such as 2026-01-31T08:00:00Z",
+        ),
+    }
+}
+
+fn object(value: &impl Serialize) -> Result<Map<String, Value>, serde_json::Error> {
+    serde_json::from_value(serde_json::to_value(value)?)
+}
+
+fn line(link: &LinkInfo) -> String {
+    let status = &link.status;
+    let skipped = status.sent.map(|_| status.skipped.values().sum::<u64>());
+    format!(
+        "name={} state={} url={} node={} lag_records={} lag_seconds={} sent={} received={} skipped={}",
+        escape::value(&link.name),
+        status.state.name(),
+        escape::value(&link.options.url),
+        number(link.node),
+        number(status.lag_records),
+        number(status.lag_seconds),
+        number(status.sent),
+        number(status.received),
+        number(skipped),
+    )
+}
+
+fn details(link: &LinkInfo) -> Vec<String> {
+    let status = &link.status;
+    let mut lines = vec![line(link)];
+    if let Some(error) = &status.last_error {
+        lines.push(format!("last error: {}", escape::line(error)));
+    }
+    if let Some(record) = &status.blocked_record {
+        let (record, name) = (escape::line(record), escape::value(&link.name));
+        lines.push(format!("`mainstem link skip {name}` passes {record}"));
+    }
+    for (reason, count) in &status.skipped {
+        lines.push(format!("skipped {count}: {}", escape::line(reason)));
+    }
+    for (option, value) in object(&link.options).unwrap_or_default() {
+        let values = value.as_array().cloned().unwrap_or_else(|| vec![value]);
+        lines.extend(values.iter().map(|value| {
+            let text = value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned);
+            format!(
+                "option={} value={}",
+                option.replace('_', "-"),
+                optional(Some(&text))
+            )
+        }));
+    }
+    lines
+}
+
+impl LinkArguments {
+    /// The options that are given.
+    fn given(&self) -> Result<Map<String, Value>, CommandError> {
+        let mut options = object(self)?;
+        options.retain(|_, value| match value {
+            Value::Null | Value::Bool(false) => false,
+            Value::Array(items) => !items.is_empty(),
+            _ => true,
+        });
+        if let Some(Value::String(mechanism)) = options.get_mut("sasl_mechanism") {
+            mechanism.make_ascii_uppercase();
+        }
+        Ok(options)
+    }
+
+    fn to_add(&self, from: Option<String>, paused: bool) -> Result<AddLink, CommandError> {
+        let mut options: LinkSpec = serde_json::from_value(Value::Object(self.given()?))?;
+        options.from = from;
+        mainstem_links::validate(&self.name, &options).map_err(CommandError::Usage)?;
+        Ok(AddLink {
+            name: self.name.clone(),
+            options,
+            paused,
+            check: Some(!self.no_check),
+        })
+    }
+
+    fn to_alter(&self, reset: &[String]) -> Result<AlterLink, CommandError> {
+        let (mut options, known) = (self.given()?, object(self)?);
+        for option in reset {
+            let key = option.replace('-', "_");
+            if !known.contains_key(&key) || options.insert(key, Value::Null).is_some() {
+                let mistake = format!("--reset {option}: no such option, or it is also given");
+                return Err(CommandError::Usage(mistake));
+            }
+        }
+        if options.is_empty() {
+            return Err(CommandError::Usage("give an option to change".to_owned()));
+        }
+        Ok(AlterLink {
+            name: self.name.clone(),
+            options,
+            check: Some(!self.no_check),
+        })
+    }
+}
+
+impl Named {
+    fn body(&self) -> LinkName {
+        let name = self.name.clone();
+        LinkName { name }
+    }
+}
+
+impl Action for LinkAction {
+    fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        let change = |route: &str, body: Value, done: &str| {
+            let path = format!("/api/v1/links/{route}");
+            let link: LinkInfo = Client::new(options)?.post(&path, &body)?;
+            output::show(options, &link, |link| {
+                let notes = link.notes.iter().map(|note| escape::line(note));
+                [format!("{done}{}", line(link))]
+                    .into_iter()
+                    .chain(notes)
+                    .collect()
+            })
+        };
+        let named = |link: &Named| serde_json::to_value(link.body());
+        match self {
+            Self::Add { link, from, paused } => {
+                let body = link.to_add(from.clone(), *paused)?;
+                change("add", serde_json::to_value(body)?, "added ")
+            }
+            Self::Alter { link, reset } => change(
+                "alter",
+                serde_json::to_value(link.to_alter(reset)?)?,
+                "altered ",
+            ),
+            Self::Pause(link) => change("pause", named(link)?, "paused "),
+            Self::Resume(link) => change("resume", named(link)?, "resumed "),
+            Self::Skip(link) => change("skip", named(link)?, ""),
+            Self::Remove(link) => {
+                let gone: LinkName =
+                    Client::new(options)?.post("/api/v1/links/remove", &link.body())?;
+                output::show(options, &gone, |it| {
+                    vec![format!("removed link {}", escape::value(&it.name))]
+                })
+            }
+            Self::Show(link) => {
+                let link: LinkInfo =
+                    Client::new(options)?.query("/api/v1/links/show", &link.body())?;
+                output::show(options, &link, details)
+            }
+            Self::List => {
+                let links: Vec<LinkInfo> = Client::new(options)?.get("/api/v1/links")?;
+                output::show(options, &links, |all| all.iter().map(line).collect())
+            }
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! The commands that call a running node's admin listener: `topic`, `group`, `user`, `acl`,
+//! `quota`, `ban`, `mqtt`, `cluster`, `tier` and `debug`. Each module has the arguments of one
+//! command and what it prints.
+
+pub(crate) mod acl;
+pub(crate) mod backup;
+mod backup_store;
+pub(crate) mod ban;
+mod client;
+pub(crate) mod cluster;
+mod configs;
+pub(crate) mod debug;
+mod emqx_users;
+pub(crate) mod group;
+mod group_delete;
+mod hints;
+mod input;
+pub(crate) mod link;
+mod listing;
+pub(crate) mod mqtt;
+mod options;
+mod origin;
+mod output;
+pub(crate) mod profile;
+mod progress;
+pub(crate) mod quota;
+mod spelling;
+mod table;
+mod telemetry;
+pub(crate) mod tier;
+pub(crate) mod topic;
+pub(crate) mod user;
+mod user_test;
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    process::ExitCode,
+};
+
+use clap::{Args, Subcommand};
+use hyper::StatusCode;
+use mainstem_mosquitto::BadLines;
+use mainstem_process::escape;
+
+use self::options::ConnectionOptions;
+
+pub(crate) use self::options::hoist_command;
+
+/// The exit code for a wrong command line, as clap's.
+const USAGE: u8 = 2;
+
+/// A subcommand with the options that all of these commands share.
+#[derive(Debug, Args)]
+pub(crate) struct Invocation<A: Subcommand> {
+    #[command(subcommand)]
+    action: A,
+    #[command(flatten)]
+    options: ConnectionOptions,
+}
+
+/// A subcommand that can be run.
+pub(crate) trait Action: Subcommand {
+    /// Calls the node and prints the result.
+    fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError>;
+}
+
+/// Why a command fails.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CommandError {
+    /// The command line is wrong in a way that clap cannot see.
+    #[error("{0}")]
+    Usage(String),
+    /// The errors have been printed.
+    #[error("{}: invalid configuration", .0.display())]
+    Config(PathBuf),
+    #[error("{}: {reason}", path.display())]
+    File { path: PathBuf, reason: String },
+    #[error("{}: nothing was imported", path.display())]
+    Import { path: PathBuf, lines: BadLines },
+    #[error("standard input: {0}")]
+    Input(String),
+    #[error("standard output: {0}")]
+    Output(io::Error),
+    /// The request has not reached the node's API.
+    #[error("{node}: {reason}")]
+    Unreachable { node: String, reason: String },
+    /// The request may have been sent, but there is no response, or none of Mainstem's.
+    #[error("{node}: {reason}")]
+    Unanswered { node: String, reason: String },
+    /// The node has rejected the request, or the item at `index` of its list.
+    #[error("{reason}")]
+    Rejected {
+        reason: String,
+        index: Option<usize>,
+        /// `None` if the command itself has found the fault.
+        status: Option<StatusCode>,
+    },
+    #[error("{source}; {done} of {all} users were imported, and the import may be repeated")]
+    Interrupted {
+        done: usize,
+        all: usize,
+        source: Box<CommandError>,
+    },
+    #[error("{source}; {account}")]
+    PartlyProduced {
+        source: Box<CommandError>,
+        account: String,
+    },
+    #[error("failed to encode the request: {0}")]
+    Encode(String),
+    #[error("failed to start the async runtime: {0}")]
+    Runtime(io::Error),
+}
+
+// === impl Invocation ===
+
+impl<A: Action> Invocation<A> {
+    pub(crate) fn run(&self) -> ExitCode {
+        exit_code(self.action.run(&self.options))
+    }
+}
+
+/// Reports a failure. Exit codes: 0 done, 1 failed, 2 wrong command line, or the command's own.
+pub(crate) fn exit_code(result: Result<ExitCode, CommandError>) -> ExitCode {
+    result.unwrap_or_else(|error| {
+        let report = |text: &str| eprintln!("mainstem: {}", escape::line(text));
+        if let CommandError::Import { path, lines } = &error {
+            for line in &lines.0 {
+                report(&format!("{}: {line}", path.display()));
+            }
+        }
+        report(&error.to_string());
+        match error {
+            CommandError::Usage(_) => ExitCode::from(USAGE),
+            _ => ExitCode::FAILURE,
+        }
+    })
+}
+
+// === impl CommandError ===
+
+impl CommandError {
+    fn rejected(reason: impl ToString) -> Self {
+        Self::Rejected {
+            reason: reason.to_string(),
+            index: None,
+            status: None,
+        }
+    }
+
+    /// The status of the node's rejection.
+    fn status(&self) -> Option<StatusCode> {
+        match self {
+            Self::Rejected { status, .. } => *status,
+            _ => None,
+        }
+    }
+
+    /// Whether the request may have taken effect all the same.
+    fn is_outcome_unknown(&self) -> bool {
+        let is_server_error = self.status().is_some_and(|it| it.is_server_error());
+        is_server_error || matches!(self, Self::Unanswered { .. })
+    }
+
+    fn file(path: &Path, reason: impl ToString) -> Self {
+        Self::File {
+            path: path.to_owned(),
+            reason: reason.to_string(),
+        }
+    }
+
+    fn import(path: &Path, lines: BadLines) -> Self {
+        let path = path.to_owned();
+        Self::Import { path, lines }
+    }
+}
+
+impl From<serde_json::Error> for CommandError {
+    fn from(error: serde_json::Error) -> Self {
+        Self::Encode(error.to_string())
+    }
+}

@@ -1,0 +1,90 @@
+//! `mainstem mqtt device`.
+
+use std::process::ExitCode;
+
+use mainstem_admin_api::mqtt::{
+    device::{Described, Rights},
+    requests::OfClient,
+};
+use mainstem_broker::mqtt_api::{Backlog, Counters};
+use mainstem_process::escape;
+
+use super::sessions::session_lines;
+use crate::remote_command::{
+    CommandError, acl,
+    client::Client,
+    listing::{self, time},
+    options::ConnectionOptions,
+    output, user_test,
+};
+
+pub(super) fn show(client_id: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    let client_id = client_id.to_owned();
+    let client = Client::new(options)?;
+    let described: Described = client.look_up("/api/v1/mqtt/device", &OfClient { client_id })?;
+    listing::warn_of(described.device.unreachable.clone(), &mut Vec::new());
+    output::show(options, &described, lines)
+}
+
+fn counters(of: Counters) -> String {
+    format!(
+        "messages_in={} bytes_in={} messages_out={} bytes_out={}",
+        of.messages_in, of.bytes_in, of.messages_out, of.bytes_out
+    )
+}
+
+fn backlog_lines(backlog: &Backlog) -> Vec<String> {
+    let mut lines = vec![format!(
+        "backlog messages={} payload_bytes={} complete={}",
+        backlog.messages, backlog.payload_bytes, backlog.complete
+    )];
+    lines.extend(backlog.oldest.iter().map(|it| {
+        format!(
+            "  topic={} qos={} published_at={} payload_bytes={} {}",
+            escape::value(&it.topic),
+            it.qos,
+            time(Some(it.timestamp_ms)),
+            it.payload_bytes,
+            listing::binary("payload", &it.payload),
+        )
+    }));
+    lines
+}
+
+fn rights_lines(rights: &Rights) -> Vec<String> {
+    let mut lines = vec![format!(
+        "rights principal={} super_user={} allow_without_acl={} roles={} acls={}",
+        escape::value(&rights.principal),
+        rights.super_user,
+        rights.allow_without_acl,
+        output::list(&rights.roles),
+        rights.acl_count,
+    )];
+    lines.extend(rights.acls.iter().map(|it| format!("  {}", acl::line(it))));
+    lines
+}
+
+fn lines(described: &Described) -> Vec<String> {
+    let device = &described.device;
+    let none = || vec!["session none".to_owned()];
+    let mut lines = device.session.as_ref().map_or_else(none, session_lines);
+    lines.extend(
+        device
+            .counters
+            .map(|it| format!("counters {}", counters(it))),
+    );
+    lines.extend(device.last_disconnect.as_ref().map(|it| {
+        format!(
+            "last_disconnect at={} node={} reason={} {}",
+            time(Some(it.at_ms)),
+            it.node,
+            escape::value(&it.reason),
+            counters(it.counters),
+        )
+    }));
+    lines.extend(device.backlog.iter().flat_map(backlog_lines));
+    lines.extend(described.rights.iter().flat_map(rights_lines));
+    let of_login = device.login_rights.iter().flat_map(user_test::rights_lines);
+    lines.extend(of_login.map(|line| format!("login {line}")));
+    lines
+}

@@ -1,0 +1,88 @@
+//! `mainstem mqtt publish`.
+
+use std::{ffi::OsString, path::PathBuf, process::ExitCode};
+
+use clap::Args;
+use mainstem_broker::mqtt_api::{Binary, Message, Properties, Published};
+use mainstem_process::{escape, settings::path};
+
+use crate::remote_command::{
+    CommandError, client::Client, input, options::ConnectionOptions, output,
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct PublishArguments {
+    /// The topic name.
+    topic: String,
+    #[command(flatten)]
+    payload: Payload,
+    /// The quality of service. Offline sessions get only 1 and 2.
+    #[arg(long, short, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=2))]
+    qos: u8,
+    /// Make it the retained message of its topic.
+    #[arg(long, short)]
+    retain: bool,
+    /// The Message Expiry Interval.
+    #[arg(long, value_name = "SECONDS")]
+    expiry: Option<u32>,
+    /// The Content Type.
+    #[arg(long, value_name = "TEXT")]
+    content_type: Option<String>,
+    /// The Response Topic.
+    #[arg(long, value_name = "TOPIC")]
+    response_topic: Option<String>,
+    /// The Correlation Data.
+    #[arg(long, value_name = "TEXT")]
+    correlation_data: Option<OsString>,
+    /// A User Property. May be repeated.
+    #[arg(long, value_name = "NAME=VALUE", value_parser = input::name_and_value)]
+    user_property: Vec<(String, String)>,
+    /// Set the Payload Format Indicator, which says that the payload is UTF-8.
+    #[arg(long)]
+    utf8: bool,
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+struct Payload {
+    /// The payload.
+    #[arg(long, short, value_name = "TEXT", allow_hyphen_values = true)]
+    message: Option<OsString>,
+    /// Read the payload from this file.
+    #[arg(long, short, value_parser = path())]
+    file: Option<PathBuf>,
+    /// Read the payload from standard input.
+    #[arg(long, short)]
+    stdin: bool,
+}
+
+impl PublishArguments {
+    pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        let client = Client::new(options)?;
+        let of_argument = |argument: &OsString| Binary::of(argument.as_encoded_bytes());
+        let payload = match &self.payload.message {
+            Some(text) => of_argument(text),
+            None => Binary::of(&input::payload(self.payload.file.as_deref())?),
+        };
+        let message = Message {
+            topic: self.topic.clone(),
+            payload,
+            qos: self.qos,
+            retain: self.retain,
+            properties: Properties {
+                payload_format: self.utf8.then_some(1),
+                expiry_seconds: self.expiry,
+                content_type: self.content_type.clone(),
+                response_topic: self.response_topic.clone(),
+                correlation_data: self.correlation_data.as_ref().map(of_argument),
+                user_properties: self.user_property.clone(),
+            },
+        };
+        let published: Published = client.post("/mqtt/publish", &message)?;
+        output::show(options, &published, |published| {
+            let bytes = output::counted(published.payload_bytes, "byte");
+            let topic = escape::value(&published.topic);
+            vec![format!("published {bytes} to {topic}")]
+        })
+    }
+}

@@ -1,0 +1,161 @@
+//! `mainstem mqtt retained`.
+
+use std::{
+    io::{self, IsTerminal as _},
+    process::ExitCode,
+};
+
+use clap::{Args, Subcommand};
+use mainstem_admin_api::mqtt::requests::{OfTopic, RetainedQuery};
+use mainstem_broker::mqtt_api::{Message, Retained};
+use mainstem_process::escape;
+
+use crate::remote_command::{
+    CommandError,
+    client::Client,
+    listing::{self, PageArguments, binary, time},
+    options::ConnectionOptions,
+    output,
+};
+
+#[derive(Debug, Args)]
+pub(crate) struct RetainedArguments {
+    #[command(subcommand)]
+    action: Option<RetainedAction>,
+    #[command(flatten)]
+    selection: TopicSelection,
+}
+
+#[derive(Debug, Default, PartialEq, Eq, Args)]
+struct TopicSelection {
+    /// Only those that this topic filter matches [default: #, which omits topics that start with $].
+    #[arg(long)]
+    filter: Option<String>,
+    #[command(flatten)]
+    page: PageArguments,
+}
+
+#[derive(Debug, Subcommand)]
+enum RetainedAction {
+    /// List the retained messages, as without a subcommand.
+    List(TopicSelection),
+    /// Show one retained message with its payload and its properties. Needs Read on its topic.
+    Show {
+        /// The topic name.
+        topic: String,
+        /// Write only the bytes of the payload, to a file or a pipe.
+        #[arg(long)]
+        raw: bool,
+    },
+    /// Delete one retained message, by an empty retained publish that subscribers get too.
+    ///
+    /// Needs Write on its topic. Fails if there is no such message.
+    Delete {
+        /// The topic name.
+        topic: String,
+    },
+}
+
+fn line(retained: &Retained) -> String {
+    format!(
+        "topic={} qos={} payload_bytes={} published_at={} expires_at={}{}",
+        escape::value(&retained.topic),
+        retained.qos,
+        retained.payload_bytes,
+        time(Some(retained.published_at_ms)),
+        time(retained.expires_at_ms),
+        if retained.withheld {
+            " withheld=true"
+        } else {
+            ""
+        },
+    )
+}
+
+fn message_lines(message: &Message) -> Vec<String> {
+    let properties = &message.properties;
+    let pair =
+        |name: &str, value: &dyn ToString| format!("{name}={}", escape::value(&value.to_string()));
+    let mut lines = vec![pair("topic", &message.topic), pair("qos", &message.qos)];
+    let optional = [
+        properties
+            .payload_format
+            .map(|format| pair("payload_format", &format)),
+        properties
+            .expiry_seconds
+            .map(|seconds| pair("expiry", &seconds)),
+        properties
+            .content_type
+            .as_ref()
+            .map(|kind| pair("content_type", kind)),
+        properties
+            .response_topic
+            .as_ref()
+            .map(|topic| pair("response_topic", topic)),
+        properties
+            .correlation_data
+            .as_ref()
+            .map(|data| binary("correlation_data", data)),
+    ];
+    lines.extend(optional.into_iter().flatten());
+    let user = properties.user_properties.iter();
+    lines.extend(user.map(|(name, value)| pair("user_property", &format!("{name}:{value}"))));
+    lines.push(binary("payload", &message.payload));
+    lines
+}
+
+fn show(topic: &str, is_raw: bool, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    if is_raw && (options.json || io::stdout().is_terminal()) {
+        let text = "--raw writes to a file or a pipe, and not as JSON";
+        return Err(CommandError::Usage(text.to_owned()));
+    }
+    let topic = topic.to_owned();
+    let client = Client::new(options)?;
+    let message: Message = client.look_up("/mqtt/retained/show", &OfTopic { topic })?;
+    if !is_raw {
+        return output::show(options, &message, message_lines);
+    }
+    let payload = message.payload.into_bytes();
+    let payload = payload.ok_or_else(|| client.unexpected("invalid base64"))?;
+    listing::print(|out| out.write_all(&payload).map_err(CommandError::Output))
+}
+
+// === impl TopicSelection ===
+
+impl TopicSelection {
+    fn list(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        let client = Client::new(options)?;
+        let fetch = |(limit, cursor)| {
+            let query = RetainedQuery {
+                filter: self.filter.clone(),
+                limit,
+                cursor,
+            };
+            client.look_up("/mqtt/retained", &query)
+        };
+        self.page.list(options, fetch, line)
+    }
+}
+
+// === impl RetainedArguments ===
+
+impl RetainedArguments {
+    pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        let Some(action) = &self.action else {
+            return self.selection.list(options);
+        };
+        listing::check_unused(&self.selection)?;
+        match action {
+            RetainedAction::List(selection) => selection.list(options),
+            RetainedAction::Show { topic, raw } => show(topic, *raw, options),
+            RetainedAction::Delete { topic } => {
+                let (client, topic) = (Client::new(options)?, topic.clone());
+                let deleted: OfTopic = client.post("/mqtt/retained/delete", &OfTopic { topic })?;
+                output::show(options, &deleted, |deleted| {
+                    let topic = escape::value(&deleted.topic);
+                    vec![format!("deleted the retained message of {topic}")]
+                })
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! `mainstem mqtt trace`.
+
+use std::{io::Write, process::ExitCode, time::Duration};
+
+use clap::Args;
+use mainstem_admin_api::mqtt::requests::{EventsQuery, OfTrace, StartTrace};
+use mainstem_broker::mqtt_api::{
+    Event, EventKind, TRACE_SECONDS_DEFAULT, TRACE_SECONDS_MAX, Trace, TracePage,
+};
+use mainstem_process::escape;
+
+use crate::remote_command::{
+    CommandError,
+    client::Client,
+    listing::{self, binary, time, warn_of},
+    options::ConnectionOptions,
+    output,
+};
+
+/// The pause between two reads.
+const READ_PAUSE: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Args)]
+pub(crate) struct TraceArguments {
+    /// The client id. It need not be connected.
+    client_id: String,
+    /// How long to follow it, at most 3600.
+    #[arg(
+        long = "for",
+        value_name = "SECONDS",
+        default_value_t = TRACE_SECONDS_DEFAULT,
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(TRACE_SECONDS_MAX)),
+    )]
+    seconds: u32,
+}
+
+fn line(event: &Event) -> String {
+    let kind = match event.kind {
+        EventKind::Received => "received",
+        EventKind::Sent => "sent",
+        EventKind::Unsent => "unsent",
+        EventKind::Closed => "closed",
+    };
+    let pair = |(name, value): &(String, String)| {
+        format!("{}={}", escape::line(name), escape::value(value))
+    };
+    let (at, node, address) = (time(Some(event.time_ms)), event.node, event.address);
+    let mut words = vec![format!("{at} node={node} address={address} {kind}")];
+    words.extend(event.packet.as_deref().map(escape::line));
+    words.extend(event.fields.iter().map(pair));
+    if let Some(message) = &event.message {
+        words.push(format!("topic={}", escape::value(&message.topic)));
+        words.extend(message.properties.iter().map(pair));
+        words.push(format!("payload_bytes={}", message.payload_bytes));
+        let payload = message.payload.as_ref();
+        words.extend(payload.map(|payload| binary("payload", payload)));
+    }
+    words.join(" ")
+}
+
+/// Prints the events until the trace is over.
+fn follow(
+    client: &Client,
+    trace: Trace,
+    is_json: bool,
+    out: &mut dyn Write,
+) -> Result<(), CommandError> {
+    let mut unreachable = Vec::new();
+    warn_of(trace.unreachable, &mut unreachable);
+    let mut query = EventsQuery {
+        id: trace.id,
+        cursor: None,
+    };
+    loop {
+        let TracePage { page, dropped } = client.look_up("/mqtt/traces/events", &query)?;
+        warn_of(page.unreachable, &mut unreachable);
+        if dropped > 0 {
+            let events = output::counted(dropped as usize, "event");
+            output::warn(&format!("dropped {events}: the buffer was full"));
+        }
+        for event in &page.items {
+            let text = match is_json {
+                true => listing::json(event)?,
+                false => line(event),
+            };
+            writeln!(out, "{text}").map_err(CommandError::Output)?;
+        }
+        out.flush().map_err(CommandError::Output)?;
+        query.cursor = page.next;
+        if query.cursor.is_none() {
+            return Ok(());
+        }
+        std::thread::sleep(READ_PAUSE);
+    }
+}
+
+impl TraceArguments {
+    pub(super) fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        let client = Client::new(options)?;
+        let start = StartTrace {
+            client_id: self.client_id.clone(),
+            seconds: Some(self.seconds),
+        };
+        let trace: Trace = client.post("/mqtt/traces/start", &start)?;
+        let client_id = escape::value(&trace.client_id);
+        eprintln!("mainstem: tracing {client_id} for {} s", trace.seconds);
+        let id = trace.id.clone();
+        let code = listing::print(|out| follow(&client, trace, options.json, out))?;
+        // If this fails, the nodes remove the trace because it is not read.
+        let _ = client.post::<OfTrace>("/mqtt/traces/stop", &OfTrace { id });
+        Ok(code)
+    }
+}

@@ -1,0 +1,394 @@
+//! The options that say which node to call, how to trust it and who calls.
+
+use std::{
+    ffi::OsString,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    path::{Path, PathBuf},
+};
+
+use clap::Args;
+use mainstem_config::{
+    AddressError, Config, PROFILE_VARIABLE, Sources, process_env, resolve_address,
+};
+use mainstem_http_client::{Server, Trust};
+use mainstem_process::settings::{self, config_from_environment, path, variable};
+
+use super::{
+    CommandError, input,
+    profile::{self, Profile},
+};
+
+/// The commands that take these options.
+const COMMANDS: [&str; 14] = [
+    "link", "backup", "restore", "user", "acl", "quota", "ban", "mqtt", "cluster", "tier", "topic",
+    "group", "debug", "profile",
+];
+/// Those of the options that take a value.
+const VALUED_OPTIONS: [&str; 6] = [
+    "--profile",
+    "--config",
+    "--admin",
+    "--ca",
+    "--login",
+    "--login-password-file",
+];
+
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Connection and output")]
+pub(crate) struct ConnectionOptions {
+    /// Connect as this profile says. It excludes --config, and the other options override it. Without
+    /// --profile, --config and --admin, the first of these applies: MAINSTEM_PROFILE, MAINSTEM_CONFIG,
+    /// the default profile.
+    #[arg(long, global = true, value_name = "NAME")]
+    profile: Option<String>,
+    /// A node's configuration file. With the MAINSTEM_ variables of the environment, it gives the
+    /// admin address, the certificate to trust and the bootstrap user's login. The other options
+    /// override it.
+    #[arg(long, global = true, value_name = "FILE", value_parser = path())]
+    pub(super) config: Option<PathBuf>,
+    /// The admin address (`admin.listen`) of any node: HOST:PORT, or https://HOST:PORT for TLS
+    /// [default: 127.0.0.1:9404].
+    #[arg(long, global = true, value_name = "ADDRESS", value_parser = AdminAddress::parse)]
+    admin: Option<AdminAddress>,
+    /// Use TLS, and trust the CAs in this PEM file instead of the system's.
+    #[arg(long, global = true, value_name = "FILE", value_parser = path())]
+    ca: Option<PathBuf>,
+    /// The user to log in as. Reading needs Describe on Cluster, and changing needs Alter.
+    #[arg(long, global = true, value_name = "NAME")]
+    login: Option<String>,
+    /// The file whose first line is that user's password.
+    #[arg(long, global = true, value_name = "FILE", value_parser = path())]
+    login_password_file: Option<PathBuf>,
+    /// Print JSON instead of text.
+    #[arg(long, global = true)]
+    pub(super) json: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct AdminAddress {
+    /// `None` if it has no scheme.
+    has_tls: Option<bool>,
+    /// As in a URL.
+    host: String,
+    socket: SocketAddr,
+}
+
+/// What the options come to. Never `Debug`.
+pub(super) struct Target {
+    pub(super) server: Server,
+    /// The user's name and password.
+    pub(super) login: Option<(String, Vec<u8>)>,
+}
+
+/// Moves the command before the connection options that precede it, as in `mainstem --config FILE
+/// user list`. clap cannot take them there: `serve` and `log` have options of the same names.
+pub(crate) fn hoist_command(mut arguments: Vec<OsString>) -> Vec<OsString> {
+    let mut index = 1;
+    while let Some(argument) = arguments.get(index).map(|one| one.to_string_lossy()) {
+        let name = argument.split('=').next().unwrap_or_default();
+        if COMMANDS.contains(&&*argument) {
+            arguments[1..=index].rotate_right(1);
+            break;
+        }
+        index += match VALUED_OPTIONS.contains(&name) {
+            true if name == argument => 2,
+            true => 1,
+            false if name == "--json" => 1,
+            false => break,
+        };
+    }
+    arguments
+}
+
+fn load_config(file: &Path) -> Result<Config, CommandError> {
+    let sources = Sources {
+        file: None,
+        env: process_env(),
+        // Nothing listens here, and the node may have been started with `--insecure`.
+        flags: vec![("insecure".to_owned(), "true".to_owned())],
+    };
+    let mut loaded = settings::load(Some(file), sources);
+    // They are the node's to report.
+    loaded.warnings.clear();
+    let config = settings::report(&loaded).cloned();
+    config.ok_or_else(|| CommandError::Config(file.to_owned()))
+}
+
+/// Trusts the certificate that the node serves from its keystore.
+fn pinned(keystore: &Path, password: Option<&str>) -> Result<Trust, CommandError> {
+    match input::own_certificate(keystore, password) {
+        Ok(certificate) => Ok(Trust::Pinned(certificate)),
+        Err(CommandError::File { reason, .. }) => Err(CommandError::file(
+            keystore,
+            format!("{reason}; to reach the node without this file, name its CA with --ca"),
+        )),
+        Err(error) => Err(error),
+    }
+}
+
+/// The path from any directory, of a file that later commands can read too.
+fn lasting(file: &Path) -> Result<PathBuf, CommandError> {
+    match file.is_file() {
+        true => std::path::absolute(file).map_err(|error| CommandError::file(file, error)),
+        false => Err(CommandError::file(
+            file,
+            "a profile needs a regular file that exists",
+        )),
+    }
+}
+
+fn usage(text: &str) -> CommandError {
+    CommandError::Usage(text.to_owned())
+}
+
+// === impl ConnectionOptions ===
+
+impl ConnectionOptions {
+    /// Whether an option is set that matters only for a call to a node.
+    pub(super) fn names_a_node(&self) -> bool {
+        let has_login = self.login.is_some() || self.login_password_file.is_some();
+        self.admin.is_some() || self.ca.is_some() || self.profile.is_some() || has_login
+    }
+
+    /// The configuration file, for a command that calls no node.
+    pub(super) fn node_file(&self) -> Option<PathBuf> {
+        self.config.clone().or_else(config_from_environment)
+    }
+
+    /// Reads the files that the options, the environment or a profile name.
+    pub(super) fn target(&self) -> Result<Target, CommandError> {
+        self.completed()?.read_target()
+    }
+
+    /// What `profile add` stores. The files are read once, so that a mistake shows now.
+    pub(super) fn to_profile(&self) -> Result<Profile, CommandError> {
+        if self.profile.is_none() && self.config.is_none() && self.admin.is_none() {
+            return Err(usage("a profile needs --admin or --config"));
+        }
+        let options = self.completed()?;
+        let config = options.config.as_deref().map(load_config).transpose()?;
+        let profile = Profile {
+            // Always stored, so that the environment of a later command cannot redirect the login.
+            admin: Some(options.address(config.as_ref())?.text()),
+            ca: options.ca.as_deref().map(lasting).transpose()?,
+            login: options.login.clone(),
+            login_password_file: options
+                .login_password_file
+                .as_deref()
+                .map(lasting)
+                .transpose()?,
+            config: options.config.as_deref().map(lasting).transpose()?,
+        };
+        options.read_target()?;
+        Ok(profile)
+    }
+
+    /// What stands in for the options that are not given. If the command line names a node, that is
+    /// only a profile that it names too, so that no login goes to a node that it is not meant for.
+    fn fallback(&self) -> Result<Profile, CommandError> {
+        if let Some(name) = &self.profile {
+            if self.config.is_some() {
+                return Err(usage("give --profile or --config, not both"));
+            }
+            return profile::named(name);
+        }
+        if self.config.is_some() || self.admin.is_some() {
+            return Ok(Profile::default());
+        }
+        if let Some(name) = variable(PROFILE_VARIABLE) {
+            return profile::named(&name.to_string_lossy());
+        }
+        Ok(match config_from_environment() {
+            Some(file) => Profile {
+                config: Some(file),
+                ..Profile::default()
+            },
+            None => profile::chosen()?.unwrap_or_default(),
+        })
+    }
+
+    /// These options, with the fallback for those that are not given.
+    fn completed(&self) -> Result<Self, CommandError> {
+        let (fallback, mut options) = (self.fallback()?, self.clone());
+        if let (None, Some(text)) = (&self.admin, &fallback.admin) {
+            let address = AdminAddress::parse(text).map_err(|error| CommandError::Unreachable {
+                node: text.clone(),
+                reason: format!("the profile's address: {error}"),
+            });
+            options.admin = Some(address?);
+        }
+        // A profile's password is never sent under another name.
+        if self.login.is_none() || self.login == fallback.login {
+            let file = options.login_password_file.take();
+            options.login_password_file = file.or(fallback.login_password_file);
+        }
+        options.login = options.login.take().or(fallback.login);
+        options.ca = options.ca.take().or(fallback.ca);
+        options.config = options.config.take().or(fallback.config);
+        Ok(options)
+    }
+
+    fn read_target(&self) -> Result<Target, CommandError> {
+        let config = self.config.as_deref().map(load_config).transpose()?;
+        let address = self.address(config.as_ref())?;
+        let trust = self.trust(&address, config.as_ref())?;
+        let tls = trust.map(Trust::config).transpose();
+        let tls = tls.map_err(|error| match &self.ca {
+            Some(file) => CommandError::file(file, error),
+            None => CommandError::Unreachable {
+                node: address.socket.to_string(),
+                reason: format!("{error}; name the node's CA with --ca"),
+            },
+        })?;
+        let server = Server {
+            host: address.host,
+            addresses: vec![address.socket],
+            tls,
+        };
+        let login = self.login(config.as_ref())?;
+        Ok(Target { server, login })
+    }
+
+    fn address(&self, config: Option<&Config>) -> Result<AdminAddress, CommandError> {
+        if let Some(address) = &self.admin {
+            return Ok(address.clone());
+        }
+        let listen = config.map_or_else(|| Config::default().admin_listen, |it| it.admin_listen);
+        let socket = listen.filter(|socket| socket.port() != 0);
+        let missing = || usage("admin.listen is off or has no fixed port: give --admin");
+        socket.map(AdminAddress::of).ok_or_else(missing)
+    }
+
+    /// `None` for plain HTTP.
+    fn trust(
+        &self,
+        address: &AdminAddress,
+        config: Option<&Config>,
+    ) -> Result<Option<Trust>, CommandError> {
+        let tls = config.map(|config| &config.tls).filter(|tls| tls.admin);
+        let keystore = tls.and_then(|tls| tls.keystore.as_deref());
+        let password = tls.and_then(|tls| tls.keystore_password.text());
+        Ok(match (address.has_tls, &self.ca, keystore) {
+            (Some(false), Some(_), _) => return Err(usage("--ca needs https://, not http://")),
+            (Some(false), None, _) | (None, None, None) => None,
+            (_, Some(ca), _) => Some(Trust::Authorities(input::certificates(ca)?)),
+            // The node's own certificate, so neither its CA nor its host names matter.
+            (_, None, Some(keystore)) => Some(pinned(keystore, password)?),
+            (Some(true), None, None) => Some(Trust::System),
+        })
+    }
+
+    fn login(&self, config: Option<&Config>) -> Result<Option<(String, Vec<u8>)>, CommandError> {
+        let security = config.map(|config| &config.security);
+        let security = security.filter(|security| security.enable);
+        let name = self.login.as_ref();
+        let name = name.or(security.map(|security| &security.bootstrap_user));
+        // The bootstrap password is never sent under another name.
+        let bootstrap = security.filter(|security| Some(&security.bootstrap_user) == name);
+        let bootstrap_file = bootstrap.and_then(|it| it.bootstrap_password_file.as_ref());
+        match (name, self.login_password_file.as_ref().or(bootstrap_file)) {
+            (None, None) => Ok(None),
+            (Some(name), _) if name.contains(':') => Err(usage(
+                "a user name with a colon cannot log in to admin HTTP (RFC 7617)",
+            )),
+            (Some(name), Some(file)) => Ok(Some((name.clone(), input::password_file(file)?))),
+            (Some(_), None) => Err(usage("--login needs --login-password-file")),
+            (None, Some(_)) => Err(usage("--login-password-file needs --login")),
+        }
+    }
+}
+
+// === impl AdminAddress ===
+
+impl AdminAddress {
+    /// An address in any form of `admin.listen`, or as a URL.
+    fn parse(text: &str) -> Result<Self, AddressError> {
+        let text = text.trim().trim_end_matches('/');
+        let (has_tls, text) = match text.split_once("://") {
+            Some(("https", rest)) => (Some(true), rest),
+            Some(("http", rest)) => (Some(false), rest),
+            _ => (None, text),
+        };
+        let socket = resolve_address(text)?;
+        let mut address = Self::of(socket);
+        address.has_tls = has_tls;
+        let host = text.rsplit_once(':').map(|(host, _)| host);
+        if let Some(host) = host.filter(|_| !socket.ip().is_unspecified()) {
+            host.clone_into(&mut address.host);
+        }
+        Ok(address)
+    }
+
+    /// What [`Self::parse`] reads. A host name stays one, so that each command resolves it anew.
+    fn text(&self) -> String {
+        let scheme = match self.has_tls {
+            Some(true) => "https://",
+            Some(false) => "http://",
+            None => "",
+        };
+        format!("{scheme}{}:{}", self.host, self.socket.port())
+    }
+
+    /// A listener on every interface is reached over loopback.
+    fn of(mut socket: SocketAddr) -> Self {
+        if socket.ip().is_unspecified() {
+            socket.set_ip(match socket {
+                SocketAddr::V4(_) => Ipv4Addr::LOCALHOST.into(),
+                SocketAddr::V6(_) => Ipv6Addr::LOCALHOST.into(),
+            });
+        }
+        let host = match socket {
+            SocketAddr::V4(socket) => socket.ip().to_string(),
+            SocketAddr::V6(socket) => format!("[{}]", socket.ip()),
+        };
+        Self {
+            has_tls: None,
+            host,
+            socket,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_keep_their_scheme_and_host_name() {
+        for (text, has_tls, host, socket) in [
+            (":1", None, "127.0.0.1", "127.0.0.1:1"),
+            ("[::]:1", None, "[::1]", "[::1]:1"),
+            ("http://10.0.0.1:1/", Some(false), "10.0.0.1", "10.0.0.1:1"),
+            (
+                "https://localhost:1",
+                Some(true),
+                "localhost",
+                "127.0.0.1:1",
+            ),
+        ] {
+            let expected = AdminAddress {
+                has_tls,
+                host: host.to_owned(),
+                socket: socket.parse().expect("an address"),
+            };
+            assert_eq!(AdminAddress::parse(text).expect(text), expected);
+            assert_eq!(AdminAddress::parse(&expected.text()).expect(text), expected);
+        }
+        assert!(AdminAddress::parse("ftp://localhost:1").is_err());
+    }
+
+    #[test]
+    fn only_connection_options_are_moved_behind_their_command() {
+        let hoisted = |line: &str| {
+            let arguments = line.split(' ').map(OsString::from).collect();
+            hoist_command(arguments).join(" ".as_ref())
+        };
+        assert_eq!(
+            hoisted("m --login user --json --ca=c acl list"),
+            "m acl --login user --json --ca=c list"
+        );
+        for unchanged in ["m", "m user add acl", "m --config f serve", "m --ca"] {
+            assert_eq!(hoisted(unchanged), unchanged);
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! What the commands print. Callers escape the names in their text.
+//!
+//! A terminal gets lines of `name=value` pairs as tables. Anything else gets them as they are.
+
+use std::{
+    io::{self, IsTerminal as _, Write as _},
+    process::ExitCode,
+};
+
+use mainstem_process::escape;
+use serde::Serialize;
+
+use super::{CommandError, listing::number, options::ConnectionOptions, table};
+
+/// Prints `value` with `--json`, and otherwise the lines that `text` makes of it.
+pub(super) fn show<T: Serialize>(
+    options: &ConnectionOptions,
+    value: &T,
+    text: impl FnOnce(&T) -> Vec<String>,
+) -> Result<ExitCode, CommandError> {
+    unless_closed(show_or_fail(options, value, text))
+}
+
+/// Prints one line per item: a JSON object with `--json`, and otherwise what `text` makes of it.
+pub(super) fn show_lines<T: Serialize>(
+    options: &ConnectionOptions,
+    items: &[T],
+    text: impl Fn(&T) -> String,
+) -> Result<ExitCode, CommandError> {
+    let lines = items.iter().map(|item| match options.json {
+        true => serde_json::to_string(item).map(|json| escape::json(&json)),
+        false => Ok(text(item)),
+    });
+    let lines = lines.collect::<Result<Vec<_>, _>>()?;
+    match options.json {
+        true => unless_closed(print(&lines)),
+        false => unless_closed(print(&laid_out(lines))),
+    }
+}
+
+/// Whether standard output gets tables.
+pub(super) fn has_tables() -> bool {
+    io::stdout().is_terminal()
+}
+
+/// The lines as standard output gets them.
+pub(super) fn laid_out(lines: Vec<String>) -> Vec<String> {
+    if !has_tables() {
+        return lines;
+    }
+    let size = rustix::termios::tcgetwinsize(io::stdout());
+    match size.map_or(0, |size| usize::from(size.ws_col)) {
+        // A serial line, for one, does not know its width.
+        0 => table::lay_out(&lines, usize::MAX),
+        width => table::lay_out(&lines, width),
+    }
+}
+
+fn unless_closed(printed: Result<ExitCode, CommandError>) -> Result<ExitCode, CommandError> {
+    match printed {
+        // The reader has seen enough, as `head` does.
+        Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
+            Ok(ExitCode::SUCCESS)
+        }
+        result => result,
+    }
+}
+
+/// As [`show`], for what must not be lost: a closed pipe is a failure.
+pub(super) fn show_or_fail<T: Serialize>(
+    options: &ConnectionOptions,
+    value: &T,
+    text: impl FnOnce(&T) -> Vec<String>,
+) -> Result<ExitCode, CommandError> {
+    let lines = match options.json {
+        true => vec![escape::json(&serde_json::to_string_pretty(value)?)],
+        false => laid_out(text(value)),
+    };
+    print(&lines)
+}
+
+fn print(lines: &[String]) -> Result<ExitCode, CommandError> {
+    let mut stdout = io::BufWriter::new(io::stdout().lock());
+    let written = lines.iter().try_for_each(|line| writeln!(stdout, "{line}"));
+    let written = written.and_then(|()| stdout.flush());
+    written.map_err(CommandError::Output)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) fn warn(text: &str) {
+    eprintln!("mainstem: warning: {}", escape::line(text));
+}
+
+/// The items as one value of a `name=value` pair: separated by commas, or `-` for none.
+pub(super) fn list(items: &[String]) -> String {
+    let item = |item: &String| match item.contains(',') || item == "-" {
+        true => escape::quoted(item),
+        false => escape::value(item),
+    };
+    match items.is_empty() {
+        true => "-".to_owned(),
+        false => items.iter().map(item).collect::<Vec<_>>().join(","),
+    }
+}
+
+/// The pair `NAME_bytes=31670`, or on a terminal `NAME=30.9KiB`.
+pub(super) fn size(name: &str, bytes: Option<u64>) -> String {
+    match has_tables() {
+        true => format!("{name}={}", number(bytes.map(rounded_size))),
+        false => format!("{name}_bytes={}", number(bytes)),
+    }
+}
+
+fn rounded_size(bytes: u64) -> String {
+    let mut units = [(40_u32, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")].into_iter();
+    match units.find(|(shift, _)| bytes >= 1_u64 << *shift) {
+        Some((shift, unit)) => format!("{:.1}{unit}", bytes as f64 / (1_u64 << shift) as f64),
+        None => format!("{bytes}B"),
+    }
+}
+
+/// `1 user`, `2 users`.
+pub(super) fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_size_takes_the_largest_unit_that_it_reaches() {
+        let shown = [0, 1_023, 31_670, 3 << 30].map(rounded_size);
+        assert_eq!(shown, ["0B", "1023B", "30.9KiB", "3.0GiB"]);
+    }
+}

@@ -1,0 +1,115 @@
+//! `mainstem topic search`.
+
+use std::{ops::ControlFlow, process::ExitCode};
+
+use clap::Args;
+use mainstem_broker::operator_api::{Excerpt, RECORDS_PAGE_MAX, Record};
+use mainstem_process::escape;
+use serde_json::{Value, json};
+
+use super::{Reading, Source, csv};
+use crate::remote_command::{
+    CommandError, client::Client, listing, options::ConnectionOptions, output,
+};
+
+const COLUMNS: [&str; 6] = ["time", "topic", "partition", "offset", "mqtt_topic", "key"];
+
+#[derive(Debug, Args)]
+pub(crate) struct SearchArguments {
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    reading: Reading,
+    /// Also print these fields of each payload, such as celsius,cells.0.volts.
+    #[arg(long, value_name = "PATHS", value_delimiter = ',')]
+    fields: Vec<String>,
+    /// Stop after this many records.
+    #[arg(long, short = 'n', value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    /// Print CSV with a header. Text that a spreadsheet would take for a formula gets an apostrophe.
+    #[arg(long)]
+    csv: bool,
+}
+
+/// The values of [`COLUMNS`], of the fields and of the payload.
+fn cells(record: &Record) -> Vec<String> {
+    let text = |part: Option<&Excerpt>| part.map_or_else(String::new, |it| csv::text(&it.content));
+    let mut cells = vec![
+        listing::time(Some(record.timestamp_ms).filter(|ms| *ms >= 0)),
+        record.topic.clone(),
+        record.partition.to_string(),
+        record.offset.to_string(),
+        record
+            .mqtt
+            .as_ref()
+            .map_or_else(String::new, |it| it.topic.clone()),
+        text(record.kafka.as_ref().and_then(|it| it.key.as_ref())),
+    ];
+    cells.extend(record.fields.iter().map(|field| text(field.as_ref())));
+    let decoded = record.decoded.as_ref().map(|it| &it.json);
+    cells.push(text(decoded.or(record.value.as_ref())));
+    cells
+}
+
+impl SearchArguments {
+    pub(in crate::remote_command) fn run(
+        &self,
+        options: &ConnectionOptions,
+    ) -> Result<ExitCode, CommandError> {
+        if self.csv && options.json {
+            let text = "--json cannot be used with --csv";
+            return Err(CommandError::Usage(text.to_owned()));
+        }
+        let (client, mut query) = (Client::new(options)?, self.source.query());
+        let count = self.count.unwrap_or(u64::MAX);
+        query["limit"] = json!(count.min(RECORDS_PAGE_MAX as u64).to_string());
+        query["fields"] = json!((!self.fields.is_empty()).then(|| self.fields.join(",")));
+        let fields = self.fields.iter().map(String::as_str);
+        let names: Vec<&str> = COLUMNS.into_iter().chain(fields).chain(["value"]).collect();
+        let is_terminal = output::has_tables();
+        let line = |record: &Record| -> Result<String, CommandError> {
+            Ok(match (options.json, self.csv) {
+                (true, _) => listing::json(record)?,
+                (_, true) if is_terminal => escape::line(&csv::row(cells(record))),
+                (_, true) => csv::row(cells(record)),
+                _ => {
+                    let pair =
+                        |(name, cell): (&&str, String)| format!("{name}={}", escape::value(&cell));
+                    let pairs: Vec<_> = names.iter().zip(cells(record)).map(pair).collect();
+                    pairs.join(" ")
+                }
+            })
+        };
+        listing::print(|out| {
+            let (mut printed, mut header) = (0_u64, self.csv.then(|| csv::row(&names)));
+            let each =
+                |records: Vec<Record>, _: &mut Value| -> Result<ControlFlow<()>, CommandError> {
+                    if let Some(header) = header.take() {
+                        writeln!(out, "{header}").map_err(CommandError::Output)?;
+                    }
+                    let left = usize::try_from(count - printed).unwrap_or(usize::MAX);
+                    let lines = records.iter().take(left).map(line);
+                    let mut lines = lines.collect::<Result<Vec<_>, _>>()?;
+                    printed += lines.len() as u64;
+                    if !options.json && !self.csv {
+                        // Each page is a table of its own, so that a match shows when it is found.
+                        lines = output::laid_out(lines);
+                    }
+                    for text in lines {
+                        writeln!(out, "{text}").map_err(CommandError::Output)?;
+                    }
+                    out.flush().map_err(CommandError::Output)?;
+                    Ok(match printed == count {
+                        true => ControlFlow::Break(()),
+                        false => ControlFlow::Continue(()),
+                    })
+                };
+            self.reading
+                .pages(&client, "/api/v1/records", query, each)?;
+            if printed == 0 {
+                eprintln!("mainstem: no record matches");
+            }
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,76 @@
+//! `mainstem mqtt tree`.
+
+use std::{collections::BTreeMap, ops::ControlFlow, process::ExitCode};
+
+use clap::Args;
+use mainstem_broker::operator_api::Summary;
+use mainstem_process::escape;
+use serde_json::{Value, json};
+
+use super::{Reading, SUMMARY_PATH};
+use crate::remote_command::{
+    CommandError, client::Client, listing, options::ConnectionOptions, output,
+};
+
+/// The memory that the command spends on topics. It stops at the page that exceeds it.
+const BYTES_MAX: usize = 256 << 20;
+/// What a topic takes besides its name, at most.
+const TOPIC_BYTES: usize = 2 << 10;
+
+#[derive(Debug, Args)]
+pub(crate) struct TreeArguments {
+    /// An MQTT topic filter. Needs the rights of a subscriber.
+    #[arg(default_value = "#")]
+    filter: String,
+    #[command(flatten)]
+    reading: Reading,
+}
+
+fn line(summary: &Summary) -> String {
+    let decoded = summary.decoded.as_ref().map(|it| &it.json);
+    let value = match decoded.or(summary.value.as_ref()) {
+        Some(value) if value.truncated => listing::binary("value", &value.content) + "...",
+        Some(value) => listing::binary("value", &value.content),
+        None => "value=null".to_owned(),
+    };
+    let time = listing::time(Some(summary.last_ms).filter(|ms| *ms >= 0));
+    let (topic, count) = (escape::value(&summary.name), summary.count);
+    format!("topic={topic} count={count} last={time} {value}")
+}
+
+impl TreeArguments {
+    pub(in crate::remote_command) fn run(
+        &self,
+        options: &ConnectionOptions,
+    ) -> Result<ExitCode, CommandError> {
+        let (client, query) = (Client::new(options)?, json!({ "filter": self.filter }));
+        let (mut topics, mut bytes) = (BTreeMap::<String, Summary>::new(), 0);
+        let each =
+            |summaries: Vec<Summary>, _: &mut Value| -> Result<ControlFlow<()>, CommandError> {
+                for mut summary in summaries {
+                    match topics.get_mut(&summary.name) {
+                        Some(old) if old.last_ms > summary.last_ms => old.count += summary.count,
+                        Some(old) => {
+                            summary.count += old.count;
+                            *old = summary;
+                        }
+                        None => {
+                            bytes += TOPIC_BYTES + 2 * summary.name.len();
+                            topics.insert(summary.name.clone(), summary);
+                        }
+                    }
+                }
+                if bytes > BYTES_MAX {
+                    let text = "the result is incomplete: too many topics; give a narrower filter";
+                    return Err(CommandError::rejected(text));
+                }
+                Ok(ControlFlow::Continue(()))
+            };
+        let read = self.reading.pages(&client, SUMMARY_PATH, query, each);
+        let topics: Vec<_> = topics.into_values().collect();
+        if topics.is_empty() && read.is_ok() {
+            eprintln!("mainstem: no stored message matches; try `mainstem mqtt publish`");
+        }
+        read.and(output::show_lines(options, &topics, line))
+    }
+}

@@ -1,0 +1,182 @@
+//! `mainstem topic`. Each module has the arguments of one subcommand and what it prints.
+
+mod change;
+mod consume;
+mod create;
+mod describe;
+mod format;
+mod last;
+mod produce;
+
+use std::process::ExitCode;
+
+use clap::Subcommand;
+use mainstem_broker::operator_api::{Topic, TopicDetails};
+use mainstem_process::escape;
+use serde_json::{Value, json};
+
+use self::{
+    consume::ConsumeArguments, create::CreateArguments, describe::DescribeArguments,
+    produce::ProduceArguments,
+};
+use super::{
+    Action, CommandError,
+    client::Client,
+    listing::{PageArguments, number},
+    options::ConnectionOptions,
+    output,
+    telemetry::{PlotArguments, SearchArguments},
+};
+
+pub(crate) use self::create::rename_topic_configs;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TopicAction {
+    /// List the topics, by name.
+    List {
+        /// Only topics whose name contains this text.
+        #[arg(long, value_name = "TEXT")]
+        search: Option<String>,
+        /// Include the broker's internal topics.
+        #[arg(long)]
+        internal: bool,
+        #[command(flatten)]
+        page: PageArguments,
+    },
+    /// Create a topic.
+    Create(CreateArguments),
+    /// Show a topic's partitions and the configs that are set on it.
+    Describe(DescribeArguments),
+    /// Change a topic's configs, or add partitions.
+    ///
+    /// Warns if the new values delete records. Example: mainstem topic alter sensors retention.ms=7d
+    Alter(change::AlterArguments),
+    /// Protect a topic against deletion, also by Kafka clients.
+    Protect(change::ProtectArguments),
+    /// Delete a topic's oldest records for good, for Kafka and MQTT clients.
+    Trim(change::TrimArguments),
+    /// Move a topic's partitions to other brokers, or change its replication factor.
+    ///
+    /// Without --replicas, --replication-factor and --cancel, it lists the moves in progress.
+    /// Balancing leaves a reassigned partition where it is.
+    Reassign(change::ReassignArguments),
+    /// Delete a topic with all its records, without asking.
+    Delete {
+        /// The topic's name.
+        topic: String,
+        /// Print how many records would be lost, and change nothing.
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// Append each line of standard input as a record, with acks=all. Needs Write on the topic.
+    ///
+    /// A line ends at a line feed, and may hold any other bytes. Lines are sent as they arrive, in
+    /// order, and nothing is sent twice. After a failure, the message says which were stored.
+    Produce(ProduceArguments),
+    /// Print the committed records of a Kafka topic, or the messages of an MQTT topic filter.
+    ///
+    /// Reads from the start to the present end, and joins no group. A terminal gets one escaped
+    /// line with the details of each record, and a pipe gets the values as they are. With --json
+    /// each record is one line. Fails if a partition cannot be read.
+    Consume(ConsumeArguments),
+    /// Find records by text or by a field's value, or export them as JSON lines or CSV.
+    ///
+    /// The node searches, oldest first, up to the present end. CBOR and MessagePack are decoded.
+    /// Progress goes to standard error, and Ctrl-C cancels. With --json each record is one line.
+    Search(SearchArguments),
+    /// Print the mean, the least and the greatest value of a numeric field over time.
+    Plot(PlotArguments),
+}
+
+fn line(topic: &Topic) -> String {
+    format!(
+        "topic={} partitions={} replication_factor={} records={} leaderless={} under_replicated={}",
+        escape::value(&topic.name),
+        topic.partitions,
+        topic.replication_factor,
+        number(topic.records),
+        topic.leaderless,
+        topic.under_replicated,
+    )
+}
+
+/// Only a terminal gets the size, because scripts rely on the pairs of a pipe.
+fn listed_line(topic: &Topic) -> String {
+    match output::has_tables() {
+        true => format!("{} {}", line(topic), output::size("size", topic.size_bytes)),
+        false => line(topic),
+    }
+}
+
+/// Fails for a topic that nobody can delete.
+fn preview_deletion(name: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    let query = json!({ "name": name });
+    let found: TopicDetails = Client::new(options)?.look_up("/api/v1/topics/show", &query)?;
+    if found.topic.internal {
+        return Err(CommandError::rejected("cannot delete an internal topic"));
+    }
+    let mut configs = found.configs.iter().flatten();
+    if configs.any(|it| it.name == change::PROTECTION && it.value.as_deref() == Some("true")) {
+        return Err(CommandError::rejected(
+            "the topic is protected against deletion; see `mainstem topic protect --off`",
+        ));
+    }
+    output::show(options, &found.topic, |topic| {
+        let records = match topic.records.and_then(|it| usize::try_from(it).ok()) {
+            Some(count) => output::counted(count, "record"),
+            None => "an unknown number of records".to_owned(),
+        };
+        let name = escape::value(name);
+        vec![format!("dry run: would delete topic {name} with {records}")]
+    })
+}
+
+// === impl TopicAction ===
+
+impl Action for TopicAction {
+    fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        match self {
+            Self::List {
+                search,
+                internal,
+                page,
+            } => {
+                let (client, internal) = (Client::new(options)?, internal.then_some("true"));
+                let fetch = |(limit, cursor)| {
+                    let query = json!({
+                        "search": search, "internal": internal, "limit": limit, "cursor": cursor,
+                    });
+                    client.look_up("/api/v1/topics", &query)
+                };
+                let hint = match search {
+                    Some(_) => "no topic name contains that text; try without --search",
+                    None => {
+                        "no topics that you may describe; try `mainstem topic create NAME`, or publish with MQTT"
+                    }
+                };
+                page.list_or_hint(options, fetch, listed_line, Some(hint))
+            }
+            Self::Create(arguments) => arguments.run(options),
+            Self::Describe(arguments) => arguments.run(options),
+            Self::Alter(arguments) => arguments.run(options),
+            Self::Protect(arguments) => arguments.run(options),
+            Self::Trim(arguments) => arguments.run(options),
+            Self::Reassign(arguments) => arguments.run(options),
+            Self::Delete {
+                topic,
+                dry_run: true,
+            } => preview_deletion(topic, options),
+            Self::Delete { topic, .. } => {
+                let body = json!({ "name": topic });
+                let deleted: Value = Client::new(options)?.post("/api/v1/topics/delete", &body)?;
+                output::show(options, &deleted, |_| {
+                    vec![format!("deleted topic {}", escape::value(topic))]
+                })
+            }
+            Self::Produce(arguments) => arguments.run(options),
+            Self::Consume(arguments) => arguments.run(options),
+            Self::Search(arguments) => arguments.run(options),
+            Self::Plot(arguments) => arguments.run(options),
+        }
+    }
+}

@@ -1,0 +1,383 @@
+//! `mainstem user`.
+
+use std::{
+    io::{self, IsTerminal as _},
+    path::{Path, PathBuf},
+    process::ExitCode,
+    time::Duration,
+};
+
+use clap::{Args, Subcommand};
+use mainstem_admin_api::api::{
+    HashedUser, ImportUsers, RemoveUser, SetUser, USERS_PAGE_MAX, User, UserChanged, UsersImported,
+    UsersPage, UsersQuery,
+};
+use mainstem_broker::mqtt_api::UserRemoved;
+use mainstem_mosquitto::{BadLines, LineNote, PasswordLine};
+use mainstem_process::{escape, settings::path};
+
+use super::{
+    Action, CommandError,
+    client::{Client, RESPONSE_WAIT_MAX},
+    emqx_users::{self, HashArguments},
+    input,
+    options::ConnectionOptions,
+    output, spelling,
+    user_test::TestArguments,
+};
+
+/// How long a removal waits for the count of what it would withhold.
+const COUNT_WAIT: Duration = Duration::from_secs(5);
+/// The time that a person has to interrupt a removal that withholds messages.
+const REMOVAL_PAUSE: Duration = Duration::from_secs(5);
+
+/// The number of users in one request of an import.
+const IMPORT_BATCH_USERS: usize = 10_000;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum UserAction {
+    /// Add a user, who may do nothing until an ACL allows it.
+    ///
+    /// Without --password-stdin or --no-password, a password is generated and printed alone on
+    /// standard output. It cannot be shown again. A password serves MQTT, SASL PLAIN, SCRAM-SHA-256,
+    /// SCRAM-SHA-512 and admin HTTP; generated ones are the cheapest to check.
+    Add(UserArguments),
+    /// Give a user a new password, new roles or both. Its connections stay open.
+    ///
+    /// Without --password-stdin, --no-password or --keep-password, a password is generated and
+    /// printed alone on standard output. The user keeps its roles unless --role or --no-roles is
+    /// given.
+    Passwd {
+        #[command(flatten)]
+        user: UserArguments,
+        /// Remove all of the user's roles.
+        #[arg(long, conflicts_with = "roles")]
+        no_roles: bool,
+        /// Change only the roles, to those of --role or --no-roles.
+        #[arg(long, conflicts_with_all = ["password_stdin", "no_password"])]
+        keep_password: bool,
+    },
+    /// Remove a user, close its connections and end its MQTT sessions. Its ACLs stay.
+    ///
+    /// No subscriber gets its retained messages afterwards, unless --keep-retained is given.
+    Remove {
+        /// The user's name.
+        name: String,
+        /// Let subscribers go on getting the retained messages that the user may write now.
+        #[arg(long)]
+        keep_retained: bool,
+        /// Change nothing, and print how many retained messages would be withheld.
+        #[arg(long)]
+        dry_run: bool,
+    },
+    /// List the stored users with their roles and kinds of credentials.
+    List,
+    /// Try a login with the password on the first line of standard input, and print its rules and roles.
+    ///
+    /// For a user that is not stored, the node calls its login service, whatever it has cached. The
+    /// exit status is 0 if the login is allowed, 3 if it is denied, and 1 if it cannot be checked.
+    Test(TestArguments),
+    /// Import the users of a Mosquitto password file, or those of EMQX's built-in database.
+    ///
+    /// Nothing changes if a line is bad. EMQX's hashes, and those of the kinds $6$, $7$, $argon2id$,
+    /// bcrypt and PBKDF2$sha512$, serve MQTT passwords and SASL PLAIN, and become SCRAM credentials at
+    /// the first login. A user that exists gets the file's password and keeps its roles.
+    Import {
+        /// Mosquitto's password file.
+        #[arg(long, value_name = "FILE", value_parser = path(), required_unless_present = "emqx")]
+        mosquitto: Option<PathBuf>,
+        /// EMQX 5's CSV or JSON of user_id, password_hash and salt, or EMQX 4's data export.
+        #[arg(long, value_name = "FILE", value_parser = path(), conflicts_with = "mosquitto")]
+        emqx: Option<PathBuf>,
+        #[command(flatten)]
+        hashes: HashArguments,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UserArguments {
+    /// The user's name, without `User:`.
+    name: String,
+    /// Read the password from the first line of standard input. A terminal echoes it, so use a pipe.
+    #[arg(long, conflicts_with = "no_password")]
+    password_stdin: bool,
+    /// Store no password, for a user that logs in with a certificate or a token and needs roles.
+    #[arg(long)]
+    no_password: bool,
+    /// Give the user a role, which ACLs name as Role:ROLE. May be repeated.
+    #[arg(long = "role", value_name = "ROLE")]
+    roles: Vec<String>,
+}
+
+/// Says what a removal is about to withhold. It asks nothing, since a script may run on a terminal too.
+fn announce_removal(client: &Client, name: &str) {
+    let body = RemoveUser {
+        name: name.to_owned(),
+        keep_retained: false,
+        dry_run: true,
+    };
+    // A failure must not stop a revocation, and an older node knows no dry run.
+    let counted = client.post::<UserRemoved>("/users/remove", &body).ok();
+    let count = counted.and_then(|counted| counted.retained_withheld);
+    let Some(count) = count.filter(|count| *count > 0) else {
+        return;
+    };
+    let messages = output::counted(count, "retained message");
+    output::warn(&format!(
+        "this would withhold {messages}; --keep-retained keeps them"
+    ));
+    if io::stderr().is_terminal() {
+        output::warn(&format!(
+            "removing in {} s; press Ctrl-C to stop",
+            REMOVAL_PAUSE.as_secs()
+        ));
+        std::thread::sleep(REMOVAL_PAUSE);
+    }
+}
+
+fn remove(options: &ConnectionOptions, body: &RemoveUser) -> Result<ExitCode, CommandError> {
+    let mut client = Client::new(options)?;
+    if !body.dry_run && !body.keep_retained {
+        client = client.waiting(COUNT_WAIT);
+        announce_removal(&client, &body.name);
+        client = client.waiting(RESPONSE_WAIT_MAX);
+    }
+    let removed: UserRemoved = client.post("/users/remove", body)?;
+    if removed.retained_withheld.is_none() {
+        output::warn("its retained messages are withheld, and could not be counted");
+    }
+    let [remove, keep, withhold] = match body.dry_run {
+        true => ["would remove", "would keep", "would withhold"],
+        false => ["removed", "kept", "withheld"],
+    };
+    output::show(options, &removed, |user| {
+        let mut lines = vec![format!("{remove} user {}", escape::value(&user.name))];
+        let withheld = user.retained_withheld.unwrap_or(0);
+        for (verb, count) in [(keep, user.retained_kept), (withhold, withheld)] {
+            if count > 0 {
+                let messages = output::counted(count, "retained message");
+                lines.push(format!("{verb} {messages}"));
+            }
+        }
+        lines
+    })
+}
+
+fn list(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    let client = Client::new(options)?;
+    let mut query = UsersQuery {
+        prefix: None,
+        after: None,
+        limit: Some(USERS_PAGE_MAX.to_string()),
+    };
+    let mut users = Vec::new();
+    loop {
+        let page: UsersPage = client.query("/users", &query)?;
+        users.extend(page.users);
+        query.after = page.next;
+        if query.after.is_none() {
+            return output::show(options, &users, |users| users.iter().map(line).collect());
+        }
+    }
+}
+
+fn line(user: &User) -> String {
+    let (roles, credentials) = (output::list(&user.roles), output::list(&user.credentials));
+    let name = escape::value(&user.name);
+    format!("name={name} roles={roles} credentials={credentials}")
+}
+
+fn import_mosquitto(options: &ConnectionOptions, path: &Path) -> Result<ExitCode, CommandError> {
+    let client = Client::for_secrets(options)?;
+    let file = input::import_file(path)?;
+    let users = mainstem_mosquitto::parse_passwords(&file);
+    let users = users.map_err(|lines| CommandError::import(path, lines))?;
+    import(options, (&client, path), &users, |line, text| {
+        CommandError::import(path, BadLines(vec![LineNote { line, text }]))
+    })
+}
+
+fn import_emqx(
+    options: &ConnectionOptions,
+    path: &Path,
+    hashes: &HashArguments,
+) -> Result<ExitCode, CommandError> {
+    let scheme = hashes.scheme();
+    let scheme = scheme.map_err(|problem| CommandError::Usage(problem.to_owned()))?;
+    let client = Client::for_secrets(options)?;
+    let found = emqx_users::parse(&input::import_file(path)?, &scheme);
+    let found = found.map_err(|reason| CommandError::file(path, reason))?;
+    let users = found.iter().enumerate().map(|(line, it)| PasswordLine {
+        line,
+        name: &it.user.name,
+        hash: &it.user.hash,
+    });
+    let code = import(
+        options,
+        (&client, path),
+        &Vec::from_iter(users),
+        |index, text| CommandError::file(path, format!("{}: {text}", found[index].place)),
+    )?;
+    for super_user in found.iter().filter(|it| it.is_superuser) {
+        output::warn(&format!(
+            "{} is a super user in EMQX, and has no rights here until an ACL gives them",
+            escape::value(&super_user.user.name)
+        ));
+    }
+    Ok(code)
+}
+
+/// `bad_line` is the error for the `line` of a user that the node rejects.
+fn import(
+    options: &ConnectionOptions,
+    (client, path): (&Client, &Path),
+    users: &[PasswordLine<'_>],
+    bad_line: impl Fn(usize, String) -> CommandError,
+) -> Result<ExitCode, CommandError> {
+    if users.is_empty() {
+        output::warn(&format!("{}: the file has no users", path.display()));
+    }
+    // The node has reasons of its own to reject a user, so it checks all before any is written.
+    for batch in users.chunks(IMPORT_BATCH_USERS) {
+        send(client, batch, true).map_err(|error| with_line(error, batch, &bad_line))?;
+    }
+    let mut total = UsersImported::default();
+    for batch in users.chunks(IMPORT_BATCH_USERS) {
+        let sent = send(client, batch, false).map_err(|error| CommandError::Interrupted {
+            done: total.imported,
+            all: users.len(),
+            source: Box::new(error),
+        })?;
+        total.imported += sent.imported;
+        total.replaced += sent.replaced;
+    }
+    output::show(options, &total, |total| {
+        let mut summary = format!("imported {}", output::counted(total.imported, "user"));
+        if total.replaced > 0 {
+            let users = output::counted(total.replaced, "existing user");
+            summary += &format!(" (replaced the password of {users})");
+        }
+        vec![summary]
+    })
+}
+
+fn send(
+    client: &Client,
+    batch: &[PasswordLine<'_>],
+    validate_only: bool,
+) -> Result<UsersImported, CommandError> {
+    let users = batch.iter().map(|user| HashedUser {
+        name: user.name.to_owned(),
+        hash: user.hash.to_owned(),
+    });
+    let body = ImportUsers {
+        users: users.collect(),
+        validate_only,
+    };
+    client.post("/users/import", &body)
+}
+
+/// Names the line of the user that the node has rejected.
+fn with_line(
+    error: CommandError,
+    batch: &[PasswordLine<'_>],
+    bad_line: &impl Fn(usize, String) -> CommandError,
+) -> CommandError {
+    if let CommandError::Rejected { reason, index, .. } = &error
+        && let Some(user) = index.and_then(|index| batch.get(index))
+    {
+        return bad_line(user.line, reason.clone());
+    }
+    error
+}
+
+// === impl UserAction ===
+
+impl Action for UserAction {
+    fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+        match self {
+            Self::Add(user) => {
+                spelling::check_user(&user.name)?;
+                user.send(options, user.body(true)?, "/users/add", "added")
+            }
+            Self::Passwd {
+                user,
+                no_roles,
+                keep_password,
+            } => {
+                let sets_roles = *no_roles || !user.roles.is_empty();
+                if *keep_password && !sets_roles {
+                    let problem = "--keep-password needs --role or --no-roles";
+                    return Err(CommandError::Usage(problem.to_owned()));
+                }
+                let body = SetUser {
+                    keep_password: *keep_password,
+                    ..user.body(sets_roles)?
+                };
+                user.send(options, body, "/users/passwd", "changed")
+            }
+            Self::Remove {
+                name,
+                keep_retained,
+                dry_run,
+            } => {
+                let body = RemoveUser {
+                    name: name.clone(),
+                    keep_retained: *keep_retained,
+                    dry_run: *dry_run,
+                };
+                remove(options, &body)
+            }
+            Self::List => list(options),
+            Self::Test(arguments) => arguments.run(options),
+            Self::Import {
+                mosquitto,
+                emqx,
+                hashes,
+            } => match (mosquitto, emqx) {
+                (Some(path), _) => import_mosquitto(options, path),
+                (None, Some(path)) => import_emqx(options, path, hashes),
+                (None, None) => Err(CommandError::Usage("give --mosquitto or --emqx".to_owned())),
+            },
+        }
+    }
+}
+
+// === impl UserArguments ===
+
+impl UserArguments {
+    /// The request without its password.
+    fn body(&self, sets_roles: bool) -> Result<SetUser, CommandError> {
+        self.roles
+            .iter()
+            .try_for_each(|role| spelling::check_role(role))?;
+        Ok(SetUser {
+            name: self.name.clone(),
+            password: None,
+            no_password: self.no_password,
+            keep_password: false,
+            roles: sets_roles.then(|| self.roles.clone()),
+        })
+    }
+
+    fn send(
+        &self,
+        options: &ConnectionOptions,
+        mut body: SetUser,
+        route: &str,
+        verb: &str,
+    ) -> Result<ExitCode, CommandError> {
+        let client = Client::for_secrets(options)?;
+        let password = self.password_stdin.then(input::password_stdin);
+        body.password = password.transpose()?;
+        let changed: UserChanged = client.post(route, &body)?;
+        match &changed.password {
+            Some(password) => {
+                output::show_or_fail(options, &changed, |_| vec![escape::line(password)])
+            }
+            None => output::show(options, &changed, |user| {
+                vec![format!("{verb} user {}", escape::value(&user.name))]
+            }),
+        }
+    }
+}

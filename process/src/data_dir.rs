@@ -1,0 +1,58 @@
+//! The data directory: held by one process at a time.
+
+use std::{fs, os::unix::fs::PermissionsExt, path::Path};
+
+use mainstem_env::{DirLock, Env};
+
+const LOCK_FILE: &str = "lock";
+
+/// Why a data directory cannot be locked.
+#[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants")]
+pub enum DataDirError {
+    #[error("data directory {dir}: {source}; choose another with --data-dir")]
+    Unusable { dir: String, source: std::io::Error },
+    #[error("data directory {dir} is in use by another mainstem process (lock file {dir}/lock)")]
+    InUse { dir: String },
+    #[error(
+        "data directory {dir} holds Apache Kafka's data (meta.properties), which Mainstem cannot read; choose another with --data-dir"
+    )]
+    OfKafka { dir: String },
+}
+
+/// Creates the directory if needed. It is this process's alone until the lock is dropped.
+pub fn lock(env: &Env, dir: &Path) -> Result<Box<dyn DirLock>, DataDirError> {
+    // The `log.dirs` of a server.properties. Kafka would not start again with our files in it.
+    let has = |name| env.fs.exists(&dir.join(name)).unwrap_or(false);
+    if has("meta.properties") && !has(LOCK_FILE) {
+        let dir = dir.display().to_string();
+        return Err(DataDirError::OfKafka { dir });
+    }
+    let locked = env.fs.create_dir_all(dir);
+    let locked = locked.and_then(|()| env.fs.lock(&dir.join(LOCK_FILE)));
+    locked.map_err(|source| {
+        let dir = dir.display().to_string();
+        if source.kind() == std::io::ErrorKind::WouldBlock {
+            DataDirError::InUse { dir }
+        } else {
+            DataDirError::Unusable { dir, source }
+        }
+    })
+}
+
+/// With security the directory holds credentials, so other local users may not enter it. Its group
+/// may, if the operator has created it that way.
+pub fn restrict(dir: &Path, is_new: bool) {
+    let others = if is_new { 0o077 } else { 0o007 };
+    let restricted = fs::metadata(dir).and_then(|metadata| {
+        let mode = metadata.permissions().mode();
+        match mode & others {
+            0 => Ok(()),
+            _ => fs::set_permissions(dir, fs::Permissions::from_mode(mode & !others)),
+        }
+    });
+    if let Err(error) = restricted {
+        let dir = dir.display();
+        tracing::warn!(%dir, %error, "failed to close the data directory to other local users");
+    }
+}

@@ -1,0 +1,125 @@
+//! Logs, for people or as JSON lines, on standard error.
+//!
+//! An event is rate-limited if a client caused it (`limit`), becomes one line in which all text is
+//! escaped and bounded (`format`), and is written by a thread of its own (`writer`). The last
+//! warnings also stay in memory (`recent`).
+
+mod format;
+mod limit;
+mod recent;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::sync::{Arc, OnceLock};
+
+use mainstem_broker_security::AUDIT_TARGET;
+use mainstem_config::{Config, LogFormat};
+use mainstem_env::{Clock, RealClock};
+use tracing::{Event, Subscriber};
+use tracing_subscriber::{EnvFilter, Layer, layer::Context, prelude::*};
+
+use self::{limit::Limiter, writer::Writer};
+
+pub use self::recent::warnings;
+
+static STDERR: OnceLock<Writer> = OnceLock::new();
+
+/// Prefixes that a filter may name, with the module paths that they stand for. The first match counts.
+const ALIASES: &[(&str, &str)] = &[
+    ("mainstem::admin", "mainstem_admin_api"),
+    ("mainstem::data_dir", "mainstem_process::data_dir"),
+    ("mainstem::http_api", "mainstem_admin_api"),
+    ("mainstem::http_client", "mainstem_http_client"),
+    ("mainstem::process", "mainstem_process::metrics"),
+    ("mainstem::watchdog", "mainstem_process::watchdog"),
+    ("mainstem_kafka::", "mainstem_kafka_server::"),
+    ("mainstem_broker::admin", "mainstem_broker_core::cluster"),
+    (
+        "mainstem_broker::cluster",
+        "mainstem_broker_core::cluster::brokers",
+    ),
+    ("mainstem_broker::groups", "mainstem_broker_groups::groups"),
+    (
+        "mainstem_broker::mqtt::admin",
+        "mainstem_broker_mqtt::operator",
+    ),
+    ("mainstem_broker::mqtt", "mainstem_broker_mqtt"),
+    ("mainstem_broker::security", "mainstem_broker_security"),
+    (
+        "mainstem_broker::transactions",
+        "mainstem_broker_groups::transactions",
+    ),
+    ("mainstem_broker::", "mainstem_broker_core::"),
+];
+
+/// Turns events into lines.
+struct Lines {
+    format: LogFormat,
+    limiter: Limiter,
+    writer: Writer,
+}
+
+/// Installs the process's subscriber.
+pub fn start(config: &Config) -> Result<(), String> {
+    let filter = filter(config)?;
+    let writer = Writer::start(std::io::stderr(), config.log_format)
+        .map_err(|error| format!("failed to start the log writer: {error}"))?;
+    let writer = STDERR.get_or_init(|| writer).clone();
+    let lines = Lines::new(config.log_format, Arc::new(RealClock::new()), writer);
+    tracing_subscriber::registry()
+        .with(filter)
+        .with(lines)
+        .init();
+    Ok(())
+}
+
+/// Which events are logged.
+pub fn filter(config: &Config) -> Result<EnvFilter, String> {
+    // openraft logs as errors what is routine and handled by its caller: a peer that has not started
+    // yet, a membership change that waits for another, a call during shutdown. The metadata service
+    // logs the real failures. Who wants to read openraft's lines asks for them by name.
+    // Audit events are written at every level.
+    let level = &config.log_level;
+    let resolve = |directive: &str| {
+        let mut aliases = ALIASES.iter();
+        aliases.find_map(|(alias, path)| {
+            Some(format!("{path}{},", directive.trim().strip_prefix(alias)?))
+        })
+    };
+    let resolved: String = level.split(',').filter_map(resolve).collect();
+    EnvFilter::try_new(format!(
+        "openraft=off,openraft::replication=off,{AUDIT_TARGET}=info,{resolved}{level}"
+    ))
+    .map_err(|error| format!("mainstem.log.level '{level}': {error}"))
+}
+
+/// Waits briefly until all lines are written. `false`: standard error is blocked, and a direct write
+/// to it would not return.
+pub fn flush() -> bool {
+    STDERR.get().is_none_or(Writer::flush)
+}
+
+// === impl Lines ===
+
+impl Lines {
+    fn new(format: LogFormat, clock: Arc<dyn Clock>, writer: Writer) -> Self {
+        Self {
+            format,
+            limiter: Limiter::new(clock),
+            writer,
+        }
+    }
+}
+
+impl<S: Subscriber> Layer<S> for Lines {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        if event.metadata().target() == AUDIT_TARGET {
+            self.writer.write(&format::audit(event));
+        } else if let Some(suppressed) = self.limiter.admit(event) {
+            recent::keep(event, suppressed);
+            let line = format::event(self.format, event, suppressed);
+            self.writer.write(&line);
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The settings of a process: paths and variables, and the configuration with its errors reported.
+
+use std::{
+    ffi::OsString,
+    path::{Path, PathBuf},
+};
+
+use clap::builder::{PathBufValueParser, TypedValueParser};
+use mainstem_config::{
+    CONFIG_VARIABLE, Config, ConfigError, ConfigErrors, HOME, Loaded, Place, Problem, Sources,
+    expand_home, load_file, load_in_detail,
+};
+use mainstem_net::PrincipalMapper;
+
+use crate::{escape, logging};
+
+/// The exit code for an invalid configuration.
+pub const INVALID: u8 = 2;
+
+/// A path in which `~` is the home directory, also where the shell leaves it, as in `--config=~/a`.
+pub fn path() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().map(with_home)
+}
+
+fn with_home(path: PathBuf) -> PathBuf {
+    let home = variable(HOME).filter(|_| !path.exists());
+    let expanded = home.and_then(|home| expand_home(&path, Path::new(&home)));
+    expanded.unwrap_or(path)
+}
+
+/// An environment variable. An empty one counts as unset.
+pub fn variable(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|value| !value.is_empty())
+}
+
+/// The configuration file that the environment names.
+pub fn config_from_environment() -> Option<PathBuf> {
+    variable(CONFIG_VARIABLE).map(PathBuf::from).map(with_home)
+}
+
+/// The layers with a file, if it can be read.
+pub fn load(file: Option<&Path>, sources: Sources) -> Loaded {
+    match file.map(load_file).transpose() {
+        Ok(file) => check_mapping_rules(load_in_detail(Sources { file, ..sources })),
+        Err(errors) => Loaded {
+            config: Err(errors),
+            warnings: Vec::new(),
+            places: Default::default(),
+            listener_keys: Vec::new(),
+        },
+    }
+}
+
+fn rejection(key: &str, place: Option<&Place>, reason: String) -> ConfigErrors {
+    ConfigErrors(vec![ConfigError {
+        place: place.cloned().unwrap_or(Place::Default),
+        key: key.to_owned(),
+        problem: Problem::Other(reason),
+    }])
+}
+
+/// The configuration crate keeps the rules as text; the network crate knows their syntax.
+fn check_mapping_rules(mut loaded: Loaded) -> Loaded {
+    const KEY: &str = "ssl.principal.mapping.rules";
+    if let Ok(config) = &loaded.config
+        && let Err(error) = PrincipalMapper::parse(&config.tls.principal_mapping_rules)
+    {
+        loaded.config = Err(rejection(KEY, loaded.places.get(KEY), error.to_string()));
+    }
+    for key in &loaded.listener_keys {
+        if loaded.config.is_ok()
+            && key.name.ends_with(".principal.mapping.rules")
+            && let Some(Err(error)) = key.value.as_deref().map(PrincipalMapper::parse)
+        {
+            loaded.config = Err(rejection(&key.name, Some(&key.place), error.to_string()));
+        }
+    }
+    loaded
+}
+
+/// Prints the warnings and the errors; returns the configuration if there are no errors.
+pub fn report(loaded: &Loaded) -> Option<&Config> {
+    let line = |problem: &ConfigError| escape::line(&problem.to_string());
+    for warning in &loaded.warnings {
+        eprintln!("warning: {}", line(warning));
+    }
+    let config = loaded.config.as_ref().inspect_err(|errors| {
+        for error in &errors.0 {
+            eprintln!("{}", line(error));
+        }
+    });
+    let config = config.ok()?;
+    let filter = logging::filter(config).inspect_err(|error| eprintln!("{}", escape::line(error)));
+    filter.is_ok().then_some(config)
+}

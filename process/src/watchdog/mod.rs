@@ -1,0 +1,142 @@
+//! A thread outside the async runtime that logs stalled workers, and ends a process that cannot obey
+//! SIGTERM.
+//!
+//! Time is counted in the thread's own ticks, so a process that was suspended as a whole has not stalled.
+
+#[cfg(test)]
+mod tests;
+
+use std::{io, time::Duration};
+
+use mainstem_env::{Clock, RealClock, Workers};
+use tokio::{
+    runtime::Builder,
+    signal::unix::{SignalKind, signal},
+};
+
+use crate::logging;
+
+const TICK: Duration = Duration::from_millis(250);
+/// How long a worker may be busy without getting anywhere.
+const STALL: Duration = Duration::from_secs(10);
+/// How long a shutdown may take beyond the time that connections get.
+const SHUTDOWN_EXTRA: Duration = Duration::from_secs(120);
+
+/// What the watchdog tolerates.
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    stall: Duration,
+    shutdown: Duration,
+}
+
+/// A value that changes as a worker gets on, if it has a task that must not block.
+type Progress = Option<Duration>;
+
+/// The decisions, apart from threads and clocks.
+struct Watch {
+    limits: Limits,
+    /// The last progress of each worker, and how long ago it was made.
+    workers: Vec<(Progress, Duration)>,
+    /// The workers whose stall is logged.
+    stalled: usize,
+    since_signal: Option<Duration>,
+}
+
+// === impl Limits ===
+
+impl Limits {
+    /// For a node whose connections get `drain` to finish.
+    pub fn new(drain: Duration) -> Self {
+        Self {
+            stall: STALL,
+            shutdown: drain + SHUTDOWN_EXTRA,
+        }
+    }
+}
+
+/// Watches the workers, and the time of a shutdown, until the process ends. From now on SIGTERM and SIGINT no
+/// longer have their default effect.
+pub fn start(watched: Workers, limits: Limits) -> io::Result<()> {
+    // Its own, since signals and timers of the watched one are delivered by that one's workers.
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let (mut terminate, mut interrupt) = {
+        let _context = runtime.enter();
+        let terminate = signal(SignalKind::terminate())?;
+        (terminate, signal(SignalKind::interrupt())?)
+    };
+    let watch = async move {
+        let (mut watch, clock) = (Watch::new(limits), RealClock::new());
+        loop {
+            tokio::select! {
+                _ = terminate.recv() => watch.signalled(),
+                _ = interrupt.recv() => watch.signalled(),
+                () = clock.sleep(TICK) => {
+                    if let Some(why) = watch.tick(&watched.progress()) {
+                        abort(why);
+                    }
+                }
+            }
+        }
+    };
+    let thread = std::thread::Builder::new().name("watchdog".to_owned());
+    thread.spawn(move || runtime.block_on(watch))?;
+    Ok(())
+}
+
+/// As safe as a kill, and a core dump shows where each thread stood.
+fn abort(why: &str) -> ! {
+    tracing::error!(why, "failed to shut down gracefully; aborting");
+    logging::flush();
+    std::process::abort()
+}
+
+// === impl Watch ===
+
+impl Watch {
+    fn new(limits: Limits) -> Self {
+        Self {
+            limits,
+            workers: Vec::new(),
+            stalled: 0,
+            since_signal: None,
+        }
+    }
+
+    fn signalled(&mut self) {
+        self.since_signal.get_or_insert_default();
+    }
+
+    /// Logs what has changed. Returns why the process must end, if it must.
+    fn tick(&mut self, now: &[Progress]) -> Option<&'static str> {
+        self.workers.resize(now.len(), Default::default());
+        for ((before, age), now) in self.workers.iter_mut().zip(now) {
+            let is_stuck = before == now && now.is_some();
+            *age = if is_stuck {
+                *age + TICK
+            } else {
+                Duration::ZERO
+            };
+            *before = *now;
+        }
+        let ages = self.workers.iter().map(|(_, age)| *age);
+        let stalled = ages.filter(|age| *age >= self.limits.stall).count();
+        if stalled > self.stalled {
+            tracing::error!(
+                stalled_workers = stalled,
+                workers = now.len(),
+                seconds = self.limits.stall.as_secs(),
+                pid = std::process::id(),
+                "the async runtime is stalled; take thread stacks before restarting the node"
+            );
+        } else if stalled == 0 && self.stalled > 0 {
+            tracing::warn!("the async runtime is running again");
+        }
+        self.stalled = stalled;
+        let since_signal = self.since_signal.as_mut()?;
+        *since_signal += TICK;
+        if stalled > 0 {
+            return Some("the async runtime is stalled");
+        }
+        (*since_signal > self.limits.shutdown).then_some("the shutdown timed out")
+    }
+}

@@ -1,0 +1,266 @@
+//! The connections to the login service, which are kept open between calls.
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::{
+    HeaderMap, Method, Request, Response,
+    client::conn::http1::{self, SendRequest},
+    header::{self, HeaderName, HeaderValue},
+};
+use hyper_util::rt::TokioIo;
+use mainstem_broker_security::{ANSWER_BYTES_MAX, HttpsPost, SecurityError};
+use mainstem_config::Config;
+use mainstem_env::Env;
+use parking_lot::Mutex;
+use rustls::{
+    ClientConfig,
+    pki_types::{CertificateDer, ServerName, pem::PemObject as _},
+};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::{
+    HTTP_PORT, HTTPS_PORT, HttpError, Server, Trust, USER_AGENT, Url, handshake_error, response_to,
+};
+
+/// An idle connection is not used again after this time, because a firewall may have dropped it silently.
+const IDLE_MAX: Duration = Duration::from_secs(20);
+/// A connection is not used again at this age, so that calls follow a change in the DNS.
+const AGE_MAX: Duration = Duration::from_secs(300);
+/// Bytes of the file of headers, and of the CA file.
+const FILE_BYTES_MAX: usize = 1 << 20;
+/// Headers in that file.
+const HEADERS_MAX: usize = 100;
+
+struct Pool {
+    env: Env,
+    url: Url,
+    tls: Option<Arc<ClientConfig>>,
+    /// Whether plain HTTP may leave this machine.
+    is_insecure: bool,
+    headers: HeaderMap,
+    /// The one that was used last is at the end. The bound on calls in flight is theirs too.
+    idle: Mutex<Vec<Connection>>,
+}
+
+struct Connection {
+    sender: SendRequest<Full<Bytes>>,
+    opened_at: Duration,
+    used_at: Duration,
+    /// Closes it when it is dropped, also in the middle of a call.
+    _close: DropGuard,
+}
+
+/// What calls `mainstem.auth.http.url`, if that is set. It reads its files now, and connects later.
+pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPost>, SecurityError> {
+    let security = &config.security;
+    let Some(url) = security.http_url.as_ref().filter(|_| security.enable) else {
+        return Ok(None);
+    };
+    let unusable = |key, path: Option<&Path>, reason| SecurityError::Unusable {
+        key,
+        location: path.map_or_else(|| "its value".to_owned(), |it| it.display().to_string()),
+        reason,
+    };
+    let url = Url::parse_with(url, config.insecure);
+    let url = url.map_err(|error| unusable("mainstem.auth.http.url", None, error.to_string()))?;
+    let path = security.http_headers_file.as_deref();
+    let headers = headers(env, &url, path).await;
+    let headers = headers.map_err(|why| unusable("mainstem.auth.http.headers.file", path, why))?;
+    let path = security.http_ca_file.as_deref();
+    let tls = match url.is_https {
+        true => trust(env, path).await.map(Some),
+        false => Ok(None),
+    };
+    let pool = Arc::new(Pool {
+        env: env.clone(),
+        tls: tls.map_err(|why| unusable("mainstem.auth.http.ca.file", path, why))?,
+        url,
+        is_insecure: config.insecure,
+        headers,
+        idle: Mutex::default(),
+    });
+    let post: HttpsPost = Arc::new(move |body| {
+        let pool = pool.clone();
+        Box::pin(async move {
+            let response = pool.post(body).await.map_err(|error| error.to_string())?;
+            Ok((response.status().as_u16(), response.into_body()))
+        })
+    });
+    Ok(Some(post))
+}
+
+async fn read(env: &Env, path: &Path) -> Result<Vec<u8>, String> {
+    let (fs, path) = (env.fs.clone(), path.to_owned());
+    let read = env.blocking("read secret", move || fs.read(&path, FILE_BYTES_MAX));
+    let read = read.await.ok_or("the node is shutting down")?;
+    read.map_err(|error| error.to_string())
+}
+
+async fn trust(env: &Env, ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, String> {
+    let trust = match ca_file {
+        None => Trust::System,
+        Some(path) => {
+            let pem = read(env, path).await?;
+            let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
+            // The parser's errors quote the file, which may hold a key.
+            Trust::Authorities(all.map_err(|_| "expected certificates in PEM format")?)
+        }
+    };
+    let config = env.blocking("system-cas", move || trust.config()).await;
+    let config = config.ok_or("the node is shutting down")?;
+    config.map_err(|error| error.to_string())
+}
+
+/// The headers of every request. Those of the file replace ours.
+async fn headers(env: &Env, url: &Url, file: Option<&Path>) -> Result<HeaderMap, String> {
+    let host = match (url.is_https, url.port) {
+        (true, HTTPS_PORT) | (false, HTTP_PORT) => url.host.clone(),
+        (_, port) => format!("{}:{port}", url.host),
+    };
+    let host = HeaderValue::try_from(host).map_err(|error| error.to_string())?;
+    let json = HeaderValue::from_static("application/json");
+    let mut headers = HeaderMap::from_iter([
+        (header::HOST, host),
+        (header::USER_AGENT, HeaderValue::from_static(USER_AGENT)),
+        (header::CONTENT_TYPE, json.clone()),
+        (header::ACCEPT, json),
+    ]);
+    if let Some(path) = file {
+        headers.extend(parse_headers(&read(env, path).await?)?);
+    }
+    Ok(headers)
+}
+
+/// `Name: value` on each line. The error quotes nothing of the file.
+fn parse_headers(file: &[u8]) -> Result<HeaderMap, String> {
+    let text = std::str::from_utf8(file).map_err(|_| "the file is not UTF-8")?;
+    let mut headers = HeaderMap::new();
+    for (number, line) in (1_usize..).zip(text.trim_start_matches('\u{feff}').lines()) {
+        let line = line.trim();
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let parsed = line.split_once(':').and_then(|(name, value)| {
+            let name = HeaderName::try_from(name).ok();
+            name.zip(HeaderValue::try_from(value.trim()).ok())
+        });
+        let (name, mut value) =
+            parsed.ok_or_else(|| format!("line {number}: expected `Name: value`"))?;
+        if [header::CONTENT_LENGTH, header::TRANSFER_ENCODING].contains(&name) {
+            return Err(format!("line {number}: {name} cannot be set"));
+        }
+        if headers.len() == HEADERS_MAX {
+            return Err(format!("more than {HEADERS_MAX} headers"));
+        }
+        value.set_sensitive(true);
+        headers.append(name, value);
+    }
+    Ok(headers)
+}
+
+// === impl Pool ===
+
+impl Pool {
+    /// The service may have closed an idle connection, so a call that fails on one is made again on a new one.
+    async fn post(&self, body: Bytes) -> Result<Response<Bytes>, HttpError> {
+        if let Some(connection) = self.take_idle() {
+            match self.call(connection, body.clone()).await {
+                Err(HttpError::Http(_)) => {}
+                response => return response,
+            }
+        }
+        self.call(Box::pin(self.connect()).await?, body).await
+    }
+
+    fn take_idle(&self) -> Option<Connection> {
+        let (now, mut idle) = (self.env.now(), self.idle.lock());
+        idle.retain(|connection| {
+            now < connection.used_at + IDLE_MAX
+                && now < connection.opened_at + AGE_MAX
+                && !connection.sender.is_closed()
+        });
+        idle.pop()
+    }
+
+    async fn call(
+        &self,
+        mut connection: Connection,
+        body: Bytes,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let mut request = Request::new(body);
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = self.url.target.clone();
+        *request.headers_mut() = self.headers.clone();
+        let ready = connection.sender.ready().await;
+        ready.map_err(|error| HttpError::Http(error.into()))?;
+        let response = response_to(&mut connection.sender, request, ANSWER_BYTES_MAX).await?;
+        connection.used_at = self.env.now();
+        self.idle.lock().push(connection);
+        Ok(response)
+    }
+
+    async fn connect(&self) -> Result<Connection, HttpError> {
+        let name = format!("{}:{}", self.url.host, self.url.port);
+        let addresses = self.env.net.resolve(&name).await;
+        let mut addresses = addresses.map_err(HttpError::Connect)?;
+        if self.tls.is_none() && !self.is_insecure {
+            // A resolver can give `localhost` any address.
+            addresses.retain(|address| address.ip().is_loopback());
+        }
+        let server = Server {
+            host: self.url.host.clone(),
+            addresses,
+            tls: None,
+        };
+        let connected = server.connect(&self.env).await;
+        let (stream, _) = connected.map_err(HttpError::Connect)?;
+        let Some(config) = &self.tls else {
+            return self.open(stream).await;
+        };
+        let name = ServerName::try_from(server.host.trim_matches(['[', ']']).to_owned());
+        let name = name.map_err(|_| HttpError::Url("the host is no DNS name or IP address"))?;
+        let connector = TlsConnector::from(config.clone());
+        let stream = connector.connect(name, stream).await;
+        self.open(stream.map_err(handshake_error)?).await
+    }
+
+    async fn open(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) -> Result<Connection, HttpError> {
+        let opened = http1::handshake::<_, Full<Bytes>>(TokioIo::new(stream)).await;
+        let (sender, connection) = opened.map_err(|error| HttpError::Http(error.into()))?;
+        let (close, now) = (CancellationToken::new(), self.env.now());
+        let driven = close.clone().run_until_cancelled_owned(connection);
+        // Its errors reach the call too.
+        self.env
+            .spawn("login connection", async move { drop(driven.await) });
+        Ok(Connection {
+            sender,
+            opened_at: now,
+            used_at: now,
+            _close: close.drop_guard(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_bad_header_is_named_by_its_line_and_never_quoted() {
+        let file = "\u{feff}# keys\r\nAuthorization: Bearer a:b \r\n\r\nX-Key:1\n";
+        let headers = parse_headers(file.as_bytes()).expect("headers");
+        assert_eq!(headers["authorization"], "Bearer a:b");
+        assert_eq!(headers["x-key"], "1");
+        for bad in ["hunter2", "a b: hunter2", "Content-Length: hunter2"] {
+            let error = parse_headers(format!("A: b\n{bad}").as_bytes()).expect_err(bad);
+            assert!(error.starts_with("line 2") && !error.contains("hunter2"));
+        }
+    }
+}

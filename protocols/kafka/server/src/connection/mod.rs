@@ -1,0 +1,546 @@
+//! One connection: requests in, responses out in the same order.
+//!
+//! ```text
+//!  socket ─► FrameReader ─► gate ─► decode ─► handler ─┐
+//!                                                      ▼
+//!  socket ◄── vectored write ◄── [ answers in order, bounded ]
+//! ```
+//!
+//! A Produce request takes its places in the logs and leaves a future in the queue, so that many of
+//! them are on their way to the disk at once. Every other request waits until the queue is empty
+//! and is answered before the next one is read, which is what Kafka's clients are used to.
+//!
+//! The [`login`] comes first. Its [`Session`] ends the connection when it is revoked or its token
+//! expires, also while a request waits.
+
+mod in_flight;
+mod login;
+mod session;
+mod share_fetch;
+mod writer;
+
+use std::{
+    convert::Infallible,
+    pin::pin,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use kafka_protocol::messages::ApiKey;
+use mainstem_broker_kafka::{
+    Caller, ErrorCode, Origin, Protocol, ShareConnection,
+    security::{LoginError, Revocation, TooManyConnections},
+};
+use mainstem_config::SaslMechanism;
+use mainstem_env::BoxFuture;
+use mainstem_net::{ByteLease, Connection, PendingLogin};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::mpsc,
+};
+use tokio_util::sync::CancellationToken;
+
+use self::{
+    in_flight::InFlight,
+    session::{Client, Session},
+};
+use crate::{
+    api::{self, APIS, Api},
+    chain::Chain,
+    context::{Call, Context},
+    fetch::kept::Kept,
+    frame::{Frame, FrameError, FrameLimits, FrameReader},
+    gateway::{self, Job, Upstreams},
+    handlers,
+    header::{Header, Prefix},
+    memory::RequestMemory,
+    rejections::{self, ErrorLog},
+    throttle::Throttle,
+    wire::DecodeError,
+};
+
+/// The most requests of a connection that wait for their responses to be written.
+const RESPONSES_WAITING_MAX: usize = 128;
+/// What is kept of a client id, for as long as its connection lives.
+const CLIENT_ID_BYTES_MAX: usize = 1024;
+
+/// How a request ends.
+#[derive(Debug)]
+pub(crate) enum Outcome {
+    /// With a response.
+    Send(Chain),
+    /// Without one (acks=0).
+    Silent,
+    /// With the end of the connection (acks=0 and an error).
+    Close(End),
+}
+
+/// A request's end, now or later.
+pub(crate) enum Answer {
+    /// It is there.
+    Ready(Outcome),
+    /// It is on its way.
+    Pending(BoxFuture<'static, Outcome>),
+}
+
+/// What a handler hands back.
+pub(crate) struct Served {
+    /// How the request ends.
+    pub(crate) answer: Answer,
+    /// Memory of the response, held until it is written.
+    pub(crate) lease: Option<ByteLease>,
+}
+
+/// Why no further request is read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum End {
+    /// The node drains.
+    #[error("the node is shutting down")]
+    Drain,
+    /// The byte stream ended or is broken.
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    /// A request is malformed.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// A response could not be encoded: our fault.
+    #[error("failed to encode response: {0}")]
+    Encode(String),
+    /// The client does not read its responses.
+    #[error("timed out writing a response")]
+    Unread,
+    /// With acks=0, closing is the only way to report an error.
+    #[error("rejected a batch for {partition} with acks=0: {cause}")]
+    Unacknowledged { partition: String, cause: String },
+    /// At a gateway: the client must reconnect, and send its batches again in order.
+    #[error("the leader has changed, and a batch would overtake an earlier one that has failed")]
+    Overtaking,
+    /// The credentials are wrong or banned, or the node is too busy to check them.
+    #[error("authentication failed: {0}")]
+    Login(#[from] LoginError),
+    /// A re-authentication differs from the first login.
+    #[error("re-authentication failed: {0}")]
+    Renewal(&'static str),
+    /// The client asked for a mechanism that is not enabled.
+    #[error("the SASL mechanism is not in sasl.enabled.mechanisms")]
+    Mechanism,
+    /// A request of this API came where the SASL login has no place for it.
+    #[error("unexpected {0} request before the SASL login is complete")]
+    NoLogin(&'static str),
+    /// The login took too long.
+    #[error("no login within mainstem.auth.timeout.ms")]
+    LoginTimeout,
+    /// The client did not re-authenticate in time.
+    #[error("the login has expired")]
+    Expired,
+    /// The user was removed, or the client is banned.
+    #[error("the login is revoked: {0:?}")]
+    Revoked(Revocation),
+    /// The client has as many connections as it may have.
+    #[error(transparent)]
+    Connections(#[from] TooManyConnections),
+    /// The client's address connects too often.
+    #[error("the connection_creation_rate quota is exceeded")]
+    ConnectionRate,
+}
+
+/// A request of an API that we know, before its body is looked at.
+#[derive(Debug, Clone, Copy)]
+struct Request {
+    /// The place of the API in the table.
+    index: usize,
+    version: i16,
+    correlation: i32,
+    began: Duration,
+}
+
+/// A place in the queue of responses.
+struct Waiting {
+    api: usize,
+    began: Duration,
+    served: Served,
+    memory: RequestMemory,
+}
+
+/// What the reading and the writing half share.
+struct Shared {
+    context: Arc<Context>,
+    listener: Arc<str>,
+    origin: Option<Origin>,
+    drain: CancellationToken,
+    in_flight: InFlight,
+    kept: Kept,
+    share: ShareConnection,
+}
+
+/// The reading half.
+struct Requests<'a, R> {
+    shared: &'a Shared,
+    frames: FrameReader<R>,
+    answers: mpsc::Sender<Waiting>,
+    client: &'a mut Client,
+}
+
+/// Serves a connection that came through `listener` until either side ends it.
+pub(crate) async fn serve(context: Arc<Context>, listener: Arc<str>, connection: Connection) {
+    let Connection {
+        stream,
+        peer,
+        id,
+        drain,
+        pending,
+    } = connection;
+    let mut client = Client::new(Caller::anonymous(Protocol::Kafka, peer, ""));
+    let upstreams = || Upstreams::new(context.broker.image().gateway_generation);
+    client.upstreams = context.broker.is_gateway().then(upstreams);
+    let shared = Shared::new(context, listener, &drain);
+    let halves = tokio::io::split(stream);
+    pipeline(&shared, id, halves, &mut client, Some(pending)).await;
+    if drain.is_cancelled() {
+        shared.share.interrupt();
+    }
+}
+
+/// Serves each channel that a gateway opens as a connection whose client is logged in.
+pub(crate) fn serve_gateways(context: &Arc<Context>) {
+    // The broker keeps what it is given, and the context keeps the broker.
+    let weak = Arc::downgrade(context);
+    context
+        .broker
+        .serve_tunnels(Box::new(move |mut caller, channel| {
+            let Some(context) = weak.upgrade() else {
+                return;
+            };
+            // No broker has a listener of this name, so no response has a leader hint.
+            let mut shared = Shared::new(context.clone(), Arc::from(""), channel.ending());
+            shared.origin = channel.origin().cloned();
+            context.env.spawn("relayed connection", async move {
+                if shared.origin.is_none()
+                    && !Box::pin(crate::gateway::identity::bind(&shared.context, &mut caller)).await
+                {
+                    return;
+                }
+                let mut client = Client::new(caller);
+                client.is_relayed = true;
+                let halves = (&channel, &channel);
+                pipeline(&shared, channel.id(), halves, &mut client, None).await;
+            });
+        }));
+}
+
+fn is_fetch(key: ApiKey) -> bool {
+    matches!(key, ApiKey::Fetch | ApiKey::ShareFetch)
+}
+
+/// Runs both halves. A relayed connection has no `pending` login.
+async fn pipeline(
+    shared: &Shared,
+    id: u64,
+    (input, output): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+    client: &mut Client,
+    pending: Option<PendingLogin>,
+) {
+    let (answers, queue) = mpsc::channel(RESPONSES_WAITING_MAX);
+    let kafka = &shared.context.config.kafka;
+    let limits = FrameLimits {
+        frame_bytes_max: kafka.request_bytes_max,
+        idle: Duration::from_millis(kafka.connections_idle_ms),
+    };
+    let env = shared.context.env.clone();
+    let requests = Requests {
+        shared,
+        frames: FrameReader::new(env, input, limits, &shared.context.requests),
+        answers,
+        client: &mut *client,
+    };
+    let mut writing = Box::pin(writer::write_responses(shared, output, queue));
+    // The writer first: what is ready goes out before more is taken in.
+    let (end, is_writing) = tokio::select! {
+        biased;
+        written = &mut writing => (written.err(), false),
+        Err(end) = Box::pin(requests.run(pending)) => {
+            let is_writing = !end.forfeits_responses();
+            (Some(end), is_writing)
+        }
+    };
+    let report = |end| rejections::closed(&shared.context.metrics, &client.caller, id, &end);
+    if let Some(end) = end {
+        report(end);
+    }
+    // What was accepted is still answered; the queue is closed, so this ends.
+    if is_writing && let Err(end) = writing.await {
+        report(end);
+    }
+}
+
+// === impl Requests ===
+
+impl<R: AsyncRead + Unpin> Requests<'_, R> {
+    async fn run(mut self, pending: Option<PendingLogin>) -> Result<Infallible, End> {
+        let context = &self.shared.context;
+        let mut session = match pending {
+            Some(pending) => Box::pin(self.accept(pending)).await?,
+            None => Session::default(),
+        };
+        loop {
+            let (handshake, mechanism) = tokio::select! {
+                biased;
+                end = session.ended(&context.env) => return Err(end),
+                renewal = self.serve_session(&session) => renewal?,
+            };
+            session = Box::pin(self.reauthenticate(handshake, mechanism)).await?;
+        }
+    }
+
+    /// Charges a new connection to its quota, and logs it in.
+    async fn accept(&mut self, pending: PendingLogin) -> Result<Session, End> {
+        let context = &self.shared.context;
+        let wait = context
+            .broker
+            .quotas()
+            .accept(self.client.caller.address.ip());
+        let wait = wait.ok_or(End::ConnectionRate)?;
+        self.mute(wait).await;
+        let limit = Duration::from_millis(context.config.security.login_timeout_ms);
+        let limit = limit.saturating_sub(pending.elapsed + wait);
+        self.log_in(pending, limit).await
+    }
+
+    /// Serves requests until the client begins to re-authenticate. Returns its SaslHandshake, and
+    /// the mechanism that it must ask for.
+    async fn serve_session(&mut self, session: &Session) -> Result<(Bytes, SaslMechanism), End> {
+        loop {
+            self.shared.in_flight.room().await;
+            let frame = tokio::select! {
+                biased;
+                () = self.shared.drain.cancelled() => return Err(End::Drain),
+                frame = self.frames.next() => frame?,
+                never = self.shared.kept.expire(&self.shared.context.env) => match never {},
+            };
+            if let Some(mechanism) = session.renewable_by()
+                && login::is_handshake(&frame.bytes)
+            {
+                // Bounded as any frame of a login, since it is decoded outside the request memory.
+                let bytes_max = self.shared.context.config.security.login_request_bytes_max;
+                return match frame.bytes.len() {
+                    length if length > bytes_max => {
+                        Err(FrameError::LoginLength(length as i32).into())
+                    }
+                    _ => Ok((frame.bytes, mechanism)),
+                };
+            }
+            let pause = self.serve_request(session, frame).await?;
+            self.mute(pause).await;
+        }
+    }
+
+    /// Returns how long the client is throttled.
+    async fn serve_request(&mut self, session: &Session, frame: Frame) -> Result<Duration, End> {
+        let shared = self.shared;
+        let context = &shared.context;
+        let Frame { bytes, mut memory } = frame;
+        let request = self.identify(session, &bytes)?;
+        session.check(request.began)?;
+        self.client.start_metering(context)?;
+        // The writer lives as long as this half, so the queue is open.
+        let place = self.answers.reserve().await.map_err(|_| End::Drain)?;
+        let key = request.api().key;
+        if key != ApiKey::Fetch {
+            shared.kept.clear();
+        }
+        if key != ApiKey::Produce {
+            shared.in_flight.idle().await;
+        }
+        let mut call = shared.call(self.client, request);
+        let served = if let Some(fallback) = request.unsupported(context)? {
+            fallback
+        } else {
+            let (api, version, client) = (request.api().name, call.version, &call.caller.client_id);
+            tracing::debug!(api, version, %client, "kafka request");
+            let frame_bytes = bytes.len();
+            let (body, cost) = request.body(bytes)?;
+            memory.grow(cost).await;
+            call.may_park = is_fetch(key) && memory.try_park();
+            let (correlation, began) = (request.correlation, request.began);
+            if let Some(upstreams) = &self.client.upstreams {
+                let job = Job {
+                    context,
+                    call: &call,
+                    upstreams,
+                    correlation,
+                    began,
+                    frame_bytes,
+                };
+                tokio::select! {
+                    biased;
+                    served = Box::pin(gateway::serve(&job, body)) => served?,
+                    () = self.frames.closed(), if gateway::waits(key) => Err(FrameError::Closed)?,
+                }
+            } else if key == ApiKey::Produce {
+                let body = (body, frame_bytes);
+                let begun = pin!(handlers::produce::begin(
+                    context,
+                    &call,
+                    correlation,
+                    body,
+                    began
+                ));
+                let pending = call.throttle.timed(&context.env, begun).await?;
+                pending.into_served(call.throttle.time_ms())
+            } else if key == ApiKey::ShareFetch {
+                Box::pin(share_fetch::serve(
+                    &mut self.frames,
+                    &call,
+                    correlation,
+                    body,
+                ))
+                .await?
+            } else {
+                Box::pin(handlers::serve(&call, correlation, body)).await?
+            }
+        };
+        shared.in_flight.add(memory.bytes());
+        place.send(Waiting::new(request, served, memory));
+        let pause = call.throttle.time();
+        self.client.has_fetched |= is_fetch(key);
+        Ok(pause)
+    }
+
+    /// Reads what all requests begin with, and finds the API.
+    fn identify(&mut self, session: &Session, frame: &[u8]) -> Result<Request, End> {
+        let context = &self.shared.context;
+        let began = context.env.now();
+        let Prefix {
+            key,
+            version,
+            correlation,
+        } = Prefix::parse(frame)?;
+        // First, so that the log names the client of a request that is not served.
+        if let Ok(client_id) = Header::client_id(frame) {
+            let client_id = &client_id[..client_id.floor_char_boundary(CLIENT_ID_BYTES_MAX)];
+            self.client.set_id(session, client_id);
+        }
+        let (index, _) = api::find(key).ok_or(DecodeError::Unsupported { key, version })?;
+        context.metrics.began(index);
+        Ok(Request {
+            index,
+            version,
+            correlation,
+            began,
+        })
+    }
+
+    /// Reads nothing for a while, but for no longer than a connection may be idle.
+    async fn mute(&mut self, pause: Duration) {
+        if pause.is_zero() {
+            return;
+        }
+        self.shared.kept.clear();
+        let context = &self.shared.context;
+        let idle = Duration::from_millis(context.config.kafka.connections_idle_ms);
+        let sleep = context.env.sleep(pause.min(idle));
+        self.shared.drain.run_until_cancelled(sleep).await;
+    }
+}
+
+// === impl Shared ===
+
+impl Shared {
+    fn new(context: Arc<Context>, listener: Arc<str>, drain: &CancellationToken) -> Self {
+        Self {
+            context,
+            listener,
+            origin: None,
+            // Its own, since a request may cancel it.
+            drain: drain.child_token(),
+            in_flight: InFlight::default(),
+            kept: Kept::default(),
+            share: ShareConnection::default(),
+        }
+    }
+
+    fn call<'a>(&'a self, client: &'a Client, request: Request) -> Call<'a> {
+        Call {
+            context: &self.context,
+            caller: &client.caller,
+            listener: &self.listener,
+            origin: self.origin.as_ref(),
+            api: request.index,
+            version: request.version,
+            drain: &self.drain,
+            errors: ErrorLog::default(),
+            throttle: Throttle::new(client.meter.as_ref()),
+            has_fetched: client.has_fetched,
+            may_park: false,
+            kept: &self.kept,
+            share: &self.share,
+            view: OnceLock::new(),
+        }
+    }
+}
+
+// === impl Request ===
+
+impl Request {
+    fn api(self) -> &'static Api {
+        &APIS[self.index]
+    }
+
+    /// `None` if its version is served. Otherwise ApiVersions has a response, and the other APIs
+    /// end the connection.
+    fn unsupported(self, context: &Context) -> Result<Option<Served>, End> {
+        let (api, version) = (self.api(), self.version);
+        if api.serves(version) {
+            return Ok(None);
+        }
+        let key = api.key as i16;
+        let chain = handlers::api_versions::fallback(api, self.correlation);
+        let chain = chain.ok_or(DecodeError::Unsupported { key, version })?;
+        let code = ErrorCode::UnsupportedVersion;
+        context.metrics.error(self.index, code);
+        Ok(Some(Served::ready(Outcome::Send(chain))))
+    }
+
+    /// The body once it has passed the gate, and the memory that decoding it takes.
+    fn body(self, frame: Bytes) -> Result<(Bytes, usize), DecodeError> {
+        let header = Header::parse(self.api(), self.version, &frame)?;
+        let body = frame.slice(header.body);
+        let cost = crate::bounded::check(self.api(), self.version, &body)?;
+        Ok((body, cost))
+    }
+}
+
+// === impl Waiting ===
+
+impl Waiting {
+    fn new(request: Request, served: Served, memory: RequestMemory) -> Self {
+        Self {
+            api: request.index,
+            began: request.began,
+            served,
+            memory,
+        }
+    }
+}
+
+// === impl End ===
+
+impl End {
+    /// Whether the client has lost its claim to responses that are not written yet.
+    fn forfeits_responses(&self) -> bool {
+        matches!(self, Self::Revoked(_) | Self::Expired | Self::LoginTimeout)
+    }
+}
+
+// === impl Served ===
+
+impl Served {
+    /// A request that is answered already.
+    pub(crate) fn ready(outcome: Outcome) -> Self {
+        Self {
+            answer: Answer::Ready(outcome),
+            lease: None,
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! A connection that is logged in: its quotas, and what ends its login.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use mainstem_broker_kafka::{
+    Caller,
+    security::{Admitted, Login, LoginError, Meter, Security},
+};
+use mainstem_config::SaslMechanism;
+use mainstem_env::Env;
+
+use super::End;
+use crate::{context::Context, gateway::Upstreams};
+
+/// One login. A re-authentication replaces it.
+#[derive(Default)]
+pub(super) struct Session {
+    /// `None` without security.
+    admitted: Option<Admitted>,
+    /// `None` if the login holds for as long as the connection.
+    expiry: Option<Expiry>,
+}
+
+/// When a SASL login ends (KIP-368). Times are those of `Env::now`.
+#[derive(Clone, Copy)]
+struct Expiry {
+    mechanism: SaslMechanism,
+    /// From then on, any request but a SaslHandshake closes the connection.
+    due: Duration,
+    /// When the token expires, which closes the connection by itself.
+    token: Option<Duration>,
+}
+
+/// What a connection keeps through its re-authentications.
+pub(super) struct Client {
+    pub(super) caller: Caller,
+    /// `None` until the SASL login is complete or, without SASL, until the first request.
+    pub(super) meter: Option<Meter>,
+    /// Whether it has sent a Fetch request.
+    pub(super) has_fetched: bool,
+    /// Whether a gateway relays it, which has checked its login and charges its quotas.
+    pub(super) is_relayed: bool,
+    /// Its channels to the brokers, if this node is a gateway.
+    pub(super) upstreams: Option<Upstreams>,
+}
+
+// === impl Session ===
+
+impl Session {
+    /// Admits a login unless it is banned, and makes its user the caller.
+    pub(super) fn admit(
+        security: &Security,
+        caller: &mut Caller,
+        login: &Login,
+    ) -> Result<Self, LoginError> {
+        login.apply(caller);
+        Ok(Self {
+            admitted: Some(security.admission().admit(caller, login)?),
+            expiry: None,
+        })
+    }
+
+    /// Limits a SASL login by its token and by `connections.max.reauth.ms`. Returns the value of
+    /// `session_lifetime_ms`, in which 0 means no limit.
+    pub(super) fn limit(
+        &mut self,
+        context: &Context,
+        mechanism: SaslMechanism,
+        login: &Login,
+    ) -> i64 {
+        let left_ms = |at_ms: i64| at_ms.saturating_sub(context.env.wall_ms()).max(1);
+        let token_ms = login.expires_at_ms.map(left_ms);
+        let configured_ms = i64::try_from(context.config.security.reauth_ms_max).ok();
+        let configured_ms = configured_ms.filter(|ms| *ms > 0);
+        let lifetime_ms = token_ms.into_iter().chain(configured_ms).min();
+        let now = context.env.now();
+        let after = |ms: i64| now.saturating_add(Duration::from_millis(ms.unsigned_abs()));
+        self.expiry = lifetime_ms.map(|ms| Expiry {
+            mechanism,
+            due: after(ms),
+            token: token_ms.map(after),
+        });
+        lifetime_ms.unwrap_or(0)
+    }
+
+    /// The mechanism to re-authenticate with. As in Kafka, only a login that ends can be renewed.
+    pub(super) fn renewable_by(&self) -> Option<SaslMechanism> {
+        self.expiry.map(|expiry| expiry.mechanism)
+    }
+
+    /// Whether a request that arrives at `now` may be served.
+    pub(super) fn check(&self, now: Duration) -> Result<(), End> {
+        if let Some(revocation) = self.admitted.as_ref().and_then(Admitted::revocation) {
+            return Err(End::Revoked(revocation));
+        }
+        match self.expiry {
+            Some(expiry) if now > expiry.due => Err(End::Expired),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns when the connection must close, whatever it is doing.
+    pub(super) async fn ended(&self, env: &Env) -> End {
+        let Some(admitted) = &self.admitted else {
+            return pending().await;
+        };
+        let token_expired = async {
+            match self.expiry.and_then(|expiry| expiry.token) {
+                Some(at) => env.sleep(at.saturating_sub(env.now())).await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            revocation = admitted.revoked() => End::Revoked(revocation),
+            () = token_expired => End::Expired,
+        }
+    }
+}
+
+// === impl Client ===
+
+impl Client {
+    pub(super) fn new(caller: Caller) -> Self {
+        Self {
+            caller,
+            meter: None,
+            has_fetched: false,
+            is_relayed: false,
+            upstreams: None,
+        }
+    }
+
+    /// Takes the client id of a request. Bans and quotas follow it.
+    pub(super) fn set_id(&mut self, session: &Session, client_id: &str) {
+        if *self.caller.client_id == *client_id {
+            return;
+        }
+        // A copy: the caller outlives the frame.
+        self.caller.client_id = Arc::from(client_id);
+        if let Some(admitted) = &session.admitted {
+            admitted.set_client_id(&self.caller.client_id);
+        }
+        if let Some(meter) = &self.meter {
+            meter.set_client_id(&self.caller.client_id);
+        }
+    }
+
+    /// Counts the connection against its quotas, once.
+    pub(super) fn start_metering(&mut self, context: &Context) -> Result<(), End> {
+        if self.meter.is_none() && !self.is_relayed {
+            self.meter = Some(context.broker.quotas().connect(&self.caller)?);
+        }
+        Ok(())
+    }
+}

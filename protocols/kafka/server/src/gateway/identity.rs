@@ -1,0 +1,58 @@
+//! Keeps a channel with its user below feature level 3, where the opening has only the user's name.
+//!
+//! The broker binds the channel to the user that has the name. The gateway then confirms that its client's
+//! user still exists, so the two are the same, and not a removed user and its successor.
+
+use std::time::Duration;
+
+use mainstem_broker_kafka::{
+    Caller, Channel, FeatureLevel,
+    security::{UserId, Users},
+};
+use tokio::io::AsyncWriteExt;
+
+use super::upstream::receive;
+use crate::context::Context;
+
+/// How long each end waits for the present users. It outlasts a failover of their topic.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+/// A frame of ApiVersions v0 without a client id. A broker answers it only after it has bound the channel.
+const PROBE: [u8; 14] = [0, 0, 0, 10, 0, 18, 0, 0, 0, 0, 0, 0, 0, 0];
+
+/// The stored users, unless the caller's rights cannot depend on them.
+fn users_for<'a>(context: &'a Context, caller: &Caller) -> Option<&'a Users> {
+    let (security, principal) = (context.broker.security()?, &caller.principal);
+    let is_exempt = principal.is_anonymous() || security.authorizer().is_super_user(principal);
+    (!is_exempt).then(|| security.users())
+}
+
+/// At the broker. Returns whether the channel may be served.
+pub(crate) async fn bind(context: &Context, caller: &mut Caller) -> bool {
+    let Some(users) = users_for(context, caller) else {
+        return true;
+    };
+    let caught_up = context.env.timeout(WAIT_MAX, users.catch_up()).await;
+    caller.user_id = users.id_of(caller.principal.name()).map(|id| id.0);
+    caught_up.is_ok()
+}
+
+/// At the gateway, for a channel that it has opened at `level`. Returns whether the channel may be used.
+pub(super) async fn confirm(
+    context: &Context,
+    caller: &Caller,
+    level: FeatureLevel,
+    mut channel: &Channel,
+) -> bool {
+    let id = caller.user_id.filter(|_| level < FeatureLevel::V3);
+    let Some((users, id)) = users_for(context, caller).zip(id) else {
+        return true;
+    };
+    let is_present = async {
+        channel.write_all(&PROBE).await.ok()?;
+        receive(channel).await?;
+        users.catch_up().await;
+        Some(!users.is_removed(caller.principal.name(), UserId(id)))
+    };
+    let is_present = context.env.timeout(WAIT_MAX, is_present).await;
+    matches!(is_present, Ok(Some(true)))
+}

@@ -1,0 +1,108 @@
+//! The wait of a fetch that finds nothing new in the partitions that its connection has kept.
+//!
+//! Most fetches of most consumers are like that, and they stay for their whole wait. So until something happens,
+//! a fetch holds three offsets for each partition, and no [`Reading`](super::reading::Reading).
+
+use mainstem_broker_kafka::{Isolation, charge_work};
+use mainstem_record::{LeaderEpoch, Offset};
+
+use super::{
+    ReadCheck,
+    poll::{CHARGE_BYTES, Limits, PARTITIONS_PER_CHARGE},
+};
+use crate::{
+    context::Call,
+    fetch::{
+        encode::PartitionResponse,
+        kept::Sources,
+        session::{Checkout, TopicKey},
+    },
+};
+
+/// What a response says of a partition without new records.
+struct Marks {
+    high_watermark: Offset,
+    last_stable_offset: Offset,
+    log_start: Offset,
+}
+
+/// The responses, if nothing has happened for the whole wait. Otherwise the fetch is to be read, and `limits`
+/// has what is left of its wait.
+pub(super) async fn wait(
+    call: &Call<'_>,
+    limits: &mut Limits,
+    checkout: &Checkout,
+    check: &mut ReadCheck<'_>,
+) -> Option<Vec<(u64, TopicKey, PartitionResponse)>> {
+    // A higher minimum needs thresholds, and the replica that serves a rack depends on the offset.
+    if limits.wait.is_zero() || limits.bytes_min != 1 || limits.rack.is_some() {
+        return None;
+    }
+    let count = checkout.count();
+    let kept = call.kept.take(call.broker(), limits.isolation, count)?;
+    let Some(marks) = look(&kept, checkout, check) else {
+        call.kept.put_back(kept);
+        return None;
+    };
+    charge_work(count / PARTITIONS_PER_CHARGE * CHARGE_BYTES).await;
+    let (env, metrics) = (&call.context.env, &call.context.metrics);
+    let (began, notify, parked) = (env.now(), kept.notify(), metrics.park());
+    let is_woken = tokio::select! {
+        biased;
+        () = call.drain.cancelled() => false,
+        () = notify.notified() => true,
+        () = env.sleep(limits.wait) => false,
+    };
+    drop(parked);
+    if is_woken {
+        metrics.fetch_wakeups.inc();
+        limits.wait = limits.wait.saturating_sub(env.now().saturating_sub(began));
+        // Without new records, a partition may have lost its leader: all are then looked up anew.
+        if look(&kept, checkout, check).is_none() {
+            call.kept.put_back(kept);
+        }
+        return None;
+    }
+    call.kept.put_back(kept);
+    let has_aborted_list = limits.isolation == Isolation::ReadCommitted;
+    let mut responses = Vec::with_capacity(count);
+    for ((place, wanted), marks) in checkout.wanted().zip(marks) {
+        let response = PartitionResponse {
+            high_watermark: marks.high_watermark.0,
+            last_stable_offset: marks.last_stable_offset.0,
+            log_start: marks.log_start.0,
+            aborted: has_aborted_list.then(Vec::new),
+            ..PartitionResponse::failed(wanted.index, 0)
+        };
+        responses.push((place, wanted.topic.clone(), response));
+    }
+    Some(responses)
+}
+
+/// The marks of the fetch's partitions, if each of them is kept with a subscription, may be read by the caller,
+/// and has nothing new.
+fn look(kept: &Sources, checkout: &Checkout, check: &mut ReadCheck<'_>) -> Option<Vec<Marks>> {
+    let (_, first) = checkout.wanted().next()?;
+    let sources = kept.rotated_to(first)?;
+    if kept.count() != checkout.count() {
+        return None;
+    }
+    for source in sources.clone() {
+        source.partition.prefetch_ends();
+    }
+    let mut marks = Vec::with_capacity(kept.count());
+    for ((_, wanted), source) in checkout.wanted().zip(sources) {
+        if !source.is_for(wanted) || source.subscription.is_none() {
+            return None;
+        }
+        check.topic(&wanted.topic).ok()?;
+        let (from, last_epoch) = (Offset(wanted.offset), LeaderEpoch(wanted.last_epoch));
+        let ends = source.partition.ends_if_caught_up(from, last_epoch)?;
+        marks.push(Marks {
+            high_watermark: ends.committed_end,
+            last_stable_offset: ends.stable_end,
+            log_start: ends.log_start,
+        });
+    }
+    Some(marks)
+}

@@ -1,0 +1,404 @@
+//! The reads of one fetch, and its wait for more.
+
+use std::{collections::VecDeque, mem::take, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use mainstem_broker_kafka::{
+    ErrorCode, FetchError, FetchSubscription, Isolation, Progress, charge_work,
+};
+use mainstem_net::ByteLease;
+use mainstem_record::Offset;
+use tokio::sync::Notify;
+
+use super::{
+    ReadCheck,
+    reading::{Reading, RemoteRead},
+};
+use crate::{
+    context::Call,
+    fetch::{
+        encode::PartitionResponse,
+        kept::{Source, Sources},
+        session::{Checkout, TopicKey},
+    },
+    memory::RESERVE_BYTES,
+};
+
+/// Reading so many partitions counts as so many bytes of work, besides their records.
+pub(super) const PARTITIONS_PER_CHARGE: usize = 32;
+pub(super) const CHARGE_BYTES: usize = 32 << 10;
+
+/// The most partitions of one fetch that are read from files at a time.
+const CONCURRENT_READS_MAX: usize = 8;
+
+/// What one read from another broker counts for at least when it is decided how many are begun: it
+/// brings one batch, however little was asked for.
+const REMOTE_READ_BYTES_MIN: usize = 1 << 20;
+
+/// What bounds a fetch.
+pub(super) struct Limits {
+    pub(super) bytes_min: usize,
+    pub(super) bytes_max: usize,
+    pub(super) wait: Duration,
+    pub(super) isolation: Isolation,
+    /// The consumer's `client.rack`.
+    pub(super) rack: Option<Arc<str>>,
+}
+
+/// One fetch.
+pub(super) struct Poll<'a> {
+    call: &'a Call<'a>,
+    limits: Limits,
+    readings: Vec<Reading>,
+    lease: Option<ByteLease>,
+    /// The last read got no lease, so it was cut to the connection's reserve.
+    is_short_of_memory: bool,
+    /// What the connection had kept; `None` if this fetch is to leave nothing.
+    kept: Option<Sources>,
+    /// One place for each reading, unless the fetch is waiting.
+    subscriptions: Vec<Option<FetchSubscription>>,
+}
+
+// === impl Poll ===
+
+impl<'a> Poll<'a> {
+    /// A partition that fails `check` is never looked up, and its error ends the wait at once.
+    pub(super) fn new(
+        call: &'a Call<'a>,
+        limits: Limits,
+        checkout: &Checkout,
+        check: &mut ReadCheck<'_>,
+    ) -> Self {
+        let count = checkout.count();
+        let kept = call.kept.take(call.broker(), limits.isolation, count);
+        // Which replica serves a rack depends on the offset.
+        let mut kept = kept.filter(|_| limits.rack.is_none());
+        let mut subscriptions = Vec::with_capacity(count);
+        let readings = checkout.wanted().map(|(place, wanted)| {
+            let permit = check.topic(&wanted.topic);
+            let mut reading = Reading::new(place, wanted, permit, limits.rack.clone());
+            let sources = kept.as_mut().filter(|_| reading.is_permitted());
+            match sources.and_then(|sources| sources.find(wanted)) {
+                Some(found) => {
+                    reading.source = Ok(found.partition);
+                    subscriptions.push(found.subscription);
+                }
+                None => {
+                    reading.resolve(call, limits.isolation);
+                    subscriptions.push(None);
+                }
+            }
+            reading
+        });
+        let readings = readings.collect();
+        Self {
+            call,
+            limits,
+            readings,
+            lease: None,
+            is_short_of_memory: false,
+            kept,
+            subscriptions,
+        }
+    }
+
+    /// Reads, and if that is not enough, waits for more until the client's time is over.
+    pub(super) async fn run(&mut self) {
+        self.read_all().await;
+        if self.limits.wait.is_zero() || self.is_enough() {
+            return;
+        }
+        let notify = self.kept.as_ref().map(Sources::notify).unwrap_or_default();
+        let mut look = self.subscribe(&notify);
+        let subscriptions = take(&mut self.subscriptions);
+        let mut deadline = self.call.context.env.sleep(self.limits.wait);
+        loop {
+            if look && self.look(&subscriptions).await {
+                break;
+            }
+            look = true;
+            // A parked fetch must not keep the node's memory for records from those that can be answered.
+            if self.lease.take().is_some() || self.is_short_of_memory {
+                self.readings.iter_mut().for_each(Reading::discard);
+                self.kept = None;
+            }
+            let metrics = &self.call.context.metrics;
+            let _parked = metrics.park();
+            tokio::select! {
+                biased;
+                () = self.call.drain.cancelled() => break,
+                () = notify.notified() => metrics.fetch_wakeups.inc(),
+                () = &mut deadline => {
+                    // Less than was asked for is better than nothing. While its partitions are to be kept,
+                    // it has no thresholds, and any record would have woken it.
+                    if self.kept.is_none() && self.readings.iter().any(Reading::moved) {
+                        self.read_all().await;
+                    }
+                    break;
+                }
+            }
+        }
+        self.subscriptions = subscriptions;
+    }
+
+    /// Subscribes to the partitions that have no subscription yet. Returns whether one of them has moved
+    /// since it was read.
+    fn subscribe(&mut self, notify: &Arc<Notify>) -> bool {
+        let mut has_moved = false;
+        for (reading, subscription) in self.readings.iter().zip(&mut self.subscriptions) {
+            if subscription.is_none()
+                && let Ok(source) = &reading.source
+            {
+                *subscription = Some(source.subscribe(notify));
+                has_moved |= reading.moved();
+            }
+        }
+        has_moved
+    }
+
+    /// Returns whether the wait is over. `subscriptions` has a place for each reading.
+    async fn look(&mut self, subscriptions: &[Option<FetchSubscription>]) -> bool {
+        // Before the look, so that what is appended during it wakes the fetch again.
+        let reset = |subscription: &FetchSubscription| {
+            subscription.set_threshold(Progress::START);
+            subscription.progress()
+        };
+        let before: Vec<_> = subscriptions
+            .iter()
+            .map(|it| it.as_ref().map(reset))
+            .collect();
+        if self.is_worth_reading() {
+            self.read_all().await;
+            if self.is_enough() {
+                return true;
+            }
+        }
+        self.kept = None;
+        let places = subscriptions.iter().zip(before).zip(self.shares());
+        for ((subscription, before), share) in places {
+            if let Some((subscription, before)) = subscription.as_ref().zip(before) {
+                subscription.set_threshold(self.threshold(before, share));
+            }
+        }
+        false
+    }
+
+    /// For each partition, the bytes that it must grow by to be worth a wake-up. The missing bytes
+    /// are split evenly: before they are all there, one partition has its share.
+    fn shares(&self) -> Vec<u64> {
+        let (mut missing, mut have_room) = (self.limits.bytes_min, Vec::new());
+        for reading in &self.readings {
+            let written = reading.written();
+            missing = missing.saturating_sub(written);
+            have_room.push(written < reading.partition_bytes_max());
+        }
+        let growing = have_room.iter().filter(|has_room| **has_room).count();
+        let share = |has_room| match (missing, has_room) {
+            (0, _) => 0,
+            (_, true) => missing.div_ceil(growing) as u64,
+            (_, false) => u64::MAX,
+        };
+        have_room.into_iter().map(share).collect()
+    }
+
+    /// How far a partition must come to wake the fetch, so that an append does not cost a wake-up
+    /// for every fetch that is parked on it.
+    fn threshold(&self, before: Progress, share: u64) -> Progress {
+        Progress {
+            written_bytes: before.written_bytes.saturating_add(share),
+            stable_end: match self.limits.isolation {
+                Isolation::ReadCommitted => before.stable_end.next(),
+                Isolation::ReadUncommitted => Progress::START.stable_end,
+            },
+        }
+    }
+
+    /// Whether a read would end the wait, as far as can be told without one.
+    fn is_worth_reading(&mut self) -> bool {
+        let (call, isolation) = (self.call, self.limits.isolation);
+        if self.readings.iter().any(Reading::moved) {
+            let available = self.readings.iter().map(Reading::available);
+            if available.fold(0, usize::saturating_add) >= self.limits.bytes_min
+                || self.readings.iter().any(Reading::is_behind)
+            {
+                return true;
+            }
+            if self
+                .readings
+                .iter()
+                .all(|it| it.look_up(call, isolation).is_ok())
+            {
+                return false;
+            }
+        }
+        // Not woken by new data: a partition was cut, failed or is gone. Look anew.
+        self.kept = None;
+        for reading in &mut self.readings {
+            reading.resolve(call, isolation);
+        }
+        true
+    }
+
+    fn is_enough(&self) -> bool {
+        // Where others have the records and none answers, the client waits as it would for new ones:
+        // told at once, it would ask again at once.
+        let failed = |reading: &Reading| {
+            let error = reading.response.error;
+            let passes = reading.remote == RemoteRead::Failed
+                && error == ErrorCode::NotLeaderOrFollower.code();
+            (error != 0 && !passes)
+                || reading.response.diverging.is_some()
+                || reading.response.preferred_replica.is_some()
+        };
+        let readings = || self.readings.iter();
+        if self.readings.is_empty() || self.limits.bytes_min == 0 || readings().any(failed) {
+            return true;
+        }
+        // The client has waited for the store, and its next fetch finds the download further on.
+        if readings().any(|reading| reading.remote == RemoteRead::Late) {
+            return true;
+        }
+        // A read that was cut for lack of memory does not show that a partition's limit is reached.
+        let count = match self.is_short_of_memory {
+            true => Reading::available,
+            false => Reading::counted,
+        };
+        let counted = readings().map(count).fold(0, usize::saturating_add);
+        readings().any(|reading| reading.response.bytes() > 0)
+            && (counted >= self.limits.bytes_min || readings().any(Reading::is_behind))
+    }
+
+    /// Reads every partition in order, within the limits. The first batch of the first partition
+    /// that has one is returned whatever its size (KIP-74).
+    async fn read_all(&mut self) {
+        let aborted_list = self.limits.isolation == Isolation::ReadCommitted;
+        for reading in &mut self.readings {
+            reading.answer_if_caught_up(aborted_list);
+        }
+        let bytes_max = self.lease_memory();
+        self.read_here(bytes_max, true).await;
+        if self.read_remote(bytes_max).await {
+            // What was kept free for those who have failed is for those behind them.
+            self.read_here(bytes_max, false).await;
+        }
+    }
+
+    /// Reads what is here. For what is not, room is kept free in its place if `keeps_room`.
+    ///
+    /// Partitions with a backlog are read concurrently while their limits fit into the response
+    /// together, so each gets the limit that it would get in sequence.
+    async fn read_here(&mut self, bytes_max: usize, keeps_room: bool) {
+        let call = self.call;
+        let aborted_list = self.limits.isolation == Isolation::ReadCommitted;
+        let (mut remaining, mut first) = (bytes_max, true);
+        let (mut concurrent, mut reserved) = (Vec::new(), 0);
+        for (done, reading) in self.readings.iter_mut().enumerate() {
+            if done > 0 && done.is_multiple_of(PARTITIONS_PER_CHARGE) {
+                charge_work(CHARGE_BYTES).await;
+            }
+            if reading.is_caught_up {
+                continue;
+            }
+            let wanted = reading.partition_bytes_max();
+            let fits = wanted.saturating_add(reserved) <= remaining;
+            if concurrent.len() == CONCURRENT_READS_MAX || (!fits && !concurrent.is_empty()) {
+                let taken: usize = join_all(take(&mut concurrent)).await.into_iter().sum();
+                (remaining, reserved) = (remaining.saturating_sub(taken), 0);
+            }
+            let bytes_max = wanted.min(remaining);
+            if !first && bytes_max > 0 && reading.has_backlog() {
+                reserved += bytes_max;
+                concurrent.push(async move {
+                    reading.read(call, bytes_max, false, aborted_list).await;
+                    reading.room(keeps_room)
+                });
+                continue;
+            }
+            reading.read(call, bytes_max, first, aborted_list).await;
+            let bytes = reading.room(keeps_room);
+            first &= bytes == 0 && !(keeps_room && reading.is_wanted());
+            remaining = remaining.saturating_sub(bytes);
+        }
+        join_all(concurrent).await;
+    }
+
+    /// Reads what is not here, after all that is: together, so that the one is not kept waiting by
+    /// the broker that is asked for the other. Returns whether something was in vain.
+    async fn read_remote(&mut self, bytes_max: usize) -> bool {
+        let env = &self.call.context.env;
+        let (mut asked, mut room) = (VecDeque::new(), bytes_max);
+        for reading in &self.readings {
+            let (RemoteRead::Wanted { bytes_max, .. }, Ok(source)) =
+                (reading.remote, &reading.source)
+            else {
+                continue;
+            };
+            if room == 0 && !asked.is_empty() {
+                // It goes before others next time.
+                break;
+            }
+            room = room.saturating_sub(bytes_max.max(REMOTE_READ_BYTES_MIN));
+            let (source, from) = (source.clone(), Offset(reading.wanted.offset));
+            let read = async move { source.read_remote(from, bytes_max).await };
+            asked.push_back(env.start("remote read", read));
+        }
+        let mut is_in_vain = false;
+        for reading in self
+            .readings
+            .iter_mut()
+            .filter(|reading| reading.is_wanted())
+        {
+            let Some(answer) = asked.pop_front() else {
+                break;
+            };
+            let read = answer.await;
+            // The node stops.
+            let read = read.unwrap_or(Err(FetchError::from(ErrorCode::NotLeaderOrFollower)));
+            reading.take(self.call, read);
+            is_in_vain |= matches!(reading.remote, RemoteRead::Late | RemoteRead::Failed);
+        }
+        is_in_vain
+    }
+
+    /// Takes memory for about what will be read. Returns how much may be read: if slow readers hold the
+    /// node's memory, the others go on in steps of their connection's reserve.
+    fn lease_memory(&mut self) -> usize {
+        (self.lease, self.is_short_of_memory) = (None, false);
+        let unread = self.readings.iter().filter(|it| !it.is_caught_up);
+        let wanted = unread
+            .map(Reading::available)
+            .fold(0, usize::saturating_add)
+            .min(self.limits.bytes_max);
+        if wanted <= RESERVE_BYTES {
+            return self.limits.bytes_max;
+        }
+        self.lease = self.call.context.responses.try_acquire(wanted);
+        self.is_short_of_memory = self.lease.is_none();
+        match self.lease {
+            Some(_) => self.limits.bytes_max,
+            None => RESERVE_BYTES,
+        }
+    }
+
+    pub(super) fn into_responses(
+        self,
+    ) -> (Vec<(u64, TopicKey, PartitionResponse)>, Option<ByteLease>) {
+        let mut responses = Vec::with_capacity(self.readings.len());
+        let readings = self.readings.into_iter().zip(self.subscriptions);
+        let sources = readings.filter_map(|(reading, subscription)| {
+            let is_served = reading.response.error == 0;
+            let topic = reading.wanted.topic.clone();
+            responses.push((reading.place, topic, reading.response));
+            Some(Source {
+                partition: reading.source.ok().filter(|_| is_served)?,
+                wanted: reading.wanted,
+                subscription,
+            })
+        });
+        match self.kept {
+            Some(taken) => self.call.kept.put(taken, sources),
+            None => sources.for_each(drop),
+        }
+        (responses, self.lease)
+    }
+}

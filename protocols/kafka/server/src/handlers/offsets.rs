@@ -1,0 +1,204 @@
+//! ListOffsets, OffsetForLeaderEpoch and DeleteRecords.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use kafka_protocol::messages::{
+    DeleteRecordsRequest, DeleteRecordsResponse, ListOffsetsRequest, ListOffsetsResponse,
+    OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse,
+    delete_records_response::{DeleteRecordsPartitionResult, DeleteRecordsTopicResult},
+    list_offsets_request::ListOffsetsPartition,
+    list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
+    offset_for_leader_epoch_response::{EpochEndOffset, OffsetForLeaderTopicResult},
+};
+use mainstem_broker_kafka::{ErrorCode, FoundOffset, Isolation, OffsetQuery, Permit, TopicRef, op};
+use mainstem_record::{LeaderEpoch, Offset, PartitionIndex, TimestampMs};
+
+use crate::context::Call;
+
+/// The first version whose responses carry leader epochs.
+const LIST_EPOCH_FROM: i16 = 4;
+
+/// Partitions of one request that are looked up at once: each may wait for the object store.
+const LOOKUPS_AT_ONCE: usize = 32;
+
+/// Offsets by time, or at the ends.
+pub(crate) async fn list(call: &Call<'_>, request: ListOffsetsRequest) -> ListOffsetsResponse {
+    let isolation = match request.isolation_level {
+        1 => Isolation::ReadCommitted,
+        _ => Isolation::ReadUncommitted,
+    };
+    let mut times_asked: BTreeMap<(&str, i32), usize> = BTreeMap::new();
+    for topic in &request.topics {
+        for asked in &topic.partitions {
+            *times_asked
+                .entry((&topic.name, asked.partition_index))
+                .or_default() += 1;
+        }
+    }
+    let (mut topics, mut lookups) = (Vec::with_capacity(request.topics.len()), Vec::new());
+    for (at, topic) in request.topics.iter().enumerate() {
+        let authorized = call
+            .rights()
+            .topic(op::Describe, TopicRef::Name(&topic.name));
+        for asked in &topic.partitions {
+            // A partition that is named twice gets one answer.
+            let times = times_asked.remove(&(topic.name.as_str(), asked.partition_index));
+            let accepted = match (times, authorized) {
+                (None, _) => continue,
+                (Some(2..), Ok(_)) => Err(ErrorCode::InvalidRequest),
+                (Some(_), authorized) => authorized,
+            };
+            lookups.push((at, topic.name.as_str(), asked, accepted));
+        }
+        topics.push(ListOffsetsTopicResponse::default().with_name(topic.name.clone()));
+    }
+    for group in lookups.chunks(LOOKUPS_AT_ONCE) {
+        let mut pending = Vec::with_capacity(group.len());
+        for &(at, topic, asked, accepted) in group {
+            pending.push(async move {
+                let result = match accepted {
+                    Ok(permit) => list_one(call, permit, asked, isolation).await,
+                    Err(code) => Err(code),
+                };
+                (at, listed(call, (topic, asked.partition_index), result))
+            });
+        }
+        for (at, answer) in join_all(pending).await {
+            if let Some(topic) = topics.get_mut(at) {
+                topic.partitions.push(answer);
+            }
+        }
+    }
+    ListOffsetsResponse::default().with_topics(topics)
+}
+
+async fn list_one(
+    call: &Call<'_>,
+    topic: Permit<op::Describe, TopicRef<'_>>,
+    asked: &ListOffsetsPartition,
+    isolation: Isolation,
+) -> Result<FoundOffset, ErrorCode> {
+    let place = (topic, PartitionIndex(asked.partition_index));
+    let epoch = LeaderEpoch(asked.current_leader_epoch);
+    let query = query(call.version, asked.timestamp).ok_or(ErrorCode::UnsupportedVersion)?;
+    let core = call.broker().core();
+    core.list_offset(place, epoch, isolation, query).await
+}
+
+fn listed(
+    call: &Call<'_>,
+    (topic, index): (&str, i32),
+    result: Result<FoundOffset, ErrorCode>,
+) -> ListOffsetsPartitionResponse {
+    let response = ListOffsetsPartitionResponse::default().with_partition_index(index);
+    match result {
+        Ok(found) => {
+            let response = response
+                .with_timestamp(found.timestamp.0)
+                .with_offset(found.offset.0);
+            match call.version >= LIST_EPOCH_FROM {
+                true => response.with_leader_epoch(found.epoch.0),
+                false => response,
+            }
+        }
+        Err(code) => response
+            .with_error_code(call.code_for(topic, code))
+            .with_timestamp(-1)
+            .with_offset(-1),
+    }
+}
+
+/// What a timestamp asks for; negative ones have meanings that came with the versions.
+fn query(version: i16, timestamp: i64) -> Option<OffsetQuery> {
+    match timestamp {
+        0.. => Some(OffsetQuery::Timestamp(TimestampMs(timestamp))),
+        -1 => Some(OffsetQuery::Latest),
+        -2 => Some(OffsetQuery::Earliest),
+        -3 if version >= 7 => Some(OffsetQuery::MaxTimestamp),
+        -4 if version >= 8 => Some(OffsetQuery::EarliestLocal),
+        -5 if version >= 9 => Some(OffsetQuery::LatestTiered),
+        _ => None,
+    }
+}
+
+/// Up to where what was read of a leader epoch still holds (KIP-320).
+pub(crate) async fn for_leader_epoch(
+    call: &Call<'_>,
+    request: OffsetForLeaderEpochRequest,
+) -> OffsetForLeaderEpochResponse {
+    let (core, rights) = (call.broker().core(), call.rights());
+    let topics = request.topics.into_iter().map(|topic| {
+        let permit = rights.topic(op::DescribeEpochs, TopicRef::Name(&topic.topic));
+        let partitions = topic.partitions.iter().map(|asked| {
+            let index = PartitionIndex(asked.partition);
+            let current = LeaderEpoch(asked.current_leader_epoch);
+            let epoch = LeaderEpoch(asked.leader_epoch);
+            let result = permit.and_then(|permit| core.epoch_end((permit, index), current, epoch));
+            let response = EpochEndOffset::default().with_partition(asked.partition);
+            match result {
+                Ok((epoch, end)) => response.with_leader_epoch(epoch.0).with_end_offset(end.0),
+                Err(code) => response
+                    .with_error_code(call.code(code))
+                    .with_leader_epoch(-1)
+                    .with_end_offset(-1),
+            }
+        });
+        let partitions = partitions.collect();
+        OffsetForLeaderTopicResult::default()
+            .with_topic(topic.topic)
+            .with_partitions(partitions)
+    });
+    OffsetForLeaderEpochResponse::default().with_topics(topics.collect())
+}
+
+/// Cuts the front of partitions.
+pub(crate) async fn delete_records(
+    call: &Call<'_>,
+    request: DeleteRecordsRequest,
+) -> DeleteRecordsResponse {
+    let core = call.broker().core();
+    let mut topics = Vec::with_capacity(request.topics.len());
+    for topic in request.topics {
+        let authorized = call.rights().topic(op::Delete, TopicRef::Name(&topic.name));
+        let mut partitions = Vec::with_capacity(topic.partitions.len());
+        for asked in &topic.partitions {
+            let index = PartitionIndex(asked.partition_index);
+            let before = Offset(asked.offset);
+            let result = match authorized {
+                Ok(permit) => core.delete_records((permit, index), before).await,
+                Err(code) => Err(code),
+            };
+            let response =
+                DeleteRecordsPartitionResult::default().with_partition_index(asked.partition_index);
+            partitions.push(match result {
+                Ok(low) => response.with_low_watermark(low.0),
+                Err(code) => response
+                    .with_error_code(call.code_for(&topic.name, code))
+                    .with_low_watermark(-1),
+            });
+        }
+        let response = DeleteRecordsTopicResult::default()
+            .with_name(topic.name)
+            .with_partitions(partitions);
+        topics.push(response);
+    }
+    DeleteRecordsResponse::default().with_topics(topics)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn special_timestamps_came_with_their_versions() {
+        for (timestamp, from) in [(-1, 1), (-2, 1), (-3, 7), (-4, 8), (-5, 9)] {
+            for version in 1..=10 {
+                let known = query(version, timestamp).is_some();
+                assert_eq!(known, version >= from, "{timestamp} in version {version}");
+            }
+        }
+        assert_eq!(query(10, -6), None);
+        assert_eq!(query(1, 0), Some(OffsetQuery::Timestamp(TimestampMs(0))));
+    }
+}

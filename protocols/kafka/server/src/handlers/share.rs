@@ -1,0 +1,152 @@
+//! ShareFetch and ShareAcknowledge: quotas, memory and leader hints around the broker's share sessions.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use mainstem_broker_kafka::{
+    ErrorCode, ShareCall, ShareLimits, ShareOutcome, ShareRequest, ShareResponse, ShareSession,
+    TopicRef, security::Rate,
+};
+use mainstem_net::ByteLease;
+use tokio_util::sync::CancellationToken;
+
+use super::hints::Hints;
+use crate::{
+    connection::{End, Served},
+    context::Call,
+    memory::RESERVE_BYTES,
+    share::{Envelope, decode_request},
+};
+
+/// The longest wait for records, as for Fetch.
+const WAIT_MS_MAX: i32 = 60_000;
+
+/// The memory of a response's records.
+#[derive(Default)]
+pub(crate) struct Memory(Option<ByteLease>);
+
+/// `hurry` ends the wait for records.
+pub(crate) async fn handle(
+    call: &Call<'_>,
+    hurry: &CancellationToken,
+    correlation: i32,
+    body: Bytes,
+) -> Result<Served, End> {
+    let request = read(call, &body)?;
+    let mut memory = Memory::default();
+    let mut reserve = |bytes| memory.resize(call, bytes);
+    let share_call = ShareCall {
+        caller: call.caller,
+        connection: call.share,
+        gateway: call.origin.map(|origin| origin.gateway),
+        hurry,
+        reserve: &mut reserve,
+    };
+    let mut work = Box::pin(call.broker().shares().serve(share_call, &request));
+    let result = call.throttle.timed(&call.context.env, work.as_mut()).await;
+    drop(work);
+    if let Ok(response) = &result {
+        count(call, response);
+    }
+    Ok(respond(call, correlation, &request, result, memory).await)
+}
+
+/// Decodes a request, and cuts its limits to those of the node and of the client's quota.
+pub(crate) fn read(call: &Call<'_>, body: &Bytes) -> Result<ShareRequest, End> {
+    let mut request = decode_request(call.api().key, call.version, body)?;
+    if !request.is_renewal
+        && let Some(limits) = &mut request.fetch
+    {
+        let quota = call.throttle.limit(Rate::ConsumedBytes);
+        let quota = quota.map_or(i32::MAX, |bytes| (bytes as i32).max(1));
+        let configured = call.context.config.kafka.fetch_bytes_max;
+        limits.bytes_max = limits.bytes_max.min(configured).min(quota);
+        limits.wait_ms = limits.wait_ms.min(i32::from(call.may_park) * WAIT_MS_MAX);
+        // A connection is muted after the response that exceeds the quota. A new one must not escape that.
+        if !call.has_fetched && call.throttle.is_exceeded(Rate::ConsumedBytes) {
+            *limits = ShareLimits::default();
+        }
+    }
+    Ok(request)
+}
+
+/// Counts what a leader sends. A gateway that relays it does not count it again.
+fn count(call: &Call<'_>, response: &ShareResponse) {
+    let all = response.partitions.iter();
+    for (id, outcome) in all.filter(|it| !it.1.batches.is_empty()) {
+        let (records, bytes) = (outcome.records() as u64, outcome.bytes() as u64);
+        call.context.metrics.fetched_records.inc_by(records);
+        call.context.metrics.fetched_bytes.inc_by(bytes);
+        call.broker().core().traffic.sent(id.topic, records, bytes);
+    }
+}
+
+/// Reports the errors, charges the quota, and encodes the response.
+pub(crate) async fn respond(
+    call: &Call<'_>,
+    correlation: i32,
+    request: &ShareRequest,
+    result: Result<ShareResponse, ErrorCode>,
+    memory: Memory,
+) -> Served {
+    let mut envelope = Envelope::default();
+    match result {
+        Ok(response) => envelope.response = response,
+        Err(code) => {
+            call.code_for(&request.group, code);
+            envelope.error = Some(code);
+        }
+    }
+    // As in Kafka: the client would ask again at once.
+    if let (Some(ErrorCode::ShareSessionLimitReached), Some(limits)) =
+        (envelope.error, request.fetch)
+    {
+        let wait = Duration::from_millis(u64::try_from(limits.wait_ms).unwrap_or(0));
+        let sleep = call.context.env.sleep(wait);
+        call.drain.run_until_cancelled(sleep).await;
+    }
+    // Only the first response of a session lists the partitions of which there is nothing to say.
+    envelope.response.partitions.retain(|id, outcome| {
+        let is_acknowledged = request.partitions.get(id).is_some_and(|it| !it.is_empty());
+        is_acknowledged
+            || request.epoch == ShareSession::OPEN
+            || *outcome != ShareOutcome::default()
+    });
+    let (mut hints, mut bytes) = (Hints::new(call.listener.clone()), 0);
+    for (id, outcome) in &envelope.response.partitions {
+        bytes += outcome.bytes();
+        for code in outcome.error.into_iter().chain(outcome.acknowledge_error) {
+            let code = call.code_for(&request.group, code);
+            let place = (&TopicRef::Id(id.topic), id.index.0);
+            let leader = hints.leader(call.broker(), place, code);
+            envelope.leaders.extend(leader.map(|leader| (*id, leader)));
+        }
+    }
+    envelope.nodes = hints.into_nodes();
+    if request.limits().is_some() {
+        call.throttle.charge(Rate::ConsumedBytes, bytes);
+    }
+    envelope.throttle_time_ms = call.throttle.time_ms();
+    let chain = envelope.encode(call.api().key, call.version, correlation);
+    Served {
+        lease: memory.0,
+        ..Served::send(chain)
+    }
+}
+
+// === impl Memory ===
+
+impl Memory {
+    /// Holds about `bytes` of the node's memory for records. If there is not so much, it keeps what it has.
+    pub(crate) fn resize(&mut self, call: &Call<'_>, bytes: usize) -> bool {
+        if bytes <= RESERVE_BYTES {
+            self.0 = None;
+        } else if self.0.as_ref().is_none_or(|lease| lease.bytes() < bytes) {
+            let Some(lease) = call.context.responses.try_acquire(bytes) else {
+                return false;
+            };
+            self.0 = Some(lease);
+        }
+        true
+    }
+}

@@ -1,0 +1,263 @@
+//! What a scrape sees of the Kafka side. Every handle is resolved once.
+
+use std::time::Duration;
+
+use mainstem_broker_kafka::ErrorCode;
+use prometheus::{
+    Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
+};
+
+use crate::api::APIS;
+
+/// Upper bounds of latency buckets, in seconds: from a metadata answer out of memory to a long
+/// poll.
+const LATENCY_BUCKETS_S: &[f64] = &[
+    0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
+    10.0, 60.0,
+];
+
+/// Why a connection ended that the client did not close.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Closed {
+    /// Bytes that are no request.
+    Malformed,
+    /// An API or version that is not served.
+    Unsupported,
+    /// No request for too long.
+    Idle,
+    /// A request or a reader that stopped halfway.
+    Stalled,
+    /// acks=0 and the batch was rejected: there is no other way to tell.
+    Rejected,
+    /// A login that failed, took too long, or was not attempted.
+    Unauthenticated,
+    /// A login that was not renewed in time.
+    Expired,
+    /// The user was removed, or the client is banned.
+    Revoked,
+    /// A quota on connections.
+    Quota,
+    /// Our own fault: a response that could not be encoded.
+    Internal,
+}
+
+/// The metrics of the Kafka protocol.
+#[derive(Clone)]
+pub(crate) struct Metrics {
+    requests: Vec<IntCounter>,
+    seconds: Vec<Histogram>,
+    errors: IntCounterVec,
+    closed: IntCounterVec,
+    /// Bytes of batches that producers had acknowledged.
+    pub(crate) produced_bytes: IntCounter,
+    /// Records of them.
+    pub(crate) produced_records: IntCounter,
+    /// Bytes of batches that consumers were sent.
+    pub(crate) fetched_bytes: IntCounter,
+    /// Records of them.
+    pub(crate) fetched_records: IntCounter,
+    /// From a produce request with acks=all being read to all its batches being durable.
+    pub(crate) produce_durable: Histogram,
+    /// Incremental fetch sessions that are kept.
+    pub(crate) fetch_sessions: IntGauge,
+    parked_fetches: IntGauge,
+    /// How often a partition has woken a parked fetch.
+    pub(crate) fetch_wakeups: IntCounter,
+}
+
+/// Counts a fetch as parked until it is dropped.
+pub(crate) struct Parked<'a>(&'a IntGauge);
+
+// === impl Parked ===
+
+impl Drop for Parked<'_> {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
+// === impl Closed ===
+
+impl Closed {
+    pub(crate) const fn label(self) -> &'static str {
+        match self {
+            Self::Malformed => "malformed",
+            Self::Unsupported => "unsupported",
+            Self::Idle => "idle",
+            Self::Stalled => "stalled",
+            Self::Rejected => "refused",
+            Self::Unauthenticated => "unauthenticated",
+            Self::Expired => "expired",
+            Self::Revoked => "revoked",
+            Self::Quota => "quota",
+            Self::Internal => "internal",
+        }
+    }
+}
+
+// === impl Metrics ===
+
+impl Metrics {
+    /// Registers all metrics of the protocol.
+    pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let requests = labelled(
+            registry,
+            "mainstem_kafka_requests_total",
+            "Kafka requests, by API.",
+            &["api"],
+        )?;
+        let seconds = HistogramVec::new(
+            HistogramOpts::new(
+                "mainstem_kafka_request_seconds",
+                "Latency from reading a Kafka request until its response is ready, in seconds, \
+                 by API. Includes the wait of long polls.",
+            )
+            .buckets(LATENCY_BUCKETS_S.to_vec()),
+            &["api"],
+        )?;
+        registry.register(Box::new(seconds.clone()))?;
+        let produce_durable = Histogram::with_opts(
+            HistogramOpts::new(
+                "mainstem_produce_durable_seconds",
+                "Latency from reading a produce request with acks=all until its batches are as \
+                 durable as their topics require, in seconds.",
+            )
+            .buckets(LATENCY_BUCKETS_S.to_vec()),
+        )?;
+        registry.register(Box::new(produce_durable.clone()))?;
+        let fetch_wakeups = IntCounter::new(
+            "mainstem_kafka_fetch_wakeups_total",
+            "Wake-ups of parked fetches by their partitions.",
+        )?;
+        registry.register(Box::new(fetch_wakeups.clone()))?;
+        Ok(Self {
+            requests: APIS
+                .iter()
+                .map(|api| requests.with_label_values(&[api.name]))
+                .collect(),
+            seconds: APIS
+                .iter()
+                .map(|api| seconds.with_label_values(&[api.name]))
+                .collect(),
+            errors: labelled(
+                registry,
+                "mainstem_kafka_request_errors_total",
+                "Error codes in responses to Kafka requests, by API and code.",
+                &["api", "code"],
+            )?,
+            closed: labelled(
+                registry,
+                "mainstem_kafka_closed_total",
+                "Kafka connections closed by the broker, by reason.",
+                &["reason"],
+            )?,
+            produced_bytes: flow(
+                registry,
+                "mainstem_produced_bytes_total",
+                "Bytes of record batches acknowledged to producers, by protocol.",
+            )?,
+            produced_records: flow(
+                registry,
+                "mainstem_produced_records_total",
+                "Records acknowledged to producers, by protocol.",
+            )?,
+            fetched_bytes: flow(
+                registry,
+                "mainstem_fetched_bytes_total",
+                "Bytes of record batches sent to consumers, by protocol.",
+            )?,
+            fetched_records: flow(
+                registry,
+                "mainstem_fetched_records_total",
+                "Records sent to consumers, by protocol.",
+            )?,
+            produce_durable,
+            fetch_sessions: gauge(
+                registry,
+                "mainstem_kafka_fetch_sessions",
+                "Cached incremental fetch sessions.",
+            )?,
+            parked_fetches: gauge(
+                registry,
+                "mainstem_kafka_parked_fetches",
+                "Fetch requests that wait for records.",
+            )?,
+            fetch_wakeups,
+        })
+    }
+
+    pub(crate) fn park(&self) -> Parked<'_> {
+        self.parked_fetches.inc();
+        Parked(&self.parked_fetches)
+    }
+
+    /// A request of the API at `api` in the table was read.
+    pub(crate) fn began(&self, api: usize) {
+        if let Some(counter) = self.requests.get(api) {
+            counter.inc();
+        }
+    }
+
+    /// Its response is ready after `elapsed`.
+    pub(crate) fn finished(&self, api: usize, elapsed: Duration) {
+        if let Some(histogram) = self.seconds.get(api) {
+            histogram.observe(elapsed.as_secs_f64());
+        }
+    }
+
+    /// An error code goes into a response.
+    pub(crate) fn error(&self, api: usize, code: ErrorCode) {
+        let name = APIS.get(api).map_or("", |api| api.name);
+        self.errors.with_label_values(&[name, code.name()]).inc();
+    }
+
+    /// A connection is closed by us.
+    pub(crate) fn closed(&self, reason: Closed) {
+        self.closed.with_label_values(&[reason.label()]).inc();
+    }
+}
+
+fn labelled(
+    registry: &Registry,
+    name: &str,
+    help: &str,
+    labels: &[&str],
+) -> Result<IntCounterVec, prometheus::Error> {
+    let counters = IntCounterVec::new(Opts::new(name, help), labels)?;
+    registry.register(Box::new(counters.clone()))?;
+    Ok(counters)
+}
+
+fn gauge(registry: &Registry, name: &str, help: &str) -> Result<IntGauge, prometheus::Error> {
+    let gauge = IntGauge::new(name, help)?;
+    registry.register(Box::new(gauge.clone()))?;
+    Ok(gauge)
+}
+
+/// A counter that the other protocol has too, each with its own constant label.
+fn flow(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
+    let counter = IntCounter::with_opts(Opts::new(name, help).const_label("protocol", "kafka"))?;
+    registry.register(Box::new(counter.clone()))?;
+    Ok(counter)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_names_register_once_and_can_be_scraped() {
+        let registry = Registry::new();
+        let metrics = Metrics::register(&registry).expect("register");
+        assert!(Metrics::register(&registry).is_err());
+        metrics.began(0);
+        metrics.error(0, ErrorCode::CorruptMessage);
+        metrics.closed(Closed::Idle);
+        let families = registry.gather();
+        assert!(
+            families
+                .iter()
+                .all(|family| family.name().starts_with("mainstem_"))
+        );
+    }
+}
