@@ -218,10 +218,13 @@ impl Host {
             // What waits learns that its outcome is unknown.
             self.set_role(hosted, Role::Fenced).await?;
         }
-        if let AtSeal::Cut(end) = what {
-            match log.cut(end).await {
-                Ok(()) => {}
-                Err(PartitionError::CannotCut { end }) => {
+        // R33: an append that was in flight may have made the log longer than the machine knows, so
+        // only the frozen log can tell whether it must be truncated.
+        let mut info = log.seal_begin().await?;
+        if info.end > ended.end {
+            self.set_role(hosted, Role::Fenced).await?;
+            log.cut(ended.end).await.inspect_err(|error| {
+                if let PartitionError::CannotCut { end } = error {
                     tracing::error!(
                         partition = %self.partition_name(hosted.id()),
                         segment = %last.id,
@@ -229,12 +232,10 @@ impl Host {
                         "failed to truncate the log to the sealed end offset; dropping the local \
                          segment replica"
                     );
-                    return Err(PartitionError::CannotCut { end }.into());
                 }
-                Err(error) => return Err(error.into()),
-            }
+            })?;
+            info = log.seal_begin().await?;
         }
-        let info = log.seal_begin().await?;
         let is_whole = info.end == ended.end;
         let is_same = ended
             .digest

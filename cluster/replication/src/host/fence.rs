@@ -239,6 +239,8 @@ impl Host {
         batches: Bytes,
     ) -> Result<AppendTicket, NotAppended> {
         let hosted = self.hosted(id).ok_or(NotAppended::NotFollowing)?;
+        // The lock keeps this copy from thawing a log that is frozen to end its segment.
+        let _turn = hosted.turn.lock().await;
         let may = hosted.feed(self, segment, |replica, _| {
             let epoch = replica.segment().epoch;
             let may = replica.accept_copy(Incoming { epoch, at });
