@@ -68,8 +68,8 @@ print-binary: ## print the path of the binary that `make build` makes
 tools:
 	@./scripts/need-tools
 
-# The Rust tests that need strace or an S3 server.
-EXTRA_TESTS = package(mainstem-tests) & test(sync_before_ack::) | test(hot_paths_stay) | test(s3::s3_conforms)
+# The Rust tests that need strace, a mount or an S3 server.
+EXTRA_TESTS = package(mainstem-tests) & (test(sync_before_ack::) | test(full_disk::)) | test(hot_paths_stay) | test(s3::s3_conforms)
 
 # Simulations run in virtual time, so they can use what the client tests leave of the cores.
 test: tools ## every feature once: the Rust tests, short simulations and clients from PyPI; needs Python, and no root

@@ -6,7 +6,7 @@ use mainstem_env::{DirLock, Env};
 
 const LOCK_FILE: &str = "lock";
 
-/// Why a data directory cannot be locked.
+/// The reason that a data directory cannot be locked.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages describe the variants")]
 pub enum DataDirError {
