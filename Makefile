@@ -14,8 +14,8 @@ CARGO ?= ./scripts/cargo
 
 # Selects the tests of one crate without changing the features of any dependency.
 only = -p $(if $(filter mainstem,$(1)),mainstem,mainstem-$(patsubst mainstem-%,%,$(1))) -p mainstem-features
-# CRATE=broker means all its layers; CRATE=broker-groups is one of them.
-PACKAGES = $(if $(CRATE),$(call only,$(CRATE:%broker=%broker*)),--workspace)
+# CRATE=broker means all its layers, and CRATE=broker-groups is one of them. CRATE=kafka includes its server.
+PACKAGES = $(if $(CRATE),$(call only,$(CRATE)$(if $(filter broker kafka,$(CRATE:mainstem-%=%)),*)),--workspace)
 NEXTEST = BROKER_BINARY="$(TEST_BINARY)" $(CARGO) nextest run --locked
 CLIENTS = BROKER_BINARY="$(TEST_BINARY)" ./scripts/client-tests --dist loadfile --verbose
 
@@ -71,11 +71,12 @@ tools:
 # The Rust tests that need strace, a mount or an S3 server.
 EXTRA_TESTS = package(mainstem-tests) & (test(sync_before_ack::) | test(full_disk::)) | test(hot_paths_stay) | test(s3::s3_conforms)
 
+# `make lint` runs the tests of the dependency arrows.
 # Simulations run in virtual time, so they can use what the client tests leave of the cores.
 test: tools ## every feature once: the Rust tests, short simulations and clients from PyPI; needs Python, and no root
 	@./scripts/install-clients python
 	@$(MAKE) -s test-binary
-	@$(NEXTEST) --workspace -E 'not (package(mainstem-simulation-*) | $(EXTRA_TESTS))'
+	@$(NEXTEST) --workspace -E 'not (package(mainstem-simulation-*) | test(arrows::) | $(EXTRA_TESTS))'
 	@./scripts/beside simulations smoke
 
 simulations:
@@ -127,6 +128,7 @@ unit: tools $(if $(filter-out tests mainstem-tests,$(CRATE)),,test-binary) ## th
 	@$(NEXTEST) $(PACKAGES) $(ARGS) $(if $(FILTER),--ignore-default-filter $(FILTER))
 
 clients: clients-install test-binary ## whole-binary tests with real clients; by name with FILTER=text
+	@./scripts/need-tools strace
 	@$(CLIENTS) -n 3 $(if $(FILTER),-m 'not chaos' -k '$(FILTER)',-m 'not chaos and not long') $(ARGS)
 
 clients-install: ## install the clients and the S3 server that the tests use, in a private environment
@@ -178,9 +180,9 @@ lint: tools ## rustfmt, clippy, licences and bans, dependency arrows, released R
 	@$(CARGO) clippy --locked --workspace --all-targets -- -D warnings
 	@$(CARGO) deny --log-level error check bans licenses sources
 	@$(NEXTEST) $(call only,tests) --status-level fail arrows::
-	@./scripts/check-rust-api
 	@./scripts/lint-workflows
 	@./scripts/lint-python
+	@./scripts/check-rust-api
 	@./scripts/console check
 
 fmt: ## format everything

@@ -10,7 +10,7 @@ import pytest
 
 from harness.broker import Broker, binary, free_ports
 from harness.wait import until
-from released import FIXTURES, LIMIT_S, RELEASES, ROOT, interface, metrics, pipes
+from released import FIXTURES, LIMIT_S, RELEASES, interface, metrics, pipes
 from released.deployment import environment
 
 
@@ -149,6 +149,6 @@ def test_metrics_are_reported_with_their_types_and_labels(released, tmp_path):
 
 
 def test_make_targets_have_rules(released):
-    targets = interface.make_targets((ROOT / "Makefile").read_text())
+    targets = interface.make_targets(interface.makefiles())
     assert [target for target in released["make_targets"] if target not in targets] == []
     assert interface.make_targets(".PHONY: a gone\nx := 1\ngone: V = 1\na b: c ## help\n\techo d: e\n") == ["a", "b"]

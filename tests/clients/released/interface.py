@@ -244,6 +244,11 @@ def _schema_keys(schema: Any, path: str) -> Iterator[str]:
         yield from _schema_keys(part, path)
 
 
+def makefiles() -> str:
+    """The text of the Makefile and of the file that it includes."""
+    return (ROOT / "Makefile").read_text() + (ROOT / "deploy/release.mk").read_text()
+
+
 def make_targets(makefile: str) -> list[str]:
     """The targets that have a rule. A name that is only declared `.PHONY` has none."""
     rules = re.findall(r"^([a-z][\w -]*):(?![:=]*=)(?!\s*(?:export\s+)?\w+\s*[:+?]?=)", makefile, re.MULTILINE)
@@ -275,7 +280,7 @@ def record(release: Path) -> Interface:
             piped_output=pipes.observe(Path(scratch, "pipes")),
             kafka_apis={str(key): list(span) for key, span in sorted(wire.api_versions(deployment.bootstrap).items())},
             metrics={name: _shape(family) for name, family in families.items()},
-            make_targets=make_targets((ROOT / "Makefile").read_text()),
+            make_targets=make_targets(makefiles()),
         )
 
 

@@ -14,8 +14,8 @@ use crate::{chain::Chain, connection::End, context::Call, handlers};
 
 /// One relayed request, from its body to the frame of its response.
 pub(super) trait Relay: Send {
-    /// Decodes the request, and returns the encoded part for each broker.
-    fn split(&mut self, call: &Call<'_>, body: Bytes) -> Result<Parts<Bytes>, End>;
+    /// Takes the request apart, and returns the encoded part for each broker.
+    fn split(&mut self, call: &Call<'_>) -> Result<Parts<Bytes>, End>;
 
     /// Adds the response to one part. `frame` is without its length.
     fn merge(&mut self, call: &Call<'_>, frame: Bytes) -> Result<(), End>;
@@ -30,6 +30,8 @@ pub(super) trait Relay: Send {
 
 /// The [`Relay`] of the API whose request is `R`.
 pub(super) struct Merger<R: Relayed> {
+    /// The request, until it is split.
+    request: Option<R>,
     /// The order of the request's items, or `None` if the request has only one part.
     ranks: Option<Ranks>,
     merged: Option<R::Response>,
@@ -38,11 +40,13 @@ pub(super) struct Merger<R: Relayed> {
 // === impl Merger ===
 
 impl<R: Relayed> Merger<R> {
-    pub(super) fn new() -> Self {
-        Self {
+    /// Decodes a request whose body has passed the gate.
+    pub(super) fn decode(version: i16, body: Bytes) -> Result<Box<dyn Relay>, End> {
+        Ok(Box::new(Self {
+            request: Some(handlers::decode(version, body)?),
             ranks: None,
             merged: None,
-        }
+        }))
     }
 
     fn add(&mut self, part: R::Response) {
@@ -54,8 +58,11 @@ impl<R: Relayed> Merger<R> {
 }
 
 impl<R: Relayed> Relay for Merger<R> {
-    fn split(&mut self, call: &Call<'_>, body: Bytes) -> Result<Parts<Bytes>, End> {
-        let request = handlers::decode::<R>(call.version, body)?;
+    fn split(&mut self, call: &Call<'_>) -> Result<Parts<Bytes>, End> {
+        let request = self
+            .request
+            .take()
+            .expect("`scatter` splits a request once");
         let ranks = request.ranks();
         let mut bodies = Vec::new();
         for (broker, part) in request.split(call) {

@@ -69,7 +69,7 @@ pub(crate) struct Job<'a> {
 
 /// The route of an API whose requests are split and merged as `R` says.
 pub(crate) const fn relay<R: Relayed>() -> Route {
-    Route::Relay(|job, body| Box::pin(serve_relayed(job, body, Box::new(Merger::<R>::new()))))
+    Route::Relay(|job, body| Box::pin(serve_relayed(job, body, Merger::<R>::decode)))
 }
 
 /// Whether requests of the API wait for other clients. They end when their own client disconnects.
@@ -92,22 +92,23 @@ pub(crate) async fn serve(job: &Job<'_>, body: Bytes) -> Result<Served, End> {
 async fn serve_relayed(
     job: &Job<'_>,
     body: Bytes,
-    mut relay: Box<dyn Relay>,
+    decode: fn(i16, Bytes) -> Result<Box<dyn Relay>, End>,
 ) -> Result<Served, End> {
     let call = job.call;
     let env = &job.context.env;
+    let mut relay = decode(call.version, body)?;
     call.throttle
-        .timed(env, pin!(scatter(job, body, &mut *relay)))
+        .timed(env, pin!(scatter(job, &mut *relay)))
         .await?;
     let chain = relay.respond(call, job.correlation)?;
     Ok(Served::ready(Outcome::Send(chain)))
 }
 
 /// Sends all parts before it awaits the first response, so that the brokers work at the same time.
-async fn scatter(job: &Job<'_>, body: Bytes, relay: &mut dyn Relay) -> Result<(), End> {
+async fn scatter(job: &Job<'_>, relay: &mut dyn Relay) -> Result<(), End> {
     let call = job.call;
     let mut sent = Vec::new();
-    for (broker, body) in relay.split(call, body)? {
+    for (broker, body) in relay.split(call)? {
         let channel = job.upstreams.channel(call, broker, Traffic::Control).await;
         if let Some(channel) = &channel {
             upstream::send(call, channel, body.clone()).await;
