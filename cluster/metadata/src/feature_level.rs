@@ -19,10 +19,12 @@ impl FeatureLevel {
     pub const V1: Self = Self(1);
     /// Release 0.2.0: metadata format 4 and the rest that `docs/internals/feature-levels.md` lists.
     pub const V2: Self = Self(2);
-    /// Release 0.3.0: metadata format 5 and the rest of that list. The first new format opens level 4.
+    /// Release 0.3.0: metadata format 5 and the rest of that list.
     pub const V3: Self = Self(3);
+    /// The next release: metadata format 6 and the rest of that list.
+    pub const V4: Self = Self(4);
     /// The highest level that this build supports.
-    pub const LATEST: Self = Self::V3;
+    pub const LATEST: Self = Self::V4;
 
     /// The format number of this level's metadata commands and snapshots.
     pub(crate) const fn metadata_format(self) -> u16 {

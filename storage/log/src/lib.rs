@@ -80,7 +80,7 @@ pub use partition::{
 };
 pub use producer_state::aborted::AbortedTransaction;
 pub use segment::exported::{SegmentDictionary, SegmentIndex};
-pub use segment::labels::{Label, Labeller, Labels};
+pub use segment::labels::{Label, LabelFilters, Labeller, Labels};
 
 /// The header of a QoS 2 record that holds its identity; its value is [`Qos2Id::to_header`].
 pub const QOS2_HEADER: &str = "mqtt.qos2";

@@ -18,6 +18,7 @@ mod open_transactions;
 mod read_wire;
 mod reader;
 mod remote_read;
+mod selecting;
 mod sequence;
 mod serve_appends;
 mod serve_reads;

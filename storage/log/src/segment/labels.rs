@@ -27,3 +27,19 @@ pub enum Label {
     /// It may become another one: every look-up gets the record's batch.
     Uncertain,
 }
+
+/// The labels that a reader wants, as MQTT filters. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct LabelFilters(std::sync::Arc<[Box<str>]>);
+
+impl LabelFilters {
+    /// Matches the labels that one of `filters` matches, and possibly others.
+    pub fn new<'a>(filters: impl IntoIterator<Item = &'a str>) -> Self {
+        Self(filters.into_iter().map(Box::from).collect())
+    }
+
+    /// Whether no label matches.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
