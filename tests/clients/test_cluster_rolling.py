@@ -7,6 +7,7 @@ import pytest
 from harness import operations as ops
 from harness.cluster import SECRET, Cluster
 from harness.wait import until
+from released import LATEST_LEVEL
 from test_upgrade import level_of, released, run_release  # noqa: F401
 
 pytestmark = pytest.mark.timeout(1200)
@@ -46,5 +47,6 @@ def test_a_rolling_upgrade_loses_nothing_and_ends_balanced(request, released, en
         node.settings.update(ops.BALANCE_SOON)
 
     roll(cluster, upgrade)
-    until(lambda: {level_of(node) for node in cluster.brokers()} == {"3"}, "feature level 3", ops.LIMIT_S)
+    latest = {str(LATEST_LEVEL)}
+    until(lambda: {level_of(node) for node in cluster.brokers()} == latest, "the latest level", ops.LIMIT_S)
     end_cluster(cluster)

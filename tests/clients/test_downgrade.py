@@ -12,9 +12,9 @@ from harness.device import Device
 from harness.mqtt_operator import Operator
 from harness.operations import ask, rejection
 from harness.records import Message
-from harness.tier_objects import alter
+from harness.tier_objects import admin_of, alter
 from harness.wait import until
-from released import LEVELS, write_data, write_level_3
+from released import LATEST_LEVEL, LEVELS, write_data, write_level_3
 from released.contents import Contents
 from released.deployment import Deployment
 from test_retention_trim import LOWERED, RECORDS, SETTINGS, log_start, wait_freed
@@ -166,7 +166,7 @@ def test_the_release_reads_a_held_cluster(request, released, make_store, end_clu
         assert level_of(node) == str(level)
         del node.command
         clients.restart(node)
-    until(lambda: {level_of(node) for node in nodes} == {"3"}, "feature level 3", 30)
+    until(lambda: {level_of(node) for node in nodes} == {str(LATEST_LEVEL)}, "the latest level", 30)
     end_cluster(cluster)
 
 
@@ -240,6 +240,25 @@ def test_a_feature_above_the_held_level_says_what_to_change(make_broker, tmp_pat
     assert "needs feature level 3" in message and "mainstem.feature.level.max" in message
     until(lambda: "holds the feature level back" in target.log_path.read_text(), "the warning at the start")
     for node in source, target:
+        node.stop()
+
+
+def test_a_backup_is_restored_at_its_own_level_or_a_higher_one(make_broker, tmp_path):
+    held = {"mainstem.feature.level.max": 3}
+    nodes = {"level-3": make_broker("backup-level-3", held), "latest": make_broker("backup-latest")}
+    for name, node in nodes.items():
+        tier.create_topic(node, "orders", config={})
+        ask(node, "backup", tmp_path / name)
+        node.stop()
+    # Release 0.3.0 rejects a catalog with a field that it does not know.
+    assert '"feature_level"' not in (tmp_path / "level-3").read_text()
+
+    held_target, target = make_broker("restore-level-3", held), make_broker("restore-latest")
+    message = rejection(held_target, "restore", tmp_path / "latest")
+    assert f"needs feature level {LATEST_LEVEL}" in message and "mainstem.feature.level.max" in message
+    for node in held_target, target:
+        ask(node, "restore", tmp_path / "level-3")
+        assert "orders" in admin_of(node).list_topics(timeout=tier.LIMIT_S).topics
         node.stop()
 
 

@@ -120,7 +120,7 @@ def test_a_changed_acl_reaches_a_channel_that_is_open(gateways, alice):
         until(lambda it=wanted: errors(alice.call("Produce v9", **fields)) == it, "the ACL", LIMIT_S)
 
 
-@pytest.mark.parametrize(("level", "has_channel"), [(2, True), (2, False), (3, False)])
+@pytest.mark.parametrize(("level", "has_channel"), [(2, True), (2, False), (3, False), (4, False)])
 def test_a_request_in_flight_gets_no_rights_from_a_new_user_of_its_name(request, tmp_path, level, has_channel):
     cluster = SecuredCluster(tmp_path, 1, {"mainstem.feature.level.max": level}, relayed=True)
     request.session.clusters.append(cluster)

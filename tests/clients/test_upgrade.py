@@ -17,7 +17,7 @@ from harness.gateways import Gateways
 from harness.mqtt_operator import Operator
 from harness.secured_cluster import SecuredMember
 from harness.wait import let_pass, until
-from released import FIRST_RELEASE, LEVELS, RELEASES
+from released import FIRST_RELEASE, LATEST_LEVEL, LEVELS, RELEASES
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1200)]
 
@@ -156,7 +156,7 @@ def test_features_of_level_2_work_between_old_and_new_nodes(request, released, e
         payer.abort()
         transactional.expect(cluster.bootstrap, "payments", 3, paid)
         work(f"node {node.number} upgraded")
-    until(lambda: {level_of(node) for node in nodes} == {"3"}, "feature level 3", 30)
+    until(lambda: {level_of(node) for node in nodes} == {str(LATEST_LEVEL)}, "the latest level", 30)
     reader.close()
     end_cluster(cluster)
 
@@ -235,7 +235,7 @@ def test_cluster_upgrades_node_by_node(request, released, end_cluster):
     assert level_of(first) == "1"
 
     upgrade(cluster, last)
-    until(lambda: {level_of(node) for node in cluster.brokers()} == {"3"}, "feature level 3", 30)
+    until(lambda: {level_of(node) for node in cluster.brokers()} == {str(LATEST_LEVEL)}, "the latest level", 30)
     work("all upgraded")
     assert first_epoch_after_recreation(cluster) > 0
 
@@ -269,7 +269,7 @@ def test_node_with_security_waits_for_the_last_upgrade(request, released, end_cl
     for node in cluster.brokers():
         node.wait_ready()
     cluster.wait_formed()
-    assert level_of(secured) == "3"
+    assert level_of(secured) == str(LATEST_LEVEL)
     end_cluster(cluster)
 
 

@@ -35,7 +35,8 @@ use mainstem_broker_core::{Caller, ErrorCode, TopicError, query::bounded};
 use mainstem_config::TopicConfig;
 use mainstem_log::Ends;
 use mainstem_metadata::{
-    GROUP_CONFIGS_MAX, Image, Route, TopicOrigin, mqtt_routes::MqttRoute, security::SecurityState,
+    FeatureLevel, GROUP_CONFIGS_MAX, Image, Route, TopicOrigin, mqtt_routes::MqttRoute,
+    security::SecurityState,
 };
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex, TopicId};
 use serde::{Deserialize, Serialize};
@@ -84,6 +85,10 @@ pub struct Catalog {
     security: SecurityState,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     links: BTreeMap<String, Arc<mainstem_metadata::links::Link>>,
+    /// The cluster's level, whose formats the backup may hold. `None` below level 4. Release 0.3.0 does
+    /// not know the field, so it restores the backups of a held cluster and rejects later ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    feature_level: Option<FeatureLevel>,
 }
 
 /// One topic of a [`Catalog`].
@@ -271,6 +276,7 @@ impl Broker {
             mqtt_routes: routes.map(|route| (**route).clone()).collect(),
             security: image.security.clone(),
             links: image.links.clone().into_iter().collect(),
+            feature_level: Some(image.feature_level).filter(|level| *level >= FeatureLevel::V4),
         })
     }
 }

@@ -221,7 +221,8 @@ impl Broker {
 
     fn check_fits(&self, image: &Image, begin: &Begin) -> Result<(), TopicError> {
         let catalog = &begin.catalog;
-        let (required, current) = (FeatureLevel::V3, image.feature_level);
+        let required = FeatureLevel::V3.max(catalog.feature_level.unwrap_or_default());
+        let current = image.feature_level;
         if current < required {
             let too_low = ApplyError::FeatureLevelTooLow { required, current };
             return Err(invalid(too_low.to_string()));

@@ -8,5 +8,7 @@ FIRST_RELEASE = "51fa2d1"
 # Release -> the highest feature level that it supports, oldest first.
 LEVELS = {FIRST_RELEASE: 1, "a197609c": 2, "48b3056b": 3}
 RELEASES = list(LEVELS)
+# The highest feature level that this build supports.
+LATEST_LEVEL = 4
 # Bounds every wait. Only a failing test waits this long, so it allows for a very busy machine.
 LIMIT_S = 60.0

@@ -15,7 +15,7 @@ pub(crate) async fn start() -> Node {
     config.mqtt.cursor_checkpoint_ms = 3_600_000;
     let node = Node::start_with(config).await;
     let mut changes = node.metadata.changes();
-    while node.metadata.image().feature_level < FeatureLevel::V3 {
+    while node.metadata.image().feature_level < FeatureLevel::LATEST {
         changes.changed().await.expect("the metadata runs");
     }
     node

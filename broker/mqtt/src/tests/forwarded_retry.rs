@@ -29,7 +29,7 @@ impl Handler for MalformedOnce {
 async fn forwarded_retry_is_stored_once_though_its_session_was_evicted() {
     let cluster = Box::pin(Cluster::start()).await;
     let (sender, leader) = (cluster.core(1), cluster.core(2));
-    let is_latest = |node| cluster.core(node).image().feature_level >= FeatureLevel::V3;
+    let is_latest = |node| cluster.core(node).image().feature_level >= FeatureLevel::LATEST;
     until("the latest feature level", || (1..=3).all(is_latest)).await;
     let id = cluster.topic_of("t", 2, TopicOrigin::Admin).await;
     let knows_leader = || matches!(sender.leader(id), Leader::At(_));

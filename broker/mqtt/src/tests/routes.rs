@@ -243,8 +243,8 @@ async fn opposing_change_settles_the_one_that_its_proposer_has_left() {
 async fn node_that_has_missed_a_change_learns_so_from_the_leader() {
     let cluster = Box::pin(Cluster::start()).await;
     let (reader, leader) = (cluster.core(1), cluster.core(2));
-    let is_latest = |node| cluster.core(node).image().feature_level >= FeatureLevel::V3;
-    until("the feature level is 3", || is_latest(1) && is_latest(2)).await;
+    let is_latest = |node| cluster.core(node).image().feature_level >= FeatureLevel::LATEST;
+    until("the latest feature level", || is_latest(1) && is_latest(2)).await;
     let id = cluster.topic_of("r", 2, TopicOrigin::Admin).await;
     let knows_leader = || matches!(reader.leader(id), Leader::At(_));
     until("the reader knows the leader", knows_leader).await;

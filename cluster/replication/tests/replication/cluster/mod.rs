@@ -264,7 +264,7 @@ fn follower_without_its_journal_stays_eligible_after_a_kill() {
         let mut cluster = Cluster::start(world, 3, SegmentFlush::Always).await;
         let is_latest = || {
             let mut nodes = cluster.nodes.values();
-            nodes.all(|node| node.metadata.image().feature_level >= FeatureLevel::V3)
+            nodes.all(|node| node.metadata.image().feature_level >= FeatureLevel::LATEST)
         };
         cluster.until("the latest feature level", is_latest).await;
         cluster.create_topic_on(2, 1, 2).await;
