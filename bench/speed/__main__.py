@@ -18,7 +18,8 @@ from .rows import ROWS
 
 PAGE = pages.DOCS / "reference" / "benchmarks.md"
 NAMES = tuple(row.name for row in ROWS)
-FLEET = tuple(name for name in NAMES if name.startswith("fleet"))
+FLEET = tuple(row.name for row in ROWS if row.reference.kind.startswith("bridged"))
+RETURN = "fleet-return"
 ROUND_S_MAX = 30
 # Fewer give no median that is worth publishing.
 PAGE_ROUNDS_MIN = 3
@@ -32,9 +33,16 @@ def round_seconds(text: str) -> float:
     return float(text)
 
 
+def scale(text: str) -> float:
+    if not 0.01 <= float(text) <= 1:
+        raise ArgumentTypeError("expected 0.01 to 1")
+    return float(text)
+
+
 def extend(parser: ArgumentParser) -> None:
     parser.add_argument("--no-peers", action="store_true", help="measure only Mainstem, and BENCH_BASELINE if set")
     parser.add_argument("--seconds", type=round_seconds, help=f"the length of a round (default {rounds.ROUND_S})")
+    parser.add_argument("--scale", type=scale, help="the share of the full work (default 1; 0.1 with --quick)")
     parser.add_argument("--perf", type=Path, metavar="FILE", help="record Mainstem's last round with perf")
     parser.add_argument("--build-log", metavar="FILE", help="the output of `make build`, for its time")
 
@@ -60,7 +68,7 @@ def tables(context: Context, options: Namespace) -> str:
         parts += [report.details(results, NAMES), report.table(lines)]
     if any(line.baseline for line in lines):
         parts.append(report.baseline_table(lines))
-    if context.rounds >= PAGE_ROUNDS_MIN and not (options.quick or options.seconds or options.perf):
+    if context.rounds >= PAGE_ROUNDS_MIN and not (options.quick or options.seconds or options.scale or options.perf):
         write_page(context)
     return "\n\n".join(parts)
 
@@ -71,7 +79,10 @@ def write_page(context: Context) -> None:
     fleet = report.lines_of(context.results, FLEET)
     if all(line.is_whole(context.rounds) for line in fleet):
         pages.write(context, PAGE, "make bench, fleet", report.fleet_table(fleet), conditions)
-    others = report.lines_of(context.results, [name for name in NAMES if name not in FLEET])
+    returns = report.lines_of(context.results, [RETURN])
+    if all(line.is_whole(context.rounds) for line in returns):
+        pages.write(context, PAGE, f"make bench, {RETURN}", report.plain_table(returns), conditions)
+    others = report.lines_of(context.results, [name for name in NAMES if name not in (*FLEET, RETURN)])
     if all(line.is_whole(context.rounds) for line in others):
         if pages.write(context, PAGE, "make bench", report.main_table(others), conditions):
             PAGE.with_name(report.CHART).write_text(chart.svg(others))

@@ -37,6 +37,7 @@ THREE_NODES = Setup("Mainstem", "cluster", NO_FSYNC)
 THREE_NODES_DEFAULT = Setup("Mainstem", "cluster")
 MOSQUITTO = Setup("Mosquitto", "mosquitto", MOSQUITTO_LIMITS)
 MOSQUITTO_NODELAY = Setup("Mosquitto", "mosquitto", (*MOSQUITTO_LIMITS, "set_tcp_nodelay true"))
+MOSQUITTO_PERSISTENT = Setup("Mosquitto", "mosquitto", (*MOSQUITTO_NODELAY.settings, "persistence true"))
 MOSQUITTO_DEFAULT = Setup("Mosquitto", "mosquitto")
 # Otherwise it deletes a topic's files a minute later, during another measurement.
 KAFKA = Setup("Kafka", "kafka", ("log.segment.delete.delay.ms=500",))

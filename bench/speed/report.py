@@ -125,6 +125,11 @@ def fleet_table(lines: Sequence[Line]) -> str:
     return markdown(("Load", "Unit", "Mainstem", "The stack", "Ratio"), body)
 
 
+def plain_table(lines: Sequence[Line]) -> str:
+    """For the manual."""
+    return markdown(HEAD, [cells_of(line) for line in lines])
+
+
 def main_table(lines: Sequence[Line]) -> str:
     """For the manual."""
-    return f"![The ratios of the table below]({CHART})\n\n" + markdown(HEAD, [cells_of(line) for line in lines])
+    return f"![The ratios of the table below]({CHART})\n\n" + plain_table(lines)

@@ -47,7 +47,7 @@ class Runner:
     def start(self, stack: ExitStack, row: Row, setup: Setup, binary: str) -> Target:
         if setup.kind.startswith("bridged"):
             return fleet.bridged(stack, self.context, setup.kind, self.kafka, self.seconds)
-        if row.name.startswith("fleet"):
+        if row.reference.kind.startswith("bridged"):
             return fleet.start(stack, self.context, setup, binary, self.seconds)
         if row.name == "logins":
             return logins.start(stack, self.context, setup, binary, self.seconds)
@@ -96,6 +96,8 @@ def recorded(target: Target, path: Path) -> Iterator[None]:
 
 def run(context: Context, options: Namespace) -> None:
     """All selected rows. A row that fails does not end the run."""
+    if options.scale:
+        context.scale = context.results.facts["scale"] = options.scale
     runner = Runner(context, options)
     rows = [row for setup in WITH_SHARED_KAFKA for row in ROWS if row.reference == setup]
     rows += [row for row in ROWS if row.reference not in WITH_SHARED_KAFKA]

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from . import fleet, history, kafka, logins, mqtt, readings, share
+from . import fleet, fleet_return, history, kafka, logins, mqtt, readings, share
 from .brokers import (
     BRIDGED,
     BRIDGED_CLUSTER,
@@ -17,6 +17,7 @@ from .brokers import (
     MOSQUITTO,
     MOSQUITTO_DEFAULT,
     MOSQUITTO_NODELAY,
+    MOSQUITTO_PERSISTENT,
     NO_LOGINS,
     NO_PRESENCE,
     NOT_REPACKED,
@@ -102,6 +103,21 @@ ROWS = (
         BRIDGED_ZSTD,
         (Figure("Fleet to Kafka, a stored 80 B JSON reading", "bytes", "bytes", 2.0),),
         rounds_max=1,
+    ),
+    Row(
+        "fleet-return",
+        fleet_return.load,
+        MAINSTEM,
+        MOSQUITTO_PERSISTENT,
+        (
+            Figure("A fleet's return, queueing and delivering", "cpu_s", "CPU-s", 1.0),
+            Figure("A fleet's return, queueing", "queue_cpu_s", "CPU-s", None),
+            Figure("A fleet's return, delivering", "deliver_cpu_s", "CPU-s", None),
+            Figure("A fleet's return, until all have their commands", "seconds", "s", None),
+            Figure("A fleet's return, p99 latency of a live pair", "live_p99_ms", "ms", 100, aim_is_absolute=True),
+        ),
+        restarts=True,
+        rounds_max=3,
     ),
     *(
         Row(f"mqtt-qos{qos}", mqtt.Messages(qos), MAINSTEM, MOSQUITTO, per_message(f"MQTT 1 to 1, QoS {qos}", 0.6))

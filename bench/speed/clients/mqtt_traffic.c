@@ -1,6 +1,7 @@
 /* MQTT 3.1.1 load from one thread, with packets that are encoded ahead: a client that costs less than any broker.
  *
  *   mqtt_traffic messages PORTS PIDS SECONDS WINDOW QOS PUBLISHERS SUBSCRIBERS RATE
+ *   mqtt_traffic live     PORTS PIDS SECONDS WINDOW QOS PUBLISHERS SUBSCRIBERS RATE
  *   mqtt_traffic connects PORTS PIDS SECONDS WINDOW
  *
  * PORTS and PIDS are lists with commas. Clients take the ports of 127.0.0.1 in turn, publishers first. The CPU time of
@@ -10,6 +11,8 @@
  * every subscriber gets every message. With RATE 0 each publisher keeps WINDOW messages in flight, and a message is in
  * flight until it is acknowledged and all its subscribers have it. Otherwise the publishers take turns at RATE messages
  * a second in total, without waiting for anything. A lost, duplicated or reordered message ends the run with exit code 1.
+ *
+ * `live`: as `messages`, but it prints an empty line after the warm-up, and stops early when its standard input ends.
  *
  * `connects`: WINDOW clients at a time connect, wait for CONNACK, send DISCONNECT and wait for the broker to close. */
 #define _GNU_SOURCE
@@ -36,7 +39,7 @@ enum {
     WINDOW_MAX = 256,
     CLIENTS_MAX = 10000,
     RATE_MAX = 100000,
-    SECONDS_MAX = 60,
+    SECONDS_MAX = 300,
     LIST_MAX = 8,
     EVENTS_MAX = 256,
     PACKET_IDS = 65535,
@@ -64,7 +67,8 @@ struct client {
     uint64_t *expected;
 };
 
-static struct client *clients, **dirty;
+/* The address of `input` marks the events of standard input. */
+static struct client *clients, **dirty, input;
 static int ports[LIST_MAX], port_count, pids[LIST_MAX], pid_count;
 static int poller, timer, dirty_count, qos, publishers, subscribers, receivers, is_sending;
 static uint64_t window, rate, sent, acknowledged, deliveries, opened, closed;
@@ -318,6 +322,11 @@ static void run(int64_t length_ns) {
         if (count < 0 && errno != EINTR) die("epoll_wait");
         for (int i = 0; i < count; i++) {
             struct client *client = events[i].data.ptr;
+            if (client == &input) {
+                watch(EPOLL_CTL_DEL, STDIN_FILENO, 0, NULL);
+                length_ns = now_ns() - began;
+                continue;
+            }
             if (!client) is_due = 1;
             if (client && events[i].events & EPOLLOUT) mark_dirty(client);
             if (client && events[i].events & ~EPOLLOUT) on_readable(client);
@@ -349,7 +358,8 @@ static void open_sessions(void) {
 }
 
 int main(int argc, char **argv) {
-    int is_messages = argc == 10 && !strcmp(argv[1], "messages");
+    int is_live = argc == 10 && !strcmp(argv[1], "live");
+    int is_messages = is_live || (argc == 10 && !strcmp(argv[1], "messages"));
     require(is_messages || (argc == 6 && !strcmp(argv[1], "connects")), "usage: see the top of mqtt_traffic.c");
     port_count = parse_list(argv[2], ports);
     pid_count = parse_list(argv[3], pids);
@@ -371,13 +381,19 @@ int main(int argc, char **argv) {
     open_sessions();
 
     run(WARM_UP_NS);
+    if (is_live) {
+        watch(EPOLL_CTL_ADD, STDIN_FILENO, EPOLLIN, &input);
+        puts("");
+        fflush(stdout);
+    }
     uint64_t before = deliveries + closed;
     int64_t cpu = brokers_cpu_ns(), began = now_ns();
     run((int64_t)(seconds * NS));
     int64_t took = now_ns() - began;
     cpu = brokers_cpu_ns() - cpu;
     qsort(latencies, latency_count, sizeof *latencies, ascending);
-    printf("{\"count\": %llu, \"seconds\": %.6f, \"cpu_seconds\": %.6f, \"p50_us\": %.1f}\n",
-           (unsigned long long)(deliveries + closed - before), took / 1e9, cpu / 1e9, latencies[latency_count / 2] / 1e3);
+    printf("{\"count\": %llu, \"seconds\": %.6f, \"cpu_seconds\": %.6f, \"p50_us\": %.1f, \"p99_us\": %.1f}\n",
+           (unsigned long long)(deliveries + closed - before), took / 1e9, cpu / 1e9, latencies[latency_count / 2] / 1e3,
+           latencies[latency_count * 99 / 100] / 1e3);
     return 0;
 }
