@@ -67,6 +67,7 @@ def offline(topic):
 @sessions
 @pytest.mark.parametrize("dropped", [False, True], ids=["takeover", "dropped"])
 def test_the_old_will_comes_before_the_new_birth(nodes, connect, root, clean, dropped):
+    """I-MQTT-5: the will of a connection is appended before the publishes of its client's next connection."""
     old_node, new_node, other = nodes
     watcher = watch(connect, other, root)
     topics = [f"{root}/{number}" for number in range(DEVICES)]

@@ -131,6 +131,7 @@ def interleave(first, second):
 @pytest.mark.parametrize("prefix", ["", "$share/g/"], ids=["plain", "shared"])
 @pytest.mark.parametrize("restart", [False, True], ids=["connected", "restarted"])
 def test_a_new_subscription_gets_open_transactions_whole_and_nothing_else(broker, devices, topic, prefix, restart):
+    """I-MQTT-10: a new subscription gets each transaction that is open at its start whole."""
     name = f"whole{next(_ids)}"
     first, second = topic(name), Writer(broker.bootstrap, name)
     interleave(first, second)

@@ -270,6 +270,7 @@ def test_a_stored_subscription_is_widened_from_when_its_client_left(site):
 
 @pytest.mark.parametrize("how", ["revoke", "deny"])
 def test_nothing_queued_or_in_flight_comes_after_a_revocation(site, how):
+    """I-MQTT-6: a message leaves for a client only if the present rules allow it."""
     t = site.level
     user, admin = site.user("reader", "read", f"{t}/a", f"{t}/end"), site.connect()
     client = site.subscriber(user, f"{t}/#", qos=2, client_id=t, clean=False)

@@ -18,11 +18,12 @@ use crate::{
     links::LinkCheckpoints,
     metrics::MqttMetrics,
     presence::Reporter,
+    publish::DuePublisher,
+    readers::Scanner,
     retained::Retained,
-    retention,
-    routes::Router,
+    routes::{self, Router},
     rules::Rules,
-    session::Sessions,
+    session::{Sessions, admin::SessionAdmin},
     share::Shares,
     trie::Trie,
 };
@@ -35,13 +36,13 @@ pub(crate) struct Hub {
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) broadcasts: Broadcasts,
     pub(crate) sessions: Arc<Sessions>,
-    pub(crate) publisher: Publisher,
+    pub(crate) publisher: Arc<Publisher>,
     pub(crate) leader: Arc<LeaderAppends>,
     /// Subscriptions of sessions with a connection, and shared ones with such a member.
     pub(crate) trie: RwLock<Trie<Target>>,
     pub(crate) delivery: Arc<Deliverer>,
     pub(crate) shares: Shares,
-    pub(crate) links: LinkCheckpoints,
+    pub(crate) links: Arc<LinkCheckpoints>,
     pub(crate) retained: Arc<Retained>,
     pub(crate) router: Arc<Router>,
     pub(crate) presence: Arc<Reporter>,
@@ -58,21 +59,25 @@ impl Hub {
     ) -> Result<Arc<Self>, BrokerError> {
         let sessions = Arc::new(Sessions::open(core).await?);
         let metrics = Arc::new(MqttMetrics::new(&core.registry)?);
-        let retained = Retained::open(core, metrics.clone()).await?;
-        let router = Router::start(core, metrics.clone(), security.clone());
-        let rules = security.map(|security| Arc::new(Rules::new(security, &core.config.security)));
+        let scanner = Arc::new(Scanner {
+            core: core.clone(),
+            metrics: metrics.clone(),
+        });
+        let retained = Retained::open(core, scanner.clone(), metrics.drops.clone()).await?;
+        let router = Router::start(core, scanner, security.clone());
+        let rules = security.map(|security| Arc::new(Rules::new(core, security)));
         let delivery = Arc::new(Deliverer::new(core, &metrics));
         let hub = Arc::new(Self {
             core: core.clone(),
             delivery: delivery.clone(),
             metrics: metrics.clone(),
-            publisher: Publisher {
+            publisher: Arc::new(Publisher {
                 core: core.clone(),
                 router: router.clone(),
                 rules: rules.clone(),
                 retained: retained.clone(),
-                delayed: Delayed::new(core)?,
-            },
+                delayed: Arc::new(Delayed::new(core)?),
+            }),
             leader: Arc::new(LeaderAppends {
                 core: core.clone(),
                 metrics,
@@ -87,7 +92,7 @@ impl Hub {
             broadcasts: Broadcasts::default(),
             trie: RwLock::default(),
             presence: Arc::new(Reporter::new(core, &sessions)?),
-            links: LinkCheckpoints::default(),
+            links: Arc::default(),
             shares: Shares::new(&sessions.store)?,
             retained,
             sessions,
@@ -97,13 +102,17 @@ impl Hub {
         hub.core.serve_appends(appender);
         hub.retained.start().await;
         Sessions::start(&hub).await;
-        retention::warn_if_short(core);
+        routes::warn_if_short(core);
         hub.follow_rules();
         Shares::start(&hub);
-        Delayed::start(&hub);
+        hub.publisher.delayed.start(DuePublisher {
+            publisher: hub.publisher.clone(),
+            reader: hub.delivery.clone(),
+            drops: hub.metrics.drops.clone(),
+        });
         backlog_gauge::start(&hub)?;
         core.spawn("mqtt metadata", hub.follow_metadata());
-        Reporter::start(&hub).await?;
+        hub.presence.start(SessionAdmin::new(&hub)).await?;
         Ok(hub)
     }
 
@@ -127,7 +136,7 @@ impl Hub {
             sessions_online: self.sessions.online.len(),
             sessions_offline: self.sessions.offline_count(),
             subscriptions: usize::try_from(self.metrics.subscriptions.get()).unwrap_or(0),
-            retained: self.retained.len(),
+            retained: self.retained.count(),
         }
     }
 

@@ -11,6 +11,7 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_mapping::is_retained;
+use mainstem_broker_mqtt_base::append_error;
 use mainstem_env::BoxFuture;
 use mainstem_log::{AppendChain, AppendError, Partition, Qos2Id};
 use mainstem_record::{Offset, PartitionId};
@@ -22,7 +23,7 @@ use crate::{
     retained::{Pending, Retained},
     routes::RouteFence,
     rules::Rules,
-    session::{Admission, Fence, Sessions, append_error},
+    session::{Admission, Fence, Sessions},
 };
 
 /// Takes the appends of the forwarding queues, and this node's own records of sessions.

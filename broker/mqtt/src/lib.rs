@@ -6,14 +6,14 @@
 //!   An offline session is only those records, with positions in shared offset vectors.
 //! - [`delivery`]: from the log to the sessions; a session is subscriptions and a cursor per
 //!   partition, so nothing is copied for those who are away.
-//! - [`routes`]: which Kafka topic a publish goes to; [`publish`]: its checks and its append.
+//! - [`publish`]: the checks of a publish, and its append.
 //! - [`leader`]: what the leader of a partition does around an append, local or forwarded.
-//! - [`overflow`]: says in the log what a Kafka consumer will not find under its own name.
-//! - [`drops`]: counts and logs what is dropped or skipped.
 //! - [`rules`]: with security, the checks of sessions, publishes and deliveries.
 //! - [`operator`]: what operators see and do.
-//! - [`emqx`]: the topics `$queue/…` and `$delayed/…`; [`delayed`]: the messages of the latter.
-//! - [`presence`], [`retained`], [`wills`], [`share`], [`timers`].
+//! - [`presence`], [`share`], [`links`].
+//!
+//! The parts that need no session are crates below this one: [`routes`], [`retained`], [`delayed`], and
+//! [`mainstem_broker_mqtt_base`] with the types that all parts share.
 //!
 //! What may not live here: packets, sockets, keep alive, topic aliases, packet ids of outgoing
 //! messages: the protocol crate's affair. It calls [`Mqtt::connect`] and then the [`Session`].
@@ -30,16 +30,16 @@
 //! - I-MQTT-7: a subscription gets the messages of a topic in the order of their partition, whatever
 //!   their QoS (`session/inbox/lane.rs`).
 //! - I-MQTT-8: a retained publish reaches a new subscription live, or else it or a later one does as the
-//!   retained message, before the live ones (`retained/join.rs`, `session/inbox/overtakers.rs`). If the join
+//!   retained message, before the live ones (`../retained/src/join.rs`, `session/inbox/overtakers.rs`). If the join
 //!   times out, it comes late, unless a live one has replaced it (`session/late_join.rs`).
+//! - I-MQTT-9: the messages of an MQTT topic keep their order across a change of its route
+//!   (`../routes/src/fence.rs`, `delivery/route_order.rs`).
+//! - I-MQTT-10: a new subscription gets each transaction that is open at its start whole (`delivery/in_progress.rs`).
 //! - I-MQTT-11: in `mqtt.presence`, a client's `connected` and `disconnected` alternate in the order of its
 //!   connections, and once faults have ended the last one is true (`presence/ledger.rs`).
 
 pub mod backup;
-mod delayed;
 mod delivery;
-mod drops;
-mod emqx;
 mod hub;
 mod labels;
 mod leader;
@@ -47,20 +47,15 @@ mod limits;
 mod links;
 mod metrics;
 mod operator;
-mod overflow;
 mod presence;
 mod publish;
-mod retained;
-mod retention;
-pub(crate) mod routes;
+mod readers;
 mod rules;
 mod session;
 mod share;
-mod timers;
 mod totals;
 mod trie;
 mod types;
-mod wills;
 
 #[cfg(test)]
 mod tests;
@@ -73,23 +68,35 @@ use mainstem_broker_mapping::UserId;
 pub use mainstem_broker_mapping::{
     Message, MessageProperties, QoS, USER_PROPERTIES_MAX, topic::has_control_character,
 };
+use mainstem_broker_mqtt_base::drops;
+pub use mainstem_broker_mqtt_base::{
+    Publish, PublishError, Rejection, SubscribeFilter, limits::STORED_PACKET_BYTES_MAX,
+};
+use mainstem_broker_mqtt_delayed as delayed;
+use mainstem_broker_mqtt_retained as retained;
+use mainstem_broker_mqtt_routes as routes;
 use mainstem_broker_security::Security;
 use mainstem_env::BoxFuture;
 
-use self::hub::Hub;
-pub use crate::operator::{Lens, MqttAdmin, Traced, Tracer, api as mqtt_api};
-pub use limits::{QOS2_UNANSWERED_MAX, STORED_PACKET_BYTES_MAX};
-pub use links::{
-    AppendOrder, LINK_CLIENT_PREFIX, LinkStore, LinkView, RetainedPage, RetainedRecord,
+use self::{
+    hub::Hub,
+    operator::Parts,
+    session::{admin::SessionAdmin, timers},
 };
-pub use publish::{Location, MessageTicket, Publisher, Sender};
+pub use crate::operator::{Lens, MqttAdmin, Traced, Tracer, api as mqtt_api};
+pub use limits::QOS2_UNANSWERED_MAX;
+pub use links::{LINK_CLIENT_PREFIX, LinkStore, LinkView, RetainedPage, RetainedRecord};
+pub use publish::{AppendOrder, Location, MessageTicket, Publisher, Sender};
 pub use routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};
-pub use session::{Arrival, PublishTicket, Session, adopt::Queued, describe::ConnectionInfo};
+pub use session::{
+    Arrival, PublishTicket, Session,
+    adopt::Queued,
+    describe::ConnectionInfo,
+    events::{Connected, Delivery, OutboundPhase, Resume, SessionEvent},
+};
 pub use totals::MqttTotals;
 pub use types::{
-    ConnectError, ConnectRequest, Connected, Delivery, Disconnect, Follower, MqttStats,
-    OutboundPhase, Publish, PublishError, Rejection, Resume, SessionEvent, SubscribeFilter,
-    SubscriptionIds, Will,
+    ConnectError, ConnectRequest, Disconnect, Follower, MqttStats, SubscriptionIds, Will,
 };
 
 /// The MQTT side of one node. Cheap to clone.
@@ -112,7 +119,18 @@ impl Mqtt {
             core.log
                 .set_labels(Arc::new(labels::TopicLabels::new(core)));
             let hub = Hub::start(core, security.clone()).await?;
-            let admin = MqttAdmin::start(hub.clone(), security);
+            let admin = MqttAdmin::start(Parts {
+                core: core.clone(),
+                rules: hub.rules.clone(),
+                router: hub.router.clone(),
+                retained: hub.retained.clone(),
+                delayed: hub.publisher.delayed.clone(),
+                publisher: hub.publisher.clone(),
+                presence: hub.presence.clone(),
+                sessions: SessionAdmin::new(&hub),
+                security,
+                tracer: Arc::new(Tracer::new(core)),
+            });
             Ok(Self { hub, admin })
         })
     }
@@ -172,17 +190,29 @@ impl Mqtt {
 
     /// Where links keep their positions.
     pub fn link_store(&self) -> LinkStore {
-        LinkStore(self.hub.clone())
+        LinkStore {
+            core: self.hub.core.clone(),
+            sessions: self.hub.sessions.clone(),
+            checkpoints: self.hub.links.clone(),
+        }
     }
 
     /// What a link reads by `filters`, with the rights of `caller`.
     pub fn link_view(&self, caller: Caller, filters: Vec<Arc<str>>) -> LinkView {
-        LinkView::new(self.hub.clone(), caller, filters)
+        let hub = &self.hub;
+        LinkView::new(
+            hub.core.clone(),
+            hub.router.clone(),
+            hub.retained.clone(),
+            hub.rules.clone(),
+            caller,
+            filters,
+        )
     }
 
     /// The routes, for operators.
     pub fn routes(&self) -> Routes {
-        Routes::new(self.hub.clone())
+        self.hub.router.admin(self.hub.retained.clone())
     }
 
     /// The Receive Maximum to announce now: the configured one, but less during an upgrade.
@@ -199,6 +229,11 @@ impl Mqtt {
     /// How many clients have a session on this node now.
     pub fn connected_clients(&self) -> usize {
         self.hub.sessions.online.len()
+    }
+
+    /// The present totals. This visits every partition that the node leads.
+    pub fn totals(&self) -> MqttTotals {
+        MqttTotals::of(&self.hub.core, &self.hub.metrics)
     }
 
     /// Present numbers.

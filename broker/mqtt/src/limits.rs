@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-/// Bytes that the tail dispatcher of a partition reads at once.
-pub(crate) const FOLLOW_READ_BYTES: usize = 1 << 20;
+pub(crate) use mainstem_broker_mqtt_base::limits::{
+    APPLY_WAIT, FOLLOW_READ_BYTES, RETAINED_SCAN_STEP, RETRY_PAUSE,
+};
 
 /// Bytes that a session reads at once when it catches up; small, so that one slow session does not
 /// hold much.
@@ -35,51 +36,9 @@ pub(crate) const REPLAY_QUEUE_BYTES: usize = 1 << 20;
 /// Reads of the log that the replays of a node have in flight; more wait.
 pub(crate) const REPLAY_READS_AT_ONCE: usize = 8;
 
-/// Topics of the retained index that are examined in one step; between steps others run.
-pub(crate) const RETAINED_SCAN_STEP: usize = 4096;
-
-/// Bytes of retained messages that one step reads or writes; the last message may exceed it.
-pub(crate) const RETAINED_PAGE_BYTES: usize = 1 << 20;
-
-/// Bytes of retained entries that are appended as one batch. Reading one entry reads its whole batch.
-pub(crate) const RETAINED_BATCH_BYTES: usize = 8 << 10;
-
-/// Bytes of the retained index beyond which no topic is added: topic names, and about 20 for each.
-pub(crate) const RETAINED_INDEX_BYTES_MAX: usize = 1 << 30;
-
-/// With fewer free retained topics than this, a node catches up with the others before it admits a
-/// new one.
-pub(crate) const RETAINED_MARGIN: usize = 64;
-
-/// New retained topics after which a node catches up in any case, and stops tracking them.
-pub(crate) const RETAINED_UNAPPLIED_MAX: u64 = 16_384;
-
-/// Bytes of retained publishes whose entries are not stored yet; more wait.
-pub(crate) const RETAINED_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
-
-/// What each of those counts besides its topic and payload, which bounds their number.
-pub(crate) const RETAINED_IN_FLIGHT_OVERHEAD_BYTES: usize = 4096;
-
-/// Deleted retained messages that are remembered, so that a late, older publish cannot bring one
-/// back.
-pub(crate) const RETAINED_DELETIONS_MAX: usize = 65_536;
-
-/// Bytes of the topics of those.
-pub(crate) const RETAINED_DELETIONS_BYTES_MAX: usize = 16 << 20;
-
 /// Topics whose live messages a session notes while it gets retained ones. If half of them have replaced
 /// a retained message, further live messages wait in the log.
 pub(crate) const RETAINED_OVERTAKERS_MAX: usize = 16_384;
-
-/// How long a subscription waits for retained messages that are being loaded or derived.
-pub(crate) const RETAINED_WAIT_MAX: Duration = Duration::from_secs(30);
-
-/// How often expired retained messages are swept.
-pub(crate) const RETAINED_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-
-/// The largest packet whose record is sure to be replicated in one message between nodes: with the
-/// headers that we add, and behind the smaller records of a forwarded batch.
-pub const STORED_PACKET_BYTES_MAX: usize = 15_000_000;
 
 /// QoS 2 publishes of one connection that the caller may have unanswered. Half of the sequences that
 /// a partition remembers of a session, so that it knows every one whose intent is not marked as
@@ -143,21 +102,6 @@ pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Sessions whose release a node asks for at once; well below the calls of one RPC connection.
 pub(crate) const RELEASES_AT_ONCE: usize = 64;
-
-/// The pause between two attempts to publish a will, or to read after an error.
-pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
-
-/// The shortest time between two warnings of first levels that have no Kafka topic.
-pub(crate) const OVERFLOW_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
-
-/// First levels that are known to have been warned of; beyond it all are forgotten.
-pub(crate) const OVERFLOW_NOTICES_MAX: usize = 1024;
-
-/// Characters of a first level that a warning shows.
-pub(crate) const OVERFLOW_NOTICE_CHARS_MAX: usize = 128;
-
-/// How long a node waits until it has applied what others have written of sessions.
-pub(crate) const APPLY_WAIT: Duration = Duration::from_secs(5);
 
 /// How often a session is claimed before its client is told to come back.
 pub(crate) const CLAIM_ATTEMPTS_MAX: u32 = 10;

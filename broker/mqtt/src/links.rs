@@ -9,22 +9,24 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_broker_core::{
-    Caller, ErrorCode,
+    Caller, Core, ErrorCode,
     codec::{Reader, Writer},
     coordinator::{Batch, KeyValue, ReplayRecord, StateLog},
     core::leads_since,
 };
 use mainstem_broker_mapping::{Message, first_offset};
+use mainstem_broker_mqtt_base::is_readable;
 use mainstem_broker_security::MqttRights;
 use mainstem_env::BoxFuture;
-use mainstem_log::AppendChain;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{LeaderEpoch, Offset, PartitionId, TopicId};
 use parking_lot::Mutex;
 
 use crate::{
-    MessageTicket, Publish, PublishError, Publisher, Sender, hub::Hub, retained::RetainedEntry,
-    routes::Stamp,
+    retained::{Retained, RetainedEntry},
+    routes::Router,
+    rules::{Rules, withhold_retained},
+    session::Sessions,
 };
 
 /// What the client id of a link's inbound messages begins with. No client may have such an id.
@@ -41,11 +43,19 @@ pub(crate) struct LinkCheckpoints(Mutex<BTreeMap<String, Bytes>>);
 
 /// The checkpoints of links. The leader of a link's partition runs that link. Cheap to clone.
 #[derive(Clone)]
-pub struct LinkStore(pub(crate) Arc<Hub>);
+pub struct LinkStore {
+    pub(crate) core: Arc<Core>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) checkpoints: Arc<LinkCheckpoints>,
+}
 
 /// What some filters of a link may read.
 pub struct LinkView {
-    hub: Arc<Hub>,
+    core: Arc<Core>,
+    router: Arc<Router>,
+    retained: Arc<Retained>,
+    /// `None` without security.
+    rules: Option<Arc<Rules>>,
     filters: Vec<Arc<str>>,
     caller: Caller,
     /// Rights that allow something of each filter.
@@ -70,44 +80,6 @@ pub struct RetainedPage {
     pub next: Option<Arc<str>>,
 }
 
-/// Messages that are appended without waiting for each other, and of which none may overtake one that
-/// fails. After a failure, wait for all tickets and repeat the rest in a new one.
-#[derive(Debug, Default)]
-pub struct AppendOrder {
-    chain: AppendChain,
-    /// The version of the metadata that routed the first message.
-    routed_since: Option<u64>,
-}
-
-// === impl AppendOrder ===
-
-impl AppendOrder {
-    /// The chain of the next message, unless a leader may reject an earlier one for its route.
-    pub(crate) fn admit(&mut self, stamp: &Stamp) -> Result<AppendChain, PublishError> {
-        match self.routed_since {
-            None => self.routed_since = Some(stamp.routed.as_ref().map_or(0, |it| it.version)),
-            Some(since) if stamp.changed_at > since => {
-                let reason = "messages from before a change of the routes are in flight";
-                return Err(PublishError::Transient(reason.to_owned()));
-            }
-            Some(_) => {}
-        }
-        Ok(self.chain.clone())
-    }
-}
-
-impl Publisher {
-    /// As [`Publisher::append`], behind the earlier messages of `order`.
-    pub fn append_in<'a>(
-        &'a self,
-        order: &'a mut AppendOrder,
-        sender: Sender<'a>,
-        publish: Publish,
-    ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
-        self.append_for(None, None, Some(order), sender, publish)
-    }
-}
-
 // === impl LinkCheckpoints ===
 
 impl LinkCheckpoints {
@@ -130,30 +102,30 @@ impl LinkCheckpoints {
 impl LinkStore {
     /// The partition of a link's checkpoint.
     pub fn partition(&self, name: &str) -> PartitionId {
-        let store = &self.0.sessions.store;
+        let store = &self.sessions.store;
         store.partition_id(store.partition_of(name.as_bytes()))
     }
 
     /// The present leader epoch, if this node has led that partition without a break `since` then.
     pub fn term(&self, name: &str, since: Option<LeaderEpoch>) -> Option<LeaderEpoch> {
-        let image = self.0.core.image();
+        let image = self.core.image();
         let record = image.partition(self.partition(name))?;
         let since = since.unwrap_or_else(|| record.epoch());
-        leads_since(record, self.0.core.me(), since).then(|| record.epoch())
+        leads_since(record, self.core.me(), since).then(|| record.epoch())
     }
 
     /// The links that have a checkpoint.
     pub fn names(&self) -> Vec<String> {
-        self.0.links.0.lock().keys().cloned().collect()
+        self.checkpoints.0.lock().keys().cloned().collect()
     }
 
     /// The last checkpoint of a link whose partition this node leads.
     pub fn load<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<Bytes>, ErrorCode>> {
         Box::pin(async move {
             let id = self.partition(name);
-            let end = self.0.core.partition(id)?.ends().log_end;
-            self.0.sessions.owners.wait_applied(id.index, end).await?;
-            Ok(self.0.links.0.lock().get(name).cloned())
+            let end = self.core.partition(id)?.ends().log_end;
+            self.sessions.owners.wait_applied(id.index, end).await?;
+            Ok(self.checkpoints.0.lock().get(name).cloned())
         })
     }
 
@@ -168,7 +140,7 @@ impl LinkStore {
             key.text(name);
             let key = key.finish();
             let batch = Batch::Plain(vec![KeyValue { key, value }]);
-            let store = &self.0.sessions.store;
+            let store = &self.sessions.store;
             let enqueued = store.enqueue(self.partition(name).index, batch).await?;
             enqueued.await.map(drop)
         })
@@ -178,9 +150,19 @@ impl LinkStore {
 // === impl LinkView ===
 
 impl LinkView {
-    pub(crate) fn new(hub: Arc<Hub>, caller: Caller, filters: Vec<Arc<str>>) -> Self {
+    pub(crate) fn new(
+        core: Arc<Core>,
+        router: Arc<Router>,
+        retained: Arc<Retained>,
+        rules: Option<Arc<Rules>>,
+        caller: Caller,
+        filters: Vec<Arc<str>>,
+    ) -> Self {
         Self {
-            hub,
+            core,
+            router,
+            retained,
+            rules,
             filters,
             caller,
             rights: Mutex::default(),
@@ -195,7 +177,7 @@ impl LinkView {
     /// Where the filters begin to match in a partition of `topic`; `None` if they match nothing there.
     pub fn first_offset(&self, image: &Image, topic: &Topic, id: PartitionId) -> Option<Offset> {
         let filters = self.filters.iter();
-        let relevant = filters.filter(|filter| self.hub.is_relevant(image, filter, topic));
+        let relevant = filters.filter(|filter| self.router.is_relevant(image, filter, topic));
         relevant
             .map(|filter| first_offset(image, filter, topic, id))
             .min()
@@ -203,13 +185,13 @@ impl LinkView {
 
     /// Whether `mqtt.access` lets subscribers read a topic.
     pub fn is_readable(&self, topic: &Topic) -> bool {
-        self.hub.is_readable(topic)
+        is_readable(&self.core, topic)
     }
 
     /// Whether the metadata of version `known` has every change of the routes that precedes what was
     /// just read from a partition.
     pub fn knows_routes(&self, id: PartitionId, known: u64) -> BoxFuture<'_, bool> {
-        Box::pin(self.hub.router.knows_changes(id, known))
+        Box::pin(self.router.knows_changes(id, known))
     }
 
     /// Whether this node knows the retained messages among what `partitions` have committed. It waits
@@ -218,7 +200,7 @@ impl LinkView {
         Box::pin(async move {
             let filters: Vec<&str> = self.filters.iter().map(|filter| &**filter).collect();
             let partitions = partitions.into_iter().collect();
-            self.hub.retained.join(&filters, partitions).await
+            self.retained.join(&filters, partitions).await
         })
     }
 
@@ -226,14 +208,14 @@ impl LinkView {
     /// `None` if they cannot be read now.
     pub fn retained(&self, after: Option<Arc<str>>) -> BoxFuture<'_, Option<RetainedPage>> {
         Box::pin(async move {
-            let retained = &self.hub.retained;
+            let retained = &self.retained;
             let page = retained.page_of_any(&self.filters, after.as_deref(), RETAINED_PAGE);
             let mut page = page.await.ok()?;
-            let rules = self.hub.rules.as_ref();
+            let rules = self.rules.as_deref();
             if rules.is_some_and(|rules| !rules.knows_users()) {
                 return None;
             }
-            self.hub.withhold_retained(&mut page.entries);
+            withhold_retained(&self.core, rules, &mut page.entries);
             let own: &str = &self.caller.client_id;
             page.entries.retain(|entry| *entry.publisher != *own);
             let record = |entry: RetainedEntry| RetainedRecord {
@@ -253,7 +235,7 @@ impl LinkView {
     /// # Errors
     /// Why the link has to wait: the user may read nothing of a filter, or its roles are not known.
     pub fn may_read(&self, message: Option<(&Message, TopicId)>) -> Result<bool, String> {
-        let Some(rules) = &self.hub.rules else {
+        let Some(rules) = &self.rules else {
             return Ok(true);
         };
         if !rules.knows_users() {
@@ -273,6 +255,6 @@ impl LinkView {
             }
         };
         let rights = known.insert(rights);
-        Ok(message.is_none_or(|(message, id)| self.hub.may_read_with(rights, message, id)))
+        Ok(message.is_none_or(|(message, id)| rules.may_read_with(rights, message, id)))
     }
 }

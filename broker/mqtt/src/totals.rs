@@ -1,8 +1,8 @@
 //! The figures that `$SYS` reports beside [`MqttStats`](crate::MqttStats).
 
-use std::sync::atomic::Ordering;
+use mainstem_broker_core::Core;
 
-use crate::Mqtt;
+use crate::metrics::MqttMetrics;
 
 /// Totals of this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -18,14 +18,13 @@ pub struct MqttTotals {
     pub stored_bytes: u64,
 }
 
-impl Mqtt {
-    /// The present totals. It visits every partition that the node leads.
-    pub fn totals(&self) -> MqttTotals {
-        let (core, metrics) = (&self.hub.core, &self.hub.metrics);
-        let mut totals = MqttTotals {
+impl MqttTotals {
+    /// Computes the totals, and visits every partition that the node leads.
+    pub(crate) fn of(core: &Core, metrics: &MqttMetrics) -> Self {
+        let mut totals = Self {
             sessions_expired: metrics.sessions_expired.get(),
-            messages_dropped: metrics.messages_dropped.load(Ordering::Relaxed),
-            ..MqttTotals::default()
+            messages_dropped: metrics.drops.messages(),
+            ..Self::default()
         };
         let image = core.image();
         for partition in core.led_partitions() {

@@ -44,6 +44,38 @@ const ALIASES: &[(&str, &str)] = &[
         "mainstem_broker::mqtt::admin",
         "mainstem_broker_mqtt::operator",
     ),
+    (
+        "mainstem_broker::mqtt::delayed",
+        "mainstem_broker_mqtt_delayed",
+    ),
+    (
+        "mainstem_broker::mqtt::drops",
+        "mainstem_broker_mqtt_base::drops",
+    ),
+    (
+        "mainstem_broker::mqtt::retained",
+        "mainstem_broker_mqtt_retained",
+    ),
+    (
+        "mainstem_broker::mqtt::routes",
+        "mainstem_broker_mqtt_routes",
+    ),
+    (
+        "mainstem_broker_mqtt::delayed",
+        "mainstem_broker_mqtt_delayed",
+    ),
+    (
+        "mainstem_broker_mqtt::drops",
+        "mainstem_broker_mqtt_base::drops",
+    ),
+    (
+        "mainstem_broker_mqtt::retained",
+        "mainstem_broker_mqtt_retained",
+    ),
+    (
+        "mainstem_broker_mqtt::routes",
+        "mainstem_broker_mqtt_routes",
+    ),
     ("mainstem_broker::mqtt", "mainstem_broker_mqtt"),
     ("mainstem_broker::security", "mainstem_broker_security"),
     (

@@ -51,10 +51,10 @@ pub(crate) use broadcast::Broadcasts;
 pub(crate) use catch_up::OwnFilters;
 pub(crate) use history::{ReplayReader, ReplaySlot};
 pub(crate) use in_progress::{InProgress, OpenTransaction};
+pub(crate) use mainstem_broker_mqtt_base::{drops::Lost, partitions_of};
 pub(crate) use plan::Wakeup;
 pub(crate) use position::Position;
-pub(crate) use read::{Lost, ReadTurns, Reading};
-pub(crate) use refresh::partitions_of;
+pub(crate) use read::{ReadTurns, Reading};
 pub(crate) use scan::{Scan, Scanned, inspect, scan};
 
 /// Reads the log for subscribers, and holds what all deliveries of the node share. Cheap to clone.

@@ -8,7 +8,10 @@ use mainstem_record::{Offset, PartitionId};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::Deliverer;
-use crate::{drops::Dropped, limits::CATCH_UP_READ_BYTES};
+use crate::{
+    drops::{Dropped, Lost},
+    limits::CATCH_UP_READ_BYTES,
+};
 
 /// What a read of the log gave.
 pub(crate) enum Reading {
@@ -20,16 +23,6 @@ pub(crate) enum Reading {
     Gone,
     /// Not now.
     Retry,
-}
-
-/// Why records cannot be had any more.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lost {
-    /// They are below the log start, or above an end that a crash has moved back.
-    Retention,
-    /// They are damaged or missing on the disk. Those behind them are good: a session that waited
-    /// for the damage to go away would wait for ever.
-    Damage,
 }
 
 /// Bounds the reads that are in flight. Those from the object store have turns of their own, so that a

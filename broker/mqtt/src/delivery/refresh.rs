@@ -7,8 +7,9 @@ use mainstem_broker_core::Isolation;
 use mainstem_broker_mapping as mapping;
 use mainstem_config::MqttAccess;
 use mainstem_metadata::{Image, Topic};
-use mainstem_record::{PartitionId, PartitionIndex, TopicId};
+use mainstem_record::TopicId;
 
+use super::partitions_of;
 use crate::{hub::Hub, session::StartAt};
 
 /// What is seen of a topic.
@@ -21,15 +22,6 @@ struct TopicState {
     isolation: Isolation,
     /// The version at which the last route into it was added.
     last_route: Option<u64>,
-}
-
-/// The partitions of a topic.
-pub(crate) fn partitions_of(topic: &Topic) -> impl Iterator<Item = PartitionId> + use<> {
-    let id = topic.id;
-    (0..)
-        .map(PartitionIndex)
-        .take(topic.partitions.len())
-        .map(move |index| PartitionId { topic: id, index })
 }
 
 /// The topics whose [`TopicState`] may differ between two images.

@@ -249,7 +249,7 @@ fn scan_batch(
         }
         // A client may have published under `$presence` while presence was off.
         if !topic_of.write(&record, topic)
-            || (is_mqtt && crate::presence::is_reserved(scan.core, topic))
+            || (is_mqtt && mainstem_broker_mqtt_base::is_reserved_for_presence(scan.core, topic))
         {
             tally.skipped += 1;
             continue;

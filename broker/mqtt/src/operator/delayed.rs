@@ -105,12 +105,12 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<Page<Delayed>, Error>> {
         Box::pin(async move {
             filter.map_or(Ok(()), check_filter)?;
-            let (hub, range) = (&self.0.hub, paging.range()?);
+            let (parts, range) = (&self.0, paging.range()?);
             let mut after = range.after.as_deref().map(parse_id).transpose()?;
-            let is_complete = hub.publisher.delayed.catch_up().await;
+            let is_complete = parts.delayed.catch_up().await;
             let (mut collector, sight) = (Collector::new(range.limit), self.sight(caller));
             loop {
-                let found = hub.publisher.delayed.page(after, STEP);
+                let found = parts.delayed.page(after, STEP);
                 after = found.last().map(|(id, _)| *id);
                 let has_room = found.into_iter().all(|(id, envelope)| {
                     let name = &envelope.publish.topic;
@@ -124,7 +124,7 @@ impl MqttAdmin {
                 }
                 tokio::task::yield_now().await;
             }
-            let (node, error) = (hub.core.node_id().0, INCOMPLETE.to_owned());
+            let (node, error) = (parts.core.node_id().0, INCOMPLETE.to_owned());
             let answers = Answers {
                 answered: vec![(node, collector.finish())],
                 unreachable: Vec::from_iter((!is_complete).then_some(Unreachable { node, error })),
@@ -144,16 +144,16 @@ impl MqttAdmin {
         id: &'a str,
     ) -> BoxFuture<'a, Result<Cancelled, Error>> {
         Box::pin(async move {
-            let (hub, parsed) = (&self.0.hub, parse_id(id)?);
-            let is_complete = hub.publisher.delayed.catch_up().await;
-            let found = hub.publisher.delayed.get(parsed).map(|it| it.publish.topic);
+            let (parts, parsed) = (&self.0, parse_id(id)?);
+            let is_complete = parts.delayed.catch_up().await;
+            let found = parts.delayed.get(parsed).map(|it| it.publish.topic);
             let Some(name) = found.filter(|name| self.sight(caller).shows(name)) else {
                 return Err(match is_complete {
                     true => Error::NotFound("no delayed message with this id waits".to_owned()),
                     false => Error::Unavailable(INCOMPLETE.to_owned()),
                 });
             };
-            if let Some(rules) = &hub.rules
+            if let Some(rules) = &parts.rules
                 && !self.may_cancel(Some(&rules.compile(caller)), &name)
             {
                 rules.audit_denial(caller, "write", &name);
@@ -181,15 +181,15 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<Cancelled, Error>> {
         Box::pin(async move {
             check_filter(filter)?;
-            let (hub, env) = (&self.0.hub, &self.0.hub.core.env);
-            if !hub.publisher.delayed.catch_up().await {
+            let (parts, env) = (&self.0, &self.0.core.env);
+            if !parts.delayed.catch_up().await {
                 return Err(Error::Unavailable(INCOMPLETE.to_owned()));
             }
             self.audit(caller, "cancel-delayed", "mqtt", filter);
-            let rights = hub.rules.as_ref().map(|rules| rules.compile(caller));
+            let rights = parts.rules.as_ref().map(|rules| rules.compile(caller));
             let (mut done, mut after, until) = (Cancelled::default(), None, env.now() + CANCEL_FOR);
             while !done.more {
-                let mut found = hub.publisher.delayed.page(after, STEP);
+                let mut found = parts.delayed.page(after, STEP);
                 let Some((last, _)) = found.last() else { break };
                 after = Some(*last);
                 found.retain(|(_, envelope)| {
@@ -208,8 +208,8 @@ impl MqttAdmin {
     }
 
     fn may_cancel(&self, rights: Option<&MqttRights>, name: &str) -> bool {
-        let (hub, image) = (&self.0.hub, self.0.hub.core.image());
-        rights.is_none_or(|rights| rights.may_write(name, hub.router.planned_route(&image, name)))
+        let (parts, image) = (&self.0, self.0.core.image());
+        rights.is_none_or(|rights| rights.may_write(name, parts.router.planned_route(&image, name)))
     }
 
     /// Has the leaders cancel `ids`, and adds the outcome to `done`.
@@ -228,7 +228,7 @@ impl MqttAdmin {
         let rest = ids
             .len()
             .saturating_sub(done.cancelled + done.too_late - before);
-        let delayed = &self.0.hub.publisher.delayed;
+        let delayed = &self.0.delayed;
         if rest > 0 {
             let is_complete = delayed.catch_up().await;
             let waiting = ids.iter().filter(|id| delayed.get(**id).is_some()).count();
@@ -248,7 +248,7 @@ impl MqttAdmin {
     /// This node's part of a cancellation.
     pub(super) async fn cancel_here(&self, ids: &[String]) -> Result<Answer, Error> {
         let ids: Result<Vec<Id>, Error> = ids.iter().map(|id| parse_id(id)).collect();
-        let outcome = self.0.hub.publisher.delayed.cancel(&ids?).await;
+        let outcome = self.0.delayed.cancel(&ids?).await;
         let failed =
             |error| Error::Unavailable(format!("failed to store the cancellation: {error}"));
         let (cancelled, too_late) = outcome.map_err(failed)?;

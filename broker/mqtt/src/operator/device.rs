@@ -12,25 +12,20 @@ use super::{
     check_client_id,
     rpc::{Answer, Request},
 };
-use crate::{
-    delivery::waiting,
-    hub::Hub,
-    session::describe::{Scope, View},
-};
+use crate::session::{admin::SessionAdmin, describe::Scope};
 
 /// This node's part; `None` if it knows nothing of the client.
-pub(super) async fn here(hub: &Hub, client_id: &str) -> Option<Device> {
+pub(super) async fn here(sessions: &SessionAdmin, client_id: &str) -> Option<Device> {
     let mut device = Device::default();
-    if let Some(view) = View::of(hub, client_id, Scope::All) {
-        device.backlog = Some(waiting::backlog(hub, &view.entry).await);
+    if let Some(view) = sessions.view(client_id, Scope::All) {
+        device.backlog = Some(sessions.backlog(&view).await);
         (device.session, device.counters) = (Some(view.session()), view.counters());
         let caller = view.entry.state.lock().caller.clone();
         let rights = caller.login_rights.as_deref();
         device.login_rights = rights.filter(|it| it.has_any()).map(Into::into);
         device.by_service = caller.is_of_service();
     }
-    let node = hub.core.node_id().0;
-    device.last_disconnect = hub.sessions.devices.last_disconnect(client_id, node);
+    device.last_disconnect = sessions.last_disconnect(client_id);
     (device.session.is_some() || device.last_disconnect.is_some()).then_some(device)
 }
 
@@ -64,7 +59,7 @@ impl MqttAdmin {
             if let Some(session) = &mut device.session {
                 self.sight(caller).hide_will(session);
             }
-            if let (Some(rules), Some(backlog)) = (&self.0.hub.rules, &mut device.backlog) {
+            if let (Some(rules), Some(backlog)) = (&self.0.rules, &mut device.backlog) {
                 let (rights, oldest) = (rules.compile(caller), &mut backlog.oldest);
                 oldest.retain(|it| rights.may_read(&it.topic, Some(&it.kafka_topic)));
             }

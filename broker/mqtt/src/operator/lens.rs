@@ -5,16 +5,17 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_broker_mapping::{self as mapping, Source, TopicOf, View, topic};
+use mainstem_broker_mqtt_base::{is_readable, is_reserved_for_presence};
 use mainstem_broker_security::MqttRights;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{PartitionId, RecordView};
 
-use super::{MqttAdmin, check_filter};
-use crate::{hub::Hub, mqtt_api::MqttView};
+use super::{MqttAdmin, Parts, check_filter};
+use crate::mqtt_api::MqttView;
 
 /// The routes and a caller's rights at one moment.
 pub struct Lens {
-    hub: Arc<Hub>,
+    parts: Arc<Parts>,
     image: Arc<Image>,
     /// `None` without security.
     rights: Option<MqttRights>,
@@ -23,11 +24,11 @@ pub struct Lens {
 impl MqttAdmin {
     /// The records as a subscriber with the present rights of `caller` would see them.
     pub fn lens(&self, caller: &Caller) -> Lens {
-        let hub = self.0.hub.clone();
+        let parts = self.0.clone();
         Lens {
-            image: hub.core.image(),
-            rights: hub.rules.as_ref().map(|rules| rules.compile(caller)),
-            hub,
+            image: parts.core.image(),
+            rights: parts.rules.as_ref().map(|rules| rules.compile(caller)),
+            parts,
         }
     }
 }
@@ -43,26 +44,29 @@ impl Lens {
         }
         let rights = self.rights.as_ref();
         let allowed = rights.map_or_else(|| vec![filter.to_owned()], |it| it.narrow(filter));
-        if let Some(rules) = self.hub.rules.as_ref().filter(|_| allowed.is_empty()) {
+        if let Some(rules) = self.parts.rules.as_ref().filter(|_| allowed.is_empty()) {
             rules.audit_denial(caller, "read", filter);
             let principal = &caller.principal;
             let text = format!("{principal} is not allowed to subscribe to this filter");
             return Err(Error::Denied(text));
         }
-        let (hub, image) = (&self.hub, &self.image);
+        let (parts, image) = (&self.parts, &self.image);
         let topics = image
             .topics
             .values()
             .filter_map(|id| image.topic_by_id(*id));
         let topics = topics.filter(|topic| {
-            allowed.iter().any(|it| hub.is_relevant(image, it, topic)) && self.shows(topic)
+            allowed
+                .iter()
+                .any(|it| parts.router.is_relevant(image, it, topic))
+                && self.shows(topic)
         });
         Ok(topics.cloned().collect())
     }
 
     /// Whether subscribers get records of a topic.
     pub fn shows(&self, topic: &Topic) -> bool {
-        self.hub.is_readable(topic)
+        is_readable(&self.parts.core, topic)
     }
 
     /// Writes the MQTT topic of a record to `name`; `false` if no subscriber gets it.
@@ -81,7 +85,7 @@ impl Lens {
             is_mqtt,
         };
         topic_of.write(record, name)
-            && !(is_mqtt && crate::presence::is_reserved(&self.hub.core, name))
+            && !(is_mqtt && is_reserved_for_presence(&self.parts.core, name))
             && !(self.rights.is_some() && mapping::is_misrouted(&self.image, name, &topic.name))
     }
 

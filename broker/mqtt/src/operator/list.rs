@@ -9,26 +9,23 @@ use super::{
     api::{Selection, Session, Subscription},
     keys::{split_subscription_key, subscription_key},
 };
-use crate::{
-    hub::Hub,
-    session::describe::{self, Scope, View},
-};
+use crate::session::{admin::SessionAdmin, describe::Scope};
 
 /// The subscriptions that are read under a lock at once. Other tasks run in between.
 const STEP: usize = 256;
 
 /// The client ids of this node's sessions, in order.
 struct ClientIds<'a> {
-    hub: &'a Hub,
+    sessions: &'a SessionAdmin,
     scope: Scope,
     from: Bound<Arc<str>>,
     read: vec::IntoIter<Arc<str>>,
 }
 
 impl<'a> ClientIds<'a> {
-    fn new(hub: &'a Hub, from: Bound<&str>, scope: Scope) -> Self {
+    fn new(sessions: &'a SessionAdmin, from: Bound<&str>, scope: Scope) -> Self {
         Self {
-            hub,
+            sessions,
             scope,
             from: from.map(Arc::from),
             read: Vec::new().into_iter(),
@@ -39,7 +36,7 @@ impl<'a> ClientIds<'a> {
         if self.read.len() == 0 {
             tokio::task::yield_now().await;
             let from = self.from.as_ref().map(|from| &**from);
-            let read = describe::client_ids(self.hub, from, self.scope);
+            let read = self.sessions.client_ids(from, self.scope);
             self.from = Bound::Excluded(read.last()?.clone());
             self.read = read.into_iter();
         }
@@ -49,7 +46,7 @@ impl<'a> ClientIds<'a> {
 
 /// What `item` makes of the selected sessions within `scope`.
 pub(super) async fn sessions<T: Item>(
-    hub: &Hub,
+    sessions: &SessionAdmin,
     (of, scope): (&Selection, Scope),
     range: &Range,
     item: impl Fn(Session) -> Option<T>,
@@ -57,13 +54,13 @@ pub(super) async fn sessions<T: Item>(
     let after = range.after.as_deref().filter(|after| **after >= *of.prefix);
     let from = after.map_or(Bound::Included(of.prefix.as_str()), Bound::Excluded);
     let (mut ids, mut collector) = (
-        ClientIds::new(hub, from, scope),
+        ClientIds::new(sessions, from, scope),
         Collector::new(range.limit),
     );
     while let Some(id) = ids.next().await {
         let mut decoded = 0;
         let select = || {
-            let session = View::of(hub, &id, scope)?.session();
+            let session = sessions.view(&id, scope)?.session();
             if !session.online {
                 decoded = session.subscriptions;
             }
@@ -80,7 +77,7 @@ pub(super) async fn sessions<T: Item>(
 
 /// The subscriptions of one client or of all, that match `topic` if there is one.
 pub(super) async fn subscriptions(
-    hub: &Hub,
+    sessions: &SessionAdmin,
     client_id: Option<&str>,
     topic: Option<&str>,
     range: &Range,
@@ -88,13 +85,13 @@ pub(super) async fn subscriptions(
     let (last_id, last_filter) = split_subscription_key(range.after.as_deref().unwrap_or(""));
     let from = Bound::Included(last_id.max(client_id.unwrap_or("")));
     let (mut ids, mut collector) = (
-        ClientIds::new(hub, from, Scope::All),
+        ClientIds::new(sessions, from, Scope::All),
         Collector::new(range.limit),
     );
     while let Some(id) = ids.next().await {
         let after = if *id == *last_id { last_filter } else { "" };
         if client_id.is_some_and(|wanted| *wanted != *id)
-            || !subscriptions_of(hub, (&id, after), topic, &mut collector).await
+            || !subscriptions_of(sessions, (&id, after), topic, &mut collector).await
         {
             break;
         }
@@ -104,12 +101,12 @@ pub(super) async fn subscriptions(
 
 /// Examines a session's subscriptions after the filter `after`. `false`: the page has ended.
 async fn subscriptions_of(
-    hub: &Hub,
+    sessions: &SessionAdmin,
     (id, after): (&str, &str),
     topic: Option<&str>,
     collector: &mut Collector<Subscription>,
 ) -> bool {
-    let (view, mut after) = (View::of(hub, id, Scope::All), after.to_owned());
+    let (view, mut after) = (sessions.view(id, Scope::All), after.to_owned());
     loop {
         let read = view.as_ref().map(|view| view.subscriptions(&after, STEP));
         let read = read.unwrap_or_default();

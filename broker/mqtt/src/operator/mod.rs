@@ -25,7 +25,7 @@ mod users;
 use std::sync::Arc;
 
 use mainstem_broker_core::{
-    Caller,
+    Caller, Core,
     query::{
         common::{Error, Page, Paging},
         fanout,
@@ -46,8 +46,13 @@ pub use self::{
     tracer::{Traced, Tracer},
 };
 use crate::{
-    hub::Hub,
-    session::describe::{self, Scope, View},
+    delayed::Delayed,
+    presence::Reporter,
+    publish::Publisher,
+    retained::{Retained, RetainedEntry},
+    routes::Router,
+    rules::Rules,
+    session::{admin::SessionAdmin, describe::Scope},
 };
 
 /// The longest client identifier or string property: MQTT's strings carry a 16-bit length.
@@ -58,12 +63,21 @@ const SIFTED_MIN: usize = 1_000;
 
 /// The operator's side of MQTT. Cheap to clone.
 #[derive(Clone)]
-pub struct MqttAdmin(Arc<Shared>);
+pub struct MqttAdmin(Arc<Parts>);
 
-struct Shared {
-    hub: Arc<Hub>,
-    security: Option<Security>,
-    tracer: Arc<Tracer>,
+/// The parts of the engine that operators see and change.
+pub(crate) struct Parts {
+    pub(crate) core: Arc<Core>,
+    /// `None` without security.
+    pub(crate) rules: Option<Arc<Rules>>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) retained: Arc<Retained>,
+    pub(crate) delayed: Arc<Delayed>,
+    pub(crate) publisher: Arc<Publisher>,
+    pub(crate) presence: Arc<Reporter>,
+    pub(crate) sessions: SessionAdmin,
+    pub(crate) security: Option<Security>,
+    pub(crate) tracer: Arc<Tracer>,
 }
 
 fn check_client_id(client_id: &str) -> Result<(), Error> {
@@ -93,17 +107,23 @@ fn check_filter(filter: &str) -> Result<(), Error> {
     }
 }
 
+// === impl Parts ===
+
+impl Parts {
+    /// See [`Rules::is_withheld`]. Without security no message is.
+    fn is_withheld(&self, entry: &RetainedEntry) -> bool {
+        self.rules
+            .as_ref()
+            .is_some_and(|rules| rules.is_withheld(entry))
+    }
+}
+
 // === impl MqttAdmin ===
 
 impl MqttAdmin {
     /// Answers other nodes from now on.
-    pub(super) fn start(hub: Arc<Hub>, security: Option<Security>) -> Self {
-        let tracer = Arc::new(Tracer::new(&hub.core));
-        let admin = Self(Arc::new(Shared {
-            hub,
-            security,
-            tracer,
-        }));
+    pub(super) fn start(parts: Parts) -> Self {
+        let admin = Self(Arc::new(parts));
         fanout::serve(&admin.0);
         admin
     }
@@ -281,7 +301,12 @@ impl MqttAdmin {
 
     /// This node's part of a request.
     async fn answer(&self, request: Request) -> Result<Answer, Error> {
-        let Shared { hub, tracer, .. } = &*self.0;
+        let Parts {
+            core,
+            sessions,
+            tracer,
+            ..
+        } = &*self.0;
         let done = |is_found| match is_found {
             true => Answer::Done,
             false => Answer::Absent,
@@ -289,10 +314,12 @@ impl MqttAdmin {
         Ok(match request {
             Request::Clients(of, range) => {
                 let of = (&of, Scope::Unparked);
-                Answer::Clients(list::sessions(hub, of, &range, |session| session.client).await)
+                Answer::Clients(
+                    list::sessions(sessions, of, &range, |session| session.client).await,
+                )
             }
             Request::Sessions(of, range) => {
-                Answer::Sessions(list::sessions(hub, (&of, Scope::All), &range, Some).await)
+                Answer::Sessions(list::sessions(sessions, (&of, Scope::All), &range, Some).await)
             }
             Request::Subscriptions {
                 client_id,
@@ -300,17 +327,18 @@ impl MqttAdmin {
                 range,
             } => {
                 let (client_id, topic) = (client_id.as_deref(), topic.as_deref());
-                Answer::Subscriptions(list::subscriptions(hub, client_id, topic, &range).await)
+                Answer::Subscriptions(list::subscriptions(sessions, client_id, topic, &range).await)
             }
-            Request::Session(client_id) => View::of(hub, &client_id, Scope::All)
+            Request::Session(client_id) => sessions
+                .view(&client_id, Scope::All)
                 .map_or(Answer::Absent, |view| {
                     Answer::Session(Box::new(view.session()))
                 }),
-            Request::Device(client_id) => Box::pin(device::here(hub, &client_id))
+            Request::Device(client_id) => Box::pin(device::here(sessions, &client_id))
                 .await
                 .map_or(Answer::Absent, |device| Answer::Device(Box::new(device))),
-            Request::Kick(client_id) => done(describe::kick(hub, &client_id).await),
-            Request::Delete(client_id) => match describe::delete(hub, &client_id).await {
+            Request::Kick(client_id) => done(sessions.kick(&client_id).await),
+            Request::Delete(client_id) => match sessions.delete(&client_id).await {
                 Ok(is_found) => done(is_found),
                 Err(error) => {
                     let text = format!("failed to store the deletion: {error}");
@@ -318,8 +346,8 @@ impl MqttAdmin {
                 }
             },
             Request::Trace(trace, cursor) => {
-                tracer.start(&hub.core, &trace)?;
-                let from = cursor.get(&hub.core.node_id().0).copied();
+                tracer.start(core, &trace)?;
+                let from = cursor.get(&core.node_id().0).copied();
                 tracer
                     .read(&trace.id, from)
                     .map_or(Answer::Absent, Answer::Events)

@@ -27,7 +27,7 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<Presence, Error>> {
         Box::pin(async move {
             check_client_id(client_id)?;
-            if self.0.hub.core.image().presence_topic().is_none() {
+            if self.0.core.image().presence_topic().is_none() {
                 let text = "presence is off; set mqtt.presence.enable";
                 return Err(Error::NotFound(text.to_owned()));
             }
@@ -40,7 +40,7 @@ impl MqttAdmin {
                 return Ok(record);
             }
             let awaited = Box::pin(self.await_presence(caller, client_id, &name));
-            let awaited = self.0.hub.core.env.timeout(APPLY_WAIT, awaited).await;
+            let awaited = self.0.core.env.timeout(APPLY_WAIT, awaited).await;
             awaited.unwrap_or_else(|_| Err(Error::Unavailable(BEHIND.to_owned())))
         })
     }
@@ -52,15 +52,16 @@ impl MqttAdmin {
         client_id: &str,
         name: &str,
     ) -> Result<Presence, Error> {
-        let (hub, mut pause) = (&self.0.hub, PAUSE_MIN);
-        let end = hub.presence.events_end(client_id).await;
+        let (parts, mut pause) = (&self.0, PAUSE_MIN);
+        let end = parts.presence.events_end(client_id).await;
         let end = end.ok_or_else(|| Error::Unavailable(BEHIND.to_owned()))?;
         loop {
-            let is_complete = hub.presence.has_copied(end) && hub.join_retained(&[name]).await;
+            let is_complete =
+                parts.presence.has_copied(end) && parts.sessions.join_retained(name).await;
             match self.retained_presence(caller, name).await? {
                 Some(record) => return Ok(record),
                 None if is_complete => return Err(Error::NotFound(MISSING.to_owned())),
-                None => hub.core.env.sleep(pause).await,
+                None => parts.core.env.sleep(pause).await,
             }
             pause = (pause * 2).min(PAUSE_MAX);
         }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_broker_mapping::{MessageProperties, QoS, USER_PROPERTIES_MAX, topic};
+use mainstem_broker_mqtt_base::is_reserved_for_presence;
 use mainstem_env::BoxFuture;
 
 use super::{
@@ -108,7 +109,7 @@ impl MqttAdmin {
         caller: &Caller,
         publish: Publish,
     ) -> Result<Published, Error> {
-        let core = &self.0.hub.core;
+        let core = &self.0.core;
         let bytes_max = core.config.mqtt.packet_bytes_max;
         let bytes_max = bytes_max.min(STORED_PACKET_BYTES_MAX);
         if packet_bytes(&publish) > bytes_max {
@@ -126,8 +127,11 @@ impl MqttAdmin {
     }
 
     async fn append(&self, caller: &Caller, publish: &Publish) -> Result<(), Error> {
-        let (hub, env) = (&self.0.hub, &self.0.hub.core.env);
-        let user = hub.rules.as_ref().map(|rules| rules.user_of(caller, None));
+        let (parts, env) = (&self.0, &self.0.core.env);
+        let user = parts
+            .rules
+            .as_ref()
+            .map(|rules| rules.user_of(caller, None));
         let user = user.transpose();
         let user = user.map_err(|error| Error::Denied(error.to_string()))?;
         let sender = Sender {
@@ -137,10 +141,12 @@ impl MqttAdmin {
             must_keep_retain: true,
         };
         // Subscribers that a change of the ACLs has just admitted get the message.
-        hub.until_granted().await;
+        if let Some(rules) = &parts.rules {
+            rules.until_granted().await;
+        }
         let retry_until = env.now() + PUBLISH_WAIT / 2;
         let enqueued = loop {
-            match hub.publisher.append(sender, publish.clone()).await {
+            match parts.publisher.append(sender, publish.clone()).await {
                 Ok(enqueued) => break enqueued,
                 Err(PublishError::Rejected(why)) => return Err(self.rejected(caller, publish, why)),
                 Err(_) if env.now() < retry_until => env.sleep(RETRY_PAUSE).await,
@@ -159,18 +165,18 @@ impl MqttAdmin {
 
     fn rejected(&self, caller: &Caller, publish: &Publish, why: Rejection) -> Error {
         let mut text = PublishError::Rejected(why).to_string();
-        if let Some(cause) = self.0.hub.publisher.delayed.explain(&publish.topic, why) {
+        if let Some(cause) = self.0.delayed.explain(&publish.topic, why) {
             text = format!("{text}: {cause}");
         }
         match why {
             Rejection::NotAuthorized
                 if topic::is_reserved(&publish.topic)
-                    || crate::presence::is_reserved(&self.0.hub.core, &publish.topic) =>
+                    || is_reserved_for_presence(&self.0.core, &publish.topic) =>
             {
                 Error::Denied(format!("{text}: the topic is reserved for the broker"))
             }
             Rejection::NotAuthorized => {
-                if let Some(rules) = &self.0.hub.rules {
+                if let Some(rules) = &self.0.rules {
                     rules.audit_denial(caller, "write", &publish.topic);
                 }
                 Error::Denied(text)

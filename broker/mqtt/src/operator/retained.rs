@@ -15,11 +15,11 @@ use mainstem_broker_mapping::{MessageProperties, QoS};
 use mainstem_env::BoxFuture;
 
 use super::{
-    MqttAdmin,
+    MqttAdmin, Parts,
     api::{Message, Properties, Published, Retained},
     check_filter, check_topic,
 };
-use crate::{Publish, PublishError, hub::Hub, limits::RETAINED_SCAN_STEP, retained::RetainedEntry};
+use crate::{Publish, PublishError, limits::RETAINED_SCAN_STEP, retained::RetainedEntry};
 
 const INCOMPLETE: &str = "some retained messages are not loaded";
 
@@ -28,20 +28,20 @@ pub(super) fn unreadable(error: PublishError) -> Error {
 }
 
 /// Names this node unless it has loaded all retained messages.
-pub(super) fn incomplete(hub: &Hub, is_complete: bool) -> Vec<Unreachable> {
-    let (node, error) = (hub.core.node_id().0, INCOMPLETE.to_owned());
+pub(super) fn incomplete(parts: &Parts, is_complete: bool) -> Vec<Unreachable> {
+    let (node, error) = (parts.core.node_id().0, INCOMPLETE.to_owned());
     Vec::from_iter((!is_complete).then_some(Unreachable { node, error }))
 }
 
 impl Retained {
-    pub(super) fn of(hub: &Hub, entry: &RetainedEntry) -> Self {
+    pub(super) fn of(parts: &Parts, entry: &RetainedEntry) -> Self {
         Self {
             topic: entry.topic.to_string(),
             qos: entry.message.qos as u8,
             payload_bytes: entry.message.payload.len(),
             published_at_ms: entry.timestamp.0,
             expires_at_ms: entry.message.deadline_ms,
-            withheld: hub.is_withheld(entry),
+            withheld: parts.is_withheld(entry),
         }
     }
 }
@@ -59,14 +59,16 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<Page<Retained>, Error>> {
         Box::pin(async move {
             check_filter(filter)?;
-            let (hub, range) = (&self.0.hub, paging.range()?);
+            let (parts, range) = (&self.0, paging.range()?);
             let is_complete = self.load_retained(filter).await;
             let (mut collector, sight) = (Collector::new(range.limit), self.sight(caller));
             let mut after: Option<Arc<str>> = range.after.map(Arc::from);
             let mut examined = 0;
             loop {
                 // One more than fits tells the collector that another page follows.
-                let found = hub.retained.page(filter, after.as_deref(), range.limit + 1);
+                let found = parts
+                    .retained
+                    .page(filter, after.as_deref(), range.limit + 1);
                 let found = found.await.map_err(unreadable)?;
                 // A step that ends with a full selection has examined less than it may.
                 examined += match found.entries.len() > range.limit {
@@ -75,7 +77,7 @@ impl MqttAdmin {
                 };
                 let mut entries = found.entries.iter();
                 let has_room = entries.all(|it| {
-                    let item = || sight.shows(&it.topic).then(|| Retained::of(hub, it));
+                    let item = || sight.shows(&it.topic).then(|| Retained::of(parts, it));
                     collector.examine(&it.topic, item)
                 });
                 let Some(next) = found.next.filter(|_| has_room) else {
@@ -89,8 +91,8 @@ impl MqttAdmin {
                 tokio::task::yield_now().await;
             }
             let answers = Answers {
-                answered: vec![(hub.core.node_id().0, collector.finish())],
-                unreachable: incomplete(hub, is_complete),
+                answered: vec![(parts.core.node_id().0, collector.finish())],
+                unreachable: incomplete(parts, is_complete),
             };
             Ok(page::merge(answers, range.limit))
         })
@@ -107,9 +109,9 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<Message, Error>> {
         Box::pin(async move {
             check_topic(name)?;
-            let hub = &self.0.hub;
+            let parts = &self.0;
             let denied = || {
-                if let Some(rules) = &hub.rules {
+                if let Some(rules) = &parts.rules {
                     rules.audit_denial(caller, "read", name);
                 }
                 Error::Denied(format!(
@@ -123,8 +125,8 @@ impl MqttAdmin {
             }
             let entry = self.retained_entry(name).await?;
             let message = &entry.message;
-            if let Some(rules) = &hub.rules
-                && !rules.may_read_stored(hub, caller, message, entry.partition.topic)
+            if let Some(rules) = &parts.rules
+                && !rules.may_read_stored(caller, message, entry.partition.topic)
             {
                 return Err(denied());
             }
@@ -134,7 +136,7 @@ impl MqttAdmin {
                 qos: message.qos as u8,
                 retain: true,
                 properties: Properties {
-                    expiry_seconds: message.expiry_remaining_s(hub.core.env.wall_ms()),
+                    expiry_seconds: message.expiry_remaining_s(parts.core.env.wall_ms()),
                     ..message.properties.clone().into()
                 },
             })
@@ -172,8 +174,8 @@ impl MqttAdmin {
     }
 
     async fn retained_entry(&self, name: &str) -> Result<RetainedEntry, Error> {
-        let (hub, is_complete) = (&self.0.hub, self.load_retained(name).await);
-        let page = hub.retained.page(name, None, 1).await;
+        let (parts, is_complete) = (&self.0, self.load_retained(name).await);
+        let page = parts.retained.page(name, None, 1).await;
         let entry = page.map_err(unreadable)?.entries.pop();
         entry.ok_or_else(|| match is_complete {
             true => Error::NotFound("this topic has no retained message".to_owned()),
@@ -183,9 +185,9 @@ impl MqttAdmin {
 
     /// Waits, as a new subscription does, for what was acknowledged before; whether all has come.
     pub(super) async fn load_retained(&self, filter: &str) -> bool {
-        let hub = &self.0.hub;
-        let retained = &hub.retained;
-        hub.join_retained(&[filter]).await;
+        let parts = &self.0;
+        let retained = &parts.retained;
+        parts.sessions.join_retained(filter).await;
         retained.catch_up(&[filter]).await;
         !retained.is_any_silent()
     }

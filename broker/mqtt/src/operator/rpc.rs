@@ -15,13 +15,13 @@ use mainstem_peers::Service;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    MqttAdmin, Shared,
+    MqttAdmin, Parts,
     api::{Client, Device, Selection, Session, Subscription},
     tracer::{Cursor, Definition, Recorded},
 };
 
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) enum Request {
+pub(crate) enum Request {
     Clients(Selection, Range),
     Sessions(Selection, Range),
     Subscriptions {
@@ -41,7 +41,7 @@ pub(super) enum Request {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum Answer {
+pub(crate) enum Answer {
     Clients(Scan<Client>),
     Sessions(Scan<Session>),
     Subscriptions(Scan<Subscription>),
@@ -55,13 +55,13 @@ pub(super) enum Answer {
     Absent,
 }
 
-impl Responder for Shared {
+impl Responder for Parts {
     const SERVICE: Service = Service::MQTT_ADMIN;
     type Request = Request;
     type Answer = Answer;
 
     fn core(&self) -> &Arc<Core> {
-        &self.hub.core
+        &self.core
     }
 
     fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Result<Answer, Error>> {

@@ -8,17 +8,16 @@ use mainstem_broker_security::MqttRights;
 use mainstem_metadata::Image;
 
 use super::{
-    MqttAdmin,
+    MqttAdmin, Parts,
     api::{Event, Session},
 };
-use crate::hub::Hub;
 
 /// What a trace shows in place of a field.
 const HIDDEN: &str = "(hidden)";
 
 /// A caller's rights and the routes at one moment.
 pub(super) struct Sight<'a> {
-    hub: &'a Hub,
+    parts: &'a Parts,
     image: Arc<Image>,
     /// `None` if nothing is hidden.
     rights: Option<MqttRights>,
@@ -26,11 +25,11 @@ pub(super) struct Sight<'a> {
 
 impl MqttAdmin {
     pub(super) fn sight(&self, caller: &Caller) -> Sight<'_> {
-        let hub = &*self.0.hub;
-        let rights = hub.rules.as_ref().map(|rules| rules.compile(caller));
+        let parts = &*self.0;
+        let rights = parts.rules.as_ref().map(|rules| rules.compile(caller));
         Sight {
-            hub,
-            image: hub.core.image(),
+            parts,
+            image: parts.core.image(),
             rights: rights.filter(|rights| !rights.is_super_user()),
         }
     }
@@ -44,7 +43,7 @@ impl Sight<'_> {
     /// Whether the caller may describe a topic.
     pub(super) fn shows(&self, name: &str) -> bool {
         self.rights.as_ref().is_none_or(|rights| {
-            rights.may_describe(name, self.hub.router.read_from(&self.image, name))
+            rights.may_describe(name, self.parts.router.read_from(&self.image, name))
         })
     }
 

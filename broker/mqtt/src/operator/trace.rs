@@ -12,6 +12,7 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_mapping::{presence, topic};
+use mainstem_broker_mqtt_base::is_readable;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::PRESENCE_TOPIC;
 
@@ -42,7 +43,7 @@ impl MqttAdmin {
                 let text = format!("a trace lasts from 1 to {TRACE_SECONDS_MAX} seconds");
                 return Err(Error::Invalid(text));
             }
-            let core = &self.0.hub.core;
+            let core = &self.0.core;
             let trace = Definition {
                 id: format!("{:032x}", u128::from_be_bytes(core.env.random_uuid())),
                 client_id: client_id.to_owned(),
@@ -112,9 +113,9 @@ impl MqttAdmin {
     }
 
     fn withhold_content(&self, caller: &Caller, events: &mut [Event]) {
-        let hub = &self.0.hub;
-        let Some(rules) = &hub.rules else { return };
-        let (rights, image) = (rules.compile(caller), hub.core.image());
+        let parts = &self.0;
+        let Some(rules) = &parts.rules else { return };
+        let (rights, image) = (rules.compile(caller), parts.core.image());
         for message in events.iter_mut().filter_map(|event| event.message.as_mut()) {
             let name = message.topic.as_str();
             let is_allowed = topic::is_legal_name(name) && {
@@ -122,10 +123,11 @@ impl MqttAdmin {
                     image.presence_topic().is_some() && topic::matches(presence::ALIASES, name);
                 let stored_in = match is_alias {
                     true => Some(PRESENCE_TOPIC),
-                    false => hub.router.read_from(&image, name),
+                    false => parts.router.read_from(&image, name),
                 };
                 let store = stored_in.and_then(|stored_in| image.topic(stored_in));
-                rights.may_read(name, stored_in) && store.is_none_or(|store| hub.is_readable(store))
+                rights.may_read(name, stored_in)
+                    && store.is_none_or(|store| is_readable(&parts.core, store))
             };
             if !is_allowed {
                 message.payload = None;

@@ -52,7 +52,7 @@ pub struct Traced {
 
 /// What a node needs to record a trace.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(super) struct Definition {
+pub(crate) struct Definition {
     pub(super) id: String,
     pub(super) client_id: String,
     /// For how much longer.
@@ -64,11 +64,11 @@ pub(super) type Cursor = BTreeMap<i32, Position>;
 
 /// The number of the next event, in the ring with this identity: a node may have restarted.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(super) struct Position(u64, u64);
+pub(crate) struct Position(u64, u64);
 
 /// What one node has recorded since a position.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Recorded {
+pub(crate) struct Recorded {
     pub(super) events: Vec<Event>,
     pub(super) dropped: u64,
     pub(super) next: Position,
@@ -158,7 +158,7 @@ impl Traced {
 // === impl Tracer ===
 
 impl Tracer {
-    pub(super) fn new(core: &Core) -> Self {
+    pub(crate) fn new(core: &Core) -> Self {
         Self {
             env: core.env.clone(),
             node: core.node_id().0,

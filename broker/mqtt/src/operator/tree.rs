@@ -40,14 +40,15 @@ impl MqttAdmin {
             parent
                 .filter(|it| !it.is_empty())
                 .map_or(Ok(()), check_topic)?;
-            let (hub, range) = (&self.0.hub, paging.range()?);
+            let (parts, range) = (&self.0, paging.range()?);
             let is_complete = self.load_retained(&format!("{prefix}#")).await;
             let (mut page, mut bytes) = (Page::of(Vec::new(), None), 0);
-            page.unreachable = incomplete(hub, is_complete);
+            page.unreachable = incomplete(parts, is_complete);
             let (mut after, sight) = (range.after, self.sight(caller));
             for seeks in 0.. {
                 let (topic, stopped_at) =
-                    hub.retained
+                    parts
+                        .retained
                         .first_under(&prefix, after.as_deref(), |it| sight.shows(it));
                 if topic.is_none() && stopped_at.is_none() {
                     break;
@@ -81,7 +82,7 @@ impl MqttAdmin {
         parent_bytes: usize,
         after: Option<&str>,
     ) -> Result<(Option<Branch>, String), Error> {
-        let retained = &self.0.hub.retained;
+        let retained = &self.0.retained;
         let level = topic[parent_bytes..].split('/').next().unwrap_or_default();
         let name = &topic[..parent_bytes + level.len()];
         let below = format!("{name}/");
@@ -90,7 +91,7 @@ impl MqttAdmin {
         let branch = |has_children| Branch {
             topic: name.to_owned(),
             has_children,
-            retained: own.entries.first().map(|it| Retained::of(&self.0.hub, it)),
+            retained: own.entries.first().map(|it| Retained::of(&self.0, it)),
         };
         if name.len() == topic.len() {
             // Siblings such as `a-b` sort between `a` and `a/b`.

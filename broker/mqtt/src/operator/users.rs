@@ -64,7 +64,7 @@ impl MqttAdmin {
                 users.remove(caller, name).await?;
                 let counting =
                     async { self.visit_retained(name, id?, how, &mut topics).await.ok() };
-                let env = &self.0.hub.core.env;
+                let env = &self.0.core.env;
                 let counted = env.timeout(COUNT_WAIT, Box::pin(counting)).await;
                 counted.ok().flatten().is_some()
             };
@@ -93,15 +93,15 @@ impl MqttAdmin {
             principal: Principal::user(name),
             id: Some(id),
         };
-        let (hub, mut has_found) = (&self.0.hub, false);
+        let (parts, mut has_found) = (&self.0, false);
         let mut after: Option<Arc<str>> = None;
         loop {
-            let step = hub.retained.published_by(&user, after.as_deref());
+            let step = parts.retained.published_by(&user, after.as_deref());
             let (mut entries, next) = step.await?;
             entries.retain(|entry| {
                 let is_kept = match topics.is_removed {
                     true => !topics.withheld.contains(&entry.topic),
-                    false => how.keeps_retained && !hub.is_withheld(entry),
+                    false => how.keeps_retained && !parts.is_withheld(entry),
                 };
                 let set = match is_kept {
                     true => &mut topics.kept,
@@ -112,7 +112,7 @@ impl MqttAdmin {
             });
             has_found |= !entries.is_empty();
             if !how.is_dry_run && !entries.is_empty() {
-                hub.retained.disown(&entries).await?;
+                parts.retained.disown(&entries).await?;
             }
             if next.is_none() {
                 return Ok(has_found);

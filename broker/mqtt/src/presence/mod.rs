@@ -27,14 +27,14 @@ use mainstem_broker_core::{
     tier::upload::LocalReader,
     topics::{NewTopic, Replicas},
 };
-use mainstem_broker_mapping::presence;
+use mainstem_broker_mqtt_base::partitions_of;
 use mainstem_metadata::{FeatureLevel, Image, PRESENCE_TOPIC, TopicOrigin};
 use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 
 pub(crate) use self::records::{ConnectionId, EVENT, Event, POSITION};
-use crate::{delivery::partitions_of, hub::Hub, session::Sessions};
+use crate::session::{Sessions, admin::SessionAdmin};
 
 /// How often the gauge is refreshed, and a failed creation of the topic is retried.
 const REFRESH: Duration = Duration::from_secs(1);
@@ -67,12 +67,6 @@ struct Progress {
     position: Option<(TopicId, Offset)>,
 }
 
-/// Whether only the broker may publish to a topic, because presence is on.
-#[inline]
-pub(crate) fn is_reserved(core: &Core, name: &str) -> bool {
-    presence::is_name(name) && core.wants_presence() && core.image().presence_topic().is_some()
-}
-
 // === impl Reporter ===
 
 impl Reporter {
@@ -93,18 +87,21 @@ impl Reporter {
     }
 
     /// Creates the topic if it is wanted, and follows the key and the topic from then on.
-    pub(crate) async fn start(hub: &Arc<Hub>) -> Result<(), BrokerError> {
-        let (core, reporter) = (&hub.core, &hub.presence);
+    pub(crate) async fn start(
+        self: &Arc<Self>,
+        connections: SessionAdmin,
+    ) -> Result<(), BrokerError> {
+        let core = &self.core;
         if core.wants_presence() && core.image().has_foreign_presence_topic() {
             return Err(BrokerError::PresenceTopicTaken);
         }
-        let reader = Arc::downgrade(reporter);
+        let reader = Arc::downgrade(self);
         core.hold_compaction_for(reader);
         // Before the first client connects. The task retries.
-        let _ = core.env.timeout(REFRESH, reporter.create_topic()).await;
+        let _ = core.env.timeout(REFRESH, self.create_topic()).await;
         let is_on = core.wants_presence() && core.image().presence_topic().is_some();
-        reporter.is_on.store(is_on, Ordering::SeqCst);
-        reporter.spawn(Self::follow(hub.clone()));
+        self.is_on.store(is_on, Ordering::SeqCst);
+        self.spawn(self.clone().follow(connections));
         Ok(())
     }
 
@@ -191,13 +188,13 @@ impl Reporter {
         core.ensure_topic(new).await.map(drop)
     }
 
-    async fn follow(hub: Arc<Hub>) {
-        let (core, this) = (&hub.core, &hub.presence);
+    async fn follow(self: Arc<Self>, connections: SessionAdmin) {
+        let core = &self.core;
         let mut changes = core.metadata.changes();
         let (mut copied_to, mut reported_to) = (None, None);
         loop {
             changes.borrow_and_update();
-            if let Err(error) = this.create_topic().await {
+            if let Err(error) = self.create_topic().await {
                 tracing::warn!(%error, "failed to create the presence topic; retrying");
             }
             let (image, is_wanted) = (core.image(), core.wants_presence());
@@ -208,15 +205,15 @@ impl Reporter {
             let id = topic.map(|topic| topic.id);
             if std::mem::replace(&mut copied_to, id) != id {
                 for partition in topic.into_iter().flat_map(|it| partitions_of(it)) {
-                    this.spawn(copy::run(this.clone(), partition));
+                    self.spawn(copy::run(self.clone(), partition));
                 }
             }
             let on = id.filter(|_| is_wanted);
-            this.is_on.store(on.is_some(), Ordering::SeqCst);
+            self.is_on.store(on.is_some(), Ordering::SeqCst);
             if std::mem::replace(&mut reported_to, on) != on && on.is_some() {
-                hub.report_connected().await;
+                connections.report_connected().await;
             }
-            this.lag.set(this.count_lag(&image));
+            self.lag.set(self.count_lag(&image));
             tokio::select! {
                 biased;
                 changed = changes.changed() => if changed.is_err() { return },

@@ -3,40 +3,40 @@
 //! The [`Authorizer`](mainstem_broker_security::Authorizer) decides; this module says when it is asked:
 //!
 //! - [`user`]: whose a session is, and who may connect to it.
-//! - [`write`]: publishes and wills.
 //! - [`read`]: the check of every delivery; [`author`]: that of a retained message's publisher.
-//! - [`changes`]: when rules change, subscriptions are granted again (`session/grants.rs`), and the
-//!   sessions and wills of removed and banned users end (`session/revoke.rs`).
+//!
+//! When rules change, sessions grant their subscriptions again, and the sessions and wills of removed and banned
+//! users end (`session/rule_changes.rs`). Delivery waits for that in [`Rules::until_granted`].
 //!
 //! I-MQTT-6: a message leaves for a client only if the rules allow it at that moment. The trie and
 //! the feeds follow the rules a little later; they only decide what is offered to that check.
 
 mod author;
-mod changes;
 mod read;
 mod user;
-mod write;
 
-use std::sync::{Arc, atomic::AtomicBool};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use mainstem_broker_core::{Caller, Core, Principal, Protocol};
 use mainstem_broker_mapping::User;
 use mainstem_broker_security::{MqttRights, PublishKind, Security, Subject};
-use mainstem_config::SecurityConfig;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use self::author::AuthorRights;
 pub(crate) use self::{
-    read::{Offer, SessionRights},
+    read::{Offer, SessionRights, withhold_retained},
     user::Standing,
-    write::{check_store, check_write},
 };
-use crate::limits::APPLY_WAIT;
+use crate::limits::{APPLY_WAIT, GRANT_WAIT};
 
 /// What the engine needs to enforce the ACLs.
 pub(crate) struct Rules {
-    security: Security,
+    core: Arc<Core>,
+    pub(crate) security: Security,
     /// Whether a session passes to whichever user connects with its client id.
     allows_user_change: bool,
     /// The publisher of what a client without a name retains.
@@ -51,9 +51,10 @@ pub(crate) struct Rules {
 // === impl Rules ===
 
 impl Rules {
-    pub(crate) fn new(security: Security, config: &SecurityConfig) -> Self {
+    pub(crate) fn new(core: &Arc<Core>, security: Security) -> Self {
         Self {
-            allows_user_change: config.mqtt_allow_user_change,
+            core: core.clone(),
+            allows_user_change: core.config.security.mqtt_allow_user_change,
             anonymous: Arc::new(User {
                 principal: Principal::anonymous(),
                 id: None,
@@ -65,7 +66,7 @@ impl Rules {
         }
     }
 
-    fn version(&self) -> u64 {
+    pub(crate) fn version(&self) -> u64 {
         self.security.authorizer().version()
     }
 
@@ -75,7 +76,8 @@ impl Rules {
     }
 
     /// Waits until the ACLs and roles that hold on any node hold here; `false` if that is not confirmed in time.
-    pub(crate) async fn catch_up(&self, core: &Arc<Core>) -> bool {
+    pub(crate) async fn catch_up(&self) -> bool {
+        let core = &self.core;
         let current = async {
             self.security.users().catch_up().await;
             core.newest_image().await.is_ok()
@@ -83,6 +85,29 @@ impl Rules {
         let is_current = core.env.timeout(APPLY_WAIT, Box::pin(current)).await;
         self.security.authorizer().refresh();
         is_current.unwrap_or(false)
+    }
+
+    /// Records that the subscriptions of all online sessions follow this `version` of the rules.
+    pub(crate) fn set_granted(&self, version: u64) {
+        self.granted.send_replace(version);
+        if version == self.version() {
+            self.is_late.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// Waits until subscriptions follow the present rules, so that a message that is published after a grant is
+    /// matched by that grant. After a wait of [`GRANT_WAIT`], no caller waits until the subscriptions have caught up.
+    pub(crate) async fn until_granted(&self) {
+        let version = self.version();
+        if *self.granted.borrow() >= version || self.is_late.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut granted = self.granted.subscribe();
+        let waiting = async { granted.wait_for(|at| *at >= version).await.is_ok() };
+        let waited = Box::pin(self.core.env.timeout(GRANT_WAIT, waiting)).await;
+        if waited.is_err() {
+            self.is_late.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Compiles the present rules of a caller.

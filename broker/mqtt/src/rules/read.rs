@@ -6,21 +6,16 @@
 
 use std::sync::Arc;
 
-use mainstem_broker_core::Caller;
+use mainstem_broker_core::{Caller, Core};
 use mainstem_broker_mapping::{self as mapping, Message, QoS, topic};
+use mainstem_broker_mqtt_base::is_readable;
 use mainstem_broker_security::MqttRights;
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{Image, PRESENCE_TOPIC, Topic, mqtt_routes::MqttRoute};
 use mainstem_record::TopicId;
 
 use super::Rules;
-use crate::{
-    Delivery,
-    delivery::Origin,
-    hub::Hub,
-    retained::RetainedEntry,
-    session::{State, inbox::Returned},
-};
+use crate::retained::RetainedEntry;
 
 /// The rules of an online session.
 pub(crate) struct SessionRights {
@@ -76,12 +71,12 @@ impl Store {
     }
 
     /// The name of the Kafka topic of `message`, if it has one.
-    fn name<'a>(&'a self, hub: &Hub, message: &'a Message) -> Option<&'a str> {
+    fn name<'a>(&'a self, core: &Core, message: &'a Message) -> Option<&'a str> {
         match self {
             Self::Nowhere => None,
             Self::In(topic) | Self::Misrouted(topic) => Some(&topic.name),
             Self::Unknown if mapping::presence::is_name(&message.topic) => Some(PRESENCE_TOPIC),
-            Self::Unknown => match mapping::goes_to_overflow(&hub.core.image(), &message.topic) {
+            Self::Unknown => match mapping::goes_to_overflow(&core.image(), &message.topic) {
                 true => Some(OVERFLOW_TOPIC),
                 false => Some(topic::split_first_level(&message.topic).0),
             },
@@ -89,11 +84,11 @@ impl Store {
     }
 
     /// Whether nobody gets `message`, because the rules of its Kafka topic cannot be applied to it.
-    fn withholds(&self, hub: &Hub, message: &Message) -> bool {
+    fn withholds(&self, core: &Core, message: &Message) -> bool {
         let has_route_to = |kafka_topic: Option<&str>| {
             let leads_there =
                 |route: &MqttRoute| kafka_topic.is_none_or(|name| route.topic == name);
-            let image = hub.core.image();
+            let image = core.image();
             image
                 .mqtt_routes
                 .first(&message.topic, leads_there)
@@ -107,10 +102,10 @@ impl Store {
     }
 
     /// The store of a topic; `last` spares the metadata while the topic stays the same.
-    fn cached<'a>(last: &'a mut Option<(TopicId, Self)>, hub: &Hub, id: TopicId) -> &'a Self {
+    fn cached<'a>(last: &'a mut Option<(TopicId, Self)>, core: &Core, id: TopicId) -> &'a Self {
         // A topic that is unknown here may only be new.
         last.take_if(|(known, store)| *known != id || matches!(store, Self::Unknown));
-        let look_up = || (id, Self::of(&hub.core.image(), id));
+        let look_up = || (id, Self::of(&core.image(), id));
         &last.get_or_insert_with(look_up).1
     }
 }
@@ -131,25 +126,20 @@ impl SessionRights {
         self.is_granted = self.rights.decides_like(rights);
     }
 
-    fn offer(&mut self, hub: &Hub, rules: &Rules, delivery: &Delivery) -> Offer {
-        let (message, token) = (&*delivery.message, &delivery.token);
-        if let Origin::Shared(group) = &token.origin
-            && !self.is_granted
-            && !group.admits(&self.rights)
-        {
-            return Offer::NotMember;
-        }
-        let store = Store::cached(&mut self.last, hub, token.partition.topic);
-        let stored_in = store.name(hub, message);
-        let is_allowed = !store.withholds(hub, message)
-            && self
-                .rights
-                .may_deliver(&message.topic, stored_in, delivery.qos)
-            && rules.is_authorized(message, stored_in);
-        match is_allowed {
-            true => Offer::Allowed,
-            false => Offer::Denied,
-        }
+    /// The read check of a message that is stored in the topic `id`, and is to be sent with `qos`.
+    pub(crate) fn may_deliver(
+        &mut self,
+        rules: &Rules,
+        message: &Message,
+        id: TopicId,
+        qos: QoS,
+    ) -> bool {
+        let core = &*rules.core;
+        let store = Store::cached(&mut self.last, core, id);
+        let stored_in = store.name(core, message);
+        !store.withholds(core, message)
+            && self.rights.may_deliver(&message.topic, stored_in, qos)
+            && rules.is_authorized(message, stored_in)
     }
 }
 
@@ -157,8 +147,11 @@ impl SessionRights {
 
 impl Rules {
     /// A session's present rights, compiled again if the rules have changed.
-    pub(crate) fn of_session<'s>(&self, state: &'s mut State) -> &'s mut SessionRights {
-        let State { rights, caller, .. } = state;
+    pub(crate) fn refresh<'s>(
+        &self,
+        rights: &'s mut Option<Box<SessionRights>>,
+        caller: &Caller,
+    ) -> &'s mut SessionRights {
         let former = rights.take_if(|known| !self.is_current(&known.rights));
         rights.get_or_insert_with(|| {
             let rights = Arc::new(self.compile(caller));
@@ -172,22 +165,35 @@ impl Rules {
     }
 
     /// Whether `caller`, as a subscriber, may read a message that is stored in the topic `id`.
-    pub(crate) fn may_read_stored(
+    pub(crate) fn may_read_stored(&self, caller: &Caller, message: &Message, id: TopicId) -> bool {
+        let core = &*self.core;
+        let store = Store::of(&core.image(), id);
+        let is_open = match &store {
+            Store::In(topic) | Store::Misrouted(topic) => is_readable(core, topic),
+            Store::Nowhere | Store::Unknown => true,
+        };
+        let stored_in = store.name(core, message);
+        is_open
+            && !store.withholds(core, message)
+            && self.compile(caller).may_read(&message.topic, stored_in)
+    }
+
+    /// Whether `rights` allow a link to read a message that is stored in the topic `id`.
+    pub(crate) fn may_read_with(
         &self,
-        hub: &Hub,
-        caller: &Caller,
+        rights: &MqttRights,
         message: &Message,
         id: TopicId,
     ) -> bool {
-        let store = Store::of(&hub.core.image(), id);
-        let is_open = match &store {
-            Store::In(topic) | Store::Misrouted(topic) => hub.is_readable(topic),
-            Store::Nowhere | Store::Unknown => true,
-        };
-        let stored_in = store.name(hub, message);
-        is_open
-            && !store.withholds(hub, message)
-            && self.compile(caller).may_read(&message.topic, stored_in)
+        let store = Store::of(&self.core.image(), id);
+        !store.withholds(&self.core, message)
+            && rights.may_read(&message.topic, store.name(&self.core, message))
+    }
+
+    /// Whether no subscriber gets a retained message, because its publisher is removed or lacks Write.
+    pub(crate) fn is_withheld(&self, entry: &RetainedEntry) -> bool {
+        let store = Store::of(&self.core.image(), entry.partition.topic);
+        !self.is_authorized(&entry.message, store.name(&self.core, &entry.message))
     }
 
     /// Whether the publisher of a retained message may still write it. Other messages, and those that
@@ -199,80 +205,29 @@ impl Rules {
     }
 }
 
-// === impl Hub ===
-
-impl Hub {
-    /// The read check of one delivery. Without security all is allowed.
-    pub(crate) fn offer(&self, state: &mut State, delivery: &Delivery) -> Offer {
-        match &self.rules {
-            Some(rules) => rules.of_session(state).offer(self, rules, delivery),
-            None => Offer::Allowed,
-        }
-    }
-
-    /// Removes what fails the read check from `taken`, which has just left the session's queue.
-    /// Returns what of that is for other members of share groups, to be given back without the lock.
-    pub(crate) fn withhold(&self, state: &mut State, taken: &mut Vec<Delivery>) -> Returned {
-        let mut returned = Returned::new();
-        let Some(rules) = &self.rules else {
-            return returned;
-        };
-        let rights = rules.of_session(state);
-        let is_denied =
-            |delivery: &mut Delivery| rights.offer(self, rules, delivery) != Offer::Allowed;
-        let denied: Vec<Delivery> = taken.extract_if(.., is_denied).collect();
-        rules.count_skipped(denied.len());
-        for Delivery { qos, token, .. } in denied {
-            if qos > QoS::AtMostOnce {
-                state.inbox.withdraw_handed(&token);
+/// Removes the retained messages that no subscriber may have: their publisher lacks Write, or
+/// `mqtt.access` closes their topic. This also compiles the publishers' rights, so that the read
+/// check need not do that under a session's lock.
+pub(crate) fn withhold_retained(
+    core: &Core,
+    rules: Option<&Rules>,
+    entries: &mut Vec<RetainedEntry>,
+) {
+    let (before, mut last, mut open) = (entries.len(), None, None);
+    entries.retain(|entry| {
+        let store = Store::cached(&mut last, core, entry.partition.topic);
+        if let Store::In(topic) | Store::Misrouted(topic) = store
+            && open != Some(topic.id)
+        {
+            if !is_readable(core, topic) {
+                return false;
             }
-            if let Origin::Shared(group) = token.origin {
-                returned.push((group, token.partition, token.offset));
-            }
+            open = Some(topic.id);
         }
-        returned
-    }
-
-    /// Whether `rights` allow a link to read a message that is stored in the topic `id`.
-    pub(crate) fn may_read_with(
-        &self,
-        rights: &MqttRights,
-        message: &Message,
-        id: TopicId,
-    ) -> bool {
-        let store = Store::of(&self.core.image(), id);
-        !store.withholds(self, message)
-            && rights.may_read(&message.topic, store.name(self, message))
-    }
-
-    /// Whether no subscriber gets a retained message, because its publisher is removed or lacks Write.
-    pub(crate) fn is_withheld(&self, entry: &RetainedEntry) -> bool {
-        self.rules.as_ref().is_some_and(|rules| {
-            let store = Store::of(&self.core.image(), entry.partition.topic);
-            !rules.is_authorized(&entry.message, store.name(self, &entry.message))
-        })
-    }
-
-    /// Removes the retained messages that no subscriber may have: their publisher lacks Write, or
-    /// `mqtt.access` closes their topic. This also compiles the publishers' rights, so that the read
-    /// check need not do that under a session's lock.
-    pub(crate) fn withhold_retained(&self, entries: &mut Vec<RetainedEntry>) {
-        let (before, mut last, mut open) = (entries.len(), None, None);
-        entries.retain(|entry| {
-            let store = Store::cached(&mut last, self, entry.partition.topic);
-            if let Store::In(topic) | Store::Misrouted(topic) = store
-                && open != Some(topic.id)
-            {
-                if !self.is_readable(topic) {
-                    return false;
-                }
-                open = Some(topic.id);
-            }
-            let (rules, message) = (self.rules.as_ref(), &entry.message);
-            rules.is_none_or(|rules| rules.is_authorized(message, store.name(self, message)))
-        });
-        if let Some(rules) = &self.rules {
-            rules.count_skipped(before - entries.len());
-        }
+        let message = &entry.message;
+        rules.is_none_or(|rules| rules.is_authorized(message, store.name(core, message)))
+    });
+    if let Some(rules) = rules {
+        rules.count_skipped(before - entries.len());
     }
 }

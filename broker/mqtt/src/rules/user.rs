@@ -6,7 +6,7 @@ use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{User, UserId};
 
 use super::Rules;
-use crate::{ConnectError, hub::Hub, session::State};
+use crate::ConnectError;
 
 /// What a session is to a client that connects with its id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,35 +96,10 @@ impl Rules {
         self.security.users().is_loaded()
     }
 
-    pub(crate) fn is_banned(&self, caller: &Caller) -> bool {
-        self.security.bans().is_banned(caller)
-    }
-}
-
-// === impl Hub ===
-
-impl Hub {
-    /// Whether `user` is known to be removed. Without security nobody is.
-    pub(crate) fn is_removed(&self, user: Option<&User>) -> bool {
-        let known = self.rules.as_ref().zip(user);
-        known.is_some_and(|(rules, user)| rules.is_removed(user))
-    }
-
-    /// As [`Standing::of`], for a session of this node: one that has ended is nobody's.
-    pub(crate) fn standing(&self, state: &State, claimant: Option<&User>) -> Standing {
-        match Standing::of(self.rules.as_deref(), state.user.as_deref(), claimant) {
-            Standing::Foreign if !state.online && !state.is_persistent() => Standing::Over,
-            standing => standing,
-        }
-    }
-
-    /// Audits a CONNECT to another user's session, and returns its error.
-    pub(crate) fn reject_foreign(&self, caller: &Caller) -> ConnectError {
-        if let Some(rules) = &self.rules {
-            let session = format_args!("mqtt-session:{}", caller.client_id);
-            rules.security.audit().denied(caller, "connect", &session);
-        }
-        ConnectError::NotAuthorized
+    /// Whether the will or delayed message of a client is to be dropped, because its user is removed or the
+    /// client is banned.
+    pub(crate) fn is_revoked(&self, caller: &Caller, user: Option<&User>) -> bool {
+        user.is_some_and(|user| self.is_removed(user)) || self.security.bans().is_banned(caller)
     }
 }
 

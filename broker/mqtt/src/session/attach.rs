@@ -114,7 +114,7 @@ impl Hub {
     fn check_will(&self, will: &Will) -> Result<(), ConnectError> {
         let config = &self.core.config.mqtt;
         let is_reserved = topic::is_reserved(&will.topic)
-            || crate::presence::is_reserved(&self.core, &will.topic);
+            || mainstem_broker_mqtt_base::is_reserved_for_presence(&self.core, &will.topic);
         if !topic::is_legal_name(&will.topic)
             || self.publisher.delayed.is_invalid(&will.topic)
             || (is_reserved && !self.core.config.security.mqtt_allow_denied_will)

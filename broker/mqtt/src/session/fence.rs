@@ -78,6 +78,12 @@ impl SessionEntry {
     }
 }
 
+impl crate::publish::SessionClaim for Arc<SessionEntry> {
+    fn claim_guard(&self) -> Guard {
+        self.guard()
+    }
+}
+
 // === impl Fence ===
 
 impl<'a> Fence<'a> {

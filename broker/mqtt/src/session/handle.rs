@@ -24,7 +24,7 @@ use crate::{
     delivery::{Origin, OwnFilters},
     hub::Hub,
     limits::APPLY_WAIT,
-    publish::RouteMemo,
+    session::route_memo::RouteMemo,
 };
 
 /// One connection's handle on its session. Dropped without [`Session::disconnect`], the connection

@@ -20,7 +20,7 @@ use mainstem_record::{Offset, PartitionId};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    PublishTicket, Session, SessionEntry, State,
+    PublishTicket, Session, SessionEntry, State, append_error,
     intents::{Inbound, Mark},
     order,
     records::{Intent, Key},
@@ -71,15 +71,6 @@ struct Turn {
     needs_intent: bool,
     /// It is the first time that it comes.
     is_first: bool,
-}
-
-/// What a failed append means to a client.
-pub(crate) fn append_error(error: &AppendError) -> PublishError {
-    match error {
-        AppendError::BatchTooLarge | AppendError::InvalidBatch => Rejection::TooLarge.into(),
-        AppendError::InvalidProducerEpoch => PublishError::Fenced,
-        _ => PublishError::Transient(error.to_string()),
-    }
 }
 
 // === impl Session ===

@@ -10,6 +10,7 @@
 //! trie is never locked inside any of them but `control`.
 
 mod acquire;
+pub(crate) mod admin;
 mod admission;
 pub(crate) mod adopt;
 mod attach;
@@ -21,6 +22,7 @@ mod detach;
 mod devices;
 mod due_wills;
 mod entries;
+pub(crate) mod events;
 mod feed;
 mod fence;
 mod flight;
@@ -42,6 +44,9 @@ mod release;
 mod replay;
 mod retained_job;
 mod revoke;
+mod rights;
+mod route_memo;
+mod rule_changes;
 mod search;
 mod stalls;
 mod starts;
@@ -52,7 +57,9 @@ mod table;
 mod takeover;
 mod takes;
 mod ticket;
+pub(crate) mod timers;
 mod will_intents;
+mod wills;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -61,6 +68,7 @@ use std::{
 
 use mainstem_broker_core::{Caller, routing::wire::Claim};
 use mainstem_broker_mapping::{User, replay::ReplayStart};
+use mainstem_broker_mqtt_base::append_error;
 use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, ProducerId};
 use parking_lot::Mutex;
@@ -82,7 +90,6 @@ pub(crate) use admission::Admission;
 pub(crate) use due_wills::DueWill;
 pub(crate) use fence::Fence;
 pub use handle::Session;
-pub(crate) use inbound::append_error;
 pub(crate) use keeper::is_cared_for;
 pub(crate) use owners::Owners;
 pub use presence::Arrival;

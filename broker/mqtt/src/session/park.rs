@@ -80,10 +80,7 @@ impl Hub {
     /// Drops the retained jobs of an offline session that would deliver nothing, and would keep it from
     /// being parked: its client has left right after a SUBACK. The caller holds `control`.
     pub(super) fn drop_empty_retained_jobs(&self, entry: &SessionEntry) {
-        let has_none = |filter: &Arc<str>| {
-            let (topics, next) = self.retained.topics(filter, None);
-            topics.is_empty() && next.is_none()
-        };
+        let has_none = |filter: &Arc<str>| self.retained.has_none(filter);
         for _ in 0..JOBS_EXAMINED_MAX {
             let first = entry.state.lock().inbox.retained_jobs.front().cloned();
             if !first.is_some_and(|job| job.subscription.filters().iter().all(has_none)) {

@@ -334,7 +334,11 @@ impl Session {
                 && job.is_mine(&self.hub.retained, entry)
                 && !earlier.any(|filter| topic::matches(filter, &entry.topic))
         });
-        self.hub.withhold_retained(&mut stride.entries);
+        crate::rules::withhold_retained(
+            &self.hub.core,
+            self.hub.rules.as_deref(),
+            &mut stride.entries,
+        );
         let state = &mut *self.entry.state.lock();
         if state.epoch != self.epoch || !state.online || job.queued(state).is_none() {
             return;

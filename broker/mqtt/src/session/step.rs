@@ -158,7 +158,7 @@ impl Session {
             return step;
         }
         if !state.is_persistent() && state.inbox.is_too_slow() {
-            self.hub.metrics.dropped_slow.inc();
+            self.hub.metrics.drops.slow_consumers.inc();
             return Step::Event(SessionEvent::SlowConsumer);
         }
         state.inbox.settle_retained();

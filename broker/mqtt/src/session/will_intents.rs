@@ -4,7 +4,7 @@
 //! the partition and the time. Later attempts go to that partition, even if routes or partitions have
 //! changed. Where it may not recognise the will, they search its log first.
 
-use std::ops::Range;
+use std::{ops::Range, sync::Arc};
 
 use mainstem_broker_security::PublishKind;
 use mainstem_log::{Doubt, Qos2Id};
@@ -43,7 +43,7 @@ impl Hub {
     /// One attempt to store a will as `publish`.
     pub(crate) async fn store_will(
         &self,
-        entry: &SessionEntry,
+        entry: &Arc<SessionEntry>,
         due: &DueWill,
         sender: Sender<'_>,
         publish: &Publish,

@@ -1,7 +1,6 @@
 //! What is counted and said of messages that do not go the usual way; and what waiting costs.
 
 use super::*;
-use crate::overflow::OverflowCause;
 
 fn expiring(topic: &str) -> Publish {
     let mut publish = publish(topic, "late", QoS::AtLeastOnce, 1);
@@ -15,7 +14,7 @@ pub(super) async fn put_expired(publisher: &Session, topic: &str) {
 }
 
 fn expired(node: &Node) -> u64 {
-    node.mqtt().hub.metrics.dropped_expired.get()
+    node.mqtt().hub.metrics.drops.count(drops::Dropped::Expired)
 }
 
 async fn leave(session: Session) {
@@ -63,13 +62,13 @@ async fn first_level_that_cannot_have_a_kafka_topic_is_warned_of() {
     let publisher = node.connect("p", 0).await.session;
     put(&publisher, "plain/a", "x", QoS::AtLeastOnce).await;
     let later = Duration::from_secs(1_000_000);
-    let notices = &node.mqtt().hub.router.overflow_notices;
-    assert!(!notices.was_given("plain") && !notices.was_given(""));
+    let notices = &node.mqtt().hub.router;
+    assert!(!notices.has_warned_of("plain") && !notices.has_warned_of(""));
     put(&publisher, "/no/level", "x", QoS::AtLeastOnce).await;
-    assert!(notices.was_given("") && !notices.note("", OverflowCause::default(), later));
+    assert!(notices.has_warned_of("") && !notices.warn_of("", later));
     // Not at once, but when there is room for it.
     put(&publisher, "a b/c", "x", QoS::AtLeastOnce).await;
-    assert!(!notices.was_given("a b") && notices.note("a b", OverflowCause::default(), later));
+    assert!(!notices.has_warned_of("a b") && notices.warn_of("a b", later));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -51,6 +51,7 @@ pub(super) async fn evict(partition: &Partition) {
     last.expect("appended").await.expect("stored");
 }
 
+/// I-MQTT-2: an inbound QoS 2 publish is stored once.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resend_after_a_crash_is_stored_once_though_its_session_was_evicted() {
     let mut node = start().await;
@@ -104,11 +105,11 @@ async fn search_for_a_resend_counts_no_drops() {
     let partition = partition(&node, "t");
     evict(&partition).await;
     let end = partition.ends().committed_end;
-    let dropped = &node.mqtt().hub.metrics.dropped_routed;
-    let counted = dropped.get();
+    let dropped = &node.mqtt().hub.metrics.drops;
+    let counted = dropped.count(drops::Dropped::RoutedElsewhere);
     send(&node.connect("q", 1000).await.session, 2).await;
     assert_eq!(partition.ends().committed_end, end);
-    assert_eq!(dropped.get(), counted);
+    assert_eq!(dropped.count(drops::Dropped::RoutedElsewhere), counted);
 }
 
 pub(crate) fn will(qos: QoS) -> Will {

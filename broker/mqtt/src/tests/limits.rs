@@ -43,7 +43,10 @@ async fn qos_0_is_shed_only_beyond_the_lag_limit() {
         flood(&node, &session, QoS::AtMostOnce, 30).await;
         let expected: Vec<String> = (first..30).map(|number| number.to_string()).collect();
         assert_eq!(texts(&take(&session, expected.len()).await), expected);
-        assert_eq!(node.mqtt().hub.metrics.dropped_queue_full.get(), first);
+        assert_eq!(
+            node.mqtt().hub.metrics.drops.count(drops::Dropped::Behind),
+            first
+        );
     }
 }
 

@@ -140,6 +140,7 @@ async fn corrupt_partition_rejects_its_topics_and_the_others_are_served() {
     assert_eq!(sweep(&node).await, vec!["new"; served]);
 }
 
+/// I-MQTT-8: after a join has timed out, a retained message comes late unless a live one has replaced it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscription_whose_join_timed_out_gets_what_it_missed_once() {
     let (node, publisher) = start().await;
@@ -161,7 +162,10 @@ async fn subscription_whose_join_timed_out_gets_what_it_missed_once() {
     assert_eq!(texts(&take(&subscriber, 1).await), ["live"]);
 
     let missed = [(3, "t/cleared", ""), (4, "t/replaced", "new")];
-    hub.retained.regain_leader(id, &missed).await;
+    hub.retained
+        .regain_leader(id, &missed)
+        .await
+        .expect("stored");
     let late = take(&subscriber, 2).await;
     assert_eq!(texts(&late), ["", "new"]);
     assert_eq!(late[0].message.topic, "t/cleared");

@@ -35,6 +35,8 @@ async fn alter_routes(node: &Node, change: RouteChange) {
     node.metadata.propose(command).await.expect("altered");
 }
 
+/// I-MQTT-9: nothing past a change of the routes is delivered before the former partition is read.
+///
 /// A boundary above the end is what a node sees that lags behind the former partition.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscriber_waits_for_records_of_the_former_partition_that_its_node_does_not_know() {

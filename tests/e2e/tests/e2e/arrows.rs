@@ -51,9 +51,45 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "mainstem-broker-security",
         &["mainstem-broker-core", "mainstem-broker-mapping"],
     ),
+    // The parts of the MQTT engine that need no session.
+    (
+        "mainstem-broker-mqtt-base",
+        &["mainstem-broker-core", "mainstem-broker-mapping"],
+    ),
+    (
+        "mainstem-broker-mqtt-routes",
+        &[
+            "mainstem-broker-core",
+            "mainstem-broker-mapping",
+            "mainstem-broker-security",
+            "mainstem-broker-mqtt-base",
+        ],
+    ),
+    (
+        "mainstem-broker-mqtt-retained",
+        &[
+            "mainstem-broker-core",
+            "mainstem-broker-mapping",
+            "mainstem-broker-mqtt-base",
+            "mainstem-broker-mqtt-routes",
+        ],
+    ),
+    (
+        "mainstem-broker-mqtt-delayed",
+        &[
+            "mainstem-broker-core",
+            "mainstem-broker-mapping",
+            "mainstem-broker-security",
+            "mainstem-broker-mqtt-base",
+        ],
+    ),
     (
         "mainstem-broker-mqtt",
         &[
+            "mainstem-broker-mqtt-base",
+            "mainstem-broker-mqtt-routes",
+            "mainstem-broker-mqtt-retained",
+            "mainstem-broker-mqtt-delayed",
             "mainstem-broker-core",
             "mainstem-broker-mapping",
             "mainstem-broker-security",

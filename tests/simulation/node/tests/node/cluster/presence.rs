@@ -259,6 +259,7 @@ fn run(seed: u64, plants: bool) -> Result<History, String> {
     })
 }
 
+/// I-MQTT-11: the events of a client alternate in the order of its connections, and the last one is true.
 #[test]
 fn clusters_keep_the_promise_of_presence() {
     let reasons = Mutex::new(BTreeMap::<String, u64>::new());

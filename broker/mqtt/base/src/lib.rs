@@ -1,0 +1,19 @@
+//! The vocabulary that the parts of the MQTT engine share.
+//!
+//! Routes, retained messages and delayed messages are crates of their own, below sessions and delivery. All of
+//! them reject a publish with the same errors, count drops under the same reasons, and read the log as MQTT
+//! messages. This crate holds those definitions, so that no part needs the engine. It runs no task.
+
+pub mod drops;
+pub mod emqx;
+pub mod limits;
+mod log;
+mod types;
+
+pub use self::{
+    log::{
+        MqttRecord, RecordScanner, ScannedPartition, advanced, is_readable,
+        is_reserved_for_presence, partitions_of,
+    },
+    types::{Publish, PublishError, Rejection, SubscribeFilter, append_error},
+};

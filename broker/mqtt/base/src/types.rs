@@ -1,0 +1,108 @@
+//! The requests of a client that all parts of the engine handle, and their errors.
+
+use bytes::Bytes;
+use mainstem_broker_mapping::{MessageProperties, QoS};
+use mainstem_log::AppendError;
+
+/// One PUBLISH of a client.
+#[derive(Debug, Clone)]
+pub struct Publish {
+    /// The topic name, aliases resolved.
+    pub topic: String,
+    /// The payload.
+    pub payload: Bytes,
+    /// Its quality of service.
+    pub qos: QoS,
+    /// The RETAIN flag.
+    pub retain: bool,
+    /// The packet id; 0 for QoS 0.
+    pub packet_id: u16,
+    /// Its properties.
+    pub properties: MessageProperties,
+}
+
+/// A permanent rejection of a publish. The client gets the reason code and need not send again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[repr(u8)]
+pub enum Rejection {
+    /// The client may not publish to this topic.
+    #[error("not authorized")]
+    NotAuthorized = 0x87,
+    /// The topic name is legal but not accepted.
+    #[error("topic name invalid")]
+    TopicNameInvalid = 0x90,
+    /// The message is larger than its topic takes.
+    #[error("message too large")]
+    TooLarge = 0x95,
+    /// A quota is exceeded.
+    #[error("quota exceeded")]
+    Quota = 0x97,
+    /// The payload is not the UTF-8 that its format indicator says.
+    #[error("payload format invalid")]
+    PayloadFormat = 0x99,
+}
+
+/// Why a session's call did not do what it should.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PublishError {
+    /// The failure is permanent, so a negative acknowledgement may be sent.
+    #[error("publish rejected: {0}")]
+    Rejected(#[from] Rejection),
+    /// The failure may pass. The caller holds the acknowledgement back and then closes the connection,
+    /// but never sends a negative acknowledgement.
+    #[error("temporarily unavailable: {0}")]
+    Transient(String),
+    /// A newer connection owns the session.
+    #[error("session taken over by another connection")]
+    Fenced,
+}
+
+/// One filter of a SUBSCRIBE, checked by the codec except for its quota.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SubscribeFilter {
+    /// The filter, `$share/{group}/` included.
+    pub filter: String,
+    /// The highest quality of service that is wanted.
+    pub qos: QoS,
+    /// Nothing that this client published itself.
+    pub no_local: bool,
+    /// Keep the RETAIN flag as it was published.
+    pub retain_as_published: bool,
+    /// 0: send retained messages; 1: only if the subscription is new; 2: do not.
+    pub retain_handling: u8,
+    /// Comes with each message that this subscription matches.
+    pub subscription_id: Option<u32>,
+}
+
+/// Converts the error of an append into the error that its publisher gets.
+pub fn append_error(error: &AppendError) -> PublishError {
+    match error {
+        AppendError::BatchTooLarge | AppendError::InvalidBatch => Rejection::TooLarge.into(),
+        AppendError::InvalidProducerEpoch => PublishError::Fenced,
+        _ => PublishError::Transient(error.to_string()),
+    }
+}
+
+// === impl Rejection ===
+
+impl Rejection {
+    /// All rejections, so that their counters can be registered at the start.
+    pub const ALL: [Self; 5] = [
+        Self::NotAuthorized,
+        Self::TopicNameInvalid,
+        Self::TooLarge,
+        Self::Quota,
+        Self::PayloadFormat,
+    ];
+
+    /// The reason in metrics and in the log.
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::NotAuthorized => "not_authorized",
+            Self::TopicNameInvalid => "topic",
+            Self::TooLarge => "too_large",
+            Self::Quota => "quota",
+            Self::PayloadFormat => "payload_format",
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! From a delayed publish to its record in `__mqtt_delayed`.
+//!
+//! The limits count what this node's tables have, and what it has accepted and they do not have yet. So they
+//! are exact for the publishes at one node; others may exceed them by what they accept at the same moment.
+
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
+
+use mainstem_broker_mapping::User;
+use mainstem_broker_mqtt_base::{PublishError, Rejection, emqx::Delay};
+use mainstem_broker_security::MqttRights;
+use mainstem_log::{Ack, Append, QOS2_HEADER, Qos2Id};
+use mainstem_metadata::{FeatureLevel, Topic};
+use mainstem_record::{EncodedRecord, PartitionIndex, TimestampMs};
+
+use super::{DELAYED_TOPIC, Delayed, Envelope, Id};
+
+/// How long a publish waits for the topic to be created and loaded.
+const READY_WAIT: Duration = Duration::from_secs(15);
+/// After this time, a message that has not appeared in its table is taken to have failed.
+const IN_FLIGHT_FOR: Duration = Duration::from_secs(5);
+
+/// Why a delayed publish is rejected.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Reason {
+    Syntax,
+    FeatureLevel,
+    Seconds,
+    Messages,
+    Bytes,
+}
+
+/// What this node has accepted, and its tables do not have yet.
+#[derive(Default)]
+pub(super) struct Accepted {
+    last_number: Option<u64>,
+    /// By number: since when, and its bytes.
+    in_flight: BTreeMap<u64, (Duration, usize)>,
+    bytes: usize,
+}
+
+/// Who publishes a delayed message, and how.
+pub struct Submitter<'a> {
+    /// The publisher's client id.
+    pub client_id: &'a str,
+    /// The publisher's address.
+    pub address: IpAddr,
+    /// The publisher's user; `None` if it is anonymous.
+    pub user: Option<&'a User>,
+    /// The publisher's rights; `None` without security.
+    pub rights: Option<&'a MqttRights>,
+    /// The identity under which a QoS 2 publish is stored once.
+    pub identity: Option<Qos2Id>,
+    /// It may be stored already, so no limit on the number or the bytes rejects it.
+    pub is_repeat: bool,
+}
+
+// === impl Reason ===
+
+impl Reason {
+    pub(super) const ALL: [Self; 5] = [
+        Self::Syntax,
+        Self::FeatureLevel,
+        Self::Seconds,
+        Self::Messages,
+        Self::Bytes,
+    ];
+
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Self::Syntax => "syntax",
+            Self::FeatureLevel => "feature_level",
+            Self::Seconds => "max_seconds",
+            Self::Messages => "max_messages",
+            Self::Bytes => "max_bytes",
+        }
+    }
+
+    fn cause(self) -> &'static str {
+        match self {
+            Self::Syntax => "expected $delayed/SECONDS/TOPIC, with a whole number of seconds",
+            Self::FeatureLevel => "delayed publishes need feature level 3",
+            Self::Seconds => "the delay exceeds mqtt.delayed.max.seconds",
+            Self::Messages => "mqtt.delayed.max.messages is reached",
+            Self::Bytes => "mqtt.delayed.max.bytes is reached",
+        }
+    }
+}
+
+// === impl Accepted ===
+
+impl Accepted {
+    /// A message has appeared in its table.
+    pub(super) fn settle(&mut self, id: Id) {
+        self.bytes -= self.in_flight.remove(&id.number).map_or(0, |it| it.1);
+    }
+
+    fn expire(&mut self, now: Duration) {
+        while let Some(oldest) = self.in_flight.first_entry()
+            && oldest.get().0 + IN_FLIGHT_FOR <= now
+        {
+            self.bytes -= oldest.remove().1;
+        }
+    }
+}
+
+// === impl Delayed ===
+
+impl Delayed {
+    fn reject(&self, client_id: &str, why: Reason) -> PublishError {
+        let (reason, cause) = (why.label(), why.cause());
+        self.metrics.rejected.with_label_values(&[reason]).inc();
+        tracing::warn!(%client_id, reason, cause, "delayed publish rejected");
+        PublishError::Rejected(match why {
+            Reason::Syntax | Reason::FeatureLevel => Rejection::TopicNameInvalid,
+            Reason::Seconds | Reason::Messages | Reason::Bytes => Rejection::Quota,
+        })
+    }
+
+    /// The topic that a delayed publish is for, and when it is due.
+    fn schedule<'a>(&self, name: &'a str) -> Result<(&'a str, i64), Reason> {
+        if self.core.image().feature_level < FeatureLevel::V3 {
+            return Err(Reason::FeatureLevel);
+        }
+        let delay = Delay::parse(name).ok_or(Reason::Syntax)?;
+        let seconds_max = self.core.config.mqtt.delayed_seconds_max;
+        let due_ms = delay.due_ms(self.core.env.wall_ms(), seconds_max);
+        Ok((delay.topic, due_ms.ok_or(Reason::Seconds)?))
+    }
+
+    /// The topic that a client's delayed publish is for, and when the publish is due. A rejection is counted
+    /// and logged.
+    pub fn schedule_for<'a>(
+        &self,
+        client_id: &str,
+        name: &'a str,
+    ) -> Result<(&'a str, i64), PublishError> {
+        self.schedule(name)
+            .map_err(|why| self.reject(client_id, why))
+    }
+
+    /// The topic `__mqtt_delayed`, and its partition for messages to `target`. Waits until the tables are loaded.
+    pub async fn partition_for(
+        &self,
+        target: &str,
+    ) -> Result<(Arc<Topic>, PartitionIndex), PublishError> {
+        let ready = self.core.env.timeout(READY_WAIT, self.ready.cancelled());
+        let topic = ready.await.ok().and(self.topic.get());
+        let found = topic.zip(self.core.image().topic(DELAYED_TOPIC).cloned());
+        let missing = || PublishError::Transient(format!("{DELAYED_TOPIC} is not loaded yet"));
+        let (topic, record) = found.ok_or_else(missing)?;
+        Ok((record, topic.partition_of(target.as_bytes())))
+    }
+
+    /// Counts a message against the limits, and returns the append of its record.
+    pub fn accept(
+        &self,
+        envelope: &Envelope,
+        due_ms: i64,
+        from: &Submitter<'_>,
+    ) -> Result<Append, PublishError> {
+        let value = envelope.encode();
+        let number = self.admit(from, value.len())?;
+        let key = Id { due_ms, number }.to_string();
+        let identity = from.identity.map(|identity| identity.to_header());
+        let headers = identity.iter();
+        let headers = headers.map(|identity| (QOS2_HEADER.as_bytes(), Some(identity.as_slice())));
+        Ok(Append::Record {
+            record: EncodedRecord::new(Some(key.as_bytes()), Some(&value), headers),
+            attributes: 0,
+            timestamp: TimestampMs(self.core.env.wall_ms()),
+            qos2: from.identity,
+            ack: Ack::Durable,
+        })
+    }
+
+    /// Whether `name` asks for a delay that is rejected however few messages wait.
+    pub fn is_invalid(&self, name: &str) -> bool {
+        self.topics.delays(name) && self.schedule(name).is_err()
+    }
+
+    /// What an operator is told about a delayed publish that was rejected.
+    pub fn explain(&self, name: &str, why: Rejection) -> Option<&'static str> {
+        match (self.topics.delays(name).then(|| self.schedule(name))?, why) {
+            (Err(reason), _) => Some(reason.cause()),
+            (Ok(_), Rejection::Quota) => {
+                Some("mqtt.delayed.max.messages or mqtt.delayed.max.bytes is reached")
+            }
+            _ => None,
+        }
+    }
+
+    /// Counts a message of `bytes` against the limits, and returns its number.
+    fn admit(&self, from: &Submitter<'_>, bytes: usize) -> Result<u64, PublishError> {
+        let (config, env) = (&self.core.config.mqtt, &self.core.env);
+        let exceeds = |messages: usize, total_bytes: usize| {
+            if from.is_repeat {
+                None
+            } else if messages >= config.delayed_messages_max {
+                Some(Reason::Messages)
+            } else {
+                (total_bytes + bytes > config.delayed_bytes_max).then_some(Reason::Bytes)
+            }
+        };
+        // Locked first: a message is in its table before it is settled, so it is never missed.
+        let mut accepted = self.accepted.lock();
+        accepted.expire(env.now());
+        let stored = self.totals();
+        if let Some(reason) = exceeds(stored.0, stored.1) {
+            return Err(self.reject(from.client_id, reason));
+        }
+        // Those in flight may fail, so they only make it wait.
+        if exceeds(
+            stored.0 + accepted.in_flight.len(),
+            stored.1 + accepted.bytes,
+        )
+        .is_some()
+        {
+            let reason = "delayed messages in flight may reach a limit of mqtt.delayed.max.*";
+            return Err(PublishError::Transient(reason.to_owned()));
+        }
+        let last = accepted.last_number;
+        let number = last.map_or_else(|| env.random_u64() >> 1, |last| last + 1);
+        accepted.last_number = Some(number);
+        accepted.in_flight.insert(number, (env.now(), bytes));
+        accepted.bytes += bytes;
+        Ok(number)
+    }
+}

@@ -1,0 +1,203 @@
+//! Following `__mqtt_delayed` on every node.
+//!
+//! A partition is read from its beginning whenever it gets another leader, which may have taken records back.
+//! A node follows the topic whenever it exists, so what waits is published even with `mqtt.emqx.topics` off.
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_broker_core::{
+    Core,
+    coordinator::{InternalTopic, ReplayRecord, StateLog},
+};
+use mainstem_broker_mqtt_base::limits::RETRY_PAUSE;
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::{LeaderEpoch, Member, Offset, PartitionIndex};
+use parking_lot::Mutex;
+
+use super::{
+    DELAYED_PARTITIONS, DELAYED_TOPIC, Delayed, Id, PublishDue, Slot, table::Table, term::Term,
+};
+
+/// How long publishes wait for a partition that cannot be loaded. The limits then do not count it.
+const LOAD_WAIT: Duration = Duration::from_secs(10);
+/// The pause before a partition's leader is asked for its end again.
+const END_PAUSE: Duration = Duration::from_millis(50);
+
+/// Follows one partition.
+struct Follower<'a> {
+    publisher: &'a dyn PublishDue,
+    delayed: &'a Arc<Delayed>,
+    topic: &'a InternalTopic,
+    index: PartitionIndex,
+    slot: &'a Slot,
+}
+
+/// Waits for the topic. A broker with `mqtt.emqx.topics` creates it.
+async fn open(core: &Arc<Core>) -> InternalTopic {
+    let mut changes = core.metadata.changes();
+    let creates = core.config.mqtt.emqx_topics && !core.is_gateway();
+    loop {
+        changes.borrow_and_update();
+        if let Some(topic) = InternalTopic::find(core, DELAYED_TOPIC) {
+            return topic;
+        }
+        if !creates || core.image().feature_level < FeatureLevel::V3 {
+            if changes.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+            continue;
+        }
+        if let Err(error) = InternalTopic::open(core, DELAYED_TOPIC, DELAYED_PARTITIONS).await {
+            tracing::warn!(topic = DELAYED_TOPIC, %error, "failed to create internal topic; retrying");
+        }
+        if InternalTopic::find(core, DELAYED_TOPIC).is_none() {
+            core.env.sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+// === impl Delayed ===
+
+impl Delayed {
+    /// Starts the background work.
+    pub fn start(self: &Arc<Self>, publisher: impl PublishDue + 'static) {
+        let this = self.clone();
+        self.core.spawn("mqtt delayed", async move {
+            let following = Box::pin(this.follow(&publisher));
+            this.core.stop.run_until_cancelled(following).await;
+        });
+    }
+
+    async fn follow(self: &Arc<Self>, publisher: &dyn PublishDue) {
+        let opened = open(&self.core).await;
+        let topic = self.topic.get_or_init(|| opened);
+        let followers = (0..).zip(&self.slots).map(|(index, slot)| {
+            let follower = Follower {
+                publisher,
+                delayed: self,
+                topic,
+                index: PartitionIndex(index),
+                slot,
+            };
+            Box::pin(follower.run())
+        });
+        let followers = futures_util::future::join_all(followers);
+        let ready = async {
+            let loaded = async {
+                for slot in &self.slots {
+                    slot.until_applied(Offset::ZERO).await;
+                }
+            };
+            let _ = self.core.env.timeout(LOAD_WAIT, loaded).await;
+            self.ready.cancel();
+        };
+        futures_util::future::join(followers, ready).await;
+    }
+}
+
+// === impl Follower ===
+
+impl Follower<'_> {
+    async fn run(self) {
+        // The term refers to `Delayed`, which refers to the slot.
+        struct Ends<'a>(&'a Slot);
+        impl Drop for Ends<'_> {
+            fn drop(&mut self) {
+                *self.0.term.lock() = None;
+                self.0.applied.send_replace(None);
+            }
+        }
+        while !self.delayed.core.stop.is_cancelled() {
+            let _ends = Ends(self.slot);
+            let mut changes = self.delayed.core.metadata.changes();
+            let (leader, led) = (self.leader(), self.led());
+            let changed = async {
+                while self.leader() == leader
+                    && led.map_or_else(|| self.led().is_none(), |since| self.leads(since))
+                {
+                    if changes.changed().await.is_err() {
+                        std::future::pending::<()>().await;
+                    }
+                }
+            };
+            tokio::select! {
+                biased;
+                () = changed => {}
+                () = Box::pin(self.follow(led)) => {}
+            }
+        }
+    }
+
+    fn leader(&self) -> Option<Member> {
+        let image = self.delayed.core.image();
+        let record = image.partition(self.topic.partition_id(self.index))?;
+        record.segments.last().map(|last| last.leader_member())
+    }
+
+    /// The leader epoch, if this node is to publish. Nothing is published during a restore.
+    fn led(&self) -> Option<LeaderEpoch> {
+        let mut led = self.topic.led().into_iter();
+        let (_, epoch) = led.find(|(index, _)| *index == self.index)?;
+        self.leads(epoch).then_some(epoch)
+    }
+
+    fn leads(&self, since: LeaderEpoch) -> bool {
+        StateLog::leads_since(self.topic, self.index, since)
+            && !self.delayed.core.image().is_restoring()
+    }
+
+    /// Loads a new table and keeps it current. If it is `led`, a term begins once the table has all that
+    /// earlier leaders have written.
+    async fn follow(&self, led: Option<LeaderEpoch>) {
+        let (core, slot) = (&self.delayed.core, self.slot);
+        let id = self.topic.partition_id(self.index);
+        let end = loop {
+            match core.leader_ends(id).await {
+                Ok(ends) => break ends.log_end,
+                Err(_) => core.env.sleep(END_PAUSE).await,
+            }
+        };
+        let table = Arc::new(Mutex::new(Table::default()));
+        let mut each = |record: ReplayRecord<'_>| self.apply(&table, &record);
+        let reached = |offset: Offset| {
+            if offset >= end {
+                *slot.table.lock() = table.clone();
+                self.show_totals();
+                slot.applied.send_replace(Some(offset));
+            }
+        };
+        let publish = async {
+            let Some(since) = led else {
+                return std::future::pending().await;
+            };
+            slot.until_applied(end).await;
+            let term = Term::new(self.delayed, self.topic, (self.index, since), &table);
+            let term = Arc::new(term);
+            *slot.term.lock() = Some(term.clone());
+            term.run(self.publisher).await;
+        };
+        tokio::select! {
+            biased;
+            () = self.topic.follow(self.index, &mut each, &reached) => {}
+            () = publish => {}
+        }
+    }
+
+    fn apply(&self, table: &Mutex<Table>, record: &ReplayRecord<'_>) {
+        if table.lock().apply(record.key, record.value).is_none() {
+            let (partition, offset) = (self.topic.partition_name(self.index), record.offset.0);
+            tracing::error!(%partition, offset, "skipped a corrupt record of a delayed message");
+        }
+        if let Some(id) = record.value.and_then(|_| Id::parse(record.key)) {
+            self.delayed.accepted.lock().settle(id);
+        }
+    }
+
+    fn show_totals(&self) {
+        let (metrics, (messages, bytes)) = (&self.delayed.metrics, self.delayed.totals());
+        metrics
+            .messages
+            .set(i64::try_from(messages).unwrap_or(i64::MAX));
+        metrics.bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+    }
+}

@@ -1,0 +1,154 @@
+//! Delayed publishes, `$delayed/SECONDS/TOPIC`.
+//!
+//! A delayed message must survive restarts and failovers, and be published once when it is due.
+//!
+//! Such a publish takes the path of any other, with the compacted topic `__mqtt_delayed` as its destination. So
+//! it has the same order, durability and QoS 2. Every node follows that topic, and the leader of each partition
+//! publishes what is due.
+//!
+//! ```text
+//!   accept.rs    from a publish to its record; the limits
+//!   records.rs   the formats
+//!   table.rs     what waits in a partition; pure
+//!   follow.rs    keeps the tables current, and begins and ends a leader's term
+//!   term.rs      the leader's timers and writes; cancellation
+//! ```
+//!
+//! The engine implements [`PublishDue`], which appends the due messages of one lane to their topics.
+//!
+//! I-MQTT-12: a delayed message that is stored and not cancelled is appended to its topic once, not before it
+//! is due by the leader's clock, and behind the messages of that topic that were due earlier.
+
+mod accept;
+mod follow;
+mod metrics;
+mod records;
+mod table;
+mod term;
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use mainstem_broker_core::{Core, coordinator::InternalTopic};
+use mainstem_broker_mqtt_base::emqx::EmqxTopics;
+use mainstem_record::{Offset, PartitionIndex};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use self::{accept::Accepted, metrics::DelayedMetrics, table::Table};
+pub use self::{
+    accept::Submitter,
+    records::{Envelope, Id, Intent, Lane},
+    term::{PublishDue, Term},
+};
+
+/// The internal topic of delayed messages.
+pub const DELAYED_TOPIC: &str = "__mqtt_delayed";
+/// Its partitions. A backup relies on every cluster having as many.
+pub const DELAYED_PARTITIONS: i32 = 4;
+
+/// How long an operator's request waits for this node to have applied a partition.
+const CATCH_UP_WAIT: Duration = Duration::from_secs(5);
+
+/// The delayed messages, as this node knows them.
+pub struct Delayed {
+    core: Arc<Core>,
+    /// The syntax of delayed topics on this node.
+    pub topics: EmqxTopics,
+    metrics: DelayedMetrics,
+    /// Set once the topic exists.
+    topic: OnceLock<InternalTopic>,
+    /// Cancelled when the tables are loaded, or are not waited for any longer.
+    ready: CancellationToken,
+    /// By partition.
+    slots: Vec<Slot>,
+    accepted: Mutex<Accepted>,
+}
+
+/// One partition on this node.
+#[derive(Default)]
+struct Slot {
+    /// The last table that was loaded.
+    table: Mutex<Arc<Mutex<Table>>>,
+    /// Below which offset that table is applied; `None` while another is being loaded.
+    applied: watch::Sender<Option<Offset>>,
+    /// While this node leads it.
+    term: Mutex<Option<Arc<Term>>>,
+}
+
+// === impl Slot ===
+
+impl Slot {
+    fn read<T>(&self, read: impl FnOnce(&Table) -> T) -> T {
+        let table = self.table.lock().clone();
+        read(&table.lock())
+    }
+
+    async fn until_applied(&self, end: Offset) {
+        // The sender is `self`'s, so it is not dropped.
+        let mut applied = self.applied.subscribe();
+        let _ = applied.wait_for(|applied| *applied >= Some(end)).await;
+    }
+}
+
+// === impl Delayed ===
+
+impl Delayed {
+    /// Registers the metrics. Nothing is loaded before [`Delayed::start`].
+    pub fn new(core: &Arc<Core>) -> Result<Self, prometheus::Error> {
+        Ok(Self {
+            core: core.clone(),
+            topics: EmqxTopics::new(core.config.mqtt.emqx_topics),
+            metrics: DelayedMetrics::new(&core.registry)?,
+            topic: OnceLock::new(),
+            ready: CancellationToken::new(),
+            slots: (0..DELAYED_PARTITIONS).map(|_| Slot::default()).collect(),
+            accepted: Mutex::default(),
+        })
+    }
+
+    /// How many messages wait, and their bytes.
+    fn totals(&self) -> (usize, usize) {
+        let each = self.slots.iter().map(|slot| slot.read(Table::totals));
+        each.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
+    }
+
+    /// Waits until the tables have all that was stored before the call. Returns whether they have.
+    pub async fn catch_up(&self) -> bool {
+        let Some(topic) = InternalTopic::find(&self.core, DELAYED_TOPIC) else {
+            return true;
+        };
+        let each = (0..).zip(&self.slots).map(|(index, slot)| {
+            let id = topic.partition_id(PartitionIndex(index));
+            async move {
+                let end = self.core.leader_end(id).await.ok()?;
+                slot.until_applied(end).await;
+                Some(())
+            }
+        });
+        let all = futures_util::future::join_all(each);
+        let all = self.core.env.timeout(CATCH_UP_WAIT, all).await;
+        all.is_ok_and(|all| all.iter().all(Option::is_some))
+    }
+
+    /// The first `count` messages behind `after`, in the order in which they are due.
+    pub fn page(&self, after: Option<Id>, count: usize) -> Vec<(Id, Envelope)> {
+        let each = self.slots.iter();
+        let each = each.flat_map(|slot| slot.read(|table| table.page(after, count)));
+        let mut found: Vec<_> = each.collect();
+        found.sort_unstable_by_key(|(id, _)| *id);
+        let first = found.into_iter().take(count);
+        first
+            .filter_map(|(id, value)| Some((id, Envelope::decode(&value)?)))
+            .collect()
+    }
+
+    /// One message, if it waits.
+    pub fn get(&self, id: Id) -> Option<Envelope> {
+        let mut each = self.slots.iter();
+        Envelope::decode(&each.find_map(|slot| slot.read(|table| table.value(id)))?)
+    }
+}

@@ -1,0 +1,181 @@
+//! The records of `__mqtt_delayed`. From feature level 3.
+//!
+//! ```text
+//! key                       value
+//! DUE-NUMBER, in hex        version, topic, payload, QoS, retain, properties, client id, address,
+//!                           login rights, [user]
+//! lane-LANE                 version, since, the id and the destination partition of each message
+//! ```
+
+use std::{collections::BTreeMap, fmt, net::IpAddr, sync::Arc};
+
+use bytes::Bytes;
+use mainstem_broker_core::{
+    LoginRights,
+    codec::{Reader, Writer},
+    coordinator::KeyValue,
+};
+use mainstem_broker_mapping::{MessageProperties, QoS, User, topic};
+use mainstem_broker_mqtt_base::Publish;
+use mainstem_record::{PartitionId, partition_for_key};
+
+const VERSION: u8 = 1;
+const LANE_PREFIX: &str = "lane-";
+const LANES: i32 = 256;
+
+/// Names a message. Messages are published in the order of their ids.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Id {
+    /// Milliseconds since the Unix epoch.
+    pub due_ms: i64,
+    /// Each process counts up from a random number.
+    pub number: u64,
+}
+
+/// The messages of a partition that are published in order. One whose destination is unavailable holds
+/// back only its lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Lane(pub(super) i32);
+
+/// A message that waits, and who has published it.
+#[derive(Debug)]
+pub struct Envelope {
+    /// With the topic that it is for.
+    pub publish: Publish,
+    /// The publisher's client id.
+    pub client_id: Arc<str>,
+    /// The publisher's address.
+    pub address: IpAddr,
+    /// What it keeps of its publisher's login.
+    pub note: Option<LoginRights>,
+    /// `None` if it was accepted without security.
+    pub user: Option<User>,
+}
+
+/// The messages of a lane that may be in their topics already.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Intent {
+    /// None of them was appended before this time.
+    pub since_ms: i64,
+    /// The partition that each message is appended to.
+    pub partitions: BTreeMap<Id, PartitionId>,
+}
+
+// === impl Id ===
+
+impl Id {
+    /// Reads what `Display` writes, and nothing else.
+    pub fn parse(text: &[u8]) -> Option<Self> {
+        let text = std::str::from_utf8(text).ok()?;
+        let (due_ms, number) = text.split_once('-')?;
+        let id = Self {
+            due_ms: i64::from_str_radix(due_ms, 16).ok()?,
+            number: u64::from_str_radix(number, 16).ok()?,
+        };
+        (id.to_string() == text).then_some(id)
+    }
+
+    pub(super) fn tombstone(self) -> KeyValue {
+        KeyValue {
+            key: self.to_string().into(),
+            value: None,
+        }
+    }
+}
+
+/// The text sorts as the id does.
+impl fmt::Display for Id {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:012x}-{:016x}", self.due_ms, self.number)
+    }
+}
+
+// === impl Lane ===
+
+impl Lane {
+    /// By the first level, so that no change of routes or partitions moves a topic to another lane.
+    pub(super) fn of(mqtt_topic: &str) -> Self {
+        let (level, _) = topic::split_first_level(mqtt_topic);
+        Self(partition_for_key(level.as_bytes(), LANES).0)
+    }
+
+    pub(super) fn of_key(key: &[u8]) -> Option<Self> {
+        let number = std::str::from_utf8(key).ok()?.strip_prefix(LANE_PREFIX)?;
+        number.parse().ok().map(Self)
+    }
+}
+
+// === impl Envelope ===
+
+impl Envelope {
+    /// The publisher's client id, user and login rights.
+    pub fn author(&self) -> (&str, Option<&User>, Option<&LoginRights>) {
+        (&self.client_id, self.user.as_ref(), self.note.as_ref())
+    }
+
+    /// The value of the record in `__mqtt_delayed`.
+    pub fn encode(&self) -> Bytes {
+        let (publish, mut writer) = (&self.publish, Writer::new(VERSION));
+        writer.text(&publish.topic).bytes(&publish.payload);
+        writer.u8(publish.qos as u8).u8(u8::from(publish.retain));
+        publish.properties.write(&mut writer);
+        writer.text(&self.client_id).text(&self.address.to_string());
+        writer.optional(self.note.as_ref(), |writer, note| {
+            writer.bytes(&note.encode());
+        });
+        if let Some(user) = &self.user {
+            user.write(&mut writer);
+        }
+        writer.finish()
+    }
+
+    /// The payload shares the memory of `value`.
+    pub fn decode(value: &Bytes) -> Option<Self> {
+        let mut reader = Reader::versioned(value, VERSION)?;
+        Some(Self {
+            publish: Publish {
+                topic: reader.text()?.to_owned(),
+                payload: value.slice_ref(reader.bytes()?),
+                qos: QoS::read(&mut reader)?,
+                retain: reader.bool()?,
+                packet_id: 0,
+                properties: MessageProperties::read(&mut reader)?,
+            },
+            client_id: reader.text()?.into(),
+            address: reader.text()?.parse().ok()?,
+            note: reader.optional(|reader| LoginRights::decode(reader.bytes()?))?,
+            user: User::read_trailing(&mut reader)?,
+        })
+    }
+}
+
+// === impl Intent ===
+
+impl Intent {
+    pub(super) fn record(&self, lane: Lane) -> KeyValue {
+        let mut writer = Writer::new(VERSION);
+        writer
+            .i64(self.since_ms)
+            .varint(self.partitions.len() as u64);
+        for (id, partition) in &self.partitions {
+            writer.i64(id.due_ms).u64(id.number).partition(*partition);
+        }
+        KeyValue {
+            key: format!("{LANE_PREFIX}{}", lane.0).into(),
+            value: Some(writer.finish()),
+        }
+    }
+
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let mut reader = Reader::versioned(value, VERSION)?;
+        let since_ms = reader.i64()?;
+        let partitions = reader.list(|reader| {
+            let (due_ms, number) = (reader.i64()?, reader.u64()?);
+            Some((Id { due_ms, number }, reader.partition()?))
+        })?;
+        Some(Self {
+            since_ms,
+            partitions: partitions.into_iter().collect(),
+        })
+    }
+}

@@ -1,0 +1,197 @@
+//! What waits in one partition of `__mqtt_delayed`. Pure.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound::{Excluded, Unbounded},
+};
+
+use bytes::Bytes;
+
+use super::records::{Envelope, Id, Intent, Lane};
+
+/// The most messages of one round. A partition remembers this many QoS 2 sequences of a session, so it
+/// recognises all of a round that is repeated.
+const ROUND_MESSAGES_MAX: usize = 128;
+/// A round ends with the message that takes it beyond this.
+const ROUND_BYTES_MAX: usize = 4 << 20;
+
+#[derive(Default)]
+pub(super) struct Table {
+    /// Each with its lane and its encoded [`Envelope`].
+    messages: BTreeMap<Id, (Lane, Bytes)>,
+    /// None is empty.
+    lanes: BTreeMap<Lane, BTreeSet<Id>>,
+    /// They may name messages that are gone.
+    intents: BTreeMap<Lane, Intent>,
+    bytes: usize,
+}
+
+impl Table {
+    /// Applies the next record of the partition. `None` if it is corrupt.
+    pub(super) fn apply(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<()> {
+        if let Some(lane) = Lane::of_key(key) {
+            self.intents.insert(lane, Intent::decode(value?)?);
+            return Some(());
+        }
+        let id = Id::parse(key)?;
+        self.remove(id);
+        if let Some(value) = value.map(Bytes::copy_from_slice) {
+            let lane = Lane::of(&Envelope::decode(&value)?.publish.topic);
+            self.bytes += value.len();
+            self.lanes.entry(lane).or_default().insert(id);
+            self.messages.insert(id, (lane, value));
+        }
+        Some(())
+    }
+
+    fn remove(&mut self, id: Id) {
+        let Some((lane, value)) = self.messages.remove(&id) else {
+            return;
+        };
+        self.bytes -= value.len();
+        let ids = self.lanes.entry(lane).or_default();
+        ids.remove(&id);
+        if ids.is_empty() {
+            self.lanes.remove(&lane);
+        }
+    }
+
+    /// How many messages wait, and their bytes.
+    pub(super) fn totals(&self) -> (usize, usize) {
+        (self.messages.len(), self.bytes)
+    }
+
+    pub(super) fn value(&self, id: Id) -> Option<Bytes> {
+        self.messages.get(&id).map(|(_, value)| value.clone())
+    }
+
+    pub(super) fn page(&self, after: Option<Id>, count: usize) -> Vec<(Id, Bytes)> {
+        let rest = self
+            .messages
+            .range((after.map_or(Unbounded, Excluded), Unbounded));
+        let first = rest.take(count);
+        first.map(|(id, (_, value))| (*id, value.clone())).collect()
+    }
+
+    /// Whether a message waits and may be in its topic already; `None` if it does not wait.
+    pub(super) fn is_intended(&self, id: Id) -> Option<bool> {
+        let (lane, _) = self.messages.get(&id)?;
+        let intent = self.intents.get(lane);
+        Some(intent.is_some_and(|intent| intent.partitions.contains_key(&id)))
+    }
+
+    /// Each lane, and when its first message is due.
+    pub(super) fn deadlines(&self) -> Vec<(Lane, i64)> {
+        let lanes = self.lanes.iter();
+        lanes
+            .filter_map(|(lane, ids)| Some((*lane, ids.first()?.due_ms)))
+            .collect()
+    }
+
+    /// The messages of a lane's next round: what is left of the last one, with its intent, or else those
+    /// that are due.
+    pub(super) fn next_round(&self, lane: Lane, now_ms: i64) -> (Vec<(Id, Bytes)>, Option<Intent>) {
+        let with_value = |id: &Id| Some((*id, self.value(*id)?));
+        if let Some(intent) = self.intents.get(&lane) {
+            let left: Vec<_> = intent.partitions.keys().filter_map(with_value).collect();
+            if !left.is_empty() {
+                return (left, Some(intent.clone()));
+            }
+        }
+        let ids = self.lanes.get(&lane).into_iter().flatten();
+        let due = ids.take_while(|id| id.due_ms <= now_ms);
+        let (mut round, mut bytes) = (Vec::new(), 0);
+        for (id, value) in due.take(ROUND_MESSAGES_MAX).filter_map(with_value) {
+            bytes += value.len();
+            round.push((id, value));
+            if bytes >= ROUND_BYTES_MAX {
+                break;
+            }
+        }
+        (round, None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_broker_core::coordinator::KeyValue;
+    use mainstem_broker_mapping::{MessageProperties, QoS};
+    use mainstem_record::{PartitionId, PartitionIndex, TopicId};
+
+    use super::*;
+    use mainstem_broker_mqtt_base::Publish;
+
+    fn id(due_ms: i64) -> Id {
+        Id { due_ms, number: 7 }
+    }
+
+    fn message(due_ms: i64) -> KeyValue {
+        let envelope = Envelope {
+            publish: Publish {
+                topic: "a/b".to_owned(),
+                payload: Bytes::new(),
+                qos: QoS::AtLeastOnce,
+                retain: false,
+                packet_id: 0,
+                properties: MessageProperties::default(),
+            },
+            client_id: "c".into(),
+            address: [127, 0, 0, 1].into(),
+            note: None,
+            user: None,
+        };
+        KeyValue {
+            value: Some(envelope.encode()),
+            ..id(due_ms).tombstone()
+        }
+    }
+
+    fn apply(table: &mut Table, record: &KeyValue) {
+        assert_eq!(table.apply(&record.key, record.value.as_deref()), Some(()));
+    }
+
+    #[test]
+    fn a_round_is_finished_before_the_next_and_none_is_early() {
+        let (mut table, lane) = (Table::default(), Lane::of("a"));
+        let round = |table: &Table, now_ms| -> Vec<i64> {
+            let (messages, _) = table.next_round(lane, now_ms);
+            messages.iter().map(|(id, _)| id.due_ms).collect()
+        };
+        for due_ms in (10..300).chain(10..20) {
+            apply(&mut table, &message(due_ms));
+        }
+        assert_eq!(table.totals().0, 290);
+        assert_eq!(
+            (round(&table, 9), round(&table, 11)),
+            (vec![], vec![10, 11])
+        );
+        assert_eq!(round(&table, 999).len(), ROUND_MESSAGES_MAX);
+
+        let partition = PartitionId {
+            topic: TopicId(uuid::Uuid::nil()),
+            index: PartitionIndex(0),
+        };
+        let intent = Intent {
+            since_ms: 11,
+            partitions: [(id(10), partition), (id(11), partition)].into(),
+        };
+        apply(&mut table, &intent.record(lane));
+        apply(&mut table, &message(5));
+        apply(&mut table, &id(10).tombstone());
+        assert_eq!(round(&table, 999), [11]);
+        assert_eq!(table.next_round(lane, 999).1, Some(intent));
+        apply(&mut table, &id(11).tombstone());
+        assert_eq!(round(&table, 12), [5, 12]);
+    }
+
+    #[test]
+    fn a_truncated_record_is_corrupt() {
+        let (mut table, KeyValue { key, value }) = (Table::default(), message(1));
+        let value = value.expect("a value");
+        for end in 0..value.len() {
+            assert_eq!(table.apply(&key, Some(&value[..end])), None);
+        }
+        assert_eq!(table.apply(b"1-7", Some(&value)), None);
+        assert_eq!(table.totals(), (0, 0));
+    }
+}

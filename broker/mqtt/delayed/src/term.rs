@@ -1,0 +1,205 @@
+//! The leader of a partition of `__mqtt_delayed`: it starts a round in each lane that has a due message, and
+//! cancels messages.
+//!
+//! It changes its table only by writing to the log and waiting until that is applied.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use mainstem_broker_core::{
+    ErrorCode,
+    coordinator::{Batch, InternalTopic, KeyValue, StateLog},
+};
+use mainstem_broker_mqtt_base::{PublishError, limits::RETRY_PAUSE};
+use mainstem_env::BoxFuture;
+use mainstem_log::Qos2Id;
+use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
+use parking_lot::Mutex;
+use tokio::sync::RwLock;
+
+use super::{Delayed, Id, Intent, Slot, records::Lane, table::Table};
+
+/// The longest sleep while a message waits, since the wall clock may be set meanwhile.
+const SLEEP_MS_MAX: i64 = 1000;
+/// How long a write that is durable may take to reach the table.
+const APPLIED_WAIT: Duration = Duration::from_secs(5);
+
+/// Appends due messages to their topics.
+pub trait PublishDue: Send + Sync {
+    /// Publishes the messages of [`Term::next_round`] once, and removes them with [`Term::finish`]. After an
+    /// error the round is repeated.
+    fn publish<'a>(&'a self, term: &'a Term, lane: Lane)
+    -> BoxFuture<'a, Result<(), PublishError>>;
+}
+
+/// An unbroken leadership of one partition.
+pub struct Term {
+    delayed: Arc<Delayed>,
+    topic: InternalTopic,
+    index: PartitionIndex,
+    since: LeaderEpoch,
+    table: Arc<Mutex<Table>>,
+    /// Shared while an intent is written, and exclusive for a cancellation: no message gets both.
+    deciding: RwLock<()>,
+}
+
+// === impl Term ===
+
+impl Term {
+    pub(super) fn new(
+        delayed: &Arc<Delayed>,
+        topic: &InternalTopic,
+        (index, since): (PartitionIndex, LeaderEpoch),
+        table: &Arc<Mutex<Table>>,
+    ) -> Self {
+        Self {
+            delayed: delayed.clone(),
+            topic: topic.clone(),
+            index,
+            since,
+            table: table.clone(),
+            deciding: RwLock::new(()),
+        }
+    }
+
+    fn slot(&self) -> &Slot {
+        let index = self.index.0.unsigned_abs() as usize;
+        &self.delayed.slots[index]
+    }
+
+    /// Never returns; it is dropped with the leadership.
+    pub(super) async fn run(&self, publisher: &dyn PublishDue) {
+        let env = &self.delayed.core.env;
+        let mut applied = self.slot().applied.subscribe();
+        let (mut rounds, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
+        loop {
+            applied.borrow_and_update();
+            let (now_ms, deadlines) = (env.wall_ms(), self.table.lock().deadlines());
+            let mut sleep_ms = None;
+            for (lane, due_ms) in deadlines {
+                if due_ms > now_ms {
+                    sleep_ms = Some(sleep_ms.unwrap_or(SLEEP_MS_MAX).min(due_ms - now_ms));
+                } else if busy.insert(lane) {
+                    rounds.push(Box::pin(self.round(publisher, lane)));
+                }
+            }
+            let sleep = env.sleep(Duration::from_millis(sleep_ms.unwrap_or(0).unsigned_abs()));
+            tokio::select! {
+                biased;
+                Some(lane) = rounds.next() => {
+                    busy.remove(&lane);
+                }
+                _ = applied.changed() => {}
+                () = sleep, if sleep_ms.is_some() => {}
+            }
+        }
+    }
+
+    async fn round(&self, publisher: &dyn PublishDue, lane: Lane) -> Lane {
+        if let Err(error) = publisher.publish(self, lane).await {
+            let partition = self.topic.partition_name(self.index);
+            tracing::warn!(%partition, %error, "failed to publish delayed messages; retrying");
+            self.delayed.core.env.sleep(RETRY_PAUSE).await;
+        }
+        lane
+    }
+
+    /// What the partitions take for the QoS 2 session of a lane.
+    pub fn session(&self, lane: Lane) -> [u8; 16] {
+        let mut session = *self.topic.partition_id(self.index).topic.0.as_bytes();
+        session[..4].copy_from_slice(b"dlyd");
+        session[4..8].copy_from_slice(&((self.index.0 << 16) | lane.0).to_be_bytes());
+        session
+    }
+
+    /// The identity under which a message is stored once. Every leader derives the same, and a later one's
+    /// epoch fences an earlier one.
+    pub fn identity(&self, lane: Lane, id: Id) -> Qos2Id {
+        Qos2Id {
+            session: self.session(lane),
+            epoch: self.since.0.unsigned_abs(),
+            sequence: id.number,
+        }
+    }
+
+    /// The encoded messages of a lane's next round, and the intent of an unfinished earlier round.
+    pub fn next_round(&self, lane: Lane, now_ms: i64) -> (Vec<(Id, Bytes)>, Option<Intent>) {
+        self.table.lock().next_round(lane, now_ms)
+    }
+
+    /// Stores an intent. Returns the ids of its messages, without those that were cancelled before it.
+    pub async fn intend(&self, lane: Lane, intent: Intent) -> Result<BTreeSet<Id>, PublishError> {
+        let _deciding = self.deciding.read().await;
+        self.write(vec![intent.record(lane)]).await?;
+        let (table, ids) = (self.table.lock(), intent.partitions.into_keys());
+        Ok(ids
+            .filter(|id| table.is_intended(*id) == Some(true))
+            .collect())
+    }
+
+    /// Deletes messages, of which `published` were appended to their topics.
+    pub async fn finish(&self, ids: &[Id], published: usize) -> Result<(), PublishError> {
+        self.write(ids.iter().map(|id| id.tombstone()).collect())
+            .await?;
+        self.delayed.metrics.published.inc_by(published as u64);
+        Ok(())
+    }
+
+    /// Appends one batch, and waits until the table has it. After an error it may still be stored.
+    async fn write(&self, records: Vec<KeyValue>) -> Result<(), PublishError> {
+        let (id, count) = (self.topic.partition_id(self.index), records.len() as i64);
+        let failed = |code: ErrorCode| {
+            let name = self.delayed.core.partition_name(id);
+            PublishError::Transient(format!("partition {name}: {code}"))
+        };
+        let leads = || match StateLog::leads_since(&self.topic, self.index, self.since) {
+            true => Ok(()),
+            false => Err(failed(ErrorCode::NotLeaderOrFollower)),
+        };
+        leads()?;
+        let enqueued = self.topic.enqueue(self.index, Batch::Plain(records)).await;
+        let first = enqueued.map_err(failed)?.await.map_err(failed)?;
+        let applied = self.slot().until_applied(Offset(first.0 + count));
+        let applied = self.delayed.core.env.timeout(APPLIED_WAIT, applied).await;
+        applied.map_err(|_| failed(ErrorCode::RequestTimedOut))?;
+        leads()
+    }
+
+    /// Deletes those of `ids` that wait here and are not being published. Returns how many, and how many
+    /// are being published.
+    async fn cancel(&self, ids: &[Id]) -> Result<(usize, usize), PublishError> {
+        let _deciding = self.deciding.write().await;
+        let (mut tombstones, mut intended) = (Vec::new(), 0);
+        for id in ids {
+            match self.table.lock().is_intended(*id) {
+                Some(false) => tombstones.push(id.tombstone()),
+                Some(true) => intended += 1,
+                None => {}
+            }
+        }
+        let count = tombstones.len();
+        if count > 0 {
+            self.write(tombstones).await?;
+        }
+        Ok((count, intended))
+    }
+}
+
+// === impl Delayed ===
+
+impl Delayed {
+    /// Cancels those of `ids` whose partitions this node leads. Returns how many, and how many are being
+    /// published.
+    pub async fn cancel(&self, ids: &[Id]) -> Result<(usize, usize), PublishError> {
+        let mut total = (0, 0);
+        for slot in &self.slots {
+            let term = slot.term.lock().clone();
+            let Some(term) = term else { continue };
+            let (count, intended) = term.cancel(ids).await?;
+            self.metrics.cancelled.inc_by(count as u64);
+            total = (total.0 + count, total.1 + intended);
+        }
+        Ok(total)
+    }
+}

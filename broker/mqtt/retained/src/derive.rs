@@ -1,0 +1,463 @@
+//! From the records of a partition to entries. One task per partition does it on the leader, in the
+//! order of the log and in batches.
+//!
+//! The task has two cursors. Records with the RETAIN flag are derived up to the high watermark, because
+//! their publishers wait for that. With `mqtt.retained=last-value`, all keyed records are derived up to
+//! the last stable offset.
+
+use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
+
+use mainstem_broker_core::{Isolation, coordinator::KeyValue};
+use mainstem_broker_mapping as mapping;
+use mainstem_broker_mqtt_base::{
+    MqttRecord, PublishError, ScannedPartition, advanced,
+    drops::Dropped,
+    limits::{FOLLOW_READ_BYTES, RETRY_PAUSE, STORED_PACKET_BYTES_MAX},
+};
+use mainstem_config::MqttRetained;
+use mainstem_log::{Chunk, Partition, Read};
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::{BatchHeader, Batches, LeaderEpoch, Offset, PartitionId, TimestampMs};
+
+use super::{
+    Place, Retained,
+    admit::Reservation,
+    records::{Entry, Key, encode_progress},
+    source::{Source, has_led_since},
+    store::{Writes, Written, bytes_of, unavailable},
+};
+use crate::limits::RETAINED_PAGE_BYTES;
+
+/// The topics whose last values are retained, as of an image of the metadata.
+#[derive(Default)]
+pub(super) struct LastValueTopics {
+    image: Arc<Image>,
+    topics: Arc<[Arc<Topic>]>,
+}
+
+/// Which records a pass over the log derives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    /// Those with the RETAIN flag.
+    Flagged,
+    /// Keyed ones below the last stable offset, unless they were aborted.
+    Stable,
+    /// Keyed ones that belong to no transaction, up to the high watermark.
+    Ahead,
+}
+
+/// The latest record of an MQTT topic in one read.
+struct Derived {
+    place: Place,
+    records: Vec<KeyValue>,
+    is_deletion: bool,
+    /// It was checked against the limits when it was published, or is of presence, which they do not bind.
+    is_admitted: bool,
+    /// A Kafka producer wrote it, and chose its timestamp.
+    is_produced: bool,
+}
+
+/// By MQTT topic.
+type Latest = BTreeMap<String, Derived>;
+
+// === impl Pass ===
+
+impl Pass {
+    fn isolation(self) -> Isolation {
+        match self {
+            Self::Stable => Isolation::ReadCommitted,
+            Self::Flagged | Self::Ahead => Isolation::ReadUncommitted,
+        }
+    }
+
+    /// Removes the batches that have nothing for this pass, so that they are not decoded.
+    fn narrow(self, chunk: &mut Chunk) {
+        let is_wanted = |header: &BatchHeader| match self {
+            Self::Flagged => header.attributes.is_mqtt(),
+            Self::Stable => true,
+            Self::Ahead => !header.attributes.is_transactional(),
+        };
+        let batches = chunk.batches.drain(..).flat_map(Batches::new).flatten();
+        let wanted = batches.filter_map(|(header, bytes)| is_wanted(&header).then_some(bytes));
+        chunk.batches = wanted.collect();
+    }
+}
+
+// === impl Retained ===
+
+impl Retained {
+    /// The topics with `mqtt.retained=last-value` that subscribers may read, in the order of their ids.
+    pub(super) fn last_value_topics(&self) -> Arc<[Arc<Topic>]> {
+        let image = self.core.image();
+        let mut known = self.last_value_topics.lock();
+        if known.image.version < image.version {
+            let mut ids = image.affected_topics(&known.image);
+            ids.extend(known.topics.iter().map(|topic| topic.id));
+            ids.sort_unstable();
+            ids.dedup();
+            let topics = ids.into_iter().filter_map(|id| image.topic_by_id(id));
+            let topics = topics.filter(|topic| self.retains_last_values(topic));
+            known.topics = topics.cloned().collect();
+            known.image = image;
+        }
+        known.topics.clone()
+    }
+
+    /// Whether every keyed record of a partition is retained.
+    pub fn is_last_value(&self, id: PartitionId) -> bool {
+        let image = self.core.image();
+        image
+            .topic_by_id(id.topic)
+            .is_some_and(|topic| self.retains_last_values(topic))
+    }
+
+    fn retains_last_values(&self, topic: &Topic) -> bool {
+        if topic.is_presence() {
+            return true;
+        }
+        // Most topics do not have the key, and their configs need not be resolved.
+        topic.configs.contains_key("mqtt.retained") && {
+            let config = self.core.topic_config(topic);
+            config.mqtt_retained == MqttRetained::LastValue
+                && mapping::is_readable(mapping::access(topic, &config))
+        }
+    }
+
+    /// Whether subscribers get a topic's records before their transactions commit.
+    pub fn reads_uncommitted(&self, topic: &Topic) -> bool {
+        self.core.topic_config(topic).mqtt_isolation == mainstem_config::Isolation::ReadUncommitted
+    }
+
+    /// Where a subscription starts in a partition that ends at `end`. Last values behind an open
+    /// transaction are not retained yet, so it starts before them; it would never get them otherwise.
+    pub async fn start_of(&self, topic: &Topic, id: PartitionId, end: Offset) -> Offset {
+        if !self.retains_last_values(topic) || self.reads_uncommitted(topic) {
+            return end;
+        }
+        let ends = Box::pin(self.core.leader_ends(id)).await;
+        ends.map_or(end, |ends| ends.stable_end.min(end))
+    }
+
+    /// Wakes the tasks of the partitions whose leaders, replicas or configs change, and the sweep.
+    pub(super) async fn watch_metadata(self: Arc<Self>) {
+        let (mut changes, mut routes_version) = (self.core.partition_changes(), 0);
+        while let Some(ids) = changes.wait().await {
+            let image = self.core.image();
+            let version = image.mqtt_routes.version();
+            if std::mem::replace(&mut routes_version, version) != version {
+                // A scan from an old mark would meet records that another Kafka topic has replaced.
+                for source in self.all_sources() {
+                    source.request_mark_if_behind(&self.core);
+                }
+            }
+            let mut is_sweep_due = self.index.read().overtaken().next().is_some();
+            for id in ids {
+                if self.is_last_value(id) && self.core.leads(id) {
+                    self.source(id);
+                }
+                let source = self.known_source(id);
+                if let Some(source) = &source {
+                    source.wake.notify_one();
+                }
+                let has_remains = || source.is_some() || self.index.read().has_messages_of(id);
+                is_sweep_due |= id == self.store.topic.partition_id(id.index)
+                    || (image.partition(id).is_none() && has_remains());
+            }
+            if is_sweep_due {
+                self.sweep.notify_one();
+            }
+        }
+    }
+
+    /// The task of a source.
+    pub(super) async fn derive(self: Arc<Self>, source: Arc<Source>) {
+        let mut loaded_since = None;
+        loop {
+            let Ok(partition) = self.core.partition(source.id) else {
+                source.wake.notified().await;
+                continue;
+            };
+            if let Err(error) = self.step(&source, &partition, &mut loaded_since).await {
+                if self.core.leads(source.id) {
+                    tracing::warn!(
+                        %error,
+                        partition = %self.core.partition_name(source.id),
+                        "failed to store retained messages; retrying"
+                    );
+                }
+                self.core.env.sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    /// Derives one read for each cursor that is behind, or waits until there may be more.
+    async fn step(
+        self: &Arc<Self>,
+        source: &Source,
+        partition: &Partition,
+        loaded_since: &mut Option<LeaderEpoch>,
+    ) -> Result<(), PublishError> {
+        if !loaded_since.is_some_and(|since| has_led_since(&self.core, source.id, since)) {
+            // Where the former leader has stopped, and which entries it has written.
+            let (store, epoch) = (&self.store, partition.epoch());
+            store.reach_all(store.indexes()).await;
+            store.reach(source.store_index).await?;
+            *loaded_since = Some(epoch);
+        }
+        let topic = self.core.image().topic_by_id(source.id.topic).cloned();
+        let last_values = topic.filter(|topic| self.retains_last_values(topic));
+        let unscanned = source.unscanned(&self.core, partition);
+        let follows = last_values.is_some() || unscanned.is_some();
+        let _subscription = follows.then(|| partition.subscribe(&source.wake));
+        let mut has_worked = false;
+        if let Some(from) = unscanned.filter(|from| *from < partition.ends().committed_end) {
+            let (next, written) = self.pass(partition, Pass::Flagged, from).await?;
+            source.advance(next);
+            if last_values.is_some() {
+                // The other cursor skips what the index has.
+                self.store.wait_for(written).await;
+            }
+            has_worked = true;
+        }
+        if let Some(topic) = &last_values {
+            has_worked |= self.derive_last_values(source, partition, topic).await?;
+        }
+        if let Some(at) = source.take_due_mark() {
+            self.write_mark(source, at).await?;
+        }
+        match has_worked {
+            true => tokio::task::yield_now().await,
+            false => source.wake.notified().await,
+        }
+        Ok(())
+    }
+
+    /// Returns whether there was anything to read.
+    async fn derive_last_values(
+        self: &Arc<Self>,
+        source: &Source,
+        partition: &Partition,
+        topic: &Topic,
+    ) -> Result<bool, PublishError> {
+        let (mut progress, ends) = (*source.progress().borrow(), partition.ends());
+        if progress.stable < ends.stable_end {
+            (progress.stable, _) = self.pass(partition, Pass::Stable, progress.stable).await?;
+            progress.seen = progress.seen.max(progress.stable);
+        } else if progress.seen < ends.committed_end && self.reads_uncommitted(topic) {
+            let written;
+            (progress.seen, written) = self.pass(partition, Pass::Ahead, progress.seen).await?;
+            // The stable pass must see these, because it finds earlier records.
+            self.store.wait_for(written).await;
+        } else {
+            return Ok(false);
+        }
+        let record = Key::Progress(source.id).record(Some(encode_progress(progress)));
+        self.store
+            .write_batch(source.store_index, vec![record])
+            .await?;
+        source.learn_progress(progress);
+        Ok(true)
+    }
+
+    /// Reads once from `from` on and stores the entries. Returns where to continue.
+    async fn pass(
+        self: &Arc<Self>,
+        partition: &Partition,
+        pass: Pass,
+        from: Offset,
+    ) -> Result<(Offset, Written), PublishError> {
+        let (id, isolation) = (partition.id(), pass.isolation());
+        let read = Read {
+            from,
+            bytes_max: FOLLOW_READ_BYTES,
+            at_least_one_batch: true,
+            end: isolation.end_of(&partition.ends()),
+        };
+        let found = self.core.read_replica_isolated(partition, read, isolation);
+        let Some((mut chunk, is_corrupt)) = advanced(found.await, from) else {
+            return Err(unavailable(&self.core, id, &"failed to read the log"));
+        };
+        if is_corrupt {
+            tracing::error!(
+                partition = %self.core.partition_name(id),
+                %from,
+                end = %chunk.next,
+                "skipped corrupt records; retained messages among them are lost"
+            );
+        }
+        pass.narrow(&mut chunk);
+        let (mut latest, next) = self.collect(id, pass, &chunk, from);
+        self.drop_superseded(id, &mut latest).await?;
+        let _reservations = match pass {
+            Pass::Flagged => Vec::new(),
+            Pass::Stable | Pass::Ahead => self.enforce_limits(&mut latest).await,
+        };
+        let mut writes = Writes::default();
+        for (topic, derived) in latest {
+            let index = self.store.index_of(&topic);
+            // No publish waits for a partition that has failed to load, and it must not hold up others.
+            if pass != Pass::Flagged || self.store.check(index).is_ok() {
+                writes.push(index, derived.records);
+            }
+        }
+        Ok((next, self.store.write(writes).await?))
+    }
+
+    /// The latest record of each topic in `chunk`, and where to continue. It stops early if the chunk
+    /// decompresses to much.
+    fn collect(
+        &self,
+        id: PartitionId,
+        pass: Pass,
+        chunk: &Chunk,
+        from: Offset,
+    ) -> (Latest, Offset) {
+        let (mut latest, mut next, mut bytes) = (Latest::new(), chunk.next, 0);
+        let image = self.core.image();
+        let Some(topic) = image.topic_by_id(id.topic) else {
+            return (latest, next);
+        };
+        let partition = ScannedPartition {
+            id,
+            kafka_topic: &topic.name,
+            image: &image,
+        };
+        let skipped = self.scanner.scan(&partition, chunk, from, &mut |scanned| {
+            // A record whose key cannot be part of an MQTT topic goes by the name of its Kafka topic.
+            let is_keyed = scanned.view.has_key() && scanned.topic != topic.name;
+            if !scanned.view.retain() && (pass == Pass::Flagged || !is_keyed) {
+                return ControlFlow::Continue(());
+            }
+            let is_produced = scanned.view.publisher().is_none();
+            if is_produced && mapping::is_misrouted(&image, scanned.topic, &topic.name) {
+                return ControlFlow::Continue(());
+            }
+            if bytes >= RETAINED_PAGE_BYTES {
+                next = scanned.offset;
+                return ControlFlow::Break(());
+            }
+            let derived = self.derived(topic, id, scanned);
+            bytes += bytes_of(&derived.records);
+            latest.insert(scanned.topic.to_owned(), derived);
+            ControlFlow::Continue(())
+        });
+        if skipped > 0 {
+            self.drops
+                .record(Dropped::RoutedElsewhere, "", skipped, &topic.name);
+        }
+        (latest, next)
+    }
+
+    fn derived(&self, topic: &Topic, partition: PartitionId, scanned: &MqttRecord<'_>) -> Derived {
+        let now = TimestampMs(self.core.env.wall_ms());
+        let place = Place {
+            partition,
+            offset: scanned.offset,
+            // A producer must not mark a removal, or outlast the publishes to other partitions.
+            timestamp: scanned.timestamp.min(now).max(TimestampMs::NONE),
+        };
+        let message = (scanned.message)();
+        let is_admitted = message.retain || topic.is_presence();
+        let is_too_large = message.payload.len() > self.core.config.mqtt.retained_bytes_max
+            || message.queued_bytes() > STORED_PACKET_BYTES_MAX;
+        let publisher = String::from_utf8_lossy(scanned.view.publisher().unwrap_or_default());
+        let entry = if is_too_large && !is_admitted {
+            // The former value must not pass for the last one.
+            let why = Dropped::RetainedLimit;
+            self.drops.record(why, &publisher, 1, &scanned.topic);
+            Entry::deletion(place)
+        } else {
+            Entry {
+                place,
+                publisher: &publisher,
+                qos: message.qos,
+                properties: message.properties,
+                payload: &message.payload,
+                user: scanned.view.user(),
+                login_rights: scanned.view.login_rights().map(Arc::new),
+            }
+        };
+        Derived {
+            place,
+            records: entry.records(scanned.topic),
+            is_deletion: entry.is_deletion(),
+            is_admitted,
+            is_produced: scanned.view.publisher().is_none(),
+        }
+    }
+
+    /// Removes the records that the index has, or has a later one for. Where the later timestamp of
+    /// another Kafka topic does not count, that message is removed ahead of the new one.
+    async fn drop_superseded(
+        &self,
+        id: PartitionId,
+        latest: &mut Latest,
+    ) -> Result<(), PublishError> {
+        let is_foreign = |known: &Place| known.partition.topic != id.topic;
+        let rival = |(topic, derived): (&String, &Derived)| {
+            let known = self.index.read().latest(topic)?;
+            let is_rival =
+                !derived.place.is_after(&known) || (is_foreign(&known) && known.is_removal());
+            is_rival.then(|| (topic.clone(), known))
+        };
+        let rivals: Vec<(String, Place)> = latest.iter().filter_map(rival).collect();
+        let is_gone = |known: &Place| {
+            is_foreign(known)
+                && self
+                    .core
+                    .image()
+                    .topic_by_id(known.partition.topic)
+                    .is_none()
+        };
+        let needs_metadata = rivals.iter().any(|(_, it)| !it.is_removal() && is_gone(it));
+        if needs_metadata && !self.has_fresh_metadata().await {
+            return Err(unavailable(&self.core, id, &"the metadata is unavailable"));
+        }
+        let image = self.core.image();
+        let name = image.topic_by_id(id.topic).map_or("", |topic| &topic.name);
+        for (topic, known) in rivals {
+            let Some(derived) = latest.get_mut(&topic) else {
+                continue;
+            };
+            // A scan after a crash must not bring back what was replaced behind a change of routes.
+            let may_win = is_foreign(&known)
+                && !mapping::is_routed_away(&image, &topic, name)
+                && !mapping::precedes_route_change(&image, &topic, id, derived.place.offset);
+            if may_win && known.is_removal() {
+                continue;
+            }
+            if may_win && (derived.is_produced || is_gone(&known)) {
+                let removal = Entry::deletion(known.removal()).records(&topic);
+                derived.records.splice(..0, removal);
+            } else {
+                latest.remove(&topic);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the new topics that exceed the limits, and reserves the places of the others.
+    async fn enforce_limits(self: &Arc<Self>, latest: &mut Latest) -> Vec<Reservation> {
+        let mut unchecked: Vec<(&String, &Derived)> = latest.iter().collect();
+        let clears = |(topic, derived): &&(&String, &Derived)| {
+            derived.is_deletion && self.index.read().contains(topic)
+        };
+        let freed = unchecked.iter().filter(clears).count();
+        unchecked.retain(|(_, derived)| !derived.is_deletion && !derived.is_admitted);
+        // The earlier records get the free places.
+        unchecked.sort_unstable_by_key(|(_, derived)| derived.place.offset);
+        let topics: Vec<&str> = unchecked.iter().map(|(topic, _)| topic.as_str()).collect();
+        let reserved = self.reserve(&topics, freed).await;
+        let answers = topics.iter().zip(&reserved);
+        let rejected = answers.filter(|(_, reservation)| reservation.is_none());
+        let rejected: Vec<String> = rejected.map(|(topic, _)| (*topic).to_owned()).collect();
+        if let Some(first) = rejected.first() {
+            let count = rejected.len() as u64;
+            self.drops.record(Dropped::RetainedLimit, "", count, first);
+        }
+        for topic in &rejected {
+            latest.remove(topic);
+        }
+        reserved.into_iter().flatten().collect()
+    }
+}

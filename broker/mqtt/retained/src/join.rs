@@ -1,0 +1,251 @@
+//! Joins the retained messages of a new subscription to its live ones (I-MQTT-8).
+//!
+//! A record is committed before it has its entry. If it lies before the subscription's live messages, only
+//! that entry can deliver it, and only the partition's leader knows whether one is still to come. So the
+//! subscriber's node asks the leaders once the subscription is live. Each answers when the committed records
+//! have their entries, and says how far `__mqtt_retained` must be applied to have them.
+//!
+//! ```text
+//! MQTT_RETAINED call   version, partitions   -> version, unfinished partitions, ends of `__mqtt_retained`
+//! ```
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use mainstem_broker_core::{
+    calls::{Endpoint, Incoming, Reply, malformed, stopping},
+    codec::{Reader, Writer},
+    routing::Leader,
+};
+use mainstem_broker_mqtt_base::{
+    PublishError,
+    limits::{APPLY_WAIT, RETRY_PAUSE},
+};
+use mainstem_metadata::FeatureLevel;
+use mainstem_peers::Service;
+use mainstem_record::{BrokerId, PartitionId, PartitionIndex};
+
+use super::{
+    Retained,
+    store::{Written, raise},
+};
+use crate::limits::RETAINED_WAIT_MAX;
+
+/// The version of both bodies.
+const VERSION: u8 = 1;
+/// How long a leader waits for entries before it answers another node.
+const ANSWER_WAIT: Duration = Duration::from_secs(3);
+/// Less than [`APPLY_WAIT`], so that the successor of a stalled leader is asked too.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+/// The pause before a subscription asks again.
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(50);
+
+/// What leaders answer.
+#[derive(Default)]
+struct Answer {
+    /// The partitions whose committed records may still lack entries.
+    unfinished: Vec<PartitionId>,
+    /// The entries of the others are below these.
+    ends: Written,
+}
+
+fn write_partitions(writer: &mut Writer, partitions: &[PartitionId]) {
+    writer.varint(partitions.len() as u64);
+    for id in partitions {
+        writer.partition(*id);
+    }
+}
+
+async fn reply(retained: Weak<Retained>, call: Incoming) -> Reply {
+    let mut reader = Reader::versioned(&call.body, VERSION).ok_or_else(malformed)?;
+    let partitions = reader.list(Reader::partition).ok_or_else(malformed)?;
+    let retained = retained.upgrade().ok_or_else(stopping)?;
+    let answer = retained.answer(partitions, ANSWER_WAIT).await;
+    let mut writer = Writer::new(VERSION);
+    write_partitions(&mut writer, &answer.unfinished);
+    writer.varint(answer.ends.len() as u64);
+    for end in answer.ends.into_values() {
+        writer.offset(end);
+    }
+    Ok(writer.finish())
+}
+
+// === impl Retained ===
+
+impl Retained {
+    /// Answers other nodes from now on.
+    pub(super) fn serve_joins(self: &Arc<Self>) {
+        Endpoint::calls(Arc::downgrade(self), reply).serve(&self.core, Service::MQTT_RETAINED);
+    }
+
+    /// Waits, within limits, until this node knows the retained messages of `filters` among the records
+    /// that `partitions` have committed by now. Returns whether it does.
+    pub async fn join(
+        self: &Arc<Self>,
+        filters: &[&str],
+        partitions: BTreeSet<PartitionId>,
+    ) -> bool {
+        let mut left: Vec<PartitionId> = {
+            let unanswered = self.unanswered.lock();
+            partitions.difference(&unanswered).copied().collect()
+        };
+        let mut is_complete = left.len() == partitions.len();
+        let (env, mut ends) = (&self.core.env, Written::new());
+        let began = env.now();
+        while !left.is_empty() {
+            let answer = self.ask_leaders(left).await;
+            raise(&mut ends, &answer.ends);
+            // A failover is waited for only where retained messages are in use.
+            let unfinished = answer.unfinished.into_iter();
+            let (marked, unmarked): (Vec<_>, Vec<_>) =
+                unfinished.partition(|id| self.is_marked(*id));
+            left = marked;
+            is_complete &= unmarked.is_empty();
+            let waited = env.now().saturating_sub(began);
+            if waited >= ANSWER_WAIT {
+                self.stop_waiting_for(unmarked);
+            }
+            if waited >= APPLY_WAIT || self.core.stop.is_cancelled() {
+                is_complete &= left.is_empty();
+                self.stop_waiting_for(std::mem::take(&mut left));
+            }
+            if !left.is_empty() {
+                env.sleep(ASK_AGAIN_AFTER).await;
+            }
+        }
+        let indexes = self.indexes_of(filters);
+        ends.retain(|index, _| indexes.contains(index));
+        self.store.wait_for(ends).await && is_complete
+    }
+
+    /// For tests: acts as if the leader of a partition had stopped answering.
+    #[doc(hidden)]
+    pub fn lose_leader(&self, id: PartitionId) {
+        self.unanswered.lock().insert(id);
+    }
+
+    /// For tests: acts as if that leader were back, and stored the entries of `records`: offsets, topics and payloads.
+    #[doc(hidden)]
+    pub async fn regain_leader(
+        &self,
+        id: PartitionId,
+        records: &[(i64, &str, &str)],
+    ) -> Result<(), PublishError> {
+        for (offset, topic, payload) in records {
+            let place = super::Place {
+                partition: id,
+                offset: mainstem_record::Offset(*offset),
+                timestamp: mainstem_record::TimestampMs(0),
+            };
+            let entry = super::records::Entry {
+                payload: payload.as_bytes(),
+                ..super::records::Entry::deletion(place)
+            };
+            let index = self.store.index_of(topic);
+            let written = self.store.write_batch(index, entry.records(topic));
+            written.await?;
+        }
+        self.unanswered.lock().remove(&id);
+        Ok(())
+    }
+
+    fn is_marked(&self, id: PartitionId) -> bool {
+        self.known_source(id).is_some_and(|it| it.has_mark())
+    }
+
+    /// No subscription waits for these partitions until a leader answers for them again.
+    fn stop_waiting_for(self: &Arc<Self>, mut partitions: Vec<PartitionId>) {
+        partitions.retain(|id| self.unanswered.lock().insert(*id));
+        if partitions.is_empty() || self.core.stop.is_cancelled() {
+            return;
+        }
+        if let Some(id) = partitions.iter().find(|id| self.is_marked(**id)) {
+            tracing::warn!(
+                partition = %self.core.partition_name(*id),
+                "timed out waiting for retained messages to be stored; a new subscription may get some late"
+            );
+        }
+        let retained = self.clone();
+        self.spawn_until_stop(async move {
+            while !partitions.is_empty() {
+                retained.core.env.sleep(RETRY_PAUSE).await;
+                let unfinished = retained.ask_leaders(partitions.clone()).await.unfinished;
+                let mut unanswered = retained.unanswered.lock();
+                for id in std::mem::replace(&mut partitions, unfinished) {
+                    unanswered.remove(&id);
+                }
+                unanswered.extend(&partitions);
+            }
+        });
+    }
+
+    /// Asks each leader once.
+    async fn ask_leaders(&self, partitions: Vec<PartitionId>) -> Answer {
+        let may_call = self.core.image().feature_level >= FeatureLevel::V3;
+        let mut all = Answer::default();
+        let mut by_leader: BTreeMap<BrokerId, Vec<PartitionId>> = BTreeMap::new();
+        for id in partitions {
+            match self.core.leader(id) {
+                Leader::Here(_) => by_leader.entry(self.core.node_id()).or_default().push(id),
+                Leader::At(leader) if may_call => by_leader.entry(leader).or_default().push(id),
+                Leader::Nobody => all.unfinished.push(id),
+                Leader::At(_) | Leader::Unknown => {}
+            }
+        }
+        let asked = by_leader.into_iter();
+        for answer in join_all(asked.map(|(leader, led)| self.ask(leader, led))).await {
+            all.unfinished.extend(answer.unfinished);
+            raise(&mut all.ends, &answer.ends);
+        }
+        all
+    }
+
+    async fn ask(&self, leader: BrokerId, partitions: Vec<PartitionId>) -> Answer {
+        if leader == self.core.node_id() {
+            return self.answer(partitions, RETAINED_WAIT_MAX).await;
+        }
+        let answer = self.call(leader, &partitions).await;
+        answer.unwrap_or_else(|| Answer {
+            unfinished: partitions,
+            ends: Written::new(),
+        })
+    }
+
+    async fn call(&self, leader: BrokerId, partitions: &[PartitionId]) -> Option<Answer> {
+        let mut body = Writer::new(VERSION);
+        write_partitions(&mut body, partitions);
+        let peers = self.core.access()?.peers();
+        let call = peers.call(leader, Service::MQTT_RETAINED, body.finish(), CALL_TIMEOUT);
+        let body = call.await.ok()?;
+        let mut reader = Reader::versioned(&body, VERSION)?;
+        let unfinished = reader.list(Reader::partition)?;
+        let ends = (0..).map(PartitionIndex).zip(reader.list(Reader::offset)?);
+        let ends = ends.collect();
+        Some(Answer { unfinished, ends })
+    }
+
+    /// The leader's side: waits up to `limit` until the committed records have their entries.
+    async fn answer(&self, partitions: Vec<PartitionId>, limit: Duration) -> Answer {
+        let (core, mut unfinished, mut waits) = (&*self.core, Vec::new(), Vec::new());
+        for id in partitions {
+            let Ok(partition) = core.led(id) else {
+                unfinished.push(id);
+                continue;
+            };
+            let source = self.known_source(id);
+            if let Some(source) = source.filter(|it| !it.is_derived(core, &partition)) {
+                waits.push(async move {
+                    let reached = core.env.timeout(limit, source.reach_end(core)).await;
+                    (!matches!(reached, Ok(true)) || !core.leads(id)).then_some(id)
+                });
+            }
+        }
+        unfinished.extend(join_all(waits).await.into_iter().flatten());
+        let ends = self.store.known_ends();
+        Answer { unfinished, ends }
+    }
+}

@@ -1,0 +1,231 @@
+//! Retained messages: a view of the log, by MQTT topic (decision 0062).
+//!
+//! A new subscription at any node needs the last retained message of each topic that it matches, even after
+//! retention has deleted the record, and there may be more of them than fit in memory.
+//!
+//! A retained message is an ordinary record. Once that is committed, the leader of its partition
+//! derives an *entry* and appends it to the compacted topic `__mqtt_retained`. An entry has the
+//! message and the *place* of its record. The later place wins, in whatever order entries arrive.
+//!
+//! Every node applies `__mqtt_retained` to an index of topics, and reads messages back from it on
+//! demand. A new subscription waits until its node has applied all that was committed before.
+//!
+//! ```text
+//!   admit.rs     the limits, checked before a publish is appended
+//!   source.rs    a partition that has retained records: its mark, and the publishes that wait
+//!   derive.rs    from such a partition to entries
+//!   store.rs     `__mqtt_retained`; records.rs has its formats
+//!   apply.rs     from there to the index, and waiting for that
+//!   join.rs      waiting for the entries of records that are committed already
+//!   index/       topic -> location of the entry; packed.rs is its map
+//!   read.rs      from the index to messages, through cache.rs
+//!   walk.rs      all messages of a filter, for a subscription
+//!   authors.rs   the messages of a user that is being removed
+//!   sweep.rs     expired messages, deleted Kafka topics, and entries that came out of order
+//! ```
+
+mod admit;
+mod apply;
+mod authors;
+mod cache;
+mod derive;
+mod index;
+mod join;
+mod limits;
+mod packed;
+mod read;
+mod records;
+mod source;
+mod store;
+mod sweep;
+mod walk;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mainstem_broker_core::{BrokerError, Core, coordinator::InternalTopic};
+use mainstem_broker_mapping::Message;
+use mainstem_broker_mqtt_base::{RecordScanner, drops::DropMetrics};
+use mainstem_record::{Offset, PartitionId, TimestampMs};
+use parking_lot::{Mutex, RwLock};
+use prometheus::IntGauge;
+use tokio::sync::Notify;
+
+use self::{
+    admit::Admitted,
+    apply::{DeletedTopics, MetadataCheck},
+    cache::Cache,
+    derive::LastValueTopics,
+    index::Index,
+    source::Source,
+    store::Store,
+};
+pub use self::{
+    admit::Candidate,
+    read::Page,
+    records::{kafka_topic_of, with_user},
+    source::Pending,
+    walk::{Cut, Stride, Walk},
+};
+
+/// The internal topic of retained messages.
+pub const RETAINED_TOPIC: &str = "__mqtt_retained";
+
+/// The retained messages of the cluster, as this node sees them.
+pub struct Retained {
+    core: Arc<Core>,
+    scanner: Arc<dyn RecordScanner>,
+    drops: Arc<DropMetrics>,
+    /// The gauge `mainstem_mqtt_retained_messages`.
+    messages: IntGauge,
+    store: Store,
+    index: RwLock<Index>,
+    cache: Mutex<Cache>,
+    admitted: Admitted,
+    sources: RwLock<BTreeMap<PartitionId, Arc<Source>>>,
+    last_value_topics: Mutex<LastValueTopics>,
+    deleted_topics: Mutex<DeletedTopics>,
+    /// The partitions for which no leader has answered a join, and for which none waits.
+    unanswered: Mutex<BTreeSet<PartitionId>>,
+    /// Locked during a check.
+    metadata_check: tokio::sync::Mutex<MetadataCheck>,
+    /// Wakes the sweep.
+    sweep: Notify,
+}
+
+/// One retained message.
+#[derive(Debug, Clone)]
+pub struct RetainedEntry {
+    /// The MQTT topic.
+    pub topic: Arc<str>,
+    /// The message.
+    pub message: Arc<Message>,
+    /// The client that published it; empty for a Kafka producer.
+    pub publisher: Arc<str>,
+    /// The partition of the message's record.
+    pub partition: PartitionId,
+    /// The offset of the message's record.
+    pub offset: Offset,
+    /// The timestamp of the message's record.
+    pub timestamp: TimestampMs,
+    /// The offset of its entry in `__mqtt_retained`.
+    location: Offset,
+}
+
+/// Where a record is, and when it was written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Place {
+    partition: PartitionId,
+    offset: Offset,
+    timestamp: TimestampMs,
+}
+
+// === impl RetainedEntry ===
+
+impl RetainedEntry {
+    fn place(&self) -> Place {
+        Place {
+            partition: self.partition,
+            offset: self.offset,
+            timestamp: self.timestamp,
+        }
+    }
+}
+
+// === impl Place ===
+
+impl Place {
+    const REMOVAL: TimestampMs = TimestampMs(i64::MIN);
+
+    /// Whether this record is later than `other`. Records of different partitions are compared by time.
+    fn is_after(&self, other: &Self) -> bool {
+        match self.partition == other.partition {
+            true => self.offset > other.offset,
+            false => self.timestamp >= other.timestamp,
+        }
+    }
+
+    fn is_of_same_record(&self, other: &Self) -> bool {
+        (self.partition, self.offset) == (other.partition, other.offset)
+    }
+
+    /// The place of a deletion that removes this record's message, but none that has replaced it:
+    /// every record of another partition is later.
+    fn removal(self) -> Self {
+        let timestamp = Self::REMOVAL;
+        Self { timestamp, ..self }
+    }
+
+    fn is_removal(&self) -> bool {
+        self.timestamp == Self::REMOVAL
+    }
+}
+
+// === impl Retained ===
+
+impl Retained {
+    /// Opens `__mqtt_retained`.
+    pub async fn open(
+        core: &Arc<Core>,
+        scanner: Arc<dyn RecordScanner>,
+        drops: Arc<DropMetrics>,
+    ) -> Result<Arc<Self>, BrokerError> {
+        let messages = IntGauge::new("mainstem_mqtt_retained_messages", "Retained MQTT messages.")?;
+        core.registry.register(Box::new(messages.clone()))?;
+        let config = &core.config.mqtt;
+        let topic = InternalTopic::open(core, RETAINED_TOPIC, config.retained_partitions).await?;
+        Ok(Arc::new(Self {
+            core: core.clone(),
+            scanner,
+            drops,
+            messages,
+            store: Store::new(topic),
+            index: RwLock::default(),
+            cache: Mutex::new(Cache::new(config.retained_cache_bytes)),
+            admitted: Admitted::default(),
+            sources: RwLock::default(),
+            last_value_topics: Mutex::default(),
+            deleted_topics: Mutex::default(),
+            unanswered: Mutex::default(),
+            metadata_check: tokio::sync::Mutex::default(),
+            sweep: Notify::new(),
+        }))
+    }
+
+    /// Loads the index and starts the background work.
+    pub async fn start(self: &Arc<Self>) {
+        self.start_applying().await;
+        self.serve_joins();
+        self.recovered().await;
+        if let Some(tier) = self.core.tier() {
+            let reader = Arc::downgrade(self);
+            tier.uploads.set_local_reader(reader);
+        }
+        self.spawn_until_stop(self.clone().watch_metadata());
+        self.spawn_until_stop(self.clone().keep_sweeping());
+    }
+
+    fn spawn_until_stop(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let task = self.core.stop.clone().run_until_cancelled_owned(task);
+        self.core.spawn("mqtt retained", async {
+            task.await;
+        });
+    }
+
+    /// The number of retained messages.
+    pub fn count(&self) -> usize {
+        self.index.read().len()
+    }
+
+    /// Whether a wait for `__mqtt_retained` has timed out, and nothing has come since.
+    pub fn is_any_silent(&self) -> bool {
+        self.store.is_any_silent()
+    }
+
+    /// All retained records of a partition that are known here are below.
+    pub fn passed(&self, partition: PartitionId) -> Offset {
+        self.index.read().passed(partition)
+    }
+}

@@ -1,0 +1,330 @@
+//! From the index to messages: out of the cache, or out of `__mqtt_retained` on this node or another.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::ControlFlow,
+    sync::Arc,
+};
+
+use mainstem_broker_mapping::Message;
+use mainstem_broker_mqtt_base::{
+    PublishError,
+    drops::{Dropped, Lost},
+    is_reserved_for_presence,
+    limits::RETAINED_SCAN_STEP,
+};
+use mainstem_broker_mqtt_routes::RetainedTopics;
+use mainstem_env::BoxFuture;
+use mainstem_log::Chunk;
+use mainstem_record::{Batches, Offset, PartitionId, PartitionIndex, records};
+
+use super::{
+    Retained, RetainedEntry,
+    cache::Location,
+    index::{Budget, Selection, Slot},
+    records::{Entry, Key},
+};
+use crate::limits::RETAINED_PAGE_BYTES;
+
+/// Entries that are at most this many records apart are read together.
+const RUN_GAP_MAX: i64 = 64;
+/// What a read allows for each record that it covers, besides the wanted entries, in bytes.
+const RUN_RECORD_BYTES: usize = 256;
+/// How often entries are read that are replaced during the read.
+const LOAD_ROUNDS_MAX: usize = 3;
+
+/// Some retained messages, in the order of topics.
+#[derive(Debug, Default)]
+pub struct Page {
+    /// The messages; there may be none although more follow.
+    pub entries: Vec<RetainedEntry>,
+    /// The topic after which to continue; `None` if there is no more.
+    pub next: Option<Arc<str>>,
+}
+
+/// Messages that were loaded.
+#[derive(Default)]
+pub(super) struct Loaded {
+    pub(super) entries: Vec<RetainedEntry>,
+    /// How many reads of the log that took.
+    pub(super) reads: u64,
+}
+
+/// A topic whose message is being loaded.
+struct PendingLoad {
+    topic: Arc<str>,
+    entry: Option<RetainedEntry>,
+    is_corrupt: bool,
+}
+
+/// The entries that must be read: by location, the position in the list of [`PendingLoad`] and the size.
+type Misses = BTreeMap<Location, (usize, usize)>;
+
+/// How many bytes to read for the first of `misses` and those that closely follow it.
+fn run_bytes(misses: &Misses) -> usize {
+    let mut all = misses.iter();
+    let Some((&(index, mut last), &(_, mut bytes))) = all.next() else {
+        return 0;
+    };
+    for (&(other, location), (_, size)) in all {
+        let gap = location.0 - last.0;
+        if other != index || gap > RUN_GAP_MAX || bytes >= RETAINED_PAGE_BYTES {
+            break;
+        }
+        bytes += size + gap.unsigned_abs() as usize * RUN_RECORD_BYTES;
+        last = location;
+    }
+    bytes
+}
+
+// === impl Retained ===
+
+impl Retained {
+    /// At most `limit` of the retained messages that `filter` matches, after the topic `after`. The
+    /// work of one call is bounded, so a page may be short or empty although more follow.
+    pub async fn page(
+        &self,
+        filter: &str,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Page, PublishError> {
+        let Selection { found, next } = self.select(filter, after, limit, |_, _| true);
+        let entries = self.load(found).await?.entries;
+        Ok(Page { entries, next })
+    }
+
+    /// The first topic after `after` that starts with `prefix`. Without one, where to go on if the
+    /// search has stopped early.
+    pub fn first_under(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> (Option<Arc<str>>, Option<Arc<str>>) {
+        let budget = Budget {
+            topics: RETAINED_SCAN_STEP,
+            messages: 1,
+            bytes: usize::MAX,
+        };
+        let is_live = self.liveness();
+        let index = self.index.read();
+        let Selection { found, next } = index.search(prefix, after, budget, |topic, slot| {
+            is_live(topic, slot) && is_wanted(topic)
+        });
+        (found.into_iter().next().map(|(topic, _)| topic), next)
+    }
+
+    /// The retained message of a topic, if it is still that of the record at `offset`.
+    pub async fn message(
+        &self,
+        topic: &str,
+        partition: PartitionId,
+        offset: Offset,
+    ) -> Result<Option<Arc<Message>>, PublishError> {
+        let is_behind = self.passed(partition) <= offset;
+        if is_behind || !self.index.read().contains(topic) {
+            self.catch_up(&[topic]).await;
+        }
+        let entry = self.page(topic, None, 1).await?.entries.pop();
+        let entry = entry.filter(|entry| (entry.partition, entry.offset) == (partition, offset));
+        Ok(entry.map(|entry| entry.message))
+    }
+
+    /// Whether one step through the index shows that `filter` matches no retained message.
+    pub fn has_none(&self, filter: &str) -> bool {
+        let Selection { found, next } = self.select(filter, None, usize::MAX, |_, _| true);
+        found.is_empty() && next.is_none()
+    }
+
+    /// As [`Retained::page`], without reading; only what `is_wanted`.
+    pub(super) fn select(
+        &self,
+        filter: &str,
+        after: Option<&str>,
+        limit: usize,
+        is_wanted: impl Fn(&str, &Slot) -> bool,
+    ) -> Selection {
+        let budget = Budget {
+            topics: RETAINED_SCAN_STEP,
+            messages: limit,
+            bytes: RETAINED_PAGE_BYTES,
+        };
+        let is_live = self.liveness();
+        let is_wanted = |topic: &str, slot: &Slot| is_live(topic, slot) && is_wanted(topic, slot);
+        self.index.read().matching(filter, after, budget, is_wanted)
+    }
+
+    /// Tells the messages that count from those that wait for the sweep: expired ones, and those of
+    /// deleted Kafka topics. While presence is on, only the broker's count under `$presence`.
+    pub(super) fn liveness(&self) -> impl Fn(&str, &Slot) -> bool + use<> {
+        let (image, now_ms) = (self.core.image(), self.core.env.wall_ms());
+        let core = self.core.clone();
+        move |name: &str, slot: &Slot| {
+            let stored_in = image.topic_by_id(slot.place.partition.topic);
+            slot.deadline_ms.is_none_or(|deadline| deadline > now_ms)
+                && stored_in
+                    .is_some_and(|it| it.is_presence() || !is_reserved_for_presence(&core, name))
+        }
+    }
+
+    /// The present messages of some topics, in their order.
+    pub(super) async fn load(&self, found: Vec<(Arc<str>, Slot)>) -> Result<Loaded, PublishError> {
+        let want = |(topic, _)| PendingLoad {
+            topic,
+            entry: None,
+            is_corrupt: false,
+        };
+        let mut wanted: Vec<PendingLoad> = found.into_iter().map(want).collect();
+        let mut reads = 0;
+        for _ in 0..LOAD_ROUNDS_MAX {
+            let misses = self.look_up(&mut wanted);
+            if misses.is_empty() {
+                break;
+            }
+            reads += Box::pin(self.read_misses(misses, &mut wanted)).await?;
+        }
+        let entries = wanted.into_iter().filter_map(|it| it.entry).collect();
+        Ok(Loaded { entries, reads })
+    }
+
+    /// Brings `wanted` up to date with the index as far as the cache allows.
+    fn look_up(&self, wanted: &mut [PendingLoad]) -> Misses {
+        let (index, mut cache) = (self.index.read(), self.cache.lock());
+        let mut misses = Misses::new();
+        for (at, wanted) in wanted.iter_mut().enumerate() {
+            let slot = index.get(&wanted.topic).filter(|_| !wanted.is_corrupt);
+            let Some(slot) = slot else {
+                wanted.entry = None;
+                continue;
+            };
+            if wanted.entry.as_ref().map(|it| it.location) == Some(slot.location) {
+                continue;
+            }
+            let location = (self.store.index_of(&wanted.topic), slot.location);
+            match cache.get(location) {
+                Some(entry) => wanted.entry = Some(entry),
+                None => drop(misses.insert(location, (at, slot.bytes))),
+            }
+        }
+        misses
+    }
+
+    /// Reads entries in the order of the log. Returns the number of reads.
+    async fn read_misses(
+        &self,
+        mut misses: Misses,
+        wanted: &mut [PendingLoad],
+    ) -> Result<u64, PublishError> {
+        let (mut reads, mut absent) = (0, Vec::new());
+        while let Some((&(index, from), _)) = misses.first_key_value() {
+            let (chunk, is_corrupt) = self.store.read(index, from, run_bytes(&misses)).await?;
+            reads += 1;
+            let later = misses.split_off(&(index, chunk.next));
+            let mut covered = std::mem::replace(&mut misses, later);
+            self.each_entry(&chunk, from, |topic, location, value| {
+                if let Some((at, _)) = covered.get(&(index, location))
+                    && let Some(entry) = self.decode((index, location), topic, value)
+                {
+                    wanted[*at].entry = Some(entry);
+                    covered.remove(&(index, location));
+                }
+                match covered.is_empty() {
+                    true => ControlFlow::Break(()),
+                    false => ControlFlow::Continue(()),
+                }
+            });
+            for (location, (at, _)) in covered {
+                let wanted = &mut wanted[at];
+                wanted.is_corrupt = is_corrupt;
+                match is_corrupt {
+                    true => self.report_corrupt(&wanted.topic),
+                    false => absent.push((wanted.topic.clone(), location)),
+                }
+            }
+        }
+        self.resolve_absent(absent).await?;
+        Ok(reads)
+    }
+
+    pub(super) fn report_corrupt(&self, detail: &dyn std::fmt::Display) {
+        let why = Dropped::Lost(Lost::Damage);
+        self.drops.record(why, "", 1, detail);
+    }
+
+    /// Compaction has removed these entries, so later records replace them, which this node may not
+    /// have applied yet. If there are none, it has missed a tombstone that is compacted too.
+    async fn resolve_absent(&self, absent: Vec<(Arc<str>, Location)>) -> Result<(), PublishError> {
+        let indexes: BTreeSet<PartitionIndex> = absent.iter().map(|(_, it)| it.0).collect();
+        for index in indexes {
+            self.store.reach(index).await?;
+        }
+        for (topic, (_, location)) in absent {
+            let mut index = self.index.write();
+            if index.get(&topic).is_some_and(|it| it.location == location) {
+                index.remove(&topic);
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the topic, location and value of each entry from `from` on to `visit`, until it breaks.
+    pub(super) fn each_entry(
+        &self,
+        chunk: &Chunk,
+        from: Offset,
+        mut visit: impl FnMut(&str, Offset, &[u8]) -> ControlFlow<()>,
+    ) {
+        let limit = self.core.config.storage.decompressed_batch_bytes_max;
+        let batches = chunk.batches.iter().cloned().flat_map(Batches::new);
+        for (_, batch) in batches.flatten().filter(|it| it.0.next_offset() > from) {
+            let Ok(opened) = records(&batch, limit) else {
+                continue;
+            };
+            for record in opened.iter().flatten().filter(|it| it.offset >= from) {
+                if let (Some(Key::Topic(topic)), Some(value)) =
+                    (record.key.and_then(Key::decode), record.value)
+                    && visit(topic, record.offset, value).is_break()
+                {
+                    return;
+                }
+            }
+        }
+    }
+
+    /// The message of an entry that was read; shared with other readers through the cache.
+    pub(super) fn decode(
+        &self,
+        location: Location,
+        topic: &str,
+        value: &[u8],
+    ) -> Option<RetainedEntry> {
+        if let Some(cached) = self.cache.lock().get(location) {
+            return Some(cached);
+        }
+        let entry = Entry::decode(value)?.into_retained(topic, location.1);
+        self.cache.lock().insert(location, &entry);
+        Some(entry)
+    }
+}
+
+impl RetainedTopics for Retained {
+    fn find<'a>(
+        &'a self,
+        filter: &'a str,
+        is_wanted: &'a (dyn Fn(&str) -> bool + Sync),
+    ) -> BoxFuture<'a, Option<Arc<str>>> {
+        Box::pin(async move {
+            self.catch_up(&[filter]).await;
+            let mut after = None;
+            loop {
+                let Selection { found, next } =
+                    self.select(filter, after.as_deref(), usize::MAX, |_, _| true);
+                if let Some((topic, _)) = found.into_iter().find(|(topic, _)| is_wanted(topic)) {
+                    return Some(topic);
+                }
+                after = Some(next?);
+                tokio::task::yield_now().await;
+            }
+        })
+    }
+}

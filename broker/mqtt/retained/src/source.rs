@@ -1,0 +1,409 @@
+//! A partition whose records become retained messages.
+//!
+//! Before the first retained publish to a partition, a *mark* is made durable: below it, every record
+//! with the RETAIN flag has its entry. A new leader scans from the mark, so a crash between a record
+//! and its entry loses nothing. After that it knows of each retained publish, and skips the records
+//! that are appended while none is in flight. The mark follows once a minute, and sooner under load.
+//!
+//! Marks and [`Progress`] are written only when they are true, so the highest counts, whichever node
+//! wrote it.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{Core, core::leads_since, tier::upload::LocalReader};
+use mainstem_broker_mqtt_base::{
+    PublishError,
+    limits::{APPLY_WAIT, RETRY_PAUSE},
+};
+use mainstem_log::Partition;
+use mainstem_record::{LeaderEpoch, Offset, PartitionId, PartitionIndex};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Retained,
+    records::{Key, encode_mark},
+    store::{unavailable, wait_while_moving},
+};
+
+/// The mark moves once it is this many records behind, which bounds the scan at a start.
+const MARK_LAG_MAX: i64 = 50_000;
+
+/// How far the records of a partition with `mqtt.retained=last-value` have their entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Progress {
+    /// All below it.
+    pub(super) stable: Offset,
+    /// All below it that belong to no transaction; at least `stable`.
+    pub(super) seen: Offset,
+}
+
+/// What this node knows of a partition with retained records. Its task works while the node leads it.
+pub(super) struct Source {
+    pub(super) id: PartitionId,
+    /// The partition of `__mqtt_retained` that has its mark and its progress.
+    pub(super) store_index: PartitionIndex,
+    /// Below it, every record with the RETAIN flag has a durable entry.
+    flagged: watch::Sender<Offset>,
+    progress: watch::Sender<Progress>,
+    state: Mutex<State>,
+    /// Held while the first mark is written.
+    marking: tokio::sync::Mutex<()>,
+    /// Wakes the task.
+    pub(super) wake: Arc<Notify>,
+    /// Ends the task.
+    stop: CancellationToken,
+}
+
+#[derive(Default)]
+struct State {
+    /// The highest durable mark.
+    mark: Option<Offset>,
+    is_mark_due: bool,
+    /// The number of [`Pending`] publishes.
+    pending: usize,
+    /// The highest offset that a publish waits for.
+    awaited: Option<Offset>,
+    tracked: Option<Tracked>,
+}
+
+/// While this node leads without a break since `since`, every retained record from `from` on has had
+/// a [`Pending`].
+#[derive(Clone, Copy)]
+struct Tracked {
+    since: LeaderEpoch,
+    from: Offset,
+}
+
+/// A retained publish in flight. If it is dropped unfinished, its record may be in the log without an
+/// entry, and the partition is scanned for it.
+pub struct Pending {
+    core: Arc<Core>,
+    source: Arc<Source>,
+    is_finished: bool,
+}
+
+/// Whether this node has led a partition without a break since an epoch.
+pub(super) fn has_led_since(core: &Core, id: PartitionId, since: LeaderEpoch) -> bool {
+    let image = core.image();
+    let record = image.partition(id);
+    record.is_some_and(|record| leads_since(record, core.me(), since))
+}
+
+// === impl Pending ===
+
+impl Pending {
+    /// It will never be a record.
+    pub fn cancel(mut self) {
+        self.is_finished = true;
+    }
+
+    /// Its record is committed at `offset`: waits until the entry is durable, as long as this node
+    /// leads the partition. The offset is negative for a repeat of QoS 2 that was stored long ago.
+    pub async fn stored_at(mut self, offset: Offset) -> Result<(), PublishError> {
+        let (core, source) = (&self.core, &self.source);
+        let mut flagged = source.flagged.subscribe();
+        source.request_scan(offset);
+        while *flagged.borrow_and_update() <= offset {
+            if core.stop.is_cancelled() || !core.leads(source.id) {
+                let reason = "this node is no longer the leader";
+                return Err(unavailable(core, source.id, &reason));
+            }
+            // A timeout only leads to the check above.
+            let _ = core.env.timeout(RETRY_PAUSE, flagged.changed()).await;
+        }
+        self.is_finished = true;
+        Ok(())
+    }
+}
+
+impl Drop for Pending {
+    fn drop(&mut self) {
+        let mut state = self.source.state.lock();
+        state.pending -= 1;
+        if !self.is_finished {
+            state.tracked = None;
+            self.source.wake.notify_one();
+        }
+    }
+}
+
+// === impl Source ===
+
+impl Source {
+    fn new(id: PartitionId, store_index: PartitionIndex, stop: CancellationToken) -> Self {
+        let (stable, seen) = (Offset::ZERO, Offset::ZERO);
+        Self {
+            id,
+            store_index,
+            flagged: watch::channel(Offset::ZERO).0,
+            progress: watch::channel(Progress { stable, seen }).0,
+            state: Mutex::default(),
+            marking: tokio::sync::Mutex::default(),
+            wake: Arc::default(),
+            stop,
+        }
+    }
+
+    pub(super) fn has_mark(&self) -> bool {
+        self.state.lock().mark.is_some()
+    }
+
+    pub(super) fn progress(&self) -> watch::Receiver<Progress> {
+        self.progress.subscribe()
+    }
+
+    pub(super) fn learn_mark(&self, at: Offset) {
+        self.advance(at);
+        let mut state = self.state.lock();
+        if state.mark.is_none() {
+            self.wake.notify_one();
+        }
+        state.mark = state.mark.max(Some(at));
+    }
+
+    pub(super) fn learn_progress(&self, learned: Progress) {
+        self.progress.send_modify(|known| {
+            known.stable = known.stable.max(learned.stable);
+            known.seen = known.seen.max(learned.seen);
+        });
+    }
+
+    /// Every record with the RETAIN flag below `end` has a durable entry.
+    pub(super) fn advance(&self, end: Offset) {
+        self.flagged.send_if_modified(|flagged| {
+            let is_further = end > *flagged;
+            *flagged = end.max(*flagged);
+            is_further
+        });
+    }
+
+    /// Asks the task to scan up to and including `offset`.
+    fn request_scan(&self, offset: Offset) {
+        let mut state = self.state.lock();
+        state.awaited = state.awaited.max(Some(offset));
+        self.wake.notify_one();
+    }
+
+    /// Whether the leader knows without a scan that the committed records with the RETAIN flag have their entries.
+    pub(super) fn is_derived(&self, core: &Core, partition: &Partition) -> bool {
+        let end = partition.ends().committed_end;
+        let mut state = self.state.lock();
+        state.mark.is_none() || {
+            self.track(core, partition, &mut state);
+            *self.flagged.borrow() >= end
+        }
+    }
+
+    /// Waits until the committed records with the RETAIN flag have their entries, if this node leads
+    /// the partition. Returns `false` if that makes no progress.
+    pub(super) async fn reach_end(&self, core: &Core) -> bool {
+        let Ok(partition) = core.led(self.id) else {
+            return true;
+        };
+        let end = partition.ends().committed_end;
+        self.request_scan(end.plus(-1));
+        wait_while_moving(core, self.flagged.subscribe(), |flagged| *flagged >= end).await
+    }
+
+    /// From where the leader must scan for records with the RETAIN flag; `None` if there are none.
+    pub(super) fn unscanned(&self, core: &Core, partition: &Partition) -> Option<Offset> {
+        let mut state = self.state.lock();
+        state.mark?;
+        let tracked = self.track(core, partition, &mut state);
+        let flagged = *self.flagged.borrow();
+        (flagged < tracked.from || state.awaited >= Some(flagged)).then_some(flagged)
+    }
+
+    /// Starts tracking if necessary, and skips what cannot hold a retained record.
+    fn track(&self, core: &Core, partition: &Partition, state: &mut State) -> Tracked {
+        let ends = partition.ends();
+        state
+            .tracked
+            .take_if(|it| !has_led_since(core, self.id, it.since));
+        let tracked = *state.tracked.get_or_insert_with(|| Tracked {
+            since: partition.epoch(),
+            from: ends.log_end,
+        });
+        if state.pending == 0 && *self.flagged.borrow() >= tracked.from {
+            self.advance(ends.committed_end);
+        }
+        tracked
+    }
+
+    /// Asks the task to move the mark up.
+    pub(super) fn request_mark(&self) {
+        self.state.lock().is_mark_due = true;
+        self.wake.notify_one();
+    }
+
+    /// As [`Source::request_mark`], but wakes the task only if the log here has records beyond the mark.
+    pub(super) fn request_mark_if_behind(&self, core: &Core) {
+        let end = core.log.partition(self.id).map(|it| it.ends().log_end);
+        let mut state = self.state.lock();
+        state.is_mark_due = true;
+        if end > state.mark {
+            self.wake.notify_one();
+        }
+    }
+
+    /// The mark to write, if it is far behind, or if one was requested and it has moved.
+    pub(super) fn take_due_mark(&self) -> Option<Offset> {
+        let mut state = self.state.lock();
+        let is_due = std::mem::take(&mut state.is_mark_due);
+        let flagged = *self.flagged.borrow();
+        let lag = flagged.0 - state.mark?.0;
+        (lag >= MARK_LAG_MAX || is_due && lag > 0).then_some(flagged)
+    }
+}
+
+// === impl Retained ===
+
+impl Retained {
+    /// The source of a partition; creates it and starts its task if there is none.
+    pub(super) fn source(self: &Arc<Self>, id: PartitionId) -> Arc<Source> {
+        if let Some(source) = self.sources.read().get(&id) {
+            return source.clone();
+        }
+        let mut sources = self.sources.write();
+        let source = sources.entry(id).or_insert_with(|| {
+            let store_index = self.store.topic.partition_of(&Key::Mark(id).encode());
+            let source = Arc::new(Source::new(id, store_index, self.core.stop.child_token()));
+            let deriving = Box::pin(self.clone().derive(source.clone()));
+            let deriving = source.stop.clone().run_until_cancelled_owned(deriving);
+            self.core.spawn("mqtt retained", async {
+                deriving.await;
+            });
+            source
+        });
+        source.clone()
+    }
+
+    pub(super) fn all_sources(&self) -> Vec<Arc<Source>> {
+        self.sources.read().values().cloned().collect()
+    }
+
+    /// The source of a partition, if it has one.
+    pub(super) fn known_source(&self, id: PartitionId) -> Option<Arc<Source>> {
+        self.sources.read().get(&id).cloned()
+    }
+
+    /// A partition was deleted.
+    pub(super) fn forget_source(&self, id: PartitionId) {
+        if let Some(source) = self.sources.write().remove(&id) {
+            source.stop.cancel();
+        }
+        self.index.write().forget_partition(id);
+    }
+
+    #[doc(hidden)]
+    pub fn source_count(&self) -> usize {
+        self.sources.read().len()
+    }
+
+    /// Comes before the append of a retained publish to a partition that this node leads.
+    pub async fn begin(self: &Arc<Self>, partition: &Partition) -> Result<Pending, PublishError> {
+        let source = self.source(partition.id());
+        self.store.check(source.store_index)?;
+        if !source.has_mark() {
+            Box::pin(self.write_first_mark(&source, partition)).await?;
+        }
+        {
+            let mut state = source.state.lock();
+            if state.pending == 0 {
+                source.track(&self.core, partition, &mut state);
+            }
+            state.pending += 1;
+        }
+        Ok(Pending {
+            core: self.core.clone(),
+            source,
+            is_finished: false,
+        })
+    }
+
+    async fn write_first_mark(
+        &self,
+        source: &Source,
+        partition: &Partition,
+    ) -> Result<(), PublishError> {
+        let _marking = source.marking.lock().await;
+        if !source.has_mark() {
+            // A former leader may have written one that is not applied here yet.
+            self.store.reach(source.store_index).await?;
+        }
+        match source.has_mark() {
+            true => Ok(()),
+            false => {
+                self.write_mark(source, partition.ends().committed_end)
+                    .await
+            }
+        }
+    }
+
+    pub(super) async fn write_mark(&self, source: &Source, at: Offset) -> Result<(), PublishError> {
+        let record = Key::Mark(source.id).record(Some(encode_mark(at)));
+        self.store
+            .write_batch(source.store_index, vec![record])
+            .await?;
+        source.learn_mark(at);
+        Ok(())
+    }
+
+    /// Waits, within limits, until the retained records of the partitions that this node leads have
+    /// their entries: a crash may have left some without.
+    pub(super) async fn recovered(&self) {
+        let all = async {
+            for source in self.all_sources().iter().filter(|it| it.has_mark()) {
+                source.reach_end(&self.core).await;
+            }
+        };
+        // The tasks go on, and report what fails.
+        let _ = self.core.env.timeout(APPLY_WAIT, all).await;
+    }
+}
+
+impl LocalReader for Retained {
+    /// A new leader scans from the mark, and the last values are derived from their progress on.
+    fn needs_from(&self, id: PartitionId, wanted: Offset) -> Option<Offset> {
+        let source = self.known_source(id)?;
+        let mark = source.state.lock().mark;
+        if mark.is_some_and(|mark| mark < wanted) {
+            source.request_mark();
+        }
+        let progress = self
+            .is_last_value(id)
+            .then(|| source.progress.borrow().stable);
+        mark.into_iter().chain(progress).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_record::TopicId;
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn mark_is_due_on_request_or_when_far_behind() {
+        let (topic, index) = (TopicId(Uuid::from_u128(1)), PartitionIndex(0));
+        let source = Source::new(
+            PartitionId { topic, index },
+            index,
+            CancellationToken::new(),
+        );
+        source.learn_mark(Offset(10));
+        source.request_mark();
+        assert_eq!(source.take_due_mark(), None);
+
+        let behind = Offset(10 + MARK_LAG_MAX);
+        source.advance(behind.plus(-1));
+        assert_eq!(source.take_due_mark(), None);
+        source.request_mark();
+        assert_eq!(source.take_due_mark(), Some(behind.plus(-1)));
+        source.advance(behind);
+        assert_eq!(source.take_due_mark(), Some(behind));
+    }
+}

@@ -1,0 +1,330 @@
+//! `__mqtt_retained`: appending to it, reading it, and waiting until this node has applied it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    sync::Arc,
+};
+
+use mainstem_broker_core::{
+    Core,
+    coordinator::{InternalTopic, KeyValue},
+};
+use mainstem_broker_mqtt_base::{
+    PublishError, advanced,
+    limits::{APPLY_WAIT, RETRY_PAUSE},
+};
+use mainstem_log::{Chunk, Read};
+use mainstem_record::{Offset, PartitionId, PartitionIndex};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::limits::{RETAINED_BATCH_BYTES, RETAINED_WAIT_MAX};
+
+/// The topic, and how far this node has applied it.
+pub(super) struct Store {
+    pub(super) topic: InternalTopic,
+    applied: Vec<watch::Sender<Offset>>,
+    /// Above what this node has written.
+    written: Mutex<Written>,
+    /// Partitions that were waited for in vain, and have not moved since.
+    silent: Mutex<BTreeSet<PartitionIndex>>,
+    /// Held while those are tried again.
+    probing: tokio::sync::Mutex<()>,
+}
+
+/// Records to append, in batches by partition.
+#[derive(Default)]
+pub(super) struct Writes(BTreeMap<PartitionIndex, Vec<Batch>>);
+
+#[derive(Default)]
+struct Batch {
+    records: Vec<KeyValue>,
+    bytes: usize,
+}
+
+/// By partition, the offset above what was appended.
+pub(super) type Written = BTreeMap<PartitionIndex, Offset>;
+
+/// Raises each of `ends` to that of `other`.
+pub(super) fn raise(ends: &mut Written, other: &Written) {
+    for (index, end) in other {
+        let known = ends.entry(*index).or_insert(*end);
+        *known = (*known).max(*end);
+    }
+}
+
+/// A transient failure whose reason names the partition.
+pub(super) fn unavailable(core: &Core, id: PartitionId, reason: &dyn Display) -> PublishError {
+    let name = core.partition_name(id);
+    PublishError::Transient(format!("partition {name}: {reason}"))
+}
+
+/// The bytes of keys and values.
+pub(super) fn bytes_of(records: &[KeyValue]) -> usize {
+    let size = |it: &KeyValue| it.key.len() + it.value.as_ref().map_or(0, |value| value.len());
+    records.iter().map(size).sum()
+}
+
+/// Waits until a watched value `is_reached`, as long as it keeps changing. Returns whether it is.
+pub(super) async fn wait_while_moving<T>(
+    core: &Core,
+    mut value: watch::Receiver<T>,
+    is_reached: impl Fn(&T) -> bool,
+) -> bool {
+    let began = core.env.now();
+    while !is_reached(&value.borrow_and_update()) {
+        let changed = core.env.timeout(APPLY_WAIT, value.changed());
+        let has_moved = matches!(
+            core.stop.run_until_cancelled(changed).await,
+            Some(Ok(Ok(())))
+        );
+        if !has_moved || core.env.now().saturating_sub(began) > RETAINED_WAIT_MAX {
+            return false;
+        }
+    }
+    true
+}
+
+// === impl Writes ===
+
+impl Writes {
+    /// Adds records that belong in one batch.
+    pub(super) fn push(&mut self, index: PartitionIndex, records: Vec<KeyValue>) {
+        let bytes = bytes_of(&records);
+        let batches = self.0.entry(index).or_default();
+        match batches.last_mut() {
+            Some(last) if last.bytes + bytes <= RETAINED_BATCH_BYTES => {
+                last.records.extend(records);
+                last.bytes += bytes;
+            }
+            _ => batches.push(Batch { records, bytes }),
+        }
+    }
+}
+
+// === impl Store ===
+
+impl Store {
+    pub(super) fn new(topic: InternalTopic) -> Self {
+        let applied = (0..topic.partition_count()).map(|_| watch::channel(Offset::ZERO).0);
+        Self {
+            applied: applied.collect(),
+            written: Mutex::default(),
+            silent: Mutex::default(),
+            probing: tokio::sync::Mutex::default(),
+            topic,
+        }
+    }
+
+    fn core(&self) -> &Arc<Core> {
+        &self.topic.core
+    }
+
+    pub(super) fn indexes(&self) -> impl Iterator<Item = PartitionIndex> + use<> {
+        (0..self.topic.partition_count()).map(PartitionIndex)
+    }
+
+    /// The partition that has the entries of an MQTT topic.
+    pub(super) fn index_of(&self, topic: &str) -> PartitionIndex {
+        self.topic.partition_of(topic.as_bytes())
+    }
+
+    pub(super) fn leads(&self, index: PartitionIndex) -> bool {
+        self.core().leads(self.topic.partition_id(index)) && self.check(index).is_ok()
+    }
+
+    pub(super) fn led(&self) -> Vec<PartitionIndex> {
+        self.indexes().filter(|index| self.leads(*index)).collect()
+    }
+
+    pub(super) fn unavailable(&self, index: PartitionIndex, reason: &dyn Display) -> PublishError {
+        unavailable(self.core(), self.topic.partition_id(index), reason)
+    }
+
+    /// The bytes of the replicas on this node, with what compaction has yet to remove.
+    pub(super) fn local_bytes(&self) -> u64 {
+        let replica = |index| self.core().log.partition(self.topic.partition_id(index));
+        let replicas = self.indexes().filter_map(replica);
+        replicas.map(|replica| replica.size_bytes()).sum()
+    }
+
+    /// Appends the records, and waits until they are durable.
+    pub(super) async fn write(&self, writes: Writes) -> Result<Written, PublishError> {
+        let mut tickets = Vec::new();
+        for (index, batches) in writes.0 {
+            for batch in batches {
+                let ticket = self.topic.append_anywhere(index, batch.records).await;
+                tickets.push((index, ticket.map_err(|it| self.unavailable(index, &it))?));
+            }
+        }
+        let mut written = Written::new();
+        for (index, ticket) in tickets {
+            let appended = ticket.await.map_err(|it| self.unavailable(index, &it))?;
+            written.insert(index, appended.last_offset.next());
+        }
+        raise(&mut self.written.lock(), &written);
+        Ok(written)
+    }
+
+    /// For every partition, the offset above all that this node has written or applied.
+    pub(super) fn known_ends(&self) -> Written {
+        let applied = self.indexes().map(|index| (index, self.applied(index)));
+        let mut ends = applied.collect();
+        raise(&mut ends, &self.written.lock());
+        ends
+    }
+
+    /// As [`Store::write`], for one batch.
+    pub(super) async fn write_batch(
+        &self,
+        index: PartitionIndex,
+        records: Vec<KeyValue>,
+    ) -> Result<Written, PublishError> {
+        let mut writes = Writes::default();
+        writes.push(index, records);
+        self.write(writes).await
+    }
+
+    /// Reads at least one batch from `from` on, on this node or another; see [`advanced`].
+    pub(super) async fn read(
+        &self,
+        index: PartitionIndex,
+        from: Offset,
+        bytes_max: usize,
+    ) -> Result<(Chunk, bool), PublishError> {
+        let id = self.topic.partition_id(index);
+        let reader = self.core().reader_when_open(id).await;
+        let reader = reader.map_err(|code| self.unavailable(index, &code))?;
+        let read = Read {
+            from,
+            bytes_max,
+            at_least_one_batch: true,
+            end: reader.ends().committed_end.max(self.applied(index)),
+        };
+        let found = advanced(reader.read(read).await, from);
+        found.ok_or_else(|| self.unavailable(index, &"failed to read the log"))
+    }
+
+    fn watch(&self, index: PartitionIndex) -> &watch::Sender<Offset> {
+        &self.applied[index.0.unsigned_abs() as usize]
+    }
+
+    /// The offset below which a partition is applied.
+    pub(super) fn applied(&self, index: PartitionIndex) -> Offset {
+        *self.watch(index).borrow()
+    }
+
+    pub(super) fn set_applied(&self, index: PartitionIndex, end: Offset) {
+        self.silent.lock().remove(&index);
+        self.watch(index).send_if_modified(|applied| {
+            let is_further = end > *applied;
+            *applied = end.max(*applied);
+            is_further
+        });
+    }
+
+    pub(super) fn is_any_silent(&self) -> bool {
+        !self.silent.lock().is_empty()
+    }
+
+    fn is_silent(&self, index: PartitionIndex) -> bool {
+        self.silent.lock().contains(&index)
+    }
+
+    /// Waits, within limits, until what was written is applied. Returns `false` if more is to come.
+    pub(super) async fn wait_for(&self, written: Written) -> bool {
+        let mut is_complete = true;
+        for (index, end) in written {
+            if !self.is_silent(index) && !self.wait_until(index, end).await {
+                self.note_silent(index);
+            }
+            is_complete &= self.applied(index) >= end || self.check(index).is_err();
+        }
+        is_complete
+    }
+
+    async fn wait_until(&self, index: PartitionIndex, end: Offset) -> bool {
+        let applied = self.watch(index).subscribe();
+        wait_while_moving(self.core(), applied, |applied| *applied >= end).await
+    }
+
+    /// Waits until everything is applied that the leader of a partition has acknowledged.
+    pub(super) async fn reach(&self, index: PartitionIndex) -> Result<(), PublishError> {
+        self.check(index)?;
+        let (core, id) = (self.core(), self.topic.partition_id(index));
+        if core
+            .led(id)
+            .is_ok_and(|led| self.applied(index) >= led.ends().committed_end)
+        {
+            return Ok(());
+        }
+        let asking = async {
+            loop {
+                match core.leader_end(id).await {
+                    Ok(end) => return end,
+                    Err(_) => core.env.sleep(RETRY_PAUSE).await,
+                }
+            }
+        };
+        match core.env.timeout(APPLY_WAIT, asking).await {
+            Ok(end) if self.wait_until(index, end).await => Ok(()),
+            _ => Err(self.unavailable(index, &"timed out waiting for retained messages to load")),
+        }
+    }
+
+    /// [`Store::reach`] for several partitions, as far as possible. Once a wait for a partition has
+    /// timed out, no caller waits for it until it moves again. Returns `false` if more is to come.
+    pub(super) async fn reach_all(
+        &self,
+        indexes: impl IntoIterator<Item = PartitionIndex>,
+    ) -> bool {
+        let mut is_complete = true;
+        for index in indexes {
+            if self.is_silent(index) {
+                is_complete &= self.check(index).is_err();
+            } else if self.reach(index).await.is_err() {
+                self.note_silent(index);
+                return false;
+            }
+        }
+        is_complete
+    }
+
+    /// Tries the silent partitions again, unless another caller does: one may be back without having moved.
+    pub(super) async fn probe_silent(&self) {
+        let Ok(_turn) = self.probing.try_lock() else {
+            return;
+        };
+        let silent = self.silent.lock().clone();
+        for index in silent {
+            if self.reach(index).await.is_ok() {
+                self.silent.lock().remove(&index);
+            }
+        }
+    }
+
+    /// A partition has failed to load: nothing waits for it.
+    pub(super) fn give_up(&self, index: PartitionIndex) {
+        self.silent.lock().insert(index);
+    }
+
+    /// Fails if a partition has failed to load. It takes no records then.
+    pub(super) fn check(&self, index: PartitionIndex) -> Result<(), PublishError> {
+        match self.core().is_broken(self.topic.partition_id(index)) {
+            true => Err(self.unavailable(index, &"failed to load retained messages")),
+            false => Ok(()),
+        }
+    }
+
+    fn note_silent(&self, index: PartitionIndex) {
+        if self.core().stop.is_cancelled() {
+            return;
+        }
+        tracing::warn!(
+            partition = %self.topic.partition_name(index),
+            "timed out waiting for retained messages to load; a new subscription may get some late"
+        );
+        self.silent.lock().insert(index);
+    }
+}

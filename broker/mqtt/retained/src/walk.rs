@@ -1,0 +1,277 @@
+//! All retained messages that a filter matches, in steps.
+//!
+//! A walk starts in the order of topics, and reads each page of entries where they are. Entries that
+//! are scattered over the log take one read each. Once those reads have cost as much as reading the whole
+//! log would, it does that for the remaining topics, and takes the entries that the index points to. So
+//! no walk costs more than about twice the cheaper of the two ways. A walk whose position is stored stays in
+//! the order of topics, which is the same at every node.
+
+use std::{ops::ControlFlow, sync::Arc};
+
+use mainstem_broker_mapping::topic;
+use mainstem_broker_mqtt_base::{PublishError, limits::RETAINED_SCAN_STEP};
+use mainstem_record::{Offset, PartitionIndex};
+
+use super::{Retained, RetainedEntry, index::Slot, read::Page, records::Entry};
+
+/// A read of a few entries costs about as much as this many bytes of a sequential read.
+const READ_COST_BYTES: u64 = 32 << 10;
+/// A walk that takes no more reads than this stays in the order of topics.
+const READS_MIN: u64 = 256;
+/// Bytes that a scan of the log reads at once.
+const SCAN_READ_BYTES: usize = 128 << 10;
+
+/// Where a walk is.
+#[derive(Debug, Clone, Default)]
+pub struct Walk {
+    /// The topics up to this one are done.
+    after: Option<Arc<str>>,
+    phase: Phase,
+}
+
+#[derive(Debug, Clone)]
+enum Phase {
+    /// In the order of topics.
+    Index { reads: u64 },
+    /// In the order of the log, each partition up to its end in `ends`.
+    Log {
+        ends: Arc<[Offset]>,
+        index: PartitionIndex,
+        from: Offset,
+    },
+    /// In the order of topics, for the entries that were written after the scan had started.
+    Recent { ends: Arc<[Offset]> },
+    /// The topics that were cleared since a cut, as empty messages; [`Phase::Recent`] follows. The
+    /// location of such a message is the number of its deletion.
+    Cleared(Cut),
+}
+
+/// What the index had at some moment.
+#[derive(Debug, Clone)]
+pub struct Cut {
+    ends: Arc<[Offset]>,
+    deletions: usize,
+}
+
+/// One step of a walk.
+pub struct Stride {
+    /// The messages of this step.
+    pub entries: Vec<RetainedEntry>,
+    /// The walk after all of `entries`; `None` if it is over.
+    pub next: Option<Walk>,
+}
+
+impl Default for Phase {
+    fn default() -> Self {
+        Self::Index { reads: 0 }
+    }
+}
+
+fn end_of(ends: &[Offset], index: PartitionIndex) -> Option<Offset> {
+    ends.get(usize::try_from(index.0).ok()?).copied()
+}
+
+// === impl Walk ===
+
+impl Walk {
+    /// A walk over what has changed since `cut`.
+    pub fn since(cut: Cut) -> Self {
+        Self {
+            after: None,
+            phase: Phase::Cleared(cut),
+        }
+    }
+
+    /// A walk over the topics after `after`.
+    pub fn after(after: Option<Arc<str>>) -> Self {
+        let phase = Phase::default();
+        Self { after, phase }
+    }
+
+    /// Moves past one entry of the next stride, for a caller that cannot take all.
+    pub fn pass(&mut self, entry: &RetainedEntry) {
+        match &mut self.phase {
+            Phase::Log { from, .. } => *from = entry.location.next(),
+            Phase::Cleared(cut) => cut.deletions = entry.location.0 as usize + 1,
+            Phase::Index { .. } | Phase::Recent { .. } => self.after = Some(entry.topic.clone()),
+        }
+    }
+
+    /// Whether the next stride has only messages that changed during the walk. It may have returned
+    /// earlier messages of their topics.
+    pub fn is_revisiting(&self) -> bool {
+        matches!(self.phase, Phase::Recent { .. })
+    }
+}
+
+// === impl Retained ===
+
+impl Retained {
+    /// The next messages of a walk, at most `limit`. There may be none although the walk goes on.
+    pub async fn stride(
+        &self,
+        filter: &str,
+        walk: &Walk,
+        limit: usize,
+    ) -> Result<Stride, PublishError> {
+        let after = walk.after.as_deref();
+        let selection = match &walk.phase {
+            Phase::Index { .. } => self.select(filter, after, limit, |_, _| true),
+            Phase::Recent { ends } => self.select(filter, after, limit, |topic, slot| {
+                Some(slot.location) >= end_of(ends, self.store.index_of(topic))
+            }),
+            Phase::Cleared(cut) => return Ok(self.cleared(filter, cut, limit)),
+            Phase::Log { ends, index, from } => {
+                let (entries, phase) = self
+                    .scan(filter, after, ends, (*index, *from), limit)
+                    .await?;
+                let after = walk.after.clone();
+                let next = Some(Walk { after, phase });
+                return Ok(Stride { entries, next });
+            }
+        };
+        let loaded = self.load(selection.found).await?;
+        let next = selection.next.map(|after| Walk {
+            after: Some(after),
+            phase: match &walk.phase {
+                Phase::Index { reads } => self.phase_after(reads + loaded.reads),
+                phase => phase.clone(),
+            },
+        });
+        let entries = loaded.entries;
+        Ok(Stride { entries, next })
+    }
+
+    /// As [`Retained::stride`], for what any of `filters` matches, and always in the order of topics.
+    pub async fn stride_in_order(
+        &self,
+        filters: &[Arc<str>],
+        walk: &Walk,
+        limit: usize,
+    ) -> Result<Stride, PublishError> {
+        let page = self.page_of_any(filters, walk.after.as_deref(), limit);
+        let Page { entries, next } = page.await?;
+        let next = next.map(|end| Walk::after(Some(end)));
+        Ok(Stride { entries, next })
+    }
+
+    /// As [`Retained::page`], for what any of `filters` matches.
+    pub async fn page_of_any(
+        &self,
+        filters: &[Arc<str>],
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Page, PublishError> {
+        let (mut found, mut end) = (Vec::<(Arc<str>, Slot)>::new(), None::<Arc<str>>);
+        for filter in filters {
+            let limit = limit.div_ceil(filters.len());
+            let selection = self.select(filter, after, limit, |_, _| true);
+            found.extend(selection.found);
+            end = end.into_iter().chain(selection.next).min();
+        }
+        // Beyond the first end, some filter has not been searched.
+        found.retain(|(topic, _)| end.as_ref().is_none_or(|end| topic <= end));
+        found.sort_by(|one, other| one.0.cmp(&other.0));
+        found.dedup_by(|one, other| one.0 == other.0);
+        let entries = self.load(found).await?.entries;
+        Ok(Page { entries, next: end })
+    }
+
+    /// The present state of the index, by which later entries can be told from earlier ones.
+    pub fn cut(&self) -> Cut {
+        let ends = self.store.indexes().map(|index| self.store.applied(index));
+        Cut {
+            ends: ends.collect(),
+            deletions: self.index.read().deletions_end(),
+        }
+    }
+
+    /// Whether [`Walk::since`] finds this message.
+    pub fn is_since(&self, cut: &Cut, entry: &RetainedEntry) -> bool {
+        Some(entry.location) >= end_of(&cut.ends, self.store.index_of(&entry.topic))
+    }
+
+    fn cleared(&self, filter: &str, cut: &Cut, limit: usize) -> Stride {
+        let (index, ends) = (self.index.read(), cut.ends.clone());
+        let (mut entries, mut next) = (Vec::new(), None);
+        for (examined, (number, name, place)) in index.cleared(cut.deletions).enumerate() {
+            if entries.len() >= limit || examined >= RETAINED_SCAN_STEP {
+                next = Some(number);
+                break;
+            }
+            if topic::matches(filter, name) {
+                entries.push(Entry::deletion(place).into_retained(name, Offset(number as i64)));
+            }
+        }
+        let phase = match next {
+            Some(deletions) => Phase::Cleared(Cut { ends, deletions }),
+            None => Phase::Recent { ends },
+        };
+        let next = Some(Walk { after: None, phase });
+        Stride { entries, next }
+    }
+
+    fn phase_after(&self, reads: u64) -> Phase {
+        let log_bytes = || {
+            let stored_bytes = self.index.read().stored_bytes();
+            stored_bytes.max(self.store.local_bytes())
+        };
+        if reads <= READS_MIN || reads * READ_COST_BYTES < log_bytes() {
+            return Phase::Index { reads };
+        }
+        Phase::Log {
+            ends: self.cut().ends,
+            index: PartitionIndex(0),
+            from: Offset::ZERO,
+        }
+    }
+
+    /// One read of the log, for the topics after `after`. Returns the phase that follows it.
+    async fn scan(
+        &self,
+        filter: &str,
+        after: Option<&str>,
+        ends: &Arc<[Offset]>,
+        (index, from): (PartitionIndex, Offset),
+        limit: usize,
+    ) -> Result<(Vec<RetainedEntry>, Phase), PublishError> {
+        let (ends, mut entries) = (ends.clone(), Vec::new());
+        let Some(end) = end_of(&ends, index) else {
+            return Ok((entries, Phase::Recent { ends }));
+        };
+        if from >= end {
+            let (index, from) = (PartitionIndex(index.0 + 1), Offset::ZERO);
+            return Ok((entries, Phase::Log { ends, index, from }));
+        }
+        let (chunk, is_corrupt) = self.store.read(index, from, SCAN_READ_BYTES).await?;
+        if is_corrupt {
+            self.report_corrupt(&self.store.topic.partition_name(index));
+        }
+        let (count, stored_bytes) = {
+            let index = self.index.read();
+            (index.len(), index.stored_bytes())
+        };
+        // A scan of more than the cache holds would only evict what other subscriptions use.
+        let is_cached = self.cache.lock().could_hold(count, stored_bytes);
+        let (is_live, mut next) = (self.liveness(), chunk.next);
+        self.each_entry(&chunk, from, |name, location, value| {
+            if location >= end || entries.len() >= limit {
+                next = location;
+                return ControlFlow::Break(());
+            }
+            let is_current = |slot: Slot| slot.location == location && is_live(name, &slot);
+            let is_wanted = after < Some(name)
+                && topic::matches(filter, name)
+                && self.index.read().get(name).is_some_and(is_current);
+            if is_wanted {
+                entries.extend(match is_cached {
+                    true => self.decode((index, location), name, value),
+                    false => Entry::decode(value).map(|entry| entry.into_retained(name, location)),
+                });
+            }
+            ControlFlow::Continue(())
+        });
+        let from = next;
+        Ok((entries, Phase::Log { ends, index, from }))
+    }
+}

@@ -1,0 +1,306 @@
+//! What operators do with routes.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{Caller, ErrorCode};
+use mainstem_broker_mqtt_base::emqx::EmqxTopics;
+use mainstem_broker_security::AdminError;
+use mainstem_env::BoxFuture;
+use mainstem_metadata::{
+    Applied, ApplyError, Command, FeatureLevel, Image, ProposeError,
+    mqtt_routes::{Boundary, MqttRoute, RouteChange, RoutePattern, TopicOffsets},
+};
+
+use super::{
+    RetainedTopics, Router,
+    boundary::{End, others},
+    explain::RouteDecision,
+    stored, validate,
+};
+
+/// How often a change is checked again because another one came first.
+const ATTEMPTS_MAX: usize = 16;
+
+/// The routes of the cluster. The caller has authorized each call.
+#[derive(Clone)]
+pub struct Routes {
+    router: Arc<Router>,
+    retained: Arc<dyn RetainedTopics>,
+}
+
+/// A route to add.
+#[derive(Debug, Clone)]
+pub struct NewRoute {
+    /// An MQTT filter whose wildcards may have names: `site/{s}/device/{d}/{rest...}`.
+    pub filter: String,
+    /// The Kafka topic. It is created if it does not exist.
+    pub topic: String,
+    /// The key template, such as `{d}`; `None` for the whole MQTT topic.
+    pub key: Option<String>,
+    /// The partitions that the topic must have; `None`: any number, and one if it is created.
+    pub partitions: Option<i32>,
+    /// Whether to accept that its MQTT topics have stored data elsewhere.
+    pub from_now: bool,
+}
+
+/// A route as it is listed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RouteInfo {
+    /// The filter, as it was written.
+    pub filter: String,
+    /// The Kafka topic.
+    pub topic: String,
+    /// The key template; `None` for the whole MQTT topic.
+    pub key: Option<String>,
+    /// The partitions of the topic, or those that it will be created with.
+    pub partitions: i32,
+    /// Whether it was added regardless of stored data.
+    pub from_now: bool,
+}
+
+pub(super) fn invalid(message: impl Into<String>) -> AdminError {
+    AdminError::new(ErrorCode::InvalidRequest, message.into())
+}
+
+/// A route as it will be once it is added, as far as it decides which topics lose MQTT topics.
+pub(super) fn draft(pattern: &RoutePattern, topic: &str) -> MqttRoute {
+    MqttRoute {
+        pattern: pattern.clone(),
+        topic: topic.to_owned(),
+        partitions: 1,
+        from_now: true,
+        added: Boundary::default(),
+        removed: None,
+    }
+}
+
+fn contended() -> AdminError {
+    let message = "the routes keep changing concurrently; try again";
+    AdminError::new(ErrorCode::RequestTimedOut, message)
+}
+
+// === impl RouteInfo ===
+
+impl RouteInfo {
+    pub(super) fn of(image: &Image, route: &MqttRoute) -> Self {
+        let topic = image.topic(&route.topic);
+        let present = topic.and_then(|topic| i32::try_from(topic.partitions.len()).ok());
+        Self {
+            filter: route.pattern.filter().to_owned(),
+            topic: route.topic.clone(),
+            key: route.pattern.key_template().map(str::to_owned),
+            partitions: present.unwrap_or(route.partitions),
+            from_now: route.from_now,
+        }
+    }
+}
+
+// === impl Routes ===
+
+impl Routes {
+    /// The routes in the order in which they are tried, as this node knows them.
+    pub fn list(&self) -> Vec<RouteInfo> {
+        let image = self.router.core.image();
+        let routes = image.mqtt_routes.active();
+        routes.map(|route| RouteInfo::of(&image, route)).collect()
+    }
+
+    /// Where a publish to `mqtt_topic` would go, and why. For a delayed one, that is when it is due. Nothing
+    /// is created or decided.
+    ///
+    /// # Errors
+    /// 42 if no client may publish to it.
+    pub fn explain(&self, mqtt_topic: &str) -> Result<RouteDecision, AdminError> {
+        let topics = EmqxTopics::new(self.router.core.config.mqtt.emqx_topics);
+        self.router.explain(topics.target(mqtt_topic))
+    }
+
+    /// Adds a route in front of the first wider one, or else last; audited. When it returns, every
+    /// reachable node follows the route.
+    ///
+    /// # Errors
+    /// 42 with the reason for a rejection, and a retriable code if the quorum or a partition is
+    /// unavailable.
+    pub fn add<'a>(
+        &'a self,
+        caller: &'a Caller,
+        new: &'a NewRoute,
+    ) -> BoxFuture<'a, Result<RouteInfo, AdminError>> {
+        Box::pin(async move {
+            let (core, router) = (&self.router.core, &self.router);
+            let pattern = validate::pattern(&new.filter, new.key.as_deref())?;
+            let _turn = router.changing.lock().await;
+            for attempt in 0..ATTEMPTS_MAX {
+                let image = self.present_image().await?;
+                let mut active = image.mqtt_routes.active();
+                let same =
+                    active.find(|route| route.pattern == pattern && route.topic == new.topic);
+                // A proposal that is repeated after a failover conflicts with itself.
+                let version = match same.filter(|_| attempt > 0) {
+                    Some(route) => Some(route.added.version),
+                    None => {
+                        let change = self.prepare_addition(&image, &pattern, new).await?;
+                        self.propose(change).await?
+                    }
+                };
+                let Some(version) = version else { continue };
+                router.audit(caller, "add-route", &new.filter, &new.topic);
+                router.complete(version).await?;
+                let image = core.image();
+                let mut all = image.mqtt_routes.all().iter();
+                let added = all.find(|route| route.added.version == version);
+                return Ok(RouteInfo::of(&image, added.ok_or_else(contended)?));
+            }
+            Err(contended())
+        })
+    }
+
+    /// Removes the route with this filter, whatever its wildcards are called; audited. Its records
+    /// stay readable under their MQTT topics.
+    ///
+    /// # Errors
+    /// 91 if there is no such route, and a retriable code as for [`Self::add`].
+    pub fn remove<'a>(
+        &'a self,
+        caller: &'a Caller,
+        filter: &'a str,
+    ) -> BoxFuture<'a, Result<RouteInfo, AdminError>> {
+        Box::pin(async move {
+            let router = &self.router;
+            let pattern = validate::pattern(filter, None)?;
+            let _turn = router.changing.lock().await;
+            let image = self.present_image().await?;
+            let mut active = image.mqtt_routes.active();
+            let route = active.find(|route| route.pattern.plain() == pattern.plain());
+            let route = route.ok_or_else(|| {
+                let message = format!("no route has the filter {filter}");
+                AdminError::new(ErrorCode::ResourceNotFound, message)
+            })?;
+            let version = self.end(route).await?;
+            router.audit(caller, "remove-route", filter, &route.topic);
+            router.complete(version).await?;
+            Ok(RouteInfo::of(&image, route))
+        })
+    }
+
+    /// Returns the version of the removal.
+    async fn end(&self, route: &MqttRoute) -> Result<u64, AdminError> {
+        let id = route.added.version;
+        for _ in 0..ATTEMPTS_MAX {
+            let image = self.present_image().await?;
+            let mut all = image.mqtt_routes.all().iter();
+            let Some(route) = all.find(|route| route.added.version == id) else {
+                return Ok(image.version);
+            };
+            if let Some(removed) = &route.removed {
+                return Ok(removed.version);
+            }
+            let change = self.router.prepare_removal(&image, route).await?;
+            if let Some(version) = self.propose(change).await? {
+                return Ok(version);
+            }
+        }
+        Err(contended())
+    }
+
+    /// An image with all that was committed before the call.
+    async fn present_image(&self) -> Result<Arc<Image>, AdminError> {
+        self.router.core.metadata.barrier().await?;
+        let image = self.router.core.image();
+        let (required, current) = (FeatureLevel::V2, image.feature_level);
+        if current < required {
+            let too_low = ApplyError::FeatureLevelTooLow { required, current };
+            return Err(invalid(too_low.to_string()));
+        }
+        Ok(image)
+    }
+
+    /// Checks a new route against `image`, and only then creates its topic.
+    async fn prepare_addition(
+        &self,
+        image: &Image,
+        pattern: &RoutePattern,
+        new: &NewRoute,
+    ) -> Result<RouteChange, AdminError> {
+        let router = &self.router;
+        if image.is_restoring() {
+            return Err(invalid(
+                "a backup is being restored; add the route after that",
+            ));
+        }
+        let before = validate::place_in_list(image, pattern)?;
+        validate::target(router, image, new)?;
+        if !new.from_now {
+            stored::check_none(router, &*self.retained, image, pattern.plain()).await?;
+        }
+        let partitions = new.partitions.unwrap_or(1);
+        let route = draft(pattern, &new.topic);
+        router.check_losers(image, &route).await?;
+        let topic = router.create_target(&new.topic, partitions).await?;
+        let offsets = match image.topic_by_id(topic.id) {
+            Some(_) => router.measure(&[&topic], End::Committed).await?,
+            // It is new, and its leaders may not have opened it yet.
+            None => TopicOffsets::new(),
+        };
+        Ok(RouteChange::Add {
+            expected: image.mqtt_routes.version(),
+            pattern: pattern.clone(),
+            topic: topic.id,
+            from_now: new.from_now,
+            offsets,
+            before,
+        })
+    }
+
+    /// The version of the change; `None` if it must be checked again.
+    async fn propose(&self, change: RouteChange) -> Result<Option<u64>, AdminError> {
+        let command = Command::AlterMqttRoutes { change };
+        match self.router.core.metadata.propose(command).await {
+            Ok(Applied::MqttRoutesAltered { version }) => Ok(Some(version)),
+            Ok(_)
+            | Err(ProposeError::Apply(ApplyError::MqttRoutesChanged | ApplyError::UnknownTopic)) => {
+                Ok(None)
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+// === impl Router ===
+
+impl Router {
+    /// The operator's handle on the routes, which checks a new route against `retained`.
+    pub fn admin(self: &Arc<Self>, retained: Arc<dyn RetainedTopics>) -> Routes {
+        let router = self.clone();
+        Routes { router, retained }
+    }
+
+    /// The change that ends a route which is active in `image`.
+    pub(super) async fn prepare_removal(
+        &self,
+        image: &Image,
+        route: &MqttRoute,
+    ) -> Result<RouteChange, AdminError> {
+        // Only a route's last change can be settled.
+        if !route.added.is_settled {
+            self.complete(route.added.version).await?;
+        }
+        let removed = MqttRoute {
+            removed: Some(Boundary::default()),
+            ..route.clone()
+        };
+        self.check_losers(image, &removed).await?;
+        let successors = others(image, route);
+        Ok(RouteChange::Remove {
+            expected: image.mqtt_routes.version(),
+            route: route.added.version,
+            offsets: self.measure(&successors, End::Committed).await?,
+        })
+    }
+}
+
+impl std::fmt::Debug for Routes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Routes").finish_non_exhaustive()
+    }
+}

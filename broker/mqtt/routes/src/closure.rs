@@ -1,0 +1,107 @@
+//! Records when the publishes of a first level go to the overflow topic because its own Kafka topic is closed to
+//! MQTT, and when they return. From feature level 3.
+//!
+//! Such a *closure* is stored as a route into the overflow topic that no publish follows. It has a route's
+//! boundaries, so subscribers know where its messages are, and get them in order. The first publish that finds
+//! the topic closed adds it, and the first that finds the topic open again removes it.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::ErrorCode;
+use mainstem_broker_mapping::topic::split_first_level;
+use mainstem_broker_mqtt_base::PublishError;
+use mainstem_broker_security::AdminError;
+use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
+use mainstem_metadata::{
+    Applied, Command, FeatureLevel, Image, RouteTarget,
+    mqtt_routes::{MqttRoute, RouteChange, RoutePattern},
+};
+
+use super::{Router, admin::draft};
+
+/// The closure of `level` that has not ended.
+fn closure<'i>(image: &'i Image, level: &str) -> Option<&'i Arc<MqttRoute>> {
+    let mut closures = image.mqtt_routes.closures().iter();
+    closures.find(|it| it.is_active() && split_first_level(it.pattern.plain()).0 == level)
+}
+
+// === impl Router ===
+
+impl Router {
+    /// Whether a closure of `level` has to begin or end before its next publish.
+    pub(super) fn needs_closure_change(&self, image: &Image, level: &str) -> bool {
+        let target = image.routes.get(level).map(|route| route.target);
+        let (Some(RouteTarget::OwnTopic(_)), Some(own)) = (target, image.topic(level)) else {
+            return false;
+        };
+        image.feature_level >= FeatureLevel::V3
+            && match self.access(own) {
+                MqttAccess::None => closure(image, level).is_none(),
+                MqttAccess::Both | MqttAccess::Write => closure(image, level).is_some(),
+                MqttAccess::Read => false,
+            }
+    }
+
+    /// Begins or ends the closure of `level`, unless another publish has. A task settles the change.
+    pub(super) async fn change_closure(self: &Arc<Self>, level: &str) -> Result<(), PublishError> {
+        let _turn = self.changing.lock().await;
+        if !self.needs_closure_change(&self.core.image(), level) {
+            return Ok(());
+        }
+        if self.core.image().topic(OVERFLOW_TOPIC).is_none() {
+            self.create(OVERFLOW_TOPIC).await?;
+        }
+        let version = match Box::pin(self.propose_closure(level)).await {
+            Ok(Some(version)) => version,
+            Err(error) if self.needs_closure_change(&self.core.image(), level) => {
+                return Err(PublishError::Transient(error.message));
+            }
+            Ok(None) | Err(_) => return Ok(()),
+        };
+        let this = self.clone();
+        self.core.spawn("mqtt routes", async move {
+            // If it fails, every node tries again.
+            let completing = Box::pin(this.complete(version));
+            let _ = this.core.stop.run_until_cancelled(completing).await;
+        });
+        Ok(())
+    }
+
+    /// The version of the change; `None` if none is needed.
+    async fn propose_closure(&self, level: &str) -> Result<Option<u64>, AdminError> {
+        self.core.metadata.barrier().await?;
+        let image = self.core.image();
+        if !self.needs_closure_change(&image, level) {
+            return Ok(None);
+        }
+        let change = match closure(&image, level) {
+            Some(closure) => self.prepare_removal(&image, closure).await?,
+            None => self.prepare_closure(&image, level).await?,
+        };
+        let command = Command::AlterMqttRoutes { change };
+        match self.core.metadata.propose(command).await? {
+            Applied::MqttRoutesAltered { version } => Ok(Some(version)),
+            _ => Ok(None),
+        }
+    }
+
+    async fn prepare_closure(&self, image: &Image, level: &str) -> Result<RouteChange, AdminError> {
+        let failed = |why: String| AdminError::new(ErrorCode::InvalidRequest, why);
+        let pattern = RoutePattern::parse(&format!("{level}/#"), None);
+        let pattern = pattern.map_err(|error| failed(error.to_string()))?;
+        let overflow = image.topic(OVERFLOW_TOPIC);
+        let overflow = overflow.ok_or_else(|| failed(format!("{OVERFLOW_TOPIC} was deleted")))?;
+        let route = draft(&pattern, OVERFLOW_TOPIC);
+        self.check_losers(image, &route).await?;
+        let topics = [&**overflow];
+        let offsets = self.fence_topics(&topics, 0, 0).await?;
+        Ok(RouteChange::Add {
+            expected: image.mqtt_routes.version(),
+            pattern,
+            topic: overflow.id,
+            from_now: true,
+            offsets,
+            before: None,
+        })
+    }
+}

@@ -1,0 +1,44 @@
+//! How the topics that publishes and routes create keep their messages.
+
+use std::collections::BTreeMap;
+
+use mainstem_broker_core::Core;
+use mainstem_config::HISTORY_COMPRESSION_CONFIG;
+use mainstem_metadata::{FeatureLevel, TopicOrigin};
+
+/// One day in milliseconds.
+const DAY_MS: i64 = 86_400_000;
+
+/// The configs of a new topic. The codec of its history is gzip, which every Kafka client reads.
+pub(super) fn first_configs(core: &Core) -> BTreeMap<String, String> {
+    let retention_ms = core.config.mqtt.created_topic_retention_ms.to_string();
+    let mut configs = BTreeMap::from([("retention.ms".to_owned(), retention_ms)]);
+    if core.image().feature_level >= FeatureLevel::V3 {
+        configs.insert(HISTORY_COMPRESSION_CONFIG.to_owned(), "gzip".to_owned());
+    }
+    configs
+}
+
+/// Warns of topics that keep messages for a shorter time than offline sessions may expect.
+///
+/// A topic keeps the retention that it was created with, and one day may as well be an
+/// operator's choice: so it is reported, not changed.
+pub fn warn_if_short(core: &Core) {
+    let default_ms = core.config.mqtt.created_topic_retention_ms;
+    if (0..=DAY_MS).contains(&default_ms) {
+        return;
+    }
+    let image = core.image();
+    let mut short = image.topics_by_id.values().filter(|topic| {
+        let retention_ms = topic.configs.get("retention.ms");
+        topic.origin == TopicOrigin::Mqtt && retention_ms.is_some_and(|ms| ms.parse() == Ok(DAY_MS))
+    });
+    if let Some(first) = short.next() {
+        tracing::warn!(
+            topics = 1 + short.count(),
+            first = %first.name,
+            "topics created by MQTT keep messages for one day, less than new topics do; raise \
+             their retention.ms for sessions that are offline for longer"
+        );
+    }
+}

@@ -1,0 +1,169 @@
+//! Decides a first level that may have gone to the overflow topic without a record in the metadata: a crash
+//! has lost the record, another node has yet to write it, or there was no room for it.
+//!
+//! The overflow topic itself is the record then. A level gets a Kafka topic of its own only if none of its
+//! publishes is there, so that no subscriber has to read one MQTT topic from two partitions.
+
+use std::{ops::ControlFlow, sync::Arc};
+
+use mainstem_broker_core::{ErrorCode, Isolation, routing::Lookup};
+use mainstem_broker_mapping::topic::split_first_level;
+use mainstem_broker_mqtt_base::{
+    PublishError, ScannedPartition, advanced,
+    limits::{FOLLOW_READ_BYTES, RETRY_PAUSE},
+    partitions_of,
+};
+use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
+use mainstem_log::Read;
+use mainstem_metadata::{FeatureLevel, Image, RouteTarget, apply::has_room_for_route};
+use mainstem_record::PartitionId;
+use tokio::sync::oneshot;
+
+use super::Router;
+
+// === impl Router ===
+
+impl Router {
+    /// Whether `level` is about to get a Kafka topic of its own, and may have overflowed before.
+    pub(super) fn needs_search(&self, image: &Image, level: &str) -> bool {
+        self.may_have_overflowed(image)
+            && has_room_for_route(image)
+            && !image.routes.contains_key(level)
+            && match image.topic(level) {
+                Some(own) => self.access(own) != MqttAccess::None,
+                None => !self.is_full(image) && self.may_create(image),
+            }
+    }
+
+    /// Decides `level` in a task, so that a long search ends although its clients give up.
+    pub(super) async fn decide_by_log(self: &Arc<Self>, level: &str) -> Result<(), PublishError> {
+        let turn = self.searching.clone().lock_owned().await;
+        if self.core.image().routes.contains_key(level) {
+            return Ok(());
+        }
+        let (this, level) = (self.clone(), level.to_owned());
+        let (done, result) = oneshot::channel();
+        self.core.spawn("mqtt routes", async move {
+            let deciding = Box::pin(this.search_and_decide(&level));
+            if let Some(decided) = this.core.stop.run_until_cancelled(deciding).await {
+                let _ = done.send(decided);
+            }
+            drop(turn);
+        });
+        let stopping = |_| PublishError::Transient("the node is stopping".to_owned());
+        result.await.map_err(stopping)?
+    }
+
+    async fn search_and_decide(self: &Arc<Self>, level: &str) -> Result<(), PublishError> {
+        self.record_mark().await?;
+        let had_topic = self.core.image().topic(level).is_some();
+        let mut stays = self.has_overflowed(level).await?;
+        let image = self.core.image();
+        let is_fenced = image.feature_level >= FeatureLevel::V3;
+        // Only the level's Kafka topic keeps further publishes from the overflow topic.
+        if !stays && is_fenced && !had_topic {
+            if image.topic(level).is_none() && self.may_create(&image) {
+                self.create(level).await?;
+            }
+            stays = self.has_overflowed(level).await?;
+        }
+        if stays {
+            return self.record_route(level, RouteTarget::Overflow).await;
+        }
+        let _turn = self.deciding.lock().await;
+        self.decide_level(&self.core.image(), level).await
+    }
+
+    /// Whether `level` has to stay in the overflow topic. If this node knows the level's Kafka topic, no publish
+    /// of the level is stored there after the search.
+    async fn has_overflowed(&self, level: &str) -> Result<bool, PublishError> {
+        let version = self.core.image().version;
+        // A node that knows the level's Kafka topic does not start to send it to the overflow topic.
+        self.spread(version, false).await;
+        let image = self.core.image();
+        if image.feature_level >= FeatureLevel::V3
+            && let Some(overflow) = image.topic(OVERFLOW_TOPIC)
+        {
+            let topics = [&**overflow];
+            let fenced = self.fence_topics(&topics, version, 0).await;
+            fenced.map_err(|error| PublishError::Transient(error.message))?;
+        }
+        // A level that is in both has moved already, below feature level 3, and must not move back.
+        Ok(self.has_publishes(OVERFLOW_TOPIC, level).await?
+            && !self.has_publishes(level, level).await?)
+    }
+
+    /// Whether a Kafka topic has a committed publish of `level` that no route matches.
+    async fn has_publishes(&self, kafka_topic: &str, level: &str) -> Result<bool, PublishError> {
+        let image = self.core.image();
+        let Some(topic) = image.topic(kafka_topic) else {
+            return Ok(false);
+        };
+        for partition in partitions_of(topic) {
+            let how = ScannedPartition {
+                id: partition,
+                kafka_topic,
+                image: &image,
+            };
+            let found = self.search(&how, level).await;
+            if found.map_err(|code| self.unsearchable(partition, code))? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn unsearchable(&self, id: PartitionId, code: ErrorCode) -> PublishError {
+        let name = self.core.partition_name(id);
+        PublishError::Transient(format!("partition {name}: {code}"))
+    }
+
+    /// Searches one partition. Of a sealed segment with a dictionary it reads only the batches of `level`.
+    async fn search(&self, how: &ScannedPartition<'_>, level: &str) -> Result<bool, ErrorCode> {
+        let ends = self.core.leader_ends(how.id).await?;
+        let (mut from, end) = (ends.log_start, ends.committed_end);
+        let (mut lookup, mut is_found) = (Lookup::All(from), false);
+        while from < end && !is_found {
+            let reader = self.core.reader_when_open(how.id).await?;
+            if from >= lookup.end() {
+                let prefix = level.to_owned();
+                let matches = move |label: &[u8]| label.starts_with(prefix.as_bytes());
+                let matching = reader.matching(from, matches).await;
+                lookup = matching.unwrap_or(Lookup::All(from));
+            }
+            let read = match &lookup {
+                Lookup::Hits(hits) => {
+                    let at = (from, FOLLOW_READ_BYTES);
+                    let reading = reader.read_hits_isolated(hits, at, Isolation::ReadUncommitted);
+                    reading.await
+                }
+                Lookup::All(_) => {
+                    let read = Read {
+                        from,
+                        bytes_max: FOLLOW_READ_BYTES,
+                        at_least_one_batch: true,
+                        end,
+                    };
+                    reader.read(read).await
+                }
+            };
+            let Some((chunk, _)) = advanced(read, from) else {
+                lookup = Lookup::All(from);
+                self.core.env.sleep(RETRY_PAUSE).await;
+                continue;
+            };
+            self.scanner.scan(how, &chunk, from, &mut |scanned| {
+                is_found = split_first_level(scanned.topic).0 == level
+                    && scanned.view.publisher().is_some()
+                    && how.image.mqtt_routes.find(scanned.topic).is_none();
+                match is_found {
+                    true => ControlFlow::Break(()),
+                    false => ControlFlow::Continue(()),
+                }
+            });
+            from = chunk.next;
+            tokio::task::yield_now().await;
+        }
+        Ok(is_found)
+    }
+}

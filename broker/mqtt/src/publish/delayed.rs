@@ -1,0 +1,67 @@
+//! A publish to `$delayed/SECONDS/TOPIC` passes the checks of TOPIC, and is appended to `__mqtt_delayed`.
+
+use mainstem_broker_core::Caller;
+use mainstem_broker_security::{MqttRights, PublishKind};
+use mainstem_log::{Ack, Append, Qos2Id};
+
+use super::{Destination, Publisher};
+use crate::{
+    Publish, PublishError,
+    delayed::{Envelope, Submitter},
+};
+
+impl Publisher {
+    /// As [`Publisher::destination`], for `$delayed/SECONDS/TOPIC`: `rights` must allow TOPIC, whose Kafka
+    /// topic is decided now.
+    pub(crate) async fn delayed_destination(
+        &self,
+        caller: &Caller,
+        name: &str,
+        rights: Option<&MqttRights>,
+    ) -> Result<Destination, PublishError> {
+        let (delayed, client_id) = (&self.delayed, &*caller.client_id);
+        let (target, _) = delayed.schedule_for(client_id, name)?;
+        self.check_topic(target)?;
+        let routed = self.router.stamped_route(client_id, target, rights);
+        let (_, _, stamp) = routed.await?;
+        let (record, index) = delayed.partition_for(target).await?;
+        Ok(Destination::delayed(record, index, stamp))
+    }
+
+    /// As [`Publisher::append_of`], for a delayed publish within the limits.
+    pub(crate) fn delayed_append(
+        &self,
+        publish: &Publish,
+        from: &Submitter<'_>,
+    ) -> Result<Append, PublishError> {
+        let (target, due_ms) = self.delayed.schedule_for(from.client_id, &publish.topic)?;
+        let kind = PublishKind::new(publish.qos, publish.retain);
+        let envelope = Envelope {
+            note: (from.rights).and_then(|rights| rights.retained_note(target, kind)),
+            publish: Publish {
+                topic: target.to_owned(),
+                ..publish.clone()
+            },
+            client_id: from.client_id.into(),
+            address: from.address,
+            user: (self.rules.as_ref()).map(|rules| rules.author_of(from.user).clone()),
+        };
+        self.check_fits(&envelope)?;
+        self.delayed.accept(&envelope, due_ms, from)
+    }
+
+    /// Rejects now what its topic would reject as too large when it is due.
+    fn check_fits(&self, envelope: &Envelope) -> Result<(), PublishError> {
+        let (publish, author) = (&envelope.publish, envelope.author());
+        let Some(destination) = self.known_destination(&publish.topic) else {
+            return Ok(());
+        };
+        let identity = Qos2Id {
+            session: [0; 16],
+            epoch: 0,
+            sequence: 0,
+        };
+        let append = self.append_of(publish, &destination, author, Some(identity), Ack::None);
+        append.map(drop)
+    }
+}

@@ -1,0 +1,362 @@
+//! Publishing the due messages of one lane, once (I-MQTT-12).
+//!
+//! ```text
+//! intent: their partitions ──> appends, each under a QoS 2 identity ──> tombstones
+//! ```
+//!
+//! Whatever ends in between, the next round, of this leader or another, repeats what is left of the intent
+//! and nothing else. A partition recognises each repeat. Where it may not, because it has evicted sessions or
+//! takes the topic no longer, its log is searched first.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+};
+
+use mainstem_broker_core::{Caller, Principal, Protocol};
+use mainstem_broker_mqtt_base::is_reserved_for_presence;
+use mainstem_env::BoxFuture;
+use mainstem_log::{Ack, AppendChain, Doubt, Qos2Id};
+use mainstem_record::{Offset, PartitionId, TimestampMs};
+
+use super::{Destination, MessageTicket, Publisher};
+use crate::{
+    PublishError, Rejection,
+    delayed::{Envelope, Id, Intent, Lane, PublishDue, Term},
+    drops::{DropMetrics, Dropped},
+    limits::CLOCK_SKEW_MS_MAX,
+};
+
+/// Reads the identities of the QoS 2 records in a partition.
+pub(crate) trait Qos2Reader: Send + Sync {
+    /// The identities in one read from `from` on, and the offset after that read. `None` if the partition cannot
+    /// be read now.
+    fn read_qos2(
+        &self,
+        id: PartitionId,
+        from: Offset,
+    ) -> BoxFuture<'_, Option<(Vec<Qos2Id>, Offset)>>;
+}
+
+/// Publishes delayed messages when they are due.
+pub(crate) struct DuePublisher {
+    pub(crate) publisher: Arc<Publisher>,
+    pub(crate) reader: Arc<dyn Qos2Reader>,
+    pub(crate) drops: Arc<DropMetrics>,
+}
+
+struct Round<'a> {
+    publisher: &'a Publisher,
+    reader: &'a dyn Qos2Reader,
+    drops: &'a DropMetrics,
+    term: &'a Term,
+    lane: Lane,
+    /// By partition and by whether all of it had to be searched: the sequences found, and where the search ended.
+    searched: BTreeMap<(PartitionId, bool), (BTreeSet<u64>, Offset)>,
+    /// Whether this node has all ACLs and roles that the round's messages were accepted under.
+    knows_rules: bool,
+}
+
+/// A due message, and where it goes.
+struct Planned {
+    id: Id,
+    envelope: Envelope,
+    destination: Destination,
+    doubt: Option<Doubt>,
+}
+
+/// A message that is done with. It has an error if it is dropped.
+struct Finished {
+    id: Id,
+    envelope: Envelope,
+    error: Option<Rejection>,
+}
+
+fn caller_of(envelope: &Envelope) -> Caller {
+    let user = envelope.user.as_ref();
+    Caller {
+        principal: user.map_or_else(Principal::anonymous, |user| user.principal.clone()),
+        protocol: Protocol::Mqtt,
+        address: SocketAddr::new(envelope.address, 0),
+        client_id: envelope.client_id.clone(),
+        login_rights: envelope.note.clone().map(Arc::new),
+        user_id: user.and_then(|user| user.id).map(|id| id.0),
+    }
+}
+
+// === impl Finished ===
+
+impl Finished {
+    fn new(id: Id, envelope: Envelope, error: Option<Rejection>) -> Self {
+        Self {
+            id,
+            envelope,
+            error,
+        }
+    }
+}
+
+// === impl DuePublisher ===
+
+impl PublishDue for DuePublisher {
+    fn publish<'a>(
+        &'a self,
+        term: &'a Term,
+        lane: Lane,
+    ) -> BoxFuture<'a, Result<(), PublishError>> {
+        let round = Round {
+            publisher: &self.publisher,
+            reader: &*self.reader,
+            drops: &self.drops,
+            term,
+            lane,
+            searched: BTreeMap::new(),
+            knows_rules: false,
+        };
+        Box::pin(round.run())
+    }
+}
+
+// === impl Round ===
+
+impl Round<'_> {
+    async fn run(mut self) -> Result<(), PublishError> {
+        if self
+            .publisher
+            .rules
+            .as_ref()
+            .is_some_and(|it| !it.knows_users())
+        {
+            return Err(PublishError::Transient(
+                "the users are not loaded".to_owned(),
+            ));
+        }
+        let now_ms = self.publisher.core.env.wall_ms();
+        let (due, earlier) = self.term.next_round(self.lane, now_ms);
+        let (mut planned, mut finished) = (Vec::new(), Vec::new());
+        for (id, value) in due {
+            let Some(envelope) = Envelope::decode(&value) else {
+                continue;
+            };
+            match Box::pin(self.plan(id, &envelope, earlier.as_ref())).await {
+                Ok(Some((destination, doubt))) => planned.push(Planned {
+                    id,
+                    envelope,
+                    destination,
+                    doubt,
+                }),
+                Ok(None) => finished.push(Finished::new(id, envelope, None)),
+                Err(PublishError::Rejected(why)) => {
+                    finished.push(Finished::new(id, envelope, Some(why)));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        // Before the intent that names them is replaced.
+        self.finish(finished).await?;
+        let since_ms = earlier.map_or(now_ms, |earlier| earlier.since_ms.min(now_ms));
+        self.intend(&mut planned, since_ms).await?;
+        let (finished, outcome) = Box::pin(self.append_all(planned)).await;
+        self.finish(finished).await.and(outcome)
+    }
+
+    /// Where a message goes, and where an earlier attempt may have stored it. `None` if the log has it.
+    async fn plan(
+        &mut self,
+        id: Id,
+        envelope: &Envelope,
+        earlier: Option<&Intent>,
+    ) -> Result<Option<(Destination, Option<Doubt>)>, PublishError> {
+        let publisher = self.publisher;
+        let (caller, topic) = (caller_of(envelope), envelope.publish.topic.as_str());
+        let rules = publisher.rules.as_ref();
+        if rules.is_some_and(|rules| rules.is_revoked(&caller, envelope.user.as_ref())) {
+            return Err(Rejection::NotAuthorized.into());
+        }
+        // Presence may have been switched on while it waited.
+        if is_reserved_for_presence(&publisher.core, topic) {
+            return Err(Rejection::NotAuthorized.into());
+        }
+        let mut destination = self.authorize(&caller, envelope).await?;
+        let earlier = earlier.and_then(|it| Some((*it.partitions.get(&id)?, it.since_ms)));
+        let Some((former, since_ms)) = earlier else {
+            return Ok(Some((destination, None)));
+        };
+        if destination.partition_id(topic) != former {
+            let still = publisher.former_destination(former, topic, None);
+            destination = still.unwrap_or(destination);
+        }
+        let is_moved = destination.partition_id(topic) != former;
+        if !self.searched.contains_key(&(former, is_moved)) {
+            let searched = self.search(former, since_ms, is_moved).await?;
+            self.searched.insert((former, is_moved), searched);
+        }
+        let (found, searched_to) = &self.searched[&(former, is_moved)];
+        let doubt = (!is_moved).then_some(Doubt {
+            since: TimestampMs(since_ms),
+            searched_to: *searched_to,
+        });
+        Ok((!found.contains(&id.number)).then_some((destination, doubt)))
+    }
+
+    /// Where a message goes, if its publisher may still write there, as for a will.
+    async fn authorize(
+        &mut self,
+        caller: &Caller,
+        envelope: &Envelope,
+    ) -> Result<Destination, PublishError> {
+        let (publisher, topic) = (self.publisher, envelope.publish.topic.as_str());
+        let Some(rules) = publisher.rules.as_ref().filter(|_| envelope.user.is_some()) else {
+            return publisher.destination(caller, topic, None).await;
+        };
+        loop {
+            let rights = rules.compile(caller);
+            match publisher.destination(caller, topic, Some(&rights)).await {
+                Err(PublishError::Rejected(Rejection::NotAuthorized)) => {}
+                found => return found,
+            }
+            if self.knows_rules {
+                rules.audit_denial(caller, "write", topic);
+                return Err(Rejection::NotAuthorized.into());
+            }
+            // The node that accepted it may know of a grant that this one lacks.
+            if !rules.catch_up().await {
+                let reason = "the ACLs or the users may be out of date";
+                return Err(PublishError::Transient(reason.to_owned()));
+            }
+            self.knows_rules = true;
+        }
+    }
+
+    /// The sequences of this lane that a partition has from `since_ms` on, and may not recognise: all of
+    /// them if their topics have moved.
+    async fn search(
+        &self,
+        partition: PartitionId,
+        since_ms: i64,
+        is_moved: bool,
+    ) -> Result<(BTreeSet<u64>, Offset), PublishError> {
+        let (publisher, core, mut found) = (self.publisher, &self.publisher.core, BTreeSet::new());
+        if core.image().partition(partition).is_none() {
+            return Ok((found, Offset::ZERO));
+        }
+        let unavailable = || {
+            let reason = "failed to search for delayed messages";
+            publisher.unavailable(partition, &reason)
+        };
+        let since = TimestampMs(since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
+        let offsets = if is_moved {
+            publisher.router.until_committed(partition).await?;
+            let start = core.leader_offset_at(partition, since).await;
+            let end = core.leader_end(partition).await.ok();
+            start.zip(end).map(|(start, end)| start..end)
+        } else {
+            core.evicted_qos2(partition, since).await
+        };
+        let offsets = offsets.ok_or_else(unavailable)?;
+        let (session, mut from) = (self.term.session(self.lane), offsets.start);
+        while from < offsets.end {
+            let reading = self.reader.read_qos2(partition, from).await;
+            let (identities, next) = reading.ok_or_else(unavailable)?;
+            let own = identities.iter().filter(|it| it.session == session);
+            found.extend(own.map(|it| it.sequence));
+            from = next;
+        }
+        Ok((found, from))
+    }
+
+    /// Stores the intent, and takes the messages that were cancelled before it out of `planned`.
+    async fn intend(&self, planned: &mut Vec<Planned>, since_ms: i64) -> Result<(), PublishError> {
+        if planned.is_empty() {
+            return Ok(());
+        }
+        let partitions = planned.iter().map(|it| {
+            let topic = &it.envelope.publish.topic;
+            (it.id, it.destination.partition_id(topic))
+        });
+        let intent = Intent {
+            since_ms,
+            partitions: partitions.collect(),
+        };
+        let intended = self.term.intend(self.lane, intent).await?;
+        planned.retain(|message| intended.contains(&message.id));
+        Ok(())
+    }
+
+    /// Appends in order, and none behind one that fails for the moment. Returns the first such failure too.
+    async fn append_all(&self, planned: Vec<Planned>) -> (Vec<Finished>, Result<(), PublishError>) {
+        let (chain, mut tickets) = (AppendChain::default(), Vec::new());
+        for one in planned {
+            let ticket = self.append(&one, &chain).await;
+            let is_last = matches!(
+                ticket,
+                Err(PublishError::Transient(_) | PublishError::Fenced)
+            );
+            tickets.push((one, ticket));
+            if is_last {
+                break;
+            }
+        }
+        let (mut finished, mut outcome) = (Vec::new(), Ok(()));
+        for (Planned { id, envelope, .. }, ticket) in tickets {
+            let stored = match ticket {
+                Ok(ticket) => ticket.stored().await,
+                Err(error) => Err(error),
+            };
+            match stored {
+                Ok(()) => finished.push(Finished::new(id, envelope, None)),
+                Err(PublishError::Rejected(why)) => {
+                    finished.push(Finished::new(id, envelope, Some(why)));
+                }
+                Err(error) => outcome = outcome.and(Err(error)),
+            }
+        }
+        (finished, outcome)
+    }
+
+    async fn append(
+        &self,
+        planned: &Planned,
+        chain: &AppendChain,
+    ) -> Result<MessageTicket, PublishError> {
+        let (publisher, envelope) = (self.publisher, &planned.envelope);
+        let (destination, mut publish) = (&planned.destination, envelope.publish.clone());
+        let mut to = publisher.partition(destination, &publish.topic)?;
+        to.access = to.access.in_chain(Some(chain.clone()));
+        let admitted = publisher
+            .retained
+            .admit(&mut publish, &envelope.client_id, false);
+        let candidate = admitted.await?;
+        let author = envelope.author();
+        let identity = Some(self.term.identity(self.lane, planned.id));
+        let append = publisher.append_of(&publish, destination, author, identity, Ack::Durable)?;
+        let append = append.with_doubt(planned.doubt);
+        let enqueued = publisher.enqueue(&to, append, candidate, None).await?;
+        Ok(MessageTicket(
+            enqueued,
+            destination.partition_id(&publish.topic),
+        ))
+    }
+
+    /// Deletes messages, and counts them.
+    async fn finish(&self, finished: Vec<Finished>) -> Result<(), PublishError> {
+        if finished.is_empty() {
+            return Ok(());
+        }
+        let ids: Vec<Id> = finished.iter().map(|message| message.id).collect();
+        let published = finished.iter().filter(|message| message.error.is_none());
+        self.term.finish(&ids, published.count()).await?;
+        for Finished {
+            envelope, error, ..
+        } in finished
+        {
+            if let Some(why) = error {
+                let detail = format!("{}: {why}", envelope.publish.topic);
+                self.drops
+                    .record(Dropped::Delayed, &envelope.client_id, 1, &detail);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,551 @@
+//! From a message to its append: checks, rights, route, record, and the way to the leader.
+//!
+//! [`Publisher::append`] takes all these steps. A session takes the same ones singly, because it
+//! remembers its route, and puts its order, its bursts and the intents of QoS 2 between them.
+
+mod delayed;
+mod due;
+
+use std::{
+    fmt::Display,
+    sync::{Arc, LazyLock},
+};
+
+use mainstem_broker_core::{
+    Caller, Core, LoginRights,
+    routing::{
+        AccessTicket, Leader, PartitionAccess,
+        wire::{Guard, Item, Routed},
+    },
+};
+use mainstem_broker_mapping::{Encode, RecordKey, User, UserId, encode, topic};
+use mainstem_broker_mqtt_base::{append_error, is_reserved_for_presence};
+use mainstem_broker_security::{Meter, MqttRights, PublishKind, Rate};
+use mainstem_config::{BATCH_BYTES_MAX, TopicConfig};
+use mainstem_env::BoxFuture;
+use mainstem_log::{Ack, Append, AppendChain, AppendError, Doubt, Qos2Id};
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::{BATCH_HEADER_BYTES, Offset, PartitionId, PartitionIndex, TimestampMs};
+use tokio::sync::oneshot;
+
+use crate::{
+    Publish, PublishError, Rejection,
+    delayed::{Delayed, Submitter},
+    retained::{Candidate, Retained},
+    routes::{Router, Stamp, Via, check_write},
+    rules::Rules,
+};
+
+pub(crate) use self::due::{DuePublisher, Qos2Reader};
+
+/// The most bytes that a record takes besides its encoded part: length, attributes, deltas.
+const RECORD_FRAME_BYTES_MAX: usize = 21;
+
+/// Appends MQTT messages, wherever their partitions are led.
+pub struct Publisher {
+    pub(crate) core: Arc<Core>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) rules: Option<Arc<Rules>>,
+    pub(crate) retained: Arc<Retained>,
+    pub(crate) delayed: Arc<Delayed>,
+}
+
+/// In whose name a message is appended.
+#[derive(Clone, Copy)]
+pub struct Sender<'a> {
+    /// Whose rights and client id count.
+    pub caller: &'a Caller,
+    /// The caller's stored user, whose removal withholds its retained messages.
+    pub user_id: Option<UserId>,
+    /// The quotas to charge. Wills and an operator's publishes have none.
+    pub meter: Option<&'a Meter>,
+    /// Whether a message beyond the limit on retained ones is rejected. Otherwise it loses RETAIN.
+    pub must_keep_retain: bool,
+}
+
+/// A message that has its place in its partition's order.
+#[must_use = "only the ticket reports a failed append"]
+pub struct MessageTicket(pub(crate) Enqueued, pub(crate) PartitionId);
+
+/// Messages that are appended without waiting for each other, and of which none may overtake one that
+/// fails. After a failure, wait for all tickets and repeat the rest in a new one.
+#[derive(Debug, Default)]
+pub struct AppendOrder {
+    chain: AppendChain,
+    /// The version of the metadata that routed the first message.
+    routed_since: Option<u64>,
+}
+
+/// A session whose publishes a leader admits only while this node owns the session.
+pub(crate) trait SessionClaim: Sync {
+    /// The condition that the leader checks.
+    fn claim_guard(&self) -> Guard;
+}
+
+/// Where a message is stored.
+#[derive(Debug, Clone, Copy)]
+pub struct Location {
+    pub(crate) partition: PartitionId,
+    pub(crate) offset: Offset,
+}
+
+/// The Kafka topic that an MQTT topic goes to.
+#[derive(Debug, Clone)]
+pub(crate) struct Destination {
+    topic: Arc<Topic>,
+    via: Via,
+    record_bytes_max: usize,
+    /// The partition, if the key does not decide it.
+    index: Option<PartitionIndex>,
+    pub(crate) stamp: Stamp,
+}
+
+/// Where the appends of a destination go, and what they carry.
+pub(crate) struct RoutedAccess {
+    pub(crate) access: PartitionAccess,
+    routed: Option<Routed>,
+}
+
+/// An append that is enqueued on its partition.
+#[derive(Debug)]
+pub(crate) enum Enqueued {
+    /// To be acknowledged when it completes.
+    Append(AccessTicket),
+    /// A task waits for it, and for what depends on it.
+    Task(oneshot::Receiver<Result<(), PublishError>>),
+}
+
+/// The largest batch that a publish may make. Kafka's default `max.message.bytes` lies below what
+/// CONNACK announces, so only a limit that somebody chose counts: the topic's own, or a lower one
+/// for all topics.
+fn batch_bytes_max(topic: &Topic, config: &TopicConfig) -> usize {
+    static DEFAULT: LazyLock<TopicConfig> = LazyLock::new(TopicConfig::default);
+    let is_chosen = topic.configs.contains_key("max.message.bytes")
+        || config.max_message_bytes < DEFAULT.max_message_bytes;
+    match is_chosen {
+        true => usize::try_from(config.max_message_bytes).map_or(0, |max| max.min(BATCH_BYTES_MAX)),
+        false => BATCH_BYTES_MAX,
+    }
+}
+
+fn key_of<'a>(via: &Via, mqtt_topic: &'a str) -> RecordKey<'a> {
+    match via {
+        Via::Route(route) => RecordKey::routed(&route.pattern, mqtt_topic),
+        Via::FirstLevel => RecordKey::plain(topic::split_first_level(mqtt_topic).1),
+        Via::Overflow | Via::Delayed => RecordKey::plain(Some(mqtt_topic)),
+    }
+}
+
+// === impl AppendOrder ===
+
+impl AppendOrder {
+    /// The chain of the next message, unless a leader may reject an earlier one for its route.
+    fn admit(&mut self, stamp: &Stamp) -> Result<AppendChain, PublishError> {
+        match self.routed_since {
+            None => self.routed_since = Some(stamp.routed.as_ref().map_or(0, |it| it.version)),
+            Some(since) if stamp.changed_at > since => {
+                let reason = "messages from before a change of the routes are in flight";
+                return Err(PublishError::Transient(reason.to_owned()));
+            }
+            Some(_) => {}
+        }
+        Ok(self.chain.clone())
+    }
+}
+
+// === impl Destination ===
+
+impl Destination {
+    /// A partition of `__mqtt_delayed`. No publish joins the burst of another there.
+    fn delayed(topic: Arc<Topic>, index: PartitionIndex, stamp: Stamp) -> Self {
+        Self {
+            topic,
+            via: Via::Delayed,
+            record_bytes_max: 0,
+            index: Some(index),
+            stamp,
+        }
+    }
+
+    /// The rule that chose the Kafka topic.
+    pub(crate) fn via(&self) -> &Via {
+        &self.via
+    }
+
+    pub(crate) fn kafka_topic(&self) -> &str {
+        &self.topic.name
+    }
+
+    pub(crate) fn is_delayed(&self) -> bool {
+        matches!(self.via, Via::Delayed)
+    }
+
+    /// The record's key.
+    pub(crate) fn key<'a>(&self, mqtt_topic: &'a str) -> RecordKey<'a> {
+        key_of(&self.via, mqtt_topic)
+    }
+
+    pub(crate) fn is_overflow(&self) -> bool {
+        matches!(self.via, Via::Overflow)
+    }
+
+    /// The partition of an MQTT topic: that of its key, as Kafka's partitioner would choose it.
+    pub(crate) fn partition_index(&self, mqtt_topic: &str) -> PartitionIndex {
+        let by_key = || self.key(mqtt_topic).partition(self.topic.partitions.len());
+        self.index.unwrap_or_else(by_key)
+    }
+
+    pub(crate) fn partition_id(&self, mqtt_topic: &str) -> PartitionId {
+        PartitionId {
+            topic: self.topic.id,
+            index: self.partition_index(mqtt_topic),
+        }
+    }
+
+    /// Whether its topic takes a record of this size.
+    pub(crate) fn takes(&self, record_bytes: usize) -> bool {
+        record_bytes + RECORD_FRAME_BYTES_MAX <= self.record_bytes_max
+    }
+
+    /// Whether both are the same topic, and count alike as overflow.
+    pub(crate) fn is_like(&self, other: &Self) -> bool {
+        self.topic.id == other.topic.id && self.is_overflow() == other.is_overflow()
+    }
+}
+
+// === impl Publisher ===
+
+impl Publisher {
+    /// Waits for the sender's quotas, checks its rights, maps the message to a record, and enqueues the
+    /// record. The ticket completes when it is durable, at any QoS. QoS 2 is stored as such, without an
+    /// identity, so a repeat is stored again.
+    ///
+    /// # Errors
+    /// Nothing is stored. A denied message counts against the quotas too.
+    pub fn append<'a>(
+        &'a self,
+        sender: Sender<'a>,
+        publish: Publish,
+    ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
+        self.append_for(None, None, None, sender, publish)
+    }
+
+    /// As [`Publisher::append`], behind the earlier messages of `order`.
+    pub fn append_in<'a>(
+        &'a self,
+        order: &'a mut AppendOrder,
+        sender: Sender<'a>,
+        publish: Publish,
+    ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
+        self.append_for(None, None, Some(order), sender, publish)
+    }
+
+    /// As [`Publisher::append`]. A message of a `session` is stored only while this node owns that,
+    /// and one with an identity only `once`, at the destination that its rights were checked for.
+    pub(crate) fn append_for<'a>(
+        &'a self,
+        session: Option<&'a dyn SessionClaim>,
+        once: Option<(Qos2Id, Option<Doubt>, Destination)>,
+        order: Option<&'a mut AppendOrder>,
+        sender: Sender<'a>,
+        mut publish: Publish,
+    ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
+        Box::pin(async move {
+            let (caller, client_id) = (sender.caller, &*sender.caller.client_id);
+            self.check_publish(&publish)?;
+            if let Some(meter) = sender.meter {
+                let bytes = publish.topic.len() + publish.payload.len();
+                let pause = meter.charge(Rate::ProducedBytes, bytes as u64);
+                let pause = pause.max(meter.charge(Rate::MqttMessages, 1));
+                if !pause.is_zero() {
+                    self.core.env.sleep(pause).await;
+                }
+            }
+            let kind = PublishKind::new(publish.qos, publish.retain);
+            let rights = self.rules.as_ref().map(|it| it.compile_for(caller, kind));
+            let (identity, doubt, destination) = match once {
+                Some((identity, doubt, destination)) => (Some(identity), doubt, destination),
+                None => {
+                    let destination = self.destination(caller, &publish.topic, rights.as_ref());
+                    (None, None, destination.await?)
+                }
+            };
+            let mut partition = self.partition(&destination, &publish.topic)?;
+            let chain = order.map(|order| order.admit(&destination.stamp));
+            partition.access = partition.access.in_chain(chain.transpose()?);
+            let user = User {
+                principal: caller.principal.clone(),
+                id: sender.user_id,
+            };
+            let (append, candidate) = if destination.is_delayed() {
+                let from = Submitter {
+                    client_id,
+                    address: caller.address.ip(),
+                    user: Some(&user),
+                    rights: rights.as_ref(),
+                    identity,
+                    is_repeat: doubt.is_some(),
+                };
+                (self.delayed_append(&publish, &from)?, None)
+            } else {
+                let admitted =
+                    self.retained
+                        .admit(&mut publish, client_id, sender.must_keep_retain);
+                let candidate = admitted.await?;
+                let rights = rights.filter(|_| publish.retain);
+                let note = rights.and_then(|it| it.retained_note(&publish.topic, kind));
+                let author = (client_id, Some(&user), note.as_ref());
+                let append = self.append_of(&publish, &destination, author, identity, Ack::Durable);
+                (append?, candidate)
+            };
+            let append = append.with_doubt(doubt);
+            let enqueued = self.enqueue(&partition, append, candidate, session).await?;
+            let partition = destination.partition_id(&publish.topic);
+            Ok(MessageTicket(enqueued, partition))
+        })
+    }
+
+    /// What is refused whatever the destination is.
+    pub(crate) fn check_publish(&self, publish: &Publish) -> Result<(), PublishError> {
+        self.check_topic(&publish.topic)?;
+        if !publish.properties.describe(&publish.payload) {
+            return Err(Rejection::PayloadFormat.into());
+        }
+        if publish.retain && publish.payload.len() > self.core.config.mqtt.retained_bytes_max {
+            return Err(Rejection::TooLarge.into());
+        }
+        Ok(())
+    }
+
+    /// Rejects a topic that no client may publish to.
+    pub(crate) fn check_topic(&self, name: &str) -> Result<(), Rejection> {
+        if topic::is_reserved(name) || is_reserved_for_presence(&self.core, name) {
+            return Err(Rejection::NotAuthorized);
+        }
+        let levels_max = self.core.config.mqtt.topic_levels_max;
+        if !topic::is_safe_name(name) || topic::level_count(name) > levels_max {
+            return Err(Rejection::TopicNameInvalid);
+        }
+        Ok(())
+    }
+
+    /// Where an MQTT topic goes; decides it if it is open. With security `rights` must allow it.
+    pub(crate) async fn destination(
+        &self,
+        caller: &Caller,
+        mqtt_topic: &str,
+        rights: Option<&MqttRights>,
+    ) -> Result<Destination, PublishError> {
+        if self.delayed.topics.delays(mqtt_topic) {
+            return Box::pin(self.delayed_destination(caller, mqtt_topic, rights)).await;
+        }
+        self.delayed
+            .topics
+            .note_publish(&caller.client_id, mqtt_topic);
+        let routed = self
+            .router
+            .stamped_route(&caller.client_id, mqtt_topic, rights);
+        let (topic, via, stamp) = routed.await?;
+        Ok(self.destination_in((topic, via), None, stamp))
+    }
+
+    /// The partition to which an MQTT topic went before a change of routes or partitions, if it may
+    /// still be stored there.
+    pub(crate) fn former_destination(
+        &self,
+        id: PartitionId,
+        mqtt_topic: &str,
+        rights: Option<&MqttRights>,
+    ) -> Option<Destination> {
+        let stamp = Stamp::of_repeat(&self.core.image(), mqtt_topic)?;
+        let routed = self.router.former_route(id, mqtt_topic)?;
+        check_write(rights, mqtt_topic, &routed.0.name).ok()?;
+        Some(self.destination_in(routed, Some(id.index), stamp))
+    }
+
+    fn destination_in(
+        &self,
+        (topic, via): (Arc<Topic>, Via),
+        index: Option<PartitionIndex>,
+        stamp: Stamp,
+    ) -> Destination {
+        let batch_bytes_max = batch_bytes_max(&topic, &self.core.topic_config(&topic));
+        Destination {
+            topic,
+            via,
+            record_bytes_max: batch_bytes_max.saturating_sub(BATCH_HEADER_BYTES),
+            index,
+            stamp,
+        }
+    }
+
+    /// Where an MQTT topic goes now, if that is decided. It is not stamped, so nothing is appended to it.
+    pub(crate) fn known_destination(&self, mqtt_topic: &str) -> Option<Destination> {
+        let routed = self.router.known_route(&self.core.image(), mqtt_topic)?;
+        Some(self.destination_in(routed, None, Stamp::default()))
+    }
+
+    /// The partition that publishes to an MQTT topic go to, if that is decided.
+    pub(crate) fn known_partition(&self, image: &Image, mqtt_topic: &str) -> Option<PartitionId> {
+        let (topic, via) = self.router.known_route(image, mqtt_topic)?;
+        Some(PartitionId {
+            topic: topic.id,
+            index: key_of(&via, mqtt_topic).partition(topic.partitions.len()),
+        })
+    }
+
+    /// Where the appends of an MQTT topic go.
+    pub(crate) fn partition(
+        &self,
+        destination: &Destination,
+        mqtt_topic: &str,
+    ) -> Result<RoutedAccess, PublishError> {
+        let id = destination.partition_id(mqtt_topic);
+        let access = self.core.queued_writer(id);
+        Ok(RoutedAccess {
+            access: access.map_err(|code| self.unavailable(id, &code))?,
+            routed: destination.stamp.routed.clone(),
+        })
+    }
+
+    /// A transient failure whose reason names the partition.
+    pub(crate) fn unavailable(&self, id: PartitionId, reason: &dyn Display) -> PublishError {
+        let name = self.core.partition_name(id);
+        PublishError::Transient(format!("partition {name}: {reason}"))
+    }
+
+    /// The append of a publish, if the topic takes a record of its size.
+    pub(crate) fn append_of(
+        &self,
+        publish: &Publish,
+        destination: &Destination,
+        (client_id, user, login_rights): (&str, Option<&User>, Option<&LoginRights>),
+        qos2: Option<Qos2Id>,
+        ack: Ack,
+    ) -> Result<Append, PublishError> {
+        let (record, attributes) = encode(&Encode {
+            key: destination.key(&publish.topic),
+            payload: &publish.payload,
+            qos: publish.qos,
+            retain: publish.retain,
+            properties: &publish.properties,
+            client_id,
+            user: self.rules.as_ref().map(|rules| rules.author_of(user)),
+            login_rights,
+            qos2,
+        });
+        if !destination.takes(record.size_bytes()) {
+            return Err(Rejection::TooLarge.into());
+        }
+        let timestamp = TimestampMs(self.core.env.wall_ms());
+        Ok(Append::Record {
+            record,
+            attributes,
+            timestamp,
+            qos2,
+            ack,
+        })
+    }
+
+    /// Appends a publish, which is retained if there is a `candidate`, under the claim on its `session`.
+    pub(crate) async fn enqueue(
+        &self,
+        access: &RoutedAccess,
+        append: Append,
+        candidate: Option<Candidate>,
+        session: Option<&dyn SessionClaim>,
+    ) -> Result<Enqueued, PublishError> {
+        match candidate {
+            Some(candidate) => {
+                Box::pin(self.enqueue_retained(access, append, candidate, session)).await
+            }
+            None => match self.send(access, append, session).await {
+                Ok(ticket) => Ok(Enqueued::Append(ticket)),
+                Err(error) => Err(append_error(&error)),
+            },
+        }
+    }
+
+    /// Hands an append to this node's log, or to the forwarding queue, whose leader checks it.
+    async fn send(
+        &self,
+        to: &RoutedAccess,
+        append: Append,
+        session: Option<&dyn SessionClaim>,
+    ) -> Result<AccessTicket, AppendError> {
+        match &to.access {
+            PartitionAccess::Local(partition, chain) => {
+                let (fence, routed) = (&self.router.fence, to.routed.as_ref());
+                let ticket = fence.append(partition, chain.as_ref(), append, routed);
+                ticket.await.map(AccessTicket::Local)
+            }
+            PartitionAccess::Remote(forwarder, chain) => {
+                let mut item = Item::new(append, session.map(SessionClaim::claim_guard))?;
+                item.routed.clone_from(&to.routed);
+                let reply = forwarder.append(item, chain.clone());
+                reply.await.map(AccessTicket::Remote)
+            }
+        }
+    }
+
+    /// A task waits for the entry of a retained publish, so that it keeps its place within the limits
+    /// even if the connection ends meanwhile.
+    async fn enqueue_retained(
+        &self,
+        access: &RoutedAccess,
+        append: Append,
+        candidate: Candidate,
+        session: Option<&dyn SessionClaim>,
+    ) -> Result<Enqueued, PublishError> {
+        let failed = |error: AppendError| append_error(&error);
+        let room = self.retained.room_for(&candidate).await;
+        let pending = match &access.access {
+            PartitionAccess::Local(partition, _) => Some(self.retained.begin(partition).await?),
+            // The leader answers when the entry is durable. The first retained publish to a partition
+            // takes long, and others in the forwarding queue must not wait for it.
+            PartitionAccess::Remote(forwarder, _) => {
+                if let Leader::Here(partition) = self.core.leader(forwarder.id()) {
+                    self.retained.begin(&partition).await?.cancel();
+                }
+                None
+            }
+        };
+        let ticket = self.send(access, append, session).await.map_err(failed)?;
+        let (reply, receiver) = oneshot::channel();
+        self.core.spawn("mqtt retained", async move {
+            let result = match (ticket.await, pending) {
+                (Ok(appended), Some(pending)) => pending.stored_at(appended.base_offset).await,
+                (outcome, _) => outcome.map(drop).map_err(failed),
+            };
+            drop((candidate, room));
+            // Nobody waits any more if the connection has ended.
+            let _ = reply.send(result);
+        });
+        Ok(Enqueued::Task(receiver))
+    }
+}
+
+// === impl MessageTicket ===
+
+impl MessageTicket {
+    /// Waits until it is durable. After a transient error it may still be stored.
+    pub async fn stored(self) -> Result<(), PublishError> {
+        self.located().await.map(drop)
+    }
+
+    /// As [`MessageTicket::stored`], and tells where the message is, unless it is a retained one.
+    pub async fn located(self) -> Result<Option<Location>, PublishError> {
+        let Self(enqueued, partition) = self;
+        match enqueued {
+            Enqueued::Append(ticket) => {
+                let appended = ticket.await.map_err(|error| append_error(&error))?;
+                let offset = appended.base_offset;
+                Ok(Some(Location { partition, offset }))
+            }
+            Enqueued::Task(done) => {
+                let closing = |_| PublishError::Transient("the node is shutting down".to_owned());
+                done.await.map_err(closing)?.map(|()| None)
+            }
+        }
+    }
+}
