@@ -34,7 +34,7 @@ impl Reader {
         bytes_max: usize,
     ) -> BoxFuture<'a, Result<Chunk, ReadError>> {
         Box::pin(self.read(Read {
-            from: offsets.first().copied().unwrap_or_default(),
+            from: offsets.first().copied().unwrap_or(Offset::ZERO),
             bytes_max,
             at_least_one_batch: true,
             end: self.ends().committed_end,
