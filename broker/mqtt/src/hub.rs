@@ -7,13 +7,13 @@ use std::sync::{
 
 use mainstem_broker_core::{BrokerError, Core};
 use mainstem_broker_security::Security;
-use parking_lot::RwLock;
 
 use crate::{
     MqttStats, PublishError, Publisher,
     delayed::Delayed,
-    delivery::{Broadcasts, Deliverer, Target, backlog_gauge},
+    delivery::Deliverer,
     drops::Dropped,
+    fanout::Subscribers,
     leader::LeaderAppends,
     links::LinkCheckpoints,
     metrics::MqttMetrics,
@@ -23,9 +23,8 @@ use crate::{
     retained::Retained,
     routes::{self, Router},
     rules::Rules,
-    session::{Sessions, admin::SessionAdmin},
+    session::{Broadcasts, Sessions, admin::SessionAdmin, backlog_gauge},
     share::Shares,
-    trie::Trie,
 };
 
 /// The parts of the MQTT side of a node.
@@ -39,7 +38,7 @@ pub(crate) struct Hub {
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) leader: Arc<LeaderAppends>,
     /// Subscriptions of sessions with a connection, and shared ones with such a member.
-    pub(crate) trie: RwLock<Trie<Target>>,
+    pub(crate) subscribers: Subscribers,
     pub(crate) delivery: Arc<Deliverer>,
     pub(crate) shares: Shares,
     pub(crate) links: Arc<LinkCheckpoints>,
@@ -57,8 +56,8 @@ impl Hub {
         core: &Arc<Core>,
         security: Option<Security>,
     ) -> Result<Arc<Self>, BrokerError> {
-        let sessions = Arc::new(Sessions::open(core).await?);
         let metrics = Arc::new(MqttMetrics::new(&core.registry)?);
+        let sessions = Arc::new(Sessions::open(core, &metrics).await?);
         let scanner = Arc::new(Scanner {
             core: core.clone(),
             metrics: metrics.clone(),
@@ -66,7 +65,15 @@ impl Hub {
         let retained = Retained::open(core, scanner.clone(), metrics.drops.clone()).await?;
         let router = Router::start(core, scanner, security.clone());
         let rules = security.map(|security| Arc::new(Rules::new(core, security)));
-        let delivery = Arc::new(Deliverer::new(core, &metrics));
+        let subscribers = Subscribers::default();
+        let fanout = Box::new(subscribers.clone());
+        let delivery = Arc::new(Deliverer::new(
+            core,
+            metrics.clone(),
+            router.clone(),
+            rules.clone(),
+            fanout,
+        ));
         let hub = Arc::new(Self {
             core: core.clone(),
             delivery: delivery.clone(),
@@ -90,7 +97,7 @@ impl Hub {
             router,
             rules,
             broadcasts: Broadcasts::default(),
-            trie: RwLock::default(),
+            subscribers,
             presence: Arc::new(Reporter::new(core, &sessions)?),
             links: Arc::default(),
             shares: Shares::new(&sessions.store)?,

@@ -40,6 +40,7 @@
 
 pub mod backup;
 mod delivery;
+mod fanout;
 mod hub;
 mod labels;
 mod leader;
@@ -53,6 +54,7 @@ mod readers;
 mod rules;
 mod session;
 mod share;
+mod topic_changes;
 mod totals;
 mod trie;
 mod types;

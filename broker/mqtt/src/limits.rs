@@ -33,7 +33,16 @@ pub(crate) const FLIGHT_BYTES: usize = 256;
 /// Bytes that are queued for one replay.
 pub(crate) const REPLAY_QUEUE_BYTES: usize = 1 << 20;
 
-/// Reads of the log that the replays of a node have in flight; more wait.
+/// Reads by index that sessions and share groups have in flight, for each place of the records; more wait.
+pub(crate) const INDEXED_READS_AT_ONCE: usize = 32;
+
+/// The same for reads of all records, each of which takes far more CPU.
+pub(crate) const SCANS_AT_ONCE: usize = 8;
+
+/// A follower with more filters than this reads all records, because looking up each filter would cost more.
+pub(crate) const INDEXED_FILTERS_MAX: usize = 4096;
+
+/// Reads that the replays of a node have in flight, for each place of the records; more wait.
 pub(crate) const REPLAY_READS_AT_ONCE: usize = 8;
 
 /// Topics whose live messages a session notes while it gets retained ones. If half of them have replaced
@@ -139,11 +148,8 @@ pub(crate) const SHARE_PEER_BYTES_MAX: usize = 16 << 20;
 /// Bytes of share group messages that are encoded and sent to another node at once.
 pub(crate) const SHARE_FRAME_BYTES: usize = 1 << 20;
 
-/// Bytes of messages that a round-robin group keeps of a read until its members have credit.
+/// Bytes of messages that a share group keeps of a read until its members have credit.
 pub(crate) const SHARE_PREFETCH_BYTES: usize = 256 << 10;
-
-/// Share groups that read the log at once; more wait.
-pub(crate) const SHARE_READS_AT_ONCE: usize = 64;
 
 /// How long a take of QoS 2 messages waits for its answer before it asks for the outcome.
 pub(crate) const SHARE_ANSWER_WAIT: Duration = Duration::from_secs(5);

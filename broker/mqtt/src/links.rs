@@ -23,6 +23,7 @@ use mainstem_record::{LeaderEpoch, Offset, PartitionId, TopicId};
 use parking_lot::Mutex;
 
 use crate::{
+    delivery::ReadFilters,
     retained::{Retained, RetainedEntry},
     routes::Router,
     rules::{Rules, withhold_retained},
@@ -57,6 +58,7 @@ pub struct LinkView {
     /// `None` without security.
     rules: Option<Arc<Rules>>,
     filters: Vec<Arc<str>>,
+    read_filters: ReadFilters,
     caller: Caller,
     /// Rights that allow something of each filter.
     rights: Mutex<Option<MqttRights>>,
@@ -163,6 +165,7 @@ impl LinkView {
             router,
             retained,
             rules,
+            read_filters: ReadFilters::new(filters.iter().map(|filter| &**filter)),
             filters,
             caller,
             rights: Mutex::default(),
@@ -186,6 +189,12 @@ impl LinkView {
     /// Whether `mqtt.access` lets subscribers read a topic.
     pub fn is_readable(&self, topic: &Topic) -> bool {
         is_readable(&self.core, topic)
+    }
+
+    /// The labels by which the log's index finds the link's records in a topic. `None` if every record is
+    /// to be read.
+    pub fn labels(&self, topic: &Topic) -> Option<&mainstem_log::LabelFilters> {
+        self.read_filters.labels(topic)
     }
 
     /// Whether the metadata of version `known` has every change of the routes that precedes what was

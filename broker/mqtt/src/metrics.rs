@@ -19,6 +19,13 @@ pub(crate) struct MqttMetrics {
     pub(crate) held_back: IntGauge,
     /// Replays that have not caught up.
     pub(crate) replays: IntGauge,
+    /// Records that followers which are behind have examined.
+    pub(crate) catch_up_scanned: IntCounter,
+    /// Messages that such followers have found and queued.
+    pub(crate) catch_up_delivered: IntCounter,
+    /// Reads of such followers that wait for a turn.
+    pub(crate) catch_up_waiting: IntGauge,
+    pub(crate) progress_records: IntCounter,
     pub(crate) received: [IntCounter; 3],
     pub(crate) sent: [IntCounter; 3],
     pub(crate) overflow: IntCounter,
@@ -102,6 +109,26 @@ impl MqttMetrics {
             replays: gauge(
                 "mainstem_mqtt_replays",
                 "Replay subscriptions of connected MQTT sessions that have not caught up.",
+            )?,
+            catch_up_scanned: counter(
+                "mainstem_mqtt_catch_up_scanned_records_total",
+                "Records that were examined for MQTT sessions, replays and shared subscriptions \
+                 that are behind, and for counts of their backlog.",
+            )?,
+            catch_up_delivered: counter(
+                "mainstem_mqtt_catch_up_delivered_records_total",
+                "Records that MQTT sessions, replays and shared subscriptions have read from the \
+                 log and delivered while they were behind.",
+            )?,
+            catch_up_waiting: gauge(
+                "mainstem_mqtt_catch_up_waiting",
+                "MQTT sessions, replays and shared subscriptions that wait for their turn to read \
+                 the log.",
+            )?,
+            progress_records: counter(
+                "mainstem_mqtt_progress_records_total",
+                "Records by which this node has advanced the stored positions of its quiet MQTT \
+                 sessions.",
             )?,
             received: by_qos(&received),
             sent: by_qos(&sent),

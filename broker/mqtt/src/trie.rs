@@ -69,8 +69,7 @@ impl<T> Default for Trie<T> {
 
 impl<T> Trie<T> {
     /// The number of values.
-    #[cfg(test)]
-    fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 

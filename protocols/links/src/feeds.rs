@@ -1,16 +1,14 @@
 //! Reads the log into the outbox: first the retained messages from before the link's start, then its
 //! partitions in turns. It runs whether or not the link is connected, as far as the outbox has room.
+//!
+//! A link follows the log as a session does, but needs whole records and no dispatcher's messages. So it moves
+//! the tails of its partitions itself, and its follower reads all that they pass.
 
-use std::{
-    collections::BTreeMap,
-    ops::{Bound, Range},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mainstem_broker::{Image, Isolation, LinkView};
 use mainstem_broker_core::routing::Reader;
-use mainstem_broker_mapping::Handovers;
+use mainstem_broker_follower::{Begin, LogFollower, NextRead, StartAt, TailPosition, TopicTails};
 use mainstem_log::{Read, ReadError};
 use mainstem_metadata::links::Link;
 use mainstem_record::{Offset, PartitionId, TopicId};
@@ -33,29 +31,25 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// both clusters far more than a record does.
 const REST: Duration = Duration::from_millis(15);
 
+/// An MQTT link that is fewer records behind than this reads them all, and so needs no index.
+const INDEXED_FROM_RECORDS: i64 = 4096;
+
 /// One partition.
 struct Feed {
     topic: Arc<str>,
-    /// The next offset to read.
-    next: Offset,
+    /// At the last stable offset that the link has seen.
+    tail: Arc<TailPosition>,
     /// The end that its last reader knew.
     end: Offset,
     /// `None` while the partition cannot be read. The second part wakes the loop.
     reader: Option<(Reader, Box<dyn Send>)>,
-    retry_at: Duration,
 }
 
-#[derive(Default)]
 struct State {
     feeds: BTreeMap<PartitionId, Feed>,
-    /// Where the partitions go on that have no feed.
-    left: BTreeMap<PartitionId, Offset>,
+    follower: LogFollower,
     /// The image that `feeds` follows.
     image: Option<Arc<Image>>,
-    /// The version of the routes whose changes all feeds have passed.
-    passed_routes: Option<u64>,
-    /// The partition of the last read.
-    last: Option<PartitionId>,
 }
 
 struct Fetch {
@@ -84,27 +78,42 @@ fn lose(image: &Image, from: Source, next: Offset, why: Skip) -> Item {
 }
 
 impl Feed {
-    /// What is committed and not read; `None` if that is not known.
-    fn unread(&self) -> Option<Range<Offset>> {
+    /// The committed end; `None` if that is not known.
+    fn committed_end(&self) -> Option<Offset> {
         let (reader, _) = self.reader.as_ref()?;
-        Some(self.next..reader.ends().committed_end.max(self.next))
+        Some(reader.ends().committed_end)
     }
 
     fn drop_reader(&mut self) {
-        self.end = self.unread().map_or(self.end, |unread| unread.end);
+        self.end = self.committed_end().unwrap_or(self.end);
         self.reader = None;
     }
+}
 
-    /// Adds what is known to be unread to the backlog of its topic.
-    fn add_to(&self, backlogs: &mut BTreeMap<TopicId, Backlog>, image: &Image, id: PartitionId) {
-        let backlog = backlogs.entry(id.topic).or_insert_with(|| Backlog {
-            name: self.topic.clone(),
-            unsent: 0,
-            is_read: true,
-        });
-        let end = self.unread().map_or(self.end, |unread| unread.end);
-        let count = image.count_offsets(id, self.next..end.max(self.next));
-        backlog.unsent += count.unsigned_abs();
+impl State {
+    /// The offsets of a partition from the link's position up to `end`.
+    fn count_unread(&self, image: &Image, id: PartitionId, end: Offset) -> u64 {
+        let next = self.follower.position(id).unwrap_or(end);
+        image.count_offsets(id, next..end.max(next)).unsigned_abs()
+    }
+
+    /// For the topic of each of `feeds`, what is known to be unread.
+    fn backlogs(
+        &self,
+        image: &Image,
+        feeds: &BTreeMap<PartitionId, Feed>,
+    ) -> BTreeMap<TopicId, Backlog> {
+        let mut backlogs = BTreeMap::new();
+        for (id, feed) in feeds {
+            let backlog = backlogs.entry(id.topic).or_insert_with(|| Backlog {
+                name: feed.topic.clone(),
+                unsent: 0,
+                is_read: true,
+            });
+            let end = feed.committed_end().unwrap_or(feed.end);
+            backlog.unsent += self.count_unread(image, *id, end);
+        }
+        backlogs
     }
 }
 
@@ -126,13 +135,21 @@ impl Feeds {
                 counters.lost_with(&topic, backlog.unsent);
             }
         }
+        let mut follower = match selection.view {
+            Some(_) => LogFollower::new(i64::MAX),
+            None => LogFollower::without_routes(),
+        };
+        for (id, next) in &checkpoint.sent.offsets {
+            follower.park_at(*id, *next);
+        }
         let feeds = Self {
             selection,
             link,
             counters,
             state: Mutex::new(State {
-                left: checkpoint.sent.offsets.clone(),
-                ..State::default()
+                feeds: BTreeMap::new(),
+                follower,
+                image: None,
             }),
             readable: Arc::default(),
         };
@@ -142,13 +159,9 @@ impl Feeds {
 
     /// The link's topics, each with what is known to be unread.
     pub(crate) fn backlogs(&self) -> BTreeMap<TopicId, Backlog> {
-        let (state, mut backlogs) = (self.state.lock(), BTreeMap::new());
-        if let Some(image) = &state.image {
-            for (id, feed) in &state.feeds {
-                feed.add_to(&mut backlogs, image, *id);
-            }
-        }
-        backlogs
+        let state = self.state.lock();
+        let image = state.image.as_ref();
+        image.map_or_else(BTreeMap::new, |image| state.backlogs(image, &state.feeds))
     }
 
     /// The offsets that are not read yet; `None` if the end of a partition is not known.
@@ -157,7 +170,7 @@ impl Feeds {
         let counts = state
             .feeds
             .iter()
-            .map(|(id, feed)| Some(image.count_offsets(*id, feed.unread()?).unsigned_abs()));
+            .map(|(id, feed)| Some(state.count_unread(&image, *id, feed.committed_end()?)));
         counts.sum()
     }
 
@@ -257,30 +270,23 @@ impl Feeds {
         let is_new = before.as_ref().is_none_or(|it| it.version != image.version);
         if is_new {
             let mut former = std::mem::take(&mut state.feeds);
-            for (id, topic, first) in self.selection.partitions(image) {
-                if !self.selection.is_open(topic) {
-                    continue;
-                }
-                let feed = former.remove(&id).unwrap_or_else(|| {
-                    state.passed_routes = None;
-                    Feed {
-                        topic: topic.name.as_str().into(),
-                        next: state.left.remove(&id).unwrap_or(first).max(self.start(id)),
-                        end: Offset::ZERO,
-                        reader: None,
-                        retry_at: Duration::ZERO,
-                    }
-                });
-                state.feeds.insert(id, feed);
+            let mut wanted = self.selection.partitions(image);
+            wanted.retain(|(_, topic, _)| self.selection.is_open(topic));
+            for of_topic in wanted.chunk_by(|one, next| one.0.topic == next.0.topic) {
+                self.follow(state, &mut former, of_topic);
             }
-            state
-                .left
-                .extend(former.iter().map(|(id, it)| (*id, it.next)));
             former.retain(|id, _| image.partition(*id).is_none());
             if let Some(before) = &before {
-                self.count_deleted(before, &former);
+                self.count_deleted(&state.backlogs(before, &former), &former);
             }
-            state.left.retain(|id, _| image.partition(*id).is_some());
+            let is_wanted = |topic| {
+                let first = TopicTails::partition_ids(topic).next();
+                first.is_some_and(|first| state.feeds.contains_key(&first))
+            };
+            state.follower.park(is_wanted);
+            state
+                .follower
+                .forget(|topic| image.topic_by_id(topic).is_some());
         }
         for (id, feed) in &mut state.feeds {
             // A replica may have left and come back since the last look.
@@ -294,12 +300,42 @@ impl Feeds {
         }
     }
 
-    /// What the outbox has of deleted topics is still sent, and the rest is lost.
-    fn count_deleted(&self, before: &Image, feeds: &BTreeMap<PartitionId, Feed>) {
-        let mut backlogs = BTreeMap::new();
-        for (id, feed) in feeds {
-            feed.add_to(&mut backlogs, before, *id);
+    /// Follows all partitions of one topic, each with the first offset that may be for the link. The feeds
+    /// that it has already are taken from `former`.
+    fn follow(
+        &self,
+        state: &mut State,
+        former: &mut BTreeMap<PartitionId, Feed>,
+        partitions: &[(PartitionId, &mainstem_metadata::Topic, Offset)],
+    ) {
+        let topic = partitions[0].1;
+        let mut tails = Vec::new();
+        for (id, ..) in partitions {
+            let feed = former.remove(id).unwrap_or_else(|| Feed {
+                topic: topic.name.as_str().into(),
+                tail: Arc::new(TailPosition::new(*id, Offset::ZERO)),
+                end: Offset::ZERO,
+                reader: None,
+            });
+            tails.push(Some(feed.tail.clone()));
+            state.feeds.insert(*id, feed);
         }
+        let tails = Arc::new(TopicTails::new(topic.id, tails, ()));
+        state.follower.follow(&tails, StartAt::Left, |id, left, _| {
+            let (_, _, first) = partitions.get(usize::try_from(id.index.0).ok()?)?;
+            Some(Begin {
+                next: left.unwrap_or(*first).max(self.start(id)),
+                online_from: Offset::ZERO,
+            })
+        });
+    }
+
+    /// What the outbox has of deleted topics is still sent, and the rest is lost.
+    fn count_deleted(
+        &self,
+        backlogs: &BTreeMap<TopicId, Backlog>,
+        feeds: &BTreeMap<PartitionId, Feed>,
+    ) {
         let is_blind = feeds.values().any(|feed| feed.reader.is_none());
         for backlog in backlogs.values() {
             let topic = format!("topic {}", backlog.name);
@@ -312,41 +348,47 @@ impl Feeds {
 
     /// The next read. Without one: whether a feed waits for something that wakes nobody.
     fn next(&self, image: &Image) -> Result<Fetch, bool> {
-        let state = &mut *self.state.lock();
-        let (now, routes) = (self.selection.core.env.now(), image.mqtt_routes.version());
-        let mut handovers = None;
-        // A change of the routes moves an MQTT topic between partitions, which are read in that order.
-        if self.selection.view.is_some() && state.passed_routes != Some(routes) {
-            handovers = Handovers::new(image, |id| {
-                let feed = state.feeds.get(&id)?;
-                Some(feed.unread().unwrap_or(feed.next..Offset(i64::MAX)))
-            });
-            state.passed_routes = handovers.is_none().then_some(routes);
-        }
-        let after = state.last.map_or(Bound::Unbounded, Bound::Excluded);
-        let later = state.feeds.range((after, Bound::Unbounded));
-        let mut is_held = false;
-        for (id, feed) in later.chain(&state.feeds).take(state.feeds.len()) {
+        let State {
+            feeds, follower, ..
+        } = &mut *self.state.lock();
+        let now = self.selection.core.env.now();
+        let mut is_blind = false;
+        for (id, feed) in &*feeds {
             let Some((reader, _)) = &feed.reader else {
-                is_held = true;
+                // Other partitions may have to wait for any number of its records.
+                feed.tail.set_known_end(Offset(i64::MAX));
+                is_blind = true;
                 continue;
             };
-            let stable_end = reader.ends().stable_end;
-            let limit = handovers.as_ref().and_then(|all| all.limit(*id));
-            let end = limit.map_or(stable_end, |limit| limit.min(stable_end));
-            if feed.next < end && feed.retry_at <= now {
-                state.last = Some(*id);
-                let from = Source {
-                    topic: feed.topic.clone(),
-                    partition: *id,
-                    offset: feed.next,
-                };
-                let reader = reader.clone();
-                return Ok(Fetch { from, end, reader });
+            let ends = reader.ends();
+            feed.tail.set_known_end(ends.committed_end);
+            if ends.stable_end > feed.tail.done() {
+                follower.fall_behind(*id);
+                feed.tail.jump(ends.stable_end);
             }
-            is_held |= feed.next < stable_end;
         }
-        Err(is_held)
+        loop {
+            let request = match follower.next_read(image, now) {
+                NextRead::Read(request) => request,
+                NextRead::Wait(until) => return Err(is_blind || until.is_some()),
+            };
+            let feed = feeds.get(&request.partition);
+            let Some((feed, (reader, _))) =
+                feed.and_then(|feed| Some((feed, feed.reader.as_ref()?)))
+            else {
+                follower.pause(request.partition, now + RETRY_PAUSE);
+                continue;
+            };
+            return Ok(Fetch {
+                from: Source {
+                    topic: feed.topic.clone(),
+                    partition: request.partition,
+                    offset: request.from,
+                },
+                end: request.end.min(request.tail),
+                reader: reader.clone(),
+            });
+        }
     }
 
     async fn read(&self, image: &Image, Fetch { from, end, reader }: Fetch, outbox: &Outbox) {
@@ -357,7 +399,13 @@ impl Feeds {
             at_least_one_batch: true,
             end,
         };
-        let found = reader.read_isolated(read, Isolation::ReadCommitted).await;
+        let view = self.selection.view.as_ref();
+        let view = view.filter(|_| end.0 - offset.0 >= INDEXED_FROM_RECORDS);
+        let isolation = Isolation::ReadCommitted;
+        let found = match view.and_then(|view| view.labels(image.topic_by_id(id.topic)?)) {
+            Some(labels) => reader.read_matching(labels, read, isolation).await,
+            None => reader.read_isolated(read, isolation).await,
+        };
         let knows_routes = match &self.selection.view {
             Some(view) => view.knows_routes(id, image.version).await,
             None => true,
@@ -375,19 +423,20 @@ impl Feeds {
             Err(ReadError::Damaged { end, .. }) => lost(end.max(offset.next()), Skip::Corrupt),
             _ => None,
         };
-        let mut state = self.state.lock();
+        let state = &mut *self.state.lock();
         let Some(feed) = state.feeds.get_mut(&id) else {
             return;
         };
         match decoded {
             Some((items, next)) => {
-                feed.next = next;
+                state.follower.seek(id, next);
                 outbox.push(items);
             }
             None => {
                 // The replica may have been replaced.
                 feed.drop_reader();
-                feed.retry_at = self.selection.core.env.now() + RETRY_PAUSE;
+                let until = self.selection.core.env.now() + RETRY_PAUSE;
+                state.follower.pause(id, until);
             }
         }
     }

@@ -1,217 +1,271 @@
-//! The tail of one partition, read once for all.
+//! Reads the tail of one partition once for all its followers.
+//!
+//! With many subscribers, the deliveries of one read would take far more memory than its records. So a
+//! read is handed over in rounds, and the dispatcher lets the connections that it has woken run before it
+//! gives them more. It never waits for a client.
 
 use std::{ops::ControlFlow, sync::Arc};
 
 use mainstem_broker_core::{ErrorCode, routing::Reader};
+use mainstem_broker_follower::TailPosition;
+use mainstem_broker_mapping::Message;
 use mainstem_log::{Chunk, Read, ReadError};
+use mainstem_metadata::{Image, Topic};
 use mainstem_record::Offset;
+use tokio::sync::{Notify, mpsc};
+use tokio_util::sync::CancellationToken;
 
-use super::{
-    Dispatcher, Lost, Scan, Scanned,
-    horizon::Horizon,
-    plan::{MatchedRecord, Plan},
-    scan,
-};
-use crate::{
-    hub::Hub,
-    limits::{FOLLOW_READ_BYTES, RETRY_PAUSE, ROUND_RECORDS_MIN},
-    trie::Scratch,
-};
+use super::{Deliverer, Lost, Scan, Scanned, horizon::Horizon};
+use crate::limits::{FOLLOW_READ_BYTES, RETRY_PAUSE, ROUND_DELIVERIES, WAKEUP_WAIT};
 
-/// Buffers that the dispatcher reuses for every read.
-#[derive(Default)]
-struct Buffers {
-    topic: String,
-    scratch: Scratch,
-    plan: Plan,
+/// The subscribers of a node, as its dispatchers see them.
+pub(crate) trait Fanout: Send + Sync {
+    /// The working memory of one dispatcher.
+    fn new_round(&self) -> Box<dyn Round>;
 }
 
-/// Follows the partition until nobody wants it, it is removed or the node ends.
-pub(super) async fn run(hub: Arc<Hub>, dispatcher: Arc<Dispatcher>, mut horizon: Horizon) {
-    let mut buffers = Buffers::default();
-    loop {
-        let reader = dispatcher.reader.lock().clone();
-        if let End::Over = follow(&hub, &dispatcher, &reader, &mut horizon, &mut buffers).await {
-            return;
-        }
-        // Its replicas are on other nodes now.
-        while let Err(code) = hub.core.reader(dispatcher.id).map(|reader| {
-            *dispatcher.reader.lock() = reader;
-        }) {
-            if code == ErrorCode::UnknownTopicOrPartition {
-                return;
-            }
-            tokio::select! {
-                biased;
-                () = dispatcher.stop.cancelled() => return,
-                () = hub.core.env.sleep(RETRY_PAUSE) => {}
-            }
-        }
-    }
+/// The messages that a dispatcher hands over at once, by subscriber.
+pub(crate) trait Round: Send {
+    /// Matches the records of `chunk` from `from` on until the round is full. Returns where it has stopped.
+    fn plan(&mut self, scan: &Scan<'_>, chunk: &Chunk, from: Offset) -> Offset;
+
+    /// Pushes the planned messages to their followers, and returns how many they were. A connection that is
+    /// woken for them holds a clone of `wakeup` until it runs.
+    fn hand_over(&mut self, image: &Image, tail: &TailPosition, wakeup: &Wakeup) -> usize;
 }
 
-/// Why it is not read that way any more.
+/// Held by a connection that a dispatcher has woken, until it runs.
+pub(crate) type Wakeup = mpsc::Sender<()>;
+
+/// A record that is being matched. Its message is created for the first subscriber, and shared by all.
+pub(crate) struct MatchedRecord<'a> {
+    pub(crate) scanned: &'a Scanned<'a>,
+    message: Option<Arc<Message>>,
+}
+
+/// The task that reads the tail of one partition.
+pub(super) struct Dispatcher {
+    deliverer: Arc<Deliverer>,
+    topic_name: String,
+    tail: Arc<TailPosition>,
+    /// Wakes it when the partition's ends or its isolation level change.
+    notify: Arc<Notify>,
+    stop: CancellationToken,
+    horizon: Horizon,
+    round: Box<dyn Round>,
+    woken: Woken,
+}
+
+/// The connections that were woken since the dispatcher last waited for them.
+struct Woken {
+    /// The messages that were handed over in that time.
+    deliveries: usize,
+    wakeup: Wakeup,
+    /// Nothing is sent: the channel closes when the last [`Wakeup`] is dropped.
+    all_ran: mpsc::Receiver<()>,
+}
+
+/// Why a dispatcher stops using its reader.
 enum End {
-    /// Nobody wants it, or it is gone.
+    /// The partition has no follower left, or is deleted.
     Over,
-    /// It is to be read elsewhere.
+    /// The partition's replicas have moved.
     Moved,
 }
 
-async fn follow(
-    hub: &Hub,
-    dispatcher: &Dispatcher,
-    reader: &Reader,
-    horizon: &mut Horizon,
-    buffers: &mut Buffers,
-) -> End {
-    // Subscribed before the ends are looked at, so that no change is missed.
-    let _subscription = reader.subscribe(&dispatcher.notify);
-    // With the version of the metadata: all partitions of a topic would take the lock of its config.
-    let mut known_isolation: Option<(u64, _)> = None;
-    loop {
-        let version = hub.core.image().version;
-        known_isolation.take_if(|&mut (at, _)| at != version);
-        let resolve = || (version, hub.delivery.isolation_of(dispatcher.id));
-        let (_, isolation) = *known_isolation.get_or_insert_with(resolve);
-        let ends = reader.ends();
-        dispatcher.position.set_known_end(ends.committed_end);
-        let ahead = dispatcher.position.done()..ends.committed_end;
-        (dispatcher.position).learn_gaps(&hub.core, dispatcher.id, ahead);
-        let end = horizon.advance(&ends, isolation, &dispatcher.position);
-        let from = dispatcher.position.done();
-        if from >= end {
-            match wait(dispatcher, reader).await {
-                Some(end) => return end,
-                None => continue,
+// === impl MatchedRecord ===
+
+impl<'a> MatchedRecord<'a> {
+    pub(crate) fn new(scanned: &'a Scanned<'a>) -> Self {
+        Self {
+            scanned,
+            message: None,
+        }
+    }
+
+    /// The record's message. Headers that it cannot carry are counted in the name of the first `subscriber`.
+    pub(crate) fn message(&mut self, subscriber: &str) -> Arc<Message> {
+        let scanned = self.scanned;
+        let create = || Arc::new(scanned.message(subscriber));
+        self.message.get_or_insert_with(create).clone()
+    }
+}
+
+impl Default for Woken {
+    fn default() -> Self {
+        let (wakeup, all_ran) = mpsc::channel(1);
+        Self {
+            deliveries: 0,
+            wakeup,
+            all_ran,
+        }
+    }
+}
+
+// === impl Dispatcher ===
+
+impl Dispatcher {
+    pub(super) fn new(
+        deliverer: &Arc<Deliverer>,
+        topic: &Topic,
+        tail: Arc<TailPosition>,
+        notify: Arc<Notify>,
+        stop: CancellationToken,
+    ) -> Self {
+        Self {
+            deliverer: deliverer.clone(),
+            topic_name: topic.name.clone(),
+            horizon: Horizon::new(deliverer, tail.done()),
+            tail,
+            notify,
+            stop,
+            round: deliverer.fanout.new_round(),
+            woken: Woken::default(),
+        }
+    }
+
+    /// Follows the partition until it has no follower, it is deleted or the node ends.
+    pub(super) async fn run(mut self) {
+        let core = self.deliverer.core.clone();
+        while !self.stop.is_cancelled() {
+            match core.reader(self.tail.partition()) {
+                Ok(reader) => match self.follow(&reader).await {
+                    End::Over => return,
+                    End::Moved => {}
+                },
+                Err(ErrorCode::UnknownTopicOrPartition) => return,
+                Err(_) => {
+                    let pause = core.env.sleep(RETRY_PAUSE);
+                    self.stop.run_until_cancelled(pause).await;
+                }
             }
         }
-        if dispatcher.stop.is_cancelled() {
-            return End::Over;
-        }
-        let read = Read {
-            from,
-            bytes_max: FOLLOW_READ_BYTES,
-            at_least_one_batch: true,
-            end,
-        };
-        match reader.read_isolated(read, isolation).await {
-            Ok(chunk) => {
-                let known = hub.core.image().version;
-                if !hub.router.knows_changes(dispatcher.id, known).await {
-                    hub.core.env.sleep(RETRY_PAUSE).await;
+    }
+
+    async fn follow(&mut self, reader: &Reader) -> End {
+        let deliverer = self.deliverer.clone();
+        let (core, id) = (&deliverer.core, self.tail.partition());
+        // Subscribed before the ends are looked at, so that no change is missed.
+        let _subscription = reader.subscribe(&self.notify);
+        // With the version of the metadata: all partitions of a topic would take the lock of its config.
+        let mut known_isolation: Option<(u64, _)> = None;
+        loop {
+            let ends = reader.ends();
+            let from = self.tail.done();
+            self.tail.set_known_end(ends.committed_end);
+            let version = {
+                let image = core.image();
+                self.tail.learn_gaps(&image, from..ends.committed_end);
+                image.version
+            };
+            known_isolation.take_if(|&mut (at, _)| at != version);
+            let resolve = || (version, deliverer.isolation_of(id));
+            let (_, isolation) = *known_isolation.get_or_insert_with(resolve);
+            let end = self.horizon.advance(&ends, isolation, &self.tail);
+            if from < end {
+                if self.stop.is_cancelled() {
+                    return End::Over;
+                }
+                let read = Read {
+                    from,
+                    bytes_max: FOLLOW_READ_BYTES,
+                    at_least_one_batch: true,
+                    end,
+                };
+                let found = reader.read_isolated(read, isolation).await;
+                match self.handle(reader, found).await {
+                    ControlFlow::Break(end) => return end,
+                    ControlFlow::Continue(false) => continue,
+                    ControlFlow::Continue(true) => {}
+                }
+                if self.tail.done() > from {
+                    // At the end it waits anyway.
+                    if self.tail.done() < isolation.end_of(&reader.ends()) {
+                        tokio::task::yield_now().await;
+                    }
                     continue;
                 }
-                dispatch(hub, dispatcher, &chunk, buffers).await;
+                // The read went nowhere, which must not become a busy loop.
+                self.tail.set_known_end(from);
+            }
+            match self
+                .stop
+                .run_until_cancelled(reader.more(&self.notify))
+                .await
+            {
+                Some(true) => {}
+                Some(false) => return End::Moved,
+                None => return End::Over,
+            }
+        }
+    }
+
+    /// Dispatches the result of a read. Continues with false if the read is to be repeated.
+    async fn handle(
+        &mut self,
+        reader: &Reader,
+        found: Result<Chunk, ReadError>,
+    ) -> ControlFlow<End, bool> {
+        let (id, from) = (self.tail.partition(), self.tail.done());
+        match found {
+            Ok(chunk) => {
+                let known = self.deliverer.core.image().version;
+                if !self.deliverer.router.knows_changes(id, known).await {
+                    self.deliverer.core.env.sleep(RETRY_PAUSE).await;
+                    return ControlFlow::Continue(false);
+                }
+                self.dispatch(&chunk).await;
             }
             Err(ReadError::OutOfRange { log_start, .. }) => {
-                pass(hub, dispatcher, log_start.max(from), Lost::Retention);
+                self.pass(log_start.max(from), Lost::Retention);
             }
-            Err(ReadError::Damaged { end, .. }) => {
-                pass(hub, dispatcher, end.max(from.next()), Lost::Damage);
-            }
-            Err(ReadError::Removed) => return End::Over,
+            Err(ReadError::Damaged { end, .. }) => self.pass(end.max(from.next()), Lost::Damage),
+            Err(ReadError::Removed) => return ControlFlow::Break(End::Over),
             Err(error @ (ReadError::NotHeld { .. } | ReadError::Io(_))) => {
                 tracing::warn!(
-                    partition = %hub.core.partition_name(dispatcher.id),
+                    partition = %self.deliverer.core.partition_name(id),
                     %error,
                     "failed to read partition for mqtt delivery; retrying"
                 );
-                hub.core.env.sleep(RETRY_PAUSE).await;
+                self.deliverer.core.env.sleep(RETRY_PAUSE).await;
                 if !reader.is_current() {
-                    return End::Moved;
+                    return ControlFlow::Break(End::Moved);
                 }
-                continue;
+                return ControlFlow::Continue(false);
             }
         }
-        if dispatcher.position.done() > from {
-            // At the end it waits anyway.
-            if dispatcher.position.done() < isolation.end_of(&reader.ends()) {
-                tokio::task::yield_now().await;
-            }
-            continue;
-        }
-        // It went nowhere, which must not become a busy loop: wait for a change.
-        dispatcher.position.set_known_end(from);
-        if let Some(end) = wait(dispatcher, reader).await {
-            return end;
-        }
+        ControlFlow::Continue(true)
     }
-}
 
-/// Waits for a change of the partition's end; why there will be none.
-async fn wait(dispatcher: &Dispatcher, reader: &Reader) -> Option<End> {
-    tokio::select! {
-        biased;
-        () = dispatcher.stop.cancelled() => Some(End::Over),
-        is_more = reader.more(&dispatcher.notify) => (!is_more).then_some(End::Moved),
+    /// Goes on at `to` without looking at what lies between.
+    fn pass(&self, to: Offset, why: Lost) {
+        let gap = self.tail.done()..to;
+        self.deliverer
+            .record_gap("", self.tail.partition(), gap, why);
+        self.tail.jump(to);
     }
-}
 
-/// Goes on at `to` without looking at what lies between.
-fn pass(hub: &Hub, dispatcher: &Dispatcher, to: Offset, why: Lost) {
-    hub.delivery
-        .record_gap("", dispatcher.id, dispatcher.position.done()..to, why);
-    dispatcher.position.jump(to);
-}
-
-/// Pushes a chunk to the subscribers, in rounds of a bounded size.
-async fn dispatch(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, buffers: &mut Buffers) {
-    // Before the trie is looked at: who subscribes after that sees it, see `Position::begin`.
-    dispatcher.position.begin(chunk.next);
-    loop {
-        hub.until_granted().await;
-        let reached = plan_round(hub, dispatcher, chunk, buffers);
-        buffers.plan.pace(&hub.core.env).await;
-        buffers.plan.flush(hub, dispatcher.id);
-        dispatcher.position.finish(reached);
-        if reached >= chunk.next {
-            return;
-        }
-    }
-}
-
-/// Matches the chunk's records that are not done yet until the plan is full; where it stopped.
-fn plan_round(hub: &Hub, dispatcher: &Dispatcher, chunk: &Chunk, buffers: &mut Buffers) -> Offset {
-    let (from, mut reached, mut records) = (dispatcher.position.done(), chunk.next, 0);
-    let Buffers {
-        topic,
-        scratch,
-        plan,
-    } = buffers;
-    let trie = hub.trie.read();
-    if !trie.is_empty() {
-        let image = hub.core.image();
-        let how = Scan {
-            kafka_topic: &dispatcher.topic_name,
-            partition: dispatcher.id,
-            image: &image,
-            decompressed_bytes_max: hub.core.config.storage.decompressed_batch_bytes_max,
-            metrics: &hub.metrics,
-            core: &hub.core,
-        };
-        scan(&how, chunk, from, topic, |scanned| {
-            if records >= ROUND_RECORDS_MIN && plan.is_full() {
-                reached = scanned.offset;
-                return ControlFlow::Break(());
-            }
-            records += 1;
-            let mut add = |scanned: &Scanned<'_>| {
-                let mut current = MatchedRecord {
-                    scanned,
-                    partition: dispatcher.id,
-                    message: None,
-                };
-                trie.for_each_match(scanned.topic, scratch, |target| {
-                    plan.add(target, &mut current)
-                });
+    /// Pushes a chunk to the subscribers, in rounds of a bounded size.
+    async fn dispatch(&mut self, chunk: &Chunk) {
+        let (deliverer, tail) = (&*self.deliverer, &*self.tail);
+        while tail.done() < chunk.next {
+            // I-MQTT-1: before the subscriptions are looked at.
+            tail.begin(chunk.next);
+            deliverer.until_granted().await;
+            let reached = {
+                let image = deliverer.core.image();
+                let scan = deliverer.scan_of(&image, &self.topic_name, tail.partition());
+                self.round.plan(&scan, chunk, tail.done())
             };
-            add(scanned);
-            if let Some(alias) = scanned.alias() {
-                add(&scanned.named(&alias));
+            if self.woken.deliveries >= ROUND_DELIVERIES {
+                let mut all_ran = std::mem::take(&mut self.woken).all_ran;
+                // After the timeout the queues of those connections grow, within their limits.
+                let waiting = deliverer.core.env.timeout(WAKEUP_WAIT, all_ran.recv());
+                let _ = waiting.await;
             }
-            ControlFlow::Continue(())
-        });
+            let image = deliverer.core.image();
+            self.woken.deliveries += self.round.hand_over(&image, tail, &self.woken.wakeup);
+            tail.finish(reached);
+        }
     }
-    reached
 }

@@ -2,16 +2,16 @@
 //! `mqtt.isolation=read_uncommitted` to the high watermark.
 
 use mainstem_broker_core::Isolation;
+use mainstem_broker_follower::TailPosition;
 use mainstem_log::Ends;
 use mainstem_metadata::Topic;
 use mainstem_record::{Offset, PartitionId};
 use prometheus::IntGauge;
 
-use super::{Deliverer, Position};
+use super::Deliverer;
 
 /// What a dispatcher last saw of the end of its partition.
 pub(super) struct Horizon {
-    isolation: Isolation,
     /// Delivery stops here.
     end: Offset,
     /// The offsets between `end` and the high watermark; this partition's share of `gauge`.
@@ -24,7 +24,7 @@ pub(super) struct Horizon {
 
 impl Deliverer {
     /// The `mqtt.isolation` of a topic.
-    pub(super) fn isolation(&self, topic: &Topic) -> Isolation {
+    pub(crate) fn isolation(&self, topic: &Topic) -> Isolation {
         match self.core.topic_config(topic).mqtt_isolation {
             mainstem_config::Isolation::ReadCommitted => Isolation::ReadCommitted,
             mainstem_config::Isolation::ReadUncommitted => Isolation::ReadUncommitted,
@@ -32,7 +32,7 @@ impl Deliverer {
     }
 
     /// The `mqtt.isolation` of a partition's topic.
-    pub(super) fn isolation_of(&self, id: PartitionId) -> Isolation {
+    pub(crate) fn isolation_of(&self, id: PartitionId) -> Isolation {
         let image = self.core.image();
         let topic = image.topic_by_id(id.topic);
         topic.map_or(Isolation::ReadCommitted, |topic| self.isolation(topic))
@@ -43,9 +43,8 @@ impl Deliverer {
 
 impl Horizon {
     /// For a dispatcher that starts at `end`.
-    pub(super) fn new(deliverer: &Deliverer, isolation: Isolation, end: Offset) -> Self {
+    pub(super) fn new(deliverer: &Deliverer, end: Offset) -> Self {
         Self {
-            isolation,
             end,
             held_back: 0,
             gauge: deliverer.metrics.held_back.clone(),
@@ -58,14 +57,9 @@ impl Horizon {
         &mut self,
         ends: &Ends,
         isolation: Isolation,
-        position: &Position,
+        position: &TailPosition,
     ) -> Offset {
         let end = isolation.end_of(ends);
-        if isolation != self.isolation && end < position.done() {
-            // A subscriber that is behind reads up to `end` only, and needs the dispatcher for the
-            // rest. A live one gets nothing twice: its feed is above all that it was pushed.
-            position.jump(end);
-        }
         if self.held_back > 0 && end > self.end {
             position.release(self.end..end, self.lag_max);
         }
@@ -73,7 +67,8 @@ impl Horizon {
         if held_back != self.held_back {
             self.gauge.add(held_back - self.held_back);
         }
-        (self.isolation, self.end, self.held_back) = (isolation, end, held_back);
+        self.end = end;
+        self.held_back = held_back;
         end
     }
 }

@@ -8,10 +8,9 @@ use mainstem_broker_mapping::{Message, SHARED_BATCH_BYTES_MAX, Source, TopicOf, 
 use mainstem_log::Chunk;
 use mainstem_metadata::Image;
 use mainstem_record::{
-    BatchHeader, Batches, Offset, PartitionId, ProducerId, RecordView, TimestampMs, records,
+    BatchHeader, Batches, Codec, Offset, PartitionId, ProducerId, RecordView, TimestampMs, records,
 };
 
-use super::unread::is_packed;
 use crate::{drops::Dropped, metrics::MqttMetrics};
 
 /// Payloads up to this size share blocks of memory, and so many at most.
@@ -219,6 +218,11 @@ fn walk(
         }
     }
     tally.skipped
+}
+
+/// Whether a batch is a compressed one of MQTT publishes.
+pub(crate) fn is_packed(header: &BatchHeader) -> bool {
+    header.attributes.is_mqtt() && header.attributes.codec() != Ok(Codec::None)
 }
 
 /// `None` if the batch cannot be read to its end. Payloads may share the memory of `shared`.

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use mainstem_log::{Chunk, Qos2Id};
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Deliverer, Reading, Scan, inspect};
+use super::{Deliverer, Reading, inspect};
 use crate::limits::{CATCH_UP_READ_BYTES, SEARCH_PAUSE, SEARCH_WAIT};
 
 impl Deliverer {
@@ -34,17 +34,10 @@ impl Deliverer {
     }
 
     fn identities(&self, id: PartitionId, chunk: &Chunk, from: Offset) -> Vec<Qos2Id> {
-        let (image, mut found) = (self.core.image(), Vec::new());
-        let Some(topic) = image.topic_by_id(id.topic) else {
+        let image = self.core.image();
+        let mut found = Vec::new();
+        let Some(how) = self.scan_in(&image, id) else {
             return found;
-        };
-        let how = Scan {
-            kafka_topic: &topic.name,
-            partition: id,
-            image: &image,
-            decompressed_bytes_max: self.core.config.storage.decompressed_batch_bytes_max,
-            metrics: &self.metrics,
-            core: &self.core,
         };
         inspect(&how, chunk, from, &mut String::new(), |scanned| {
             found.extend(scanned.view.qos2());

@@ -2,10 +2,12 @@
 
 use std::{ops::Bound, sync::Arc};
 
-use super::describe::{self, Scope, View};
+use super::{
+    describe::{self, Scope, View},
+    waiting,
+};
 use crate::{
     PublishError,
-    delivery::waiting,
     hub::Hub,
     operator::api::{Backlog, LastDisconnect},
 };

@@ -2,25 +2,17 @@
 
 use std::sync::Arc;
 
-use mainstem_broker_core::{Caller, routing::Leader};
+use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{User, UserId, topic};
-use mainstem_log::{Ends, Qos2Id};
-use mainstem_record::{Offset, PartitionId};
+use mainstem_log::Qos2Id;
 
 use super::{
-    Session, SessionEntry, StartAt, State,
-    grants::PresentEnds,
-    inbox::{Feed, Mode, QueueLimits},
-    late_join::Interrupted,
-    store,
-    takeover::Handover,
+    Session, SessionEntry, State, grants::PresentEnds, inbox::QueueLimits, late_join::Interrupted,
+    store, takeover::Handover,
 };
 use crate::{
-    ConnectError, ConnectRequest, Connected, Disconnect, PublishError, Will,
-    delivery::partitions_of,
-    hub::Hub,
-    limits::{DUE_WILLS_MAX, FEED_RESUME_WAIT},
-    rules::Standing,
+    ConnectError, ConnectRequest, Connected, Disconnect, PublishError, Will, hub::Hub,
+    limits::DUE_WILLS_MAX, rules::Standing,
 };
 
 /// The longest client identifier: MQTT's strings carry a 16-bit length.
@@ -192,7 +184,7 @@ impl Hub {
                 true => Handover::NotAsked,
                 false => Handover::Ready,
             };
-            state.deferred.clear();
+            state.is_offline_stored = false;
             state.online = true;
             state.epoch
         };
@@ -217,12 +209,13 @@ impl Hub {
         inbound_qos2.sort_unstable();
         entry.state.lock().inbox.set_window(request.receive_maximum);
         let interrupted = Interrupted::take(&mut entry.state.lock());
-        self.attach_feeds(entry);
+        self.resume_subscriptions(entry);
         if let Some(interrupted) = interrupted {
             interrupted.restart(self, entry);
         }
-        if !entry.state.lock().deferred.is_empty() {
-            Box::pin(self.attach_deferred(entry)).await;
+        let deferred = entry.state.lock().inbox.deferred();
+        if !deferred.is_empty() {
+            Box::pin(self.follow_deferred(entry, deferred)).await;
         }
         // The rules may have changed before the session was listed as online.
         if self.rules.is_some() {
@@ -277,7 +270,6 @@ impl Hub {
         state.changes.clear();
         state.subscriptions_version += 1;
         state.inbound.clear();
-        state.cursors.clear();
         state.inbox = super::inbox::LazyInbox::new(self.queue_limits());
     }
 
@@ -308,163 +300,6 @@ impl Hub {
             Err(PublishError::Fenced) => Err(ConnectError::Unavailable),
             Err(_) if expiry_s > 0 => Err(ConnectError::Unavailable),
             _ => Ok(()),
-        }
-    }
-
-    /// Subscriptions that are there begin to be pushed, and each partition goes on where it was
-    /// left.
-    fn attach_feeds(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
-        let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
-        if subscriptions.is_empty() {
-            return;
-        }
-        let own = subscriptions
-            .iter()
-            .filter(|subscription| subscription.group.is_none());
-        for subscription in own {
-            self.relist(entry, None, Some(subscription));
-        }
-        self.metrics.subscriptions.add(subscriptions.len() as i64);
-        // After the trie, so that a topic that is made meanwhile is seen here or by the refresh.
-        let image = self.core.image();
-        for topic in image.topics_by_id.values() {
-            self.add_feeds(entry, &image, topic, StartAt::Resumed);
-        }
-        for subscription in subscriptions
-            .iter()
-            .filter(|subscription| subscription.group.is_some() && subscription.is_granted())
-        {
-            self.shares.members.join(self, entry, subscription);
-        }
-        entry.notify.notify_one();
-    }
-
-    /// Gives the leaders of deferred partitions a moment to report their ends. QoS 0 is delivered from
-    /// there, so the client would miss what is published between its CONNACK and the answer.
-    async fn attach_deferred(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
-        let deferred: Vec<PartitionId> = entry.state.lock().deferred.keys().copied().collect();
-        let opening = async {
-            for id in &deferred {
-                if matches!(self.core.leader(*id), Leader::At(_)) {
-                    // A partition that is still not open gets its feed when it is.
-                    let _ = self.core.reader_when_open(*id).await;
-                }
-            }
-        };
-        let _ = self.core.env.timeout(FEED_RESUME_WAIT, opening).await;
-        let image = self.core.image();
-        for of_topic in deferred.chunk_by(|one, next| one.topic == next.topic) {
-            if let Some(topic) = image.topic_by_id(of_topic[0].topic) {
-                self.add_feeds(entry, &image, topic, StartAt::Resumed);
-            }
-        }
-    }
-
-    /// Makes the session follow a topic that it wants and does not follow yet.
-    pub(crate) fn add_feeds(
-        self: &Arc<Self>,
-        entry: &Arc<SessionEntry>,
-        image: &mainstem_metadata::Image,
-        topic: &mainstem_metadata::Topic,
-        start: StartAt,
-    ) {
-        if topic.internal || entry.state.lock().subscriptions.is_empty() || !self.is_readable(topic)
-        {
-            return;
-        }
-        super::history::add_feeds(self, entry, image, topic);
-        let starts = {
-            let state = entry.state.lock();
-            let missing = partitions_of(topic).filter(|id| !state.inbox.has_feed(*id));
-            let missing: Vec<PartitionId> = missing.collect();
-            if !state.online || missing.is_empty() {
-                return;
-            }
-            let own = state.subscriptions.values();
-            let own = own.filter(|sub| sub.is_plain() && self.wants(image, sub, topic));
-            // Where every partition has a cursor, it is enough that one subscription wants the topic.
-            let needed = match missing.iter().all(|id| state.cursors.contains_key(id)) {
-                true => 1,
-                false => usize::MAX,
-            };
-            let relevant: Vec<_> = own.take(needed).collect();
-            if relevant.is_empty() {
-                return;
-            }
-            let start_of = |partition: PartitionId| {
-                let left = state.cursors.get(&partition).copied();
-                left.or_else(|| {
-                    // Not there when any of them was made: it belongs to them from its beginning.
-                    let starts = relevant.iter().map(|sub| {
-                        let first =
-                            || self.first_offset(image, &sub.filter, (topic, partition), start);
-                        sub.start(partition).or_else(first)
-                    });
-                    // A start that is not known yet is the lowest.
-                    starts.min().flatten()
-                })
-            };
-            missing
-                .into_iter()
-                .filter_map(|partition| Some((partition, start_of(partition)?)))
-                .collect::<Vec<_>>()
-        };
-        for (partition, left) in starts {
-            self.add_feed(entry, topic, (partition, left), start);
-        }
-        entry.notify.notify_one();
-    }
-
-    fn add_feed(
-        self: &Arc<Self>,
-        entry: &SessionEntry,
-        topic: &mainstem_metadata::Topic,
-        (partition, left): (PartitionId, Offset),
-        start: StartAt,
-    ) {
-        let opened = self.core.reader(partition).ok();
-        let followed = opened.and_then(|it| Some((it, self.follow(topic, partition).ok()?)));
-        let Some((opened, (position, interest))) = followed else {
-            let mut state = entry.state.lock();
-            if start != StartAt::Left && !state.inbox.has_feed(partition) {
-                let known = state.deferred.entry(partition).or_insert(start);
-                *known = start.max(*known);
-                let left = state.cursors.get(&partition).copied();
-                if let Some(left) = left.filter(|_| state.online && start == StartAt::Resumed) {
-                    state.inbox.await_feed(partition, left);
-                }
-            }
-            return;
-        };
-        let ends = opened.ends();
-        let mut state = entry.state.lock();
-        let deferred = state.deferred.remove(&partition);
-        let start = deferred.map_or(start, |deferred| deferred.max(start));
-        let mode = match start {
-            StartAt::Left | StartAt::Resumed => Mode::Behind(self.left_off(left, &ends)),
-            StartAt::End => Mode::Live(ends.committed_end),
-        };
-        if state.online {
-            let feed = Feed {
-                mode,
-                position,
-                online_from: start.online_from(state.cursors.remove(&partition), &ends),
-                _interest: Some(interest),
-            };
-            state.inbox.add_feed(partition, feed);
-        }
-    }
-}
-
-impl Hub {
-    /// Where a feed goes on that was left at `left`.
-    pub(crate) fn left_off(&self, left: Offset, ends: &Ends) -> Offset {
-        match self.core.access() {
-            // Above the end only if unsynced records were lost with the machine's power.
-            None => left.min(ends.log_end),
-            // Or because another node, which the session comes from, knew of more records: they
-            // must not be given a second time.
-            Some(_) => left,
         }
     }
 }

@@ -8,7 +8,7 @@ use std::{collections::VecDeque, sync::Arc};
 use super::{State, Subscription};
 
 /// With fewer subscriptions a rebuild is cheap, and no change is kept.
-const SUBSCRIPTIONS_MIN: usize = 64;
+pub(super) const SUBSCRIPTIONS_MIN: usize = 64;
 /// Changes are kept for one in so many subscriptions, which bounds the rebuilding for each change.
 const SUBSCRIPTIONS_PER_CHANGE: usize = 4;
 

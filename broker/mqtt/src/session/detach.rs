@@ -28,7 +28,7 @@ impl Hub {
         })
     }
 
-    /// Takes the session out of the live path: trie, groups, feeds. What it has to go on from is
+    /// Takes the session out of the live path: trie, groups, followers. What it has to go on from is
     /// kept in its state.
     pub(super) fn detach(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         self.sessions.online.remove(&entry.number);
@@ -36,18 +36,17 @@ impl Hub {
         self.metrics.subscriptions.sub(subscriptions.len() as i64);
         let (returned, is_persistent, in_flight) = {
             let mut state = entry.state.lock();
-            let positions = state.inbox.positions();
-            state.cursors.extend(positions);
             let in_flight = state.inbox.inflight_count();
             state.online = false;
             state.rights = None;
             state.link = None;
+            state.with_starts = Vec::new();
             let now_ms = self.core.env.wall_ms();
             state.offline_since_ms = now_ms;
             state.note_end("connection_lost", || now_ms);
             (state.inbox.detach(), state.is_persistent(), in_flight)
         };
-        // I-MQTT-1: only after the positions are taken. That of a live feed moves with the dispatcher,
+        // I-MQTT-1: only after the positions are taken. That of a follower at the tail moves with it,
         // also past records that were not pushed because the session was not in the trie.
         for subscription in subscriptions.iter().filter(|sub| sub.group.is_none()) {
             self.relist(entry, Some(subscription), None);
@@ -306,7 +305,7 @@ mod tests {
         let (runtime, env) = (tokio::runtime::Handle::current(), &hub.core.env);
         let deadline = env.now() + Duration::from_secs(20);
         std::thread::scope(|scope| {
-            let _frozen = hub.trie.read();
+            let _frozen = hub.subscribers.sessions.read();
             scope.spawn(|| {
                 let _entered = runtime.enter();
                 hub.detach(entry);

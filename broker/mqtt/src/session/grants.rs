@@ -1,11 +1,11 @@
 //! What the rules grant of a session's subscriptions.
 //!
-//! A subscription is stored as the client asked for it. The trie and the feeds get its intersection
+//! A subscription is stored as the client asked for it. The trie and the follower get its intersection
 //! with the Allows, which is computed at SUBSCRIBE, at CONNECT and whenever the rules change. A
 //! shared subscription is granted whole or not at all; without the right, its session is to the
 //! group what a member without a connection is.
 //!
-//! A partition that is asked for and not granted has no feed, but a cursor that is moved to its end
+//! A partition that is asked for and not granted is not followed, but has a position that is moved to its end
 //! when the connection ends: a later grant delivers what was published since, not all its history.
 
 use std::{
@@ -13,15 +13,13 @@ use std::{
     sync::Arc,
 };
 
+use mainstem_broker_follower::StartAt;
 use mainstem_broker_security::MqttRights;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{Offset, PartitionId, TopicId};
 
-use super::{SessionEntry, StartAt, State, Subscription, subscribe::pace};
-use crate::{
-    delivery::{Target, partitions_of},
-    hub::Hub,
-};
+use super::{SessionEntry, State, Subscription, plan::Subscriber, subscribe::pace};
+use crate::{delivery::partitions_of, hub::Hub};
 
 /// What is granted of a subscription, if that is not just its filter.
 #[derive(Debug)]
@@ -94,7 +92,7 @@ impl Hub {
     /// Whether a subscription's granted filters may match records of a Kafka topic.
     pub(super) fn wants(&self, image: &Image, subscription: &Subscription, topic: &Topic) -> bool {
         let mut filters = subscription.filters().iter();
-        filters.any(|filter| self.is_relevant(image, filter, topic))
+        filters.any(|filter| self.delivery.is_relevant(image, filter, topic))
     }
 
     /// Takes `removed` out of the trie and puts `added` in, in one step. Neither is shared.
@@ -104,7 +102,7 @@ impl Hub {
         removed: Option<&Subscription>,
         added: Option<&Arc<Subscription>>,
     ) {
-        let mut trie = self.trie.write();
+        let mut trie = self.subscribers.sessions.write();
         if let Some(removed) = removed {
             for filter in removed.filters() {
                 trie.remove(filter, removed.number(entry));
@@ -112,8 +110,11 @@ impl Hub {
         }
         if let Some(added) = added {
             for filter in added.filters() {
-                let target = Target::Session(entry.clone(), added.clone());
-                trie.insert(filter, added.number(entry), target);
+                let subscriber = Subscriber {
+                    entry: entry.clone(),
+                    subscription: added.clone(),
+                };
+                trie.insert(filter, added.number(entry), subscriber);
             }
         }
     }
@@ -209,7 +210,11 @@ impl Hub {
     ) -> Vec<(PartitionId, Offset)> {
         let image = self.core.image();
         let mut opened = Vec::new();
-        for topic in image.topics_by_id.values().filter(|topic| !topic.internal) {
+        let granted = changes.iter().flat_map(|change| change.granted.filters());
+        for topic in self
+            .delivery
+            .relevant_topics(&image, granted.map(|filter| &**filter))
+        {
             let wants = |own: &Subscription| own.is_plain() && self.wants(&image, own, topic);
             if !changes.iter().any(|change| wants(&change.granted))
                 || former.iter().any(|subscription| wants(subscription))
@@ -235,7 +240,9 @@ impl Hub {
     ) {
         {
             let mut state = entry.state.lock();
-            state.cursors.extend(cursors);
+            for (partition, next) in cursors {
+                state.inbox.follower_mut().park_at(partition, next);
+            }
             for Change { granted, .. } in changes {
                 let full = granted.full.clone();
                 state.subscriptions.insert(full, granted.clone());
@@ -249,15 +256,13 @@ impl Hub {
                 Some(group) => self.shares.members.leave(entry, group),
             }
         }
-        let image = self.core.image();
-        for topic in image.topics_by_id.values() {
-            self.add_feeds(entry, &image, topic, StartAt::Left);
-        }
+        let granted = changes.iter().map(|change| &change.granted);
+        self.follow_subscribed(entry, granted, StartAt::Left);
         self.skip_ungranted(entry);
         self.sessions.mark_dirty(entry);
     }
 
-    /// Replaces the feeds of partitions that are asked for and not granted by cursors at their ends.
+    /// Leaves the topics that are asked for and not granted, with positions at their ends.
     pub(super) fn skip_ungranted(&self, entry: &SessionEntry) {
         if self.rules.is_none() {
             return;
@@ -272,13 +277,14 @@ impl Hub {
         }
         let image = self.core.image();
         let is_ungranted = |topic: &&Arc<Topic>| {
-            let is_asked = |sub: &Arc<Subscription>| self.is_relevant(&image, &sub.filter, topic);
-            own.iter().any(is_asked)
-                && !own.iter().any(|sub| self.wants(&image, sub, topic))
-                && self.is_readable(topic)
+            !own.iter().any(|sub| self.wants(&image, sub, topic))
+                && self.delivery.is_readable(topic)
         };
         let (mut topics, mut ends) = (HashSet::new(), Vec::new());
-        for topic in image.topics_by_id.values().filter(is_ungranted) {
+        let asked = self
+            .delivery
+            .relevant_topics(&image, own.iter().map(|sub| &*sub.filter));
+        for topic in asked.into_iter().filter(is_ungranted) {
             topics.insert(topic.id);
             ends.extend(partitions_of(topic).filter_map(|id| {
                 let reader = self.core.reader(id).ok()?;
@@ -286,7 +292,10 @@ impl Hub {
             }));
         }
         let mut state = entry.state.lock();
-        state.inbox.retain_feeds(|id| !topics.contains(&id.topic));
-        state.cursors.extend(ends);
+        let follower = state.inbox.follower_mut();
+        follower.park(|topic| !topics.contains(&topic));
+        for (partition, end) in ends {
+            follower.park_at(partition, end);
+        }
     }
 }

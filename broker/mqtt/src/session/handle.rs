@@ -17,14 +17,12 @@ use super::{
     PublishTicket, SessionEntry,
     devices::Tally,
     inbound::LaneItem,
+    inbox::BacklogLimits,
     order::{Appends, Pending},
 };
 use crate::{
     Delivery, Disconnect, Follower, Publish, PublishError, SessionEvent, SubscribeFilter,
-    delivery::{Origin, OwnFilters},
-    hub::Hub,
-    limits::APPLY_WAIT,
-    session::route_memo::RouteMemo,
+    delivery::Origin, hub::Hub, limits::APPLY_WAIT, session::route_memo::RouteMemo,
 };
 
 /// One connection's handle on its session. Dropped without [`Session::disconnect`], the connection
@@ -52,20 +50,8 @@ pub struct Session {
     pub(super) lane: OnceLock<mpsc::Sender<LaneItem>>,
     /// Where the last topic went: a device publishes to few.
     pub(crate) route: Mutex<Option<Box<RouteMemo>>>,
-    /// Created when the session first reads the log itself. Only [`Session::next`] uses it.
-    pub(super) readers: OnceLock<Box<Readers>>,
-    /// After a failed read of the log: when to try again, in milliseconds of the node's clock; else 0.
-    pub(super) retry_at_ms: AtomicU64,
     pub(super) tally: Arc<Tally>,
     is_ended: bool,
-}
-
-/// The filters with which a session that is behind reads the log.
-#[derive(Default)]
-pub(super) struct Readers {
-    pub(super) catching_up: tokio::sync::Mutex<OwnFilters>,
-    /// For counting its backlog, further ahead in the log.
-    pub(super) counting: tokio::sync::Mutex<Option<Box<OwnFilters>>>,
 }
 
 /// Whether no other member of its share group may get it once it is sent.
@@ -81,8 +67,10 @@ impl Session {
         let (earlier, user, has_login_rights) = {
             let mut state = entry.state.lock();
             state.appends = Some(appends.clone());
-            state.inbox.set_budget(hub.delivery.stalled.clone());
-            state.inbox.limit_backlog(hub.delivery.backlog_limits());
+            state.inbox.set_budget(hub.sessions.stalled.clone());
+            state
+                .inbox
+                .limit_backlog(BacklogLimits::of(&hub.core.config.mqtt));
             let has_login_rights = state.caller.login_rights.is_some();
             (state.pending(), state.user.clone(), has_login_rights)
         };
@@ -100,8 +88,6 @@ impl Session {
             published_at_ms: AtomicI64::new(i64::MAX),
             lane: OnceLock::new(),
             route: Mutex::new(None),
-            readers: OnceLock::new(),
-            retry_at_ms: AtomicU64::new(0),
             tally: Arc::default(),
             is_ended: false,
         }

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     SessionEntry, Sessions,
     owners::Part,
-    replay::ReplayedSession,
+    restore::ReplayedSession,
     table::{ALWAYS, Due, Stored},
 };
 use crate::{

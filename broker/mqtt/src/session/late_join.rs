@@ -106,11 +106,12 @@ fn jobs_of(state: &mut State, task: u64) -> Option<&mut BTreeMap<Arc<str>, Retai
 // === impl Interrupted ===
 
 impl Interrupted {
-    /// Call it before the feeds take the cursors.
+    /// Call it before the session follows the log.
     pub(super) fn take(state: &mut State) -> Option<Self> {
+        let inbox = state.inbox.used()?;
         Some(Self {
-            filters: state.inbox.used()?.take_interrupted()?,
-            cursors: state.cursors.clone(),
+            filters: inbox.take_interrupted()?,
+            cursors: inbox.positions().into_iter().collect(),
         })
     }
 

@@ -14,7 +14,10 @@ pub(crate) mod admin;
 mod admission;
 pub(crate) mod adopt;
 mod attach;
+pub(crate) mod backlog_gauge;
+mod broadcast;
 mod burst;
+mod catch_up;
 mod changes;
 mod checkpoint;
 pub(crate) mod describe;
@@ -23,25 +26,28 @@ mod devices;
 mod due_wills;
 mod entries;
 pub(crate) mod events;
-mod feed;
 mod fence;
 mod flight;
+mod following;
 mod grants;
 mod handle;
-mod history;
 mod inbound;
 pub(crate) mod inbox;
 mod intents;
 mod keeper;
 mod late_join;
+mod matcher;
 mod order;
 mod owners;
 mod park;
+mod plan;
 mod presence;
 pub(crate) mod records;
 mod registry;
 mod release;
-mod replay;
+mod replays;
+mod restore;
+mod resume;
 mod retained_job;
 mod revoke;
 mod rights;
@@ -53,11 +59,14 @@ mod starts;
 mod step;
 mod store;
 mod subscribe;
+mod subscription;
 mod table;
 mod takeover;
 mod takes;
 mod ticket;
 pub(crate) mod timers;
+mod unread;
+mod waiting;
 mod will_intents;
 mod wills;
 
@@ -67,35 +76,33 @@ use std::{
 };
 
 use mainstem_broker_core::{Caller, routing::wire::Claim};
-use mainstem_broker_mapping::{User, replay::ReplayStart};
+use mainstem_broker_mapping::User;
 use mainstem_broker_mqtt_base::append_error;
-use mainstem_metadata::Image;
-use mainstem_record::{Offset, PartitionId, ProducerId};
+use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub use self::registry::SESSIONS_TOPIC;
 use self::{
-    grants::Narrowed,
     inbox::{LazyInbox, QueueLimits},
     intents::Inbound,
     order::{Appends, Pending},
-    records::{Options, OutboundRecord, SessionRecord},
+    records::{OutboundRecord, SessionRecord},
     takeover::Handover,
 };
-use crate::{
-    Will, delivery::InProgress, rules::SessionRights, share::ShareGroup, timers::TimerKey,
-};
+use crate::{Will, rules::SessionRights, timers::TimerKey};
 pub(crate) use admission::Admission;
+pub(crate) use broadcast::Broadcasts;
 pub(crate) use due_wills::DueWill;
 pub(crate) use fence::Fence;
 pub use handle::Session;
 pub(crate) use keeper::is_cared_for;
 pub(crate) use owners::Owners;
+pub(crate) use plan::{SessionPlan, SessionTrie};
 pub use presence::Arrival;
 pub(crate) use registry::Sessions;
 pub(crate) use retained_job::RetainedJob;
-pub(crate) use subscribe::StartAt;
+pub(crate) use subscription::Subscription;
 pub use ticket::PublishTicket;
 
 /// One client's state.
@@ -174,11 +181,8 @@ pub(crate) struct State {
     pub(crate) publishes: u32,
     /// Outbound.
     pub(crate) inbox: LazyInbox,
-    /// Where partitions without a feed go on: all of them while there is no connection.
-    pub(crate) cursors: HashMap<PartitionId, Offset>,
-    /// How feeds are to begin that wait for their partition's end, which a node without a replica
-    /// has to ask for. Unless listed here, they begin as [`StartAt::Left`].
-    deferred: BTreeMap<PartitionId, StartAt>,
+    /// The new subscriptions that still hold a start for each of many partitions.
+    with_starts: Vec<Arc<str>>,
     /// The publishes of the present connection.
     appends: Option<Arc<Appends>>,
     /// What earlier connections have left.
@@ -189,68 +193,10 @@ pub(crate) struct State {
     pub(crate) is_released: bool,
     /// Waits for its checkpoint.
     pub(crate) is_dirty: bool,
+    /// Its record from the end of its last connection is durable.
+    is_offline_stored: bool,
     /// Running timers.
     pub(crate) timers: Vec<TimerKey>,
-}
-
-/// One subscription.
-#[derive(Debug, Clone)]
-pub(crate) struct Subscription {
-    /// As the client names it.
-    pub(crate) full: Arc<str>,
-    /// The filter without `$share/{group}/` or `$replay/{from}/`.
-    pub(crate) filter: Arc<str>,
-    /// What the rules grant of it, if that is not the whole; see [`Subscription::filters`].
-    pub(crate) narrowed: Option<Arc<Narrowed>>,
-    /// The group, if it is shared.
-    pub(crate) group: Option<Arc<ShareGroup>>,
-    /// Where its history begins, if it is a replay.
-    pub(crate) replay: Option<Arc<ReplayStart>>,
-    /// What the client asked for.
-    pub(crate) options: Options,
-    /// Sorted by partition: nothing below belongs to this subscription.
-    pub(crate) starts: Arc<[(PartitionId, Offset)]>,
-    /// The transactions for whose sake it starts earlier.
-    pub(crate) in_progress: InProgress,
-}
-
-// === impl Subscription ===
-
-impl Subscription {
-    /// Whether it is neither shared nor a replay: the session's own feeds and cursors serve it.
-    pub(crate) fn is_plain(&self) -> bool {
-        self.group.is_none() && self.replay.is_none()
-    }
-
-    /// The number of its replay, if it is one.
-    pub(crate) fn replay_number(&self) -> Option<u64> {
-        self.replay.as_ref().map(|start| start.number)
-    }
-
-    /// Where it begins in a partition, if the partition was there when it was made.
-    pub(crate) fn start(&self, partition: PartitionId) -> Option<Offset> {
-        let at = self
-            .starts
-            .binary_search_by_key(&partition, |(partition, _)| *partition)
-            .ok()?;
-        Some(self.starts[at].1)
-    }
-
-    /// Whether a record outside any transaction is part of it by its place.
-    pub(crate) fn covers(&self, partition: PartitionId, offset: Offset) -> bool {
-        self.covers_record(partition, offset, None)
-    }
-
-    /// The same for a record that may belong to a producer's `transaction`.
-    pub(crate) fn covers_record(
-        &self,
-        partition: PartitionId,
-        offset: Offset,
-        transaction: Option<ProducerId>,
-    ) -> bool {
-        self.start(partition).is_none_or(|start| offset >= start)
-            && !self.in_progress.excludes(partition, offset, transaction)
-    }
 }
 
 // === impl SessionEntry ===
@@ -315,13 +261,13 @@ impl State {
             inbound: HashMap::new(),
             publishes: 0,
             inbox: LazyInbox::new(limits),
-            cursors: HashMap::new(),
-            deferred: BTreeMap::new(),
+            with_starts: Vec::new(),
             appends: None,
             pending: None,
             handover: Handover::Ready,
             is_released: false,
             is_dirty: false,
+            is_offline_stored: false,
             timers: Vec::new(),
         }
     }
@@ -334,15 +280,6 @@ impl State {
     /// Whether any record of it may be in the log, its claim included.
     fn is_stored(&self) -> bool {
         self.durable || self.claim.is_some()
-    }
-
-    /// Stops following the partitions that are not open. Those that still exist keep their cursors,
-    /// without which they would be delivered again.
-    pub(crate) fn close_feeds(&mut self, image: &Image, is_open: impl Fn(PartitionId) -> bool) {
-        let mut closed = self.inbox.positions();
-        closed.retain(|(id, _)| !is_open(*id) && image.partition(*id).is_some());
-        self.cursors.extend(closed);
-        self.inbox.retain_feeds(is_open);
     }
 
     /// Fences the connection that has it. The epoch orders QoS 2 sequences, so it never wraps.
@@ -368,14 +305,6 @@ impl State {
 
     /// Positions and flights as they are now.
     pub(crate) fn outbound_record(&self) -> OutboundRecord {
-        let mut feeds = self.inbox.positions();
-        let parked = self
-            .cursors
-            .iter()
-            .map(|(partition, offset)| (*partition, *offset));
-        feeds.extend(parked.filter(|(partition, _)| !self.inbox.has_feed(*partition)));
-        // The same state is the same record, whatever the order of the map.
-        feeds.sort_unstable();
         let inflight = self
             .inbox
             .inflight()
@@ -383,11 +312,12 @@ impl State {
             .map(|(id, flight)| flight.record(id));
         let (retained, walks) = self.inbox.owed_record();
         OutboundRecord {
-            feeds,
+            feeds: self.inbox.positions(),
             inflight: inflight.collect(),
             replays: self.inbox.replay_records(),
             retained,
             walks,
+            progress: None,
         }
     }
 }

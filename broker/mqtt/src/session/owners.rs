@@ -41,7 +41,7 @@ use tokio_util::sync::DropGuard;
 use super::{
     admission::Admitted,
     records::{Key, claim_of, packed::Packer},
-    replay::ReplayedSession,
+    restore::ReplayedSession,
     table::{Stored, Table},
 };
 use crate::limits::{APPLY_WAIT, RELEASES_AT_ONCE};
@@ -185,6 +185,7 @@ impl Owners {
         if records > 0 {
             tracing::error!(client_id = %client, records, "failed to decode session records");
         }
+        session.advance(|generation| known.table.progress(generation));
         Some(session)
     }
 

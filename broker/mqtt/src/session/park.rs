@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use mainstem_broker_core::coordinator::KeyValue;
-use mainstem_record::{Offset, PartitionId};
+use mainstem_record::Offset;
 use tokio_util::sync::CancellationToken;
 
 use super::{SessionEntry, State, Subscription, store};
@@ -33,34 +33,36 @@ impl State {
             && !self.inbox.has_deliverable(1)
     }
 
+    /// The write of its record after the connection with owner epoch `epoch` is over.
+    pub(super) fn note_stored(&mut self, epoch: u32, is_durable: bool) {
+        self.is_offline_stored |= is_durable && self.epoch == epoch && !self.online;
+    }
+
     /// Drops the starts that the cursors have reached: nothing below a cursor is delivered anyway.
     /// Returns the records of the subscriptions that have changed.
     fn retire_starts(&mut self, client: &str) -> Vec<KeyValue> {
         self.inbox.settle_owed();
-        let (cursors, inbox) = (&self.cursors, &self.inbox);
-        let is_reached = |(partition, start): &(PartitionId, Offset)| {
-            cursors.get(partition).is_some_and(|cursor| cursor >= start)
-        };
-        let cursor = |partition: PartitionId| cursors.get(&partition).copied();
+        let (positions, inbox) = (self.inbox.positions(), &self.inbox);
         let (mut records, mut bytes) = (Vec::new(), 0);
-        let plain = self.subscriptions.values_mut();
-        let plain = plain.filter(|sub| {
-            sub.is_plain()
-                && !inbox.has_walk(&sub.full)
-                && !(sub.starts.is_empty() && sub.in_progress.size_bytes() == 0)
+        let plain = self.subscriptions.values_mut().filter(|one| {
+            let has_starts = !one.starts.is_empty() || one.in_progress.size_bytes() > 0;
+            one.is_plain() && !inbox.has_walk(&one.full) && (has_starts || one.has_stale_record)
         });
         for subscription in plain.take(RETIRED_AT_ONCE) {
-            let starts = subscription.starts.iter().copied();
-            let starts: Arc<[_]> = starts.filter(|start| !is_reached(start)).collect();
-            let in_progress = subscription.in_progress.unpassed(cursor);
-            if starts.len() == subscription.starts.len() && in_progress == subscription.in_progress
-            {
+            let stale = || {
+                subscription
+                    .has_stale_record
+                    .then(|| Subscription::clone(subscription))
+            };
+            let Some(retired) = subscription
+                .without_passed_starts(&positions)
+                .or_else(stale)
+            else {
                 continue;
-            }
+            };
             *subscription = Arc::new(Subscription {
-                starts,
-                in_progress,
-                ..(**subscription).clone()
+                has_stale_record: false,
+                ..retired
             });
             let record = store::subscription(client, subscription);
             bytes += record.key.len() + record.value.as_ref().map_or(0, bytes::Bytes::len);
@@ -121,6 +123,7 @@ impl Hub {
         self.core.spawn("mqtt session park", async move {
             let parking = async {
                 let appended = ticket.await;
+                entry.state.lock().note_stored(epoch, appended.is_ok());
                 drop(storing);
                 // If it is not stored, only the entry knows the session's state.
                 if let Some(appended) = appended.ok().filter(|_| is_parkable) {

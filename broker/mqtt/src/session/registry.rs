@@ -12,7 +12,11 @@ use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
 use super::{
-    Owners, SessionEntry, checkpoint, devices::Devices, entries::Entries, fence::Fences,
+    Owners, SessionEntry, checkpoint,
+    devices::Devices,
+    entries::Entries,
+    fence::Fences,
+    inbox::{ReplayGate, StallBudget},
     stalls::Stalls,
 };
 use crate::{
@@ -37,9 +41,11 @@ pub(crate) struct Sessions {
     /// Those with a connection, by number.
     pub(crate) online: DashMap<u64, Arc<SessionEntry>>,
     /// Those whose positions are to be checkpointed.
-    pub(super) dirty: Mutex<Vec<Arc<SessionEntry>>>,
+    dirty: Mutex<Vec<Arc<SessionEntry>>>,
     pub(crate) timers: Timers,
     pub(crate) devices: Devices,
+    pub(super) replays: ReplayGate,
+    pub(super) stalled: Arc<StallBudget>,
     pub(crate) will_turns: Semaphore,
     /// Apart, so that the wills of a partition that is down do not keep others waiting.
     pub(crate) overdue_will_turns: Semaphore,
@@ -52,7 +58,7 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     /// Opens their topic; nothing is read before [`Sessions::start`].
-    pub(crate) async fn open(core: &Arc<Core>) -> Result<Self, BrokerError> {
+    pub(crate) async fn open(core: &Arc<Core>, metrics: &MqttMetrics) -> Result<Self, BrokerError> {
         let partitions = core.config.mqtt.sessions_partitions;
         let store = InternalTopic::open(core, SESSIONS_TOPIC, partitions).await?;
         Ok(Self {
@@ -64,6 +70,8 @@ impl Sessions {
             dirty: Mutex::default(),
             timers: Timers::new(core.env.clone()),
             devices: Devices::default(),
+            replays: ReplayGate::new(metrics.replays.clone(), core.config.mqtt.replays_max),
+            stalled: Arc::new(StallBudget::new(core.config.mqtt.stalled_bytes_max)),
             will_turns: Semaphore::new(WILLS_AT_ONCE),
             overdue_will_turns: Semaphore::new(WILLS_AT_ONCE),
             endings: TaskTracker::new(),
@@ -97,9 +105,8 @@ impl Sessions {
         sessions.is_closing.store(true, Ordering::SeqCst);
         for entry in &sessions.all_online() {
             entry.notify.notify_one();
-            sessions.mark_dirty(entry);
         }
-        checkpoint::write(hub).await;
+        checkpoint::write_all(hub).await;
     }
 
     /// Waits until everything that was appended to their topic is durable.
@@ -139,6 +146,17 @@ impl Sessions {
             state.is_dirty = true;
         }
         self.dirty.lock().push(entry.clone());
+    }
+
+    /// The sessions that are online and wait for their checkpoint.
+    pub(super) fn take_dirty(&self) -> Vec<Arc<SessionEntry>> {
+        let mut dirty = std::mem::take(&mut *self.dirty.lock());
+        dirty.retain(|entry| {
+            let mut state = entry.state.lock();
+            state.is_dirty = false;
+            state.online && !state.gone
+        });
+        dirty
     }
 
     /// Starts what follows the end of a connection. A stopping node waits for it: a will that is stored

@@ -123,7 +123,9 @@ impl Hub {
                 store::outbound(client, state),
             ]
         };
-        if let Err(error) = self.write_durable(&entry, epoch, last).await {
+        let written = self.write_durable(&entry, epoch, last).await;
+        entry.state.lock().note_stored(epoch, written.is_ok());
+        if let Err(error) = written {
             tracing::debug!(%error, "failed to persist the state of a released session");
         }
     }

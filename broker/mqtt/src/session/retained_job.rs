@@ -112,7 +112,7 @@ impl Hub {
 
     /// Whether a Kafka topic may have retained messages for a filter. Presence has none under `$SYS`.
     fn may_retain(&self, image: &Image, filter: &str, topic: &Topic) -> bool {
-        self.is_relevant(image, filter, topic)
+        self.delivery.is_relevant(image, filter, topic)
             && (!topic.is_presence() || mainstem_broker_mapping::presence::is_name(filter))
     }
 
@@ -125,7 +125,7 @@ impl Hub {
         filters: &[&str],
     ) -> (BTreeSet<PartitionId>, BTreeSet<PartitionId>) {
         let may_hold = |filter: &str, topic: &Topic| {
-            self.may_retain(image, filter, topic) && self.is_readable(topic)
+            self.may_retain(image, filter, topic) && self.delivery.is_readable(topic)
         };
         let is_ruled_out = |filter: &str, topic: &Topic| {
             topic.name == OVERFLOW_TOPIC && self.router.has_never_overflowed(image, filter)
@@ -160,7 +160,7 @@ impl Hub {
                 }
             }
         }
-        for topic in image.topics_by_id.values().filter(|topic| !topic.internal) {
+        for topic in self.delivery.relevant_topics(image, levels.iter().copied()) {
             for &level in levels.iter().filter(|&&level| may_hold(level, topic)) {
                 if !is_ruled_out(level, topic) {
                     partitions.extend(partitions_of(topic));

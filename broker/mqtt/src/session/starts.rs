@@ -177,9 +177,7 @@ impl Hub {
     /// Those that it does not depend on need starts too, because a Kafka producer may write a key to any partition.
     pub(crate) async fn starts(&self, image: &Image, filter: &str) -> Result<Starts, PublishError> {
         let (mut all, mut others, mut may_ask) = (Vec::new(), Vec::new(), true);
-        let relevant =
-            |topic: &&Arc<Topic>| !topic.internal && self.is_relevant(image, filter, topic);
-        for topic in image.topics_by_id.values().filter(relevant) {
+        for topic in self.delivery.relevant_topics(image, [filter]) {
             for id in partitions_of(topic) {
                 match self.core.leads(id) || self.depends_on(image, filter, id) {
                     true => all.extend(self.start_in(topic, id, &mut may_ask).await?),

@@ -1,35 +1,31 @@
 //! What [`Session::next`] does until it has something for the connection.
 
-use std::{sync::atomic::Ordering, time::Duration};
+use std::time::Duration;
 
-use mainstem_record::{Offset, PartitionId};
+use super::{RetainedJob, Session, SessionEntry, State, catch_up::CatchUp, inbox::ReadJob};
+use crate::{Delivery, SessionEvent, drops::Dropped, share::renew_credit};
 
-use super::{RetainedJob, Session, SessionEntry, State, handle::Readers};
-use crate::{
-    Delivery, SessionEvent, delivery::ReplayReader, drops::Dropped, limits::RETRY_PAUSE,
-    share::renew_credit,
-};
+/// After so many steps in a row, other tasks run.
+const STEPS_PER_TURN: u32 = 256;
 
 /// One thing to do.
 enum Step {
     /// Tell the connection.
     Event(SessionEvent),
-    /// A feed is behind: read the log for it.
-    CatchUp(PartitionId, Offset),
-    /// Read ahead of a feed, to count the backlog.
-    Count(PartitionId, Offset),
+    /// Start a read of the log.
+    Read(ReadJob),
     /// So many messages were beyond the limits on the backlog.
     Skipped(u64),
-    /// A replay is behind: start a task that reads the log for it.
-    Replay(Box<ReplayReader>),
     /// Queue retained messages.
     Retained(Box<RetainedJob>),
     /// All retained messages are sent, which the next checkpoint is to say.
     RetainedSent,
+    /// New subscriptions are at the tails, and no longer need their starts.
+    DropStarts,
     /// All that waited has expired or is denied: there is room for more.
     Again,
-    /// Wait; for a pause at most if a feed waits at a change of the routes.
-    Wait { is_held: bool },
+    /// Wait to be woken, at most until this time of the node's clock.
+    Wait(Option<Duration>),
 }
 
 /// Tells the inbox when the connection stops waiting, also if its call is cancelled.
@@ -49,8 +45,8 @@ impl Session {
     /// As [`Session::next`], but no message follows the one that exceeds `bytes_max`. What a quota
     /// holds back thus waits here, where changes of the ACLs still apply to it.
     ///
-    /// Reading the log is boxed: most connections wait most of the time, and what is seldom done
-    /// would make the task of each of them larger for good.
+    /// Rare steps are boxed: most connections wait most of the time, and those steps would make the
+    /// task of each of them larger for good.
     pub async fn next_within(&self, window: usize, bytes_max: usize) -> SessionEvent {
         {
             let mut state = self.entry.state.lock();
@@ -62,88 +58,60 @@ impl Session {
             }
         }
         loop {
-            let may_read = self.pause_left().is_none();
-            match self.step(window, bytes_max, may_read) {
-                Step::Event(event) => return event,
-                Step::CatchUp(partition, from) => {
-                    Box::pin(self.catch_up(partition, from)).await;
-                }
-                Step::Count(partition, from) => {
-                    Box::pin(async {
-                        let mut counting = self.readers().counting.lock().await;
-                        let filters = counting.get_or_insert_default();
-                        filters
-                            .count(&self.hub, &self.entry, (partition, from))
-                            .await;
-                    })
-                    .await;
-                    tokio::task::yield_now().await;
-                }
-                Step::Skipped(count) => {
-                    let metrics = &self.hub.metrics;
-                    metrics.record_drop(Dropped::Backlog, self.client_id(), count, &"oldest");
-                    self.hub.sessions.mark_dirty(&self.entry);
-                }
-                Step::Replay(reader) => {
-                    let reading = reader.run(self.hub.clone(), self.entry.clone(), self.epoch);
-                    self.hub.core.spawn("mqtt replay", reading);
-                }
-                Step::Retained(job) => {
-                    Box::pin(self.deliver_retained(*job)).await;
-                    tokio::task::yield_now().await;
-                }
-                Step::RetainedSent => self.hub.sessions.mark_dirty(&self.entry),
-                Step::Again => {}
-                Step::Wait { is_held } => {
-                    let _waiting = Waiting(&self.entry);
-                    match may_read && !is_held {
-                        true => self.entry.notify.notified().await,
-                        false => Box::pin(self.wait_during_pause(may_read)).await,
+            for _ in 0..STEPS_PER_TURN {
+                match self.step(window, bytes_max) {
+                    Step::Event(event) => return event,
+                    Step::Read(job) => self.start_read(job),
+                    Step::Skipped(count) => {
+                        let metrics = &self.hub.metrics;
+                        metrics.record_drop(Dropped::Backlog, self.client_id(), count, &"oldest");
+                        self.hub.sessions.mark_dirty(&self.entry);
+                    }
+                    Step::Retained(job) => {
+                        Box::pin(self.deliver_retained(*job)).await;
+                        tokio::task::yield_now().await;
+                    }
+                    Step::RetainedSent => self.hub.sessions.mark_dirty(&self.entry),
+                    Step::DropStarts => self.hub.drop_passed_starts(&self.entry),
+                    Step::Again => {}
+                    Step::Wait(until) => {
+                        let _waiting = Waiting(&self.entry);
+                        match until {
+                            None => self.entry.notify.notified().await,
+                            Some(until) => Box::pin(self.wait_until(until)).await,
+                        }
                     }
                 }
             }
+            tokio::task::yield_now().await;
         }
     }
 
-    fn readers(&self) -> &Readers {
-        self.readers.get_or_init(Box::default)
-    }
-
-    /// One read for a feed that is behind. If it fails, what is queued is sent during a pause.
-    async fn catch_up(&self, partition: PartitionId, from: Offset) {
-        let mut filters = self.readers().catching_up.lock().await;
-        let reading = filters.catch_up(&self.hub, &self.entry, (partition, from));
-        if !reading.await {
-            let at = self.hub.core.env.now() + RETRY_PAUSE;
-            let at_ms = u64::try_from(at.as_millis()).unwrap_or(u64::MAX);
-            self.retry_at_ms.store(at_ms, Ordering::Relaxed);
+    fn start_read(&self, job: ReadJob) {
+        // A replay may pass much history without a message, which nothing else would store.
+        if job.stream.is_some() {
+            self.hub.sessions.mark_dirty(&self.entry);
         }
-    }
-
-    /// What is left of that pause.
-    fn pause_left(&self) -> Option<Duration> {
-        let at_ms = Some(self.retry_at_ms.load(Ordering::Relaxed)).filter(|at| *at > 0)?;
-        let left = Duration::from_millis(at_ms).saturating_sub(self.hub.core.env.now());
-        if left.is_zero() {
-            self.retry_at_ms.store(0, Ordering::Relaxed);
-            return None;
-        }
-        Some(left)
-    }
-
-    /// Waits for the rest of that pause; if the session `may_read`, for a whole one.
-    async fn wait_during_pause(&self, may_read: bool) {
-        let Some(limit) = self.pause_left().or(may_read.then_some(RETRY_PAUSE)) else {
-            return;
+        let catch_up = CatchUp {
+            deliverer: &self.hub.delivery,
+            entry: &self.entry,
+            epoch: self.epoch,
         };
-        let notified = self.entry.notify.notified();
-        // Either way the session looks again.
-        let _ = self.hub.core.env.timeout(limit, notified).await;
+        catch_up.start(job);
     }
 
-    fn step(&self, window: usize, bytes_max: usize, may_read: bool) -> Step {
-        let now_ms = self.hub.core.env.wall_ms();
-        let mut state = self.entry.state.lock();
+    async fn wait_until(&self, until: Duration) {
+        let env = &self.hub.core.env;
+        let limit = until.saturating_sub(env.now());
+        // Either way the session looks again.
+        let _ = env.timeout(limit, self.entry.notify.notified()).await;
+    }
+
+    fn step(&self, window: usize, bytes_max: usize) -> Step {
+        let env = &self.hub.core.env;
+        let now_ms = env.wall_ms();
+        let mut guard = self.entry.state.lock();
+        let state = &mut *guard;
         if state.epoch != self.epoch || !state.online {
             return Step::Event(SessionEvent::TakenOver);
         }
@@ -151,55 +119,41 @@ impl Session {
             return Step::Event(SessionEvent::Shutdown);
         }
         if state.inbox.used().is_none() {
-            return Step::Wait { is_held: false };
+            return Step::Wait(None);
         }
         let window = state.inbox.ask(window);
-        if let Some(step) = self.preliminary_step(&mut state, now_ms) {
-            return step;
+        let skipped = state
+            .inbox
+            .trim_backlog(state.subscriptions_version, now_ms);
+        if skipped > 0 {
+            return Step::Skipped(skipped);
+        }
+        if let Some(next) = state.inbox.read_for_backlog(|| env.now()) {
+            return next.map_or_else(Step::Wait, |job| read_step(state, job));
         }
         if !state.is_persistent() && state.inbox.is_too_slow() {
             self.hub.metrics.drops.slow_consumers.inc();
             return Step::Event(SessionEvent::SlowConsumer);
         }
-        state.inbox.settle_retained();
-        if state.inbox.settle_owed() {
-            return Step::RetainedSent;
-        }
-        let retained = &self.hub.retained;
-        let is_held = state.inbox.hold_feeds(|id| retained.is_last_value(id));
-        if state.inbox.room() > 0 {
-            renew_credit(&mut state.inbox, window);
-            if let Some(job) = state.inbox.first_retained().filter(|job| job.is_ready()) {
-                return Step::Retained(Box::new(job.clone()));
-            }
-        }
-        if may_read && state.inbox.room() > 0 && !state.inbox.has_first_batch() {
-            // Before the queue is handed out: else one that never runs empty would never catch up.
-            if !is_held
-                && let Some((partition, from)) = state.inbox.next_behind(|| self.hub.core.image())
-            {
-                return Step::CatchUp(partition, from);
-            }
-            if let Some(job) = state
-                .inbox
-                .retained_jobs
-                .front()
-                .filter(|job| job.is_ready())
-            {
-                return Step::Retained(Box::new(job.clone()));
-            }
-        }
+        let until = match self.filling_step(state, window) {
+            Step::Wait(until) => until,
+            step => return step,
+        };
         if !state.inbox.has_deliverable(window) {
-            state.inbox.pause_backlog(false);
+            if state.may_drop_starts() && self.entry.control.try_lock().is_ok() {
+                return Step::DropStarts;
+            }
+            if !state.inbox.is_reading() {
+                state.inbox.pause_backlog(false);
+            }
             state.inbox.set_waiting(true);
-            let is_held = state.inbox.is_held(None);
-            return Step::Wait { is_held };
+            return Step::Wait(until);
         }
         let (mut deliveries, expired) = state.inbox.take(window, bytes_max, now_ms);
         let taken = deliveries.len();
         let has_replays = state.inbox.replay_filters().len() > 0;
-        let returned = self.hub.withhold(&mut state, &mut deliveries);
-        drop(state);
+        let returned = self.hub.withhold(state, &mut deliveries);
+        drop(guard);
         for (group, partition, offset) in returned {
             group.give_back(partition, offset);
         }
@@ -218,6 +172,38 @@ impl Session {
         Step::Event(SessionEvent::Deliveries(deliveries))
     }
 
+    /// The next step that adds to the queues, or else [`Step::Wait`]. It comes before they are handed out,
+    /// because a queue that never runs empty would otherwise never catch up.
+    fn filling_step(&self, state: &mut State, window: usize) -> Step {
+        let inbox = &mut *state.inbox;
+        inbox.settle_retained();
+        if inbox.settle_owed() {
+            return Step::RetainedSent;
+        }
+        let is_held = inbox.hold_feeds(|id| self.hub.retained.is_last_value(id));
+        let has_room = inbox.room() > 0;
+        if has_room {
+            renew_credit(inbox, window);
+            if let Some(job) = inbox.first_retained().filter(|job| job.is_ready()) {
+                return Step::Retained(Box::new(job.clone()));
+            }
+        }
+        let mut until = None;
+        if !inbox.is_caught_up() {
+            let core = &self.hub.core;
+            let gate = &self.hub.sessions.replays;
+            match inbox.next_read(&core.image(), core.env.now(), gate, !is_held) {
+                Ok(job) => return read_step(state, job),
+                Err(at) => until = at,
+            }
+        }
+        let may_add = has_room && !inbox.is_reading() && !inbox.has_first_batch();
+        match inbox.retained_jobs.front() {
+            Some(job) if may_add && job.is_ready() => Step::Retained(Box::new(job.clone())),
+            _ => Step::Wait(until),
+        }
+    }
+
     fn count_sent(&self, deliveries: &[Delivery]) {
         let topic_of = |delivery: &Delivery| delivery.token.partition.topic;
         for run in deliveries.chunk_by(|one, next| topic_of(one) == topic_of(next)) {
@@ -230,19 +216,9 @@ impl Session {
             self.tally.sent(count, bytes);
         }
     }
+}
 
-    /// What has to happen before anything is handed out: replays get their readers, and the backlog
-    /// is brought within its limits.
-    fn preliminary_step(&self, state: &mut State, now_ms: i64) -> Option<Step> {
-        let inbox = &mut state.inbox;
-        if let Some(reader) = inbox.start_replay_reader(|| self.hub.delivery.replays.slot()) {
-            return Some(Step::Replay(reader));
-        }
-        match inbox.trim_backlog(state.subscriptions_version, now_ms) {
-            0 => inbox
-                .next_to_count()
-                .map(|(id, from)| Step::Count(id, from)),
-            skipped => Some(Step::Skipped(skipped)),
-        }
-    }
+fn read_step(state: &State, mut job: ReadJob) -> Step {
+    job.matcher.refresh(state, job.stream);
+    Step::Read(job)
 }

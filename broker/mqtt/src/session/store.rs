@@ -11,7 +11,7 @@ use mainstem_metadata::FeatureLevel;
 
 use super::{
     SessionEntry, State, append_error,
-    records::{Key, SubscriptionRecord},
+    records::{Key, OutboundRecord, SubscriptionRecord},
 };
 use crate::{PublishError, hub::Hub};
 
@@ -120,9 +120,14 @@ impl Hub {
 
 /// The record of what is outbound.
 pub(super) fn outbound(client: &str, state: &State) -> KeyValue {
+    outbound_of(client, &state.outbound_record())
+}
+
+/// The same, of an outbound record that the caller has built.
+pub(super) fn outbound_of(client: &str, record: &OutboundRecord) -> KeyValue {
     KeyValue {
         key: Key::Outbound { client }.encode(),
-        value: Some(state.outbound_record().encode()),
+        value: Some(record.encode()),
     }
 }
 

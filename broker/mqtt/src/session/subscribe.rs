@@ -1,34 +1,33 @@
 //! SUBSCRIBE and UNSUBSCRIBE.
 
 use std::{
-    collections::{BTreeSet, HashMap, HashSet},
+    collections::HashSet,
     ops::Bound::{Excluded, Unbounded},
     sync::Arc,
 };
 
 use mainstem_broker_core::coordinator::KeyValue;
+use mainstem_broker_follower::StartAt;
 use mainstem_broker_mapping::{
     QoS,
     replay::{self, Since},
     topic::{self, ParsedFilter},
 };
 use mainstem_broker_security::MqttRights;
-use mainstem_log::Ends;
 use mainstem_metadata::{FeatureLevel, Image, Topic};
-use mainstem_record::{Offset, PartitionId};
 
 use super::{
     RetainedJob, SessionEntry, State, Subscription,
     grants::{Narrowed, PresentEnds},
-    history,
+    inbox::ReplaySlot,
     records::{Key, Options},
+    replays,
     retained_job::queue_retained,
     starts::{KnownStarts, Starts},
     store,
 };
 use crate::{
     PublishError, Rejection, SubscribeFilter,
-    delivery::{ReplaySlot, partitions_of},
     hub::Hub,
     limits::{
         FILTER_LEVEL_BYTES, FILTERS_PER_STEP, SUBSCRIPTION_BATCH_BYTES, SUBSCRIPTION_BYTES_MAX,
@@ -41,27 +40,8 @@ const NOT_AUTHORIZED: u8 = 0x87;
 const TOPIC_FILTER_INVALID: u8 = 0x8f;
 pub(super) const QUOTA_EXCEEDED: u8 = 0x97;
 
-/// Where a session begins in a partition that it did not follow. A later variant skips more.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum StartAt {
-    /// Where it left off, or where its subscriptions begin.
-    Left,
-    /// The same, after a time without a connection.
-    Resumed,
-    /// At the end.
-    End,
-}
-
-impl StartAt {
-    /// From where QoS 0 is delivered. A partition that appears while the subscriber is connected,
-    /// and so has no `cursor` of an earlier connection, is delivered whole.
-    pub(crate) fn online_from(self, cursor: Option<Offset>, ends: &Ends) -> Offset {
-        match (self, cursor) {
-            (Self::Left, None) => Offset::ZERO,
-            _ => ends.committed_end,
-        }
-    }
-}
+/// A subscription with more starts than this drops them as soon as its session has passed them.
+const STARTS_KEPT: usize = 4;
 
 /// The estimated bytes that a subscription takes, in memory and in its session's records.
 fn cost(client_id: &str, subscription: &Subscription) -> usize {
@@ -127,7 +107,46 @@ pub(super) async fn pace(handled: usize) {
     }
 }
 
+impl State {
+    /// Whether new subscriptions hold starts that neither a read nor a retained message needs any more.
+    pub(super) fn may_drop_starts(&self) -> bool {
+        let inbox = &self.inbox;
+        !self.with_starts.is_empty() && inbox.is_caught_up() && !inbox.has_retained_to_come()
+    }
+}
+
 impl Hub {
+    /// Drops the starts that a session has passed, so that it holds no memory for each of its partitions.
+    pub(super) fn drop_passed_starts(&self, entry: &Arc<SessionEntry>) {
+        let Ok(_control) = entry.control.try_lock() else {
+            return;
+        };
+        let mut state = entry.state.lock();
+        let positions = state.inbox.positions();
+        let mut smaller = Vec::new();
+        for full in std::mem::take(&mut state.with_starts) {
+            let former = state
+                .subscriptions
+                .get(&full)
+                .filter(|_| !state.inbox.has_walk(&full));
+            let Some(new) = former.and_then(|former| former.without_passed_starts(&positions))
+            else {
+                continue;
+            };
+            let (client_id, new) = (&entry.client_id, Arc::new(new));
+            let mut bytes = total_cost(client_id, &mut state) + cost(client_id, &new);
+            if let Some(former) = state.set_subscription(&full, Some(new.clone())) {
+                bytes -= cost(client_id, &former).min(bytes);
+            }
+            state.subscription_bytes = Some((bytes, state.subscriptions_version));
+            smaller.push(new);
+        }
+        drop(state);
+        for subscription in &smaller {
+            self.relist(entry, None, Some(subscription));
+        }
+    }
+
     /// Adds subscriptions; durable, if the session is, when it returns.
     pub(crate) async fn subscribe(
         self: &Arc<Self>,
@@ -204,37 +223,11 @@ impl Hub {
             entry.state.lock().rights = None;
             Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
         }
-        self.follow_added(entry, &added);
+        self.follow_subscribed(entry, &added, StartAt::Left);
         self.shares.members.subscribed(self, entry, &added).await?;
         self.write_subscriptions(entry, epoch, &added).await?;
         Box::pin(queue_retained(self, entry, jobs, is_loaded)).await;
         Ok(answers)
-    }
-
-    /// Adds the feeds that new subscriptions need: after the trie, see `Position::begin`.
-    fn follow_added(self: &Arc<Self>, entry: &Arc<SessionEntry>, added: &[Arc<Subscription>]) {
-        let own = added.iter().filter(|added| added.group.is_none());
-        let levels: BTreeSet<&str> = own
-            .flat_map(|added| added.filters())
-            .map(|filter| topic::split_first_level(filter).0)
-            .collect();
-        // A topic may have been created since they began, before they were seen.
-        let image = self.core.image();
-        let has_replay = added.iter().any(|added| added.replay.is_some());
-        for topic in image.topics_by_id.values() {
-            if !levels
-                .iter()
-                .any(|level| self.is_relevant(&image, level, topic))
-            {
-                continue;
-            }
-            let state = entry.state.lock();
-            let is_followed = partitions_of(topic).all(|id| state.inbox.has_feed(id));
-            drop(state);
-            if !is_followed || has_replay {
-                self.add_feeds(entry, &image, topic, StartAt::Left);
-            }
-        }
     }
 
     async fn write_subscriptions(
@@ -307,7 +300,7 @@ impl Hub {
         };
         // The first release stored `$replay/…` as a plain filter.
         let former = former.filter(|former| former.replay.is_some() == since.is_some());
-        let (replay, slot) = match history::admit(self, entry, since, former.as_deref()) {
+        let (replay, slot) = match replays::admit(self, entry, since, former.as_deref()) {
             Ok(admitted) => admitted,
             Err(reason) => return Ok(Err(reason)),
         };
@@ -328,6 +321,7 @@ impl Hub {
             options: options_of(asked),
             starts: starts.offsets.clone(),
             in_progress: starts.in_progress.clone(),
+            has_stale_record: false,
         };
         if former.is_none() {
             bytes += cost(&entry.client_id, &subscription);
@@ -361,9 +355,13 @@ impl Hub {
         let mut state = entry.state.lock();
         let replaced = state.set_subscription(&full, Some(subscription.clone()));
         if let Some(start) = subscription.replay.clone().filter(|_| is_new_replay) {
-            state.inbox.add_replay((full, start), &[], slot);
+            state.inbox.add_replay(full, start, &[], slot);
         }
         state.subscription_bytes = Some((bytes, state.subscriptions_version));
+        if replaced.is_none() && subscription.is_plain() && subscription.starts.len() > STARTS_KEPT
+        {
+            state.with_starts.push(subscription.full.clone());
+        }
         drop(state);
         match replaced {
             None => self.metrics.subscriptions.inc(),
@@ -455,18 +453,18 @@ impl Hub {
             }
             removed.push(subscription);
         }
-        self.drop_unwanted_feeds(entry, &removed);
+        self.drop_unwanted_topics(entry, &removed);
         Ok(answers)
     }
 
-    /// Drops the feeds and cursors that no subscription wants since `removed` are gone.
-    fn drop_unwanted_feeds(&self, entry: &SessionEntry, removed: &[Arc<Subscription>]) {
+    /// Forgets the topics that no subscription wants since `removed` are gone.
+    fn drop_unwanted_topics(&self, entry: &SessionEntry, removed: &[Arc<Subscription>]) {
         let image = self.core.image();
         let state = &mut *entry.state.lock();
         let subscriptions = &state.subscriptions;
         let is_topic_wanted = |topic: &Topic| {
             let wants = |sub: &Arc<Subscription>| {
-                sub.is_plain() && self.is_relevant(&image, &sub.filter, topic)
+                sub.is_plain() && self.delivery.is_relevant(&image, &sub.filter, topic)
             };
             // Filters of one topic are mostly neighbours, so the search starts at the one that is gone.
             let Some(gone) = removed.iter().find(|sub| wants(sub)) else {
@@ -480,14 +478,13 @@ impl Hub {
             let mut nearest_first = before.next().into_iter().chain(after).chain(before);
             nearest_first.any(|(_, sub)| wants(sub))
         };
-        let mut known = HashMap::new();
-        let mut is_wanted = |partition: PartitionId| {
-            *known.entry(partition.topic).or_insert_with(|| {
-                let topic = image.topic_by_id(partition.topic);
-                topic.is_some_and(|topic| is_topic_wanted(topic))
-            })
-        };
-        state.inbox.retain_feeds(&mut is_wanted);
-        state.cursors.retain(|partition, _| is_wanted(*partition));
+        let follower = state.inbox.follower_mut();
+        let mut unwanted = follower.topics();
+        unwanted.retain(|id| {
+            image
+                .topic_by_id(*id)
+                .is_none_or(|topic| !is_topic_wanted(topic))
+        });
+        follower.forget(|topic| unwanted.binary_search(&topic).is_err());
     }
 }

@@ -20,8 +20,10 @@ use mainstem_broker_mapping::User;
 use mainstem_record::Member;
 
 use super::records::{
-    CLAIM, SESSION, SessionHead, SessionRecord, VECTOR, WILL, claim_of, decode_claim, is_of_client,
+    CLAIM, PROGRESS, SESSION, SessionHead, SessionRecord, VECTOR, WILL, claim_of, decode_claim,
+    is_of_client,
     packed::{reference, unpack},
+    progress::ProgressRecord,
     vector::VectorId,
 };
 
@@ -43,6 +45,8 @@ pub(super) struct Table {
     /// The number of offline sessions, by the owner that their claim names.
     offline: BTreeMap<Option<Member>, usize>,
     vectors: BTreeMap<VectorId, Vector>,
+    /// Each with its key. There are at most two for each node.
+    progress: Vec<(Box<[u8]>, ProgressRecord)>,
 }
 
 /// An offset vector. After compaction, references to it may come before it.
@@ -79,6 +83,13 @@ impl Table {
             VECTOR => {
                 let id = VectorId(reader.id()?);
                 self.change_vector(id, |vector| vector.encoded = value.map(Box::from));
+            }
+            PROGRESS => {
+                self.progress.retain(|(known, _)| **known != *key);
+                // Without a record that is corrupt, sessions go on at their own positions.
+                let record = value.and_then(ProgressRecord::decode);
+                self.progress
+                    .extend(record.map(|record| (key.into(), record)));
             }
             kind if is_of_client(kind) => {
                 let client = reader.text()?;
@@ -178,6 +189,12 @@ impl Table {
             damaged += usize::from(!is_whole);
         }
         damaged
+    }
+
+    /// The last progress record of a generation, unless another generation has replaced it.
+    pub(super) fn progress(&self, generation: u64) -> Option<&ProgressRecord> {
+        let mut all = self.progress.iter().map(|(_, record)| record);
+        all.find(|record| record.generation == generation)
     }
 
     pub(super) fn vector(&self, id: VectorId) -> Option<&[u8]> {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use mainstem_broker_core::share::{Ledger, MemberId};
+use mainstem_broker_follower::Record;
 use mainstem_broker_mapping::Message;
 use mainstem_config::ShareStrategy;
 use mainstem_record::{Offset, PartitionId, ProducerId, murmur2};
@@ -73,6 +74,16 @@ fn weight(key: u32, member: u32) -> u64 {
 }
 
 // === impl Candidate ===
+
+impl Record for Candidate {
+    fn offset(&self) -> Offset {
+        self.offset
+    }
+
+    fn is_at_most_once(&self) -> bool {
+        self.message.qos == mainstem_broker_mapping::QoS::AtMostOnce
+    }
+}
 
 impl Candidate {
     pub(crate) fn new(scanned: &Scanned<'_>, message: Arc<Message>, by: ShareStrategy) -> Self {

@@ -9,8 +9,9 @@ use std::{
 };
 
 use mainstem_broker_core::{coordinator::StateLog, share::MemberId};
+use mainstem_broker_follower::StartAt;
 use mainstem_metadata::{Image, Topic};
-use mainstem_record::{LeaderEpoch, Member as Node, PartitionId, PartitionIndex};
+use mainstem_record::{LeaderEpoch, Member as Node, PartitionIndex, TopicId};
 use parking_lot::Mutex;
 
 use super::{
@@ -22,10 +23,8 @@ use super::{
     transport::Outbox,
 };
 use crate::{
-    delivery::ReadTurns,
     hub::Hub,
-    limits::{SHARE_PEER_BYTES_MAX, SHARE_READS_AT_ONCE, SHARE_SWEEP_INTERVAL},
-    session::StartAt,
+    limits::{SHARE_PEER_BYTES_MAX, SHARE_SWEEP_INTERVAL},
 };
 
 /// The groups that this node coordinates.
@@ -34,8 +33,6 @@ pub(crate) struct Coordinator {
     pub(super) groups: Mutex<BTreeMap<Arc<str>, Arc<Group>>>,
     /// This node's own members.
     pub(super) local: Arc<Peer>,
-    /// Turns to read the log for a group that is behind.
-    pub(super) reads: ReadTurns,
 }
 
 /// By what right this node coordinates a group.
@@ -63,7 +60,6 @@ impl Coordinator {
         Self {
             groups: Mutex::default(),
             local: Arc::new(Peer::new(me)),
-            reads: ReadTurns::new(SHARE_READS_AT_ONCE),
         }
     }
 
@@ -83,23 +79,18 @@ impl Coordinator {
     }
 
     /// Makes the groups follow those of `topics` that they want and do not follow yet.
-    pub(crate) fn add_feeds(
-        &self,
-        hub: &Arc<Hub>,
-        image: &Image,
-        topics: &[(Arc<Topic>, StartAt)],
-    ) {
+    pub(crate) fn follow_topics(&self, image: &Image, topics: &[(Arc<Topic>, StartAt)]) {
         for group in self.all() {
             for (topic, start) in topics {
-                group.add_feeds(hub, image, topic, *start);
+                group.follow_topic(image, topic, *start);
             }
         }
     }
 
-    /// Makes the groups stop following the partitions that `keep` rejects.
-    pub(crate) fn retain_feeds(&self, image: &Image, keep: impl Fn(PartitionId) -> bool) {
+    /// Makes the groups stop following the topics that `keep` rejects.
+    pub(crate) fn retain_topics(&self, image: &Image, keep: impl Fn(TopicId) -> bool) {
         for group in self.all() {
-            group.retain_feeds(image, &keep);
+            group.retain_topics(image, &keep);
         }
     }
 

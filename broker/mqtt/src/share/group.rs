@@ -1,12 +1,13 @@
 //! One group at its coordinator: its state, and what its members' requests do to it.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::Duration,
 };
 
 use mainstem_broker_core::share::{Ledger, MemberId, Outcome};
+use mainstem_broker_follower::LogFollower;
 use mainstem_config::ShareStrategy;
 use mainstem_record::{Member as Node, Offset, PartitionId};
 use parking_lot::Mutex;
@@ -22,10 +23,9 @@ use super::{
     takes::Takes,
 };
 use crate::{
-    delivery::{InProgress, route_order::RouteOrder},
+    delivery::{Deliverer, InProgress},
     hub::Hub,
     limits::{SHARE_OUTSTANDING_MAX, SHARE_REJOIN_WAIT},
-    session::inbox::Feed,
 };
 
 /// One group, for one term.
@@ -36,6 +36,7 @@ pub(crate) struct Group {
     pub(crate) name: Arc<str>,
     pub(crate) strategy: ShareStrategy,
     pub(super) term: Term,
+    pub(super) deliverer: Arc<Deliverer>,
     pub(super) state: Mutex<State>,
     /// Wakes the loop that admits members and writes checkpoints.
     pub(super) changed: Notify,
@@ -61,13 +62,11 @@ pub(super) struct State {
     pub(super) takes: Takes,
     /// Nodes whose members may join again, and until when they keep the group alive.
     pub(super) expected: BTreeMap<Node, Duration>,
-    /// Whether it is in the trie and has feeds.
+    /// Whether it is in the trie and follows the log.
     pub(super) is_following: bool,
-    pub(super) feeds: BTreeMap<PartitionId, Feed>,
-    /// The feeds that are behind: those to be read, and those that wait for credit.
-    pub(super) behind: VecDeque<PartitionId>,
-    pub(super) blocked: Vec<PartitionId>,
-    pub(super) order: RouteOrder,
+    pub(super) follower: LogFollower,
+    /// The partitions in which the follower has yet to move back to records that are available again.
+    pub(super) rewound: BTreeSet<PartitionId>,
     /// What the last read has left for lack of credit.
     pub(super) prefetched: Option<Prefetched>,
     /// It has changed since its last checkpoint.
@@ -85,6 +84,7 @@ impl Group {
             name,
             strategy,
             term,
+            deliverer: hub.delivery.clone(),
             state: Mutex::new(State {
                 ledger: Ledger::new(&[], SHARE_OUTSTANDING_MAX),
                 in_progress: InProgress::default(),
@@ -95,10 +95,8 @@ impl Group {
                 takes: Takes::default(),
                 expected: BTreeMap::new(),
                 is_following: false,
-                feeds: BTreeMap::new(),
-                behind: VecDeque::new(),
-                blocked: Vec::new(),
-                order: RouteOrder::default(),
+                follower: LogFollower::new(hub.core.config.mqtt.subscriber_lag_max),
+                rewound: BTreeSet::new(),
                 prefetched: None,
                 is_dirty: false,
             }),
@@ -185,10 +183,10 @@ impl Group {
         }
     }
 
-    /// Credit or members have changed: the feeds that are behind may get further.
+    /// Credit or members have changed: a follower that is behind may get further.
     pub(super) fn resume(&self, state: &mut State) {
-        state.behind.extend(state.blocked.drain(..));
-        if !state.behind.is_empty() {
+        state.follower.resume();
+        if !state.follower.is_caught_up() {
             self.readable.notify_one();
         }
     }

@@ -66,10 +66,10 @@ pub(super) async fn run(hub: Arc<Hub>, group: Arc<Group>) {
         biased;
         () = group.ended.cancelled() => {}
         () = lifecycle.run() => {}
-        () = group.catch_up(&hub) => {}
+        () = group.catch_up() => {}
     }
     group.end_if(&hub, |_| true);
-    group.unfollow(&hub);
+    group.unfollow(&hub.subscribers.groups);
 }
 
 // === impl Lifecycle ===
@@ -108,7 +108,7 @@ impl Lifecycle<'_> {
         self.answer_takes().await?;
         let mut is_settled = self.forget_gone_nodes();
         if group.state.lock().members.is_empty() {
-            group.unfollow(hub);
+            group.unfollow(&hub.subscribers.groups);
             is_settled &= self.remove_if_vacant().await;
         }
         let (exists, has_joining) = {
@@ -320,7 +320,7 @@ impl Lifecycle<'_> {
         if !is_stored {
             self.checkpoint().await?;
         }
-        group.follow(hub);
+        group.follow(&hub.subscribers.groups);
         let state = &mut *group.state.lock();
         for member in std::mem::take(&mut state.joining) {
             if group.term == Term::Node || self.stored_nodes.contains(&member.peer.node) {
@@ -421,7 +421,7 @@ impl Lifecycle<'_> {
         if group.term != Term::Node || !group.state.lock().exists {
             return Ok(());
         }
-        group.unfollow(self.hub);
+        group.unfollow(&self.hub.subscribers.groups);
         let kind = Kind::Handover(self.hub.core.node_id());
         let record = group.record(kind, Some(group.snapshot().encode(kind)));
         group.append(self.hub, vec![record]).await?.await

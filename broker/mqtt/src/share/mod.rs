@@ -42,6 +42,7 @@ use mainstem_broker_mapping::topic;
 use mainstem_broker_security::MqttRights;
 use mainstem_metadata::FeatureLevel;
 
+pub(crate) use self::feeds::{GroupPlan, GroupTrie};
 pub(crate) use self::{
     assign::Candidate,
     group::Group,

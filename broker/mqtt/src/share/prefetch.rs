@@ -1,7 +1,7 @@
-//! What a read of the log leaves for later. A member of a round-robin group may have credit for only one
-//! record at a time, and a read for each would cost far more than the record.
+//! The records of one read for a group. A member may have credit for only one record at a time, and a read
+//! for each would cost far more than the record. So the group keeps the rest of a read.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, ops::ControlFlow};
 
 use mainstem_record::{Offset, PartitionId};
 
@@ -17,28 +17,32 @@ pub(super) struct Prefetched {
     bytes: usize,
 }
 
-// === impl Prefetched ===
-
 impl Prefetched {
-    /// Begins with the record at which a read that goes up to `end` is blocked.
-    pub(super) fn new(partition: PartitionId, first: Candidate, end: Offset) -> Self {
+    /// A read that goes up to `end`.
+    pub(super) fn new(partition: PartitionId, end: Offset) -> Self {
         Self {
             partition,
-            bytes: first.message.queued_bytes(),
-            candidates: VecDeque::from([first]),
+            candidates: VecDeque::new(),
             end,
+            bytes: 0,
         }
     }
 
-    /// Adds the next record of the read. Returns `false`, and ends before that record, if it is full.
-    pub(super) fn push(&mut self, candidate: Candidate) -> bool {
+    /// Adds the next record of the read. Breaks, and ends before that record, if it is full.
+    pub(super) fn push(&mut self, candidate: Candidate) -> ControlFlow<()> {
         self.bytes += candidate.message.queued_bytes();
-        let fits = self.bytes <= SHARE_PREFETCH_BYTES;
-        match fits {
-            true => self.candidates.push_back(candidate),
-            false => self.end = candidate.offset,
+        if self.bytes > SHARE_PREFETCH_BYTES && !self.candidates.is_empty() {
+            self.end = candidate.offset;
+            return ControlFlow::Break(());
         }
-        fits
+        self.candidates.push_back(candidate);
+        ControlFlow::Continue(())
+    }
+
+    /// Drops the records that the group has passed.
+    pub(super) fn drop_below(&mut self, offset: Offset) {
+        let passed = self.candidates.partition_point(|one| one.offset < offset);
+        self.candidates.drain(..passed);
     }
 
     /// Whether it has what a read from `from` on would find first.

@@ -115,6 +115,6 @@ async fn level_decided_after_the_topic_limit_is_still_read_from_the_overflow_top
     assert_eq!(hub.metrics.overflow.get(), 1);
     let image = hub.core.image();
     let overflow = image.topic("mqtt.messages").expect("it exists");
-    assert!(hub.is_relevant(&image, "late/#", overflow));
-    assert!(!hub.is_relevant(&image, "early/#", overflow));
+    assert!(hub.delivery.is_relevant(&image, "late/#", overflow));
+    assert!(!hub.delivery.is_relevant(&image, "early/#", overflow));
 }

@@ -46,7 +46,7 @@ impl Node {
         Self::start_with(Config::default()).await
     }
 
-    async fn start_with(config: Config) -> Self {
+    pub(crate) async fn start_with(config: Config) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let options = MetadataOptions {
             dir: dir.path().join("metadata"),
@@ -72,7 +72,7 @@ impl Node {
     }
 
     /// Only what is in the log survives.
-    async fn crash(&mut self) {
+    pub(crate) async fn crash(&mut self) {
         let running = self.running.take().expect("the node runs");
         running.core.close().await;
         running.log.close().await.expect("the log closes");
@@ -195,7 +195,7 @@ fn filter(filter: &str, qos: QoS) -> SubscribeFilter {
     }
 }
 
-async fn put(session: &Session, topic: &str, payload: &str, qos: QoS) {
+pub(crate) async fn put(session: &Session, topic: &str, payload: &str, qos: QoS) {
     let ticket = session
         .publish(publish(topic, payload, qos, 1))
         .await
@@ -214,7 +214,7 @@ pub(crate) async fn subscribe(session: &Session, name: &str, qos: QoS) {
     assert_eq!(granted, [Ok(qos)]);
 }
 
-async fn next(session: &Session) -> Vec<Delivery> {
+pub(crate) async fn next(session: &Session) -> Vec<Delivery> {
     let limit = Duration::from_secs(20);
     match Env::real()
         .timeout(limit, session.next(10))
@@ -226,14 +226,14 @@ async fn next(session: &Session) -> Vec<Delivery> {
     }
 }
 
-fn texts(deliveries: &[Delivery]) -> Vec<String> {
+pub(crate) fn texts(deliveries: &[Delivery]) -> Vec<String> {
     let text =
         |delivery: &Delivery| String::from_utf8_lossy(&delivery.message.payload).into_owned();
     deliveries.iter().map(text).collect()
 }
 
 /// Takes `count` messages and acknowledges each, as a client would.
-async fn take(session: &Session, count: usize) -> Vec<Delivery> {
+pub(crate) async fn take(session: &Session, count: usize) -> Vec<Delivery> {
     let mut taken = Vec::new();
     while taken.len() < count {
         for delivery in next(session).await {
@@ -260,7 +260,7 @@ async fn acknowledge(session: &Session, packet_id: u16, delivery: &Delivery) {
 }
 
 /// Nothing more is to come: a marker is the next message.
-async fn assert_drained(publisher: &Session, session: &Session, topic: &str) {
+pub(crate) async fn assert_drained(publisher: &Session, session: &Session, topic: &str) {
     put(publisher, topic, "marker", QoS::AtLeastOnce).await;
     assert_eq!(texts(&take(session, 1).await), ["marker"]);
 }

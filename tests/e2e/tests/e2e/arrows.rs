@@ -46,6 +46,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     // The broker's layers, each of which may also use `BELOW_BROKER`.
     ("mainstem-broker-core", &[]),
     ("mainstem-broker-mapping", &["mainstem-broker-core"]),
+    ("mainstem-broker-follower", &["mainstem-broker-mapping"]),
     ("mainstem-broker-groups", &["mainstem-broker-core"]),
     (
         "mainstem-broker-security",
@@ -90,6 +91,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-broker-mqtt-routes",
             "mainstem-broker-mqtt-retained",
             "mainstem-broker-mqtt-delayed",
+            "mainstem-broker-follower",
             "mainstem-broker-core",
             "mainstem-broker-mapping",
             "mainstem-broker-security",
@@ -161,6 +163,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-metadata",
             "mainstem-broker-core",
             "mainstem-broker-mapping",
+            "mainstem-broker-follower",
             "mainstem-broker",
             "mainstem-kafka",
             "mainstem-mqtt",

@@ -1,6 +1,6 @@
 //! The optional limits on what waits for a session's plain subscriptions.
 //!
-//! The backlog is what is queued, and what matches in the log ahead of the feeds that are behind.
+//! The backlog is what is queued, and what matches in the log ahead of the follower.
 //! The session counts the latter by reading ahead, before it hands anything out, and keeps a few
 //! words about each message that is within the limits. The oldest go first, by timestamp across
 //! partitions. A session that keeps up has no backlog: nothing is skipped of a burst that its
@@ -13,7 +13,7 @@ use std::{
 
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Inbox, Mode, Qos0, lane::Lane};
+use super::{Inbox, MatchedRange, stream::DeliveryStream};
 use crate::Delivery;
 
 /// How much may wait for one session; `None` is no limit.
@@ -40,7 +40,7 @@ pub(super) struct Backlog {
     is_held: bool,
 }
 
-/// What matches ahead of one feed.
+/// What matches ahead of the follower in one partition.
 #[derive(Debug)]
 struct Counted {
     entries: VecDeque<Entry>,
@@ -61,6 +61,19 @@ struct Entry {
 struct Size {
     messages: usize,
     bytes: usize,
+}
+
+// === impl BacklogLimits ===
+
+impl BacklogLimits {
+    /// The configured limits.
+    pub(crate) fn of(config: &mainstem_config::MqttConfig) -> Self {
+        Self {
+            messages: Some(config.backlog_messages_max).filter(|max| *max > 0),
+            bytes: Some(config.backlog_bytes_max).filter(|max| *max > 0),
+            age_ms: Some(config.backlog_age_ms_max).filter(|max| *max > 0),
+        }
+    }
 }
 
 // === impl Size ===
@@ -91,14 +104,12 @@ impl Backlog {
         self.has_targets = false;
     }
 
-    /// Forgets the entries that the feeds have passed.
-    fn follow(&mut self, lane: &Lane) {
+    /// Forgets the entries that the follower has passed.
+    fn follow(&mut self, stream: &DeliveryStream) {
         let size = &mut self.size;
         self.counted.retain(|partition, counted| {
-            let next = match lane.feeds.get(partition).map(|feed| feed.mode) {
-                Some(Mode::Behind(next)) => Some(next),
-                _ => None,
-            };
+            let next = stream.follower.position(*partition);
+            let next = next.filter(|_| stream.follower.is_behind(*partition));
             let is_passed = |entry: &Entry| next.is_none_or(|next| entry.offset < next);
             let passed = counted.entries.partition_point(is_passed);
             for entry in counted.entries.drain(..passed) {
@@ -109,19 +120,22 @@ impl Backlog {
         });
     }
 
-    /// Whether the limits may be exceeded if every record ahead of the feeds matches.
-    fn is_worth_counting(&self, lane: &Lane) -> bool {
-        let ahead = lane
-            .feeds_behind()
-            .map(|(_, feed, next)| usize::try_from(feed.position.begun().0 - next.0).unwrap_or(0));
-        let at_most = ahead.fold(lane.queued(), usize::saturating_add);
+    /// Whether the limits may be exceeded if every record ahead of the follower matches.
+    fn is_worth_counting(&self, stream: &DeliveryStream) -> bool {
+        let ahead = stream.follower.behind();
+        let ahead = ahead.map(|(tail, next)| usize::try_from(tail.begun().0 - next.0).unwrap_or(0));
+        let at_most = ahead.fold(stream.queue.pinned(), usize::saturating_add);
         self.limits.bytes.is_some() || self.limits.messages.is_some_and(|max| at_most > max)
     }
 
     /// Skips the oldest messages until the rest is within the limits of count and bytes; how many.
-    fn trim(&mut self, lane: &mut Lane) -> u64 {
-        let all = || lane.acked_queue.iter().chain(&lane.unacked_queue);
-        let queued = || all().filter(|(_, delivery)| delivery.token.is_fed());
+    fn trim(&mut self, stream: &mut DeliveryStream) -> u64 {
+        let queued = || {
+            stream
+                .queue
+                .iter()
+                .filter(|(_, delivery)| delivery.token.is_fed())
+        };
         let mut size = self.size;
         queued().for_each(|(_, delivery)| size.add(delivery.message.payload.len()));
         if !size.exceeds(self.limits) {
@@ -150,14 +164,16 @@ impl Backlog {
             if let Some((sequence, entry)) = queued.pop_front() {
                 removed.push(sequence);
                 size.remove(entry.bytes);
-            } else if let Some(entry) = self.skip_counted(partition, lane) {
+            } else if let Some(entry) = self.skip_counted(partition, stream) {
                 size.remove(entry.bytes);
             }
             skipped += 1;
             oldest.extend(self.first(partition, queued));
         }
         removed.sort_unstable();
-        lane.remove(|sequence, _| removed.binary_search(&sequence).is_ok());
+        stream
+            .queue
+            .remove(|sequence, _| removed.binary_search(&sequence).is_ok());
         skipped
     }
 
@@ -172,13 +188,15 @@ impl Backlog {
         Some(Reverse((first.timestamp_ms, partition)))
     }
 
-    /// Moves a feed past the first message that is counted for it.
-    fn skip_counted(&mut self, partition: PartitionId, lane: &mut Lane) -> Option<Entry> {
+    /// Moves the follower past the first message that is counted for it.
+    fn skip_counted(
+        &mut self,
+        partition: PartitionId,
+        stream: &mut DeliveryStream,
+    ) -> Option<Entry> {
         let entry = self.counted.get_mut(&partition)?.entries.pop_front()?;
         self.size.remove(entry.bytes);
-        if let Some(feed) = lane.feeds.get_mut(&partition) {
-            feed.mode = Mode::Behind(entry.offset.next());
-        }
+        stream.follower.seek(partition, entry.offset.next());
         Some(entry)
     }
 }
@@ -218,13 +236,14 @@ impl Inbox {
             backlog.forget();
         }
         backlog.follow(&self.own);
-        if !backlog.is_held && self.own.behind.is_empty() {
+        // The sizes and times of evicted messages are not known.
+        if self.own.queue.has_evicted() || (!backlog.is_held && self.own.follower.is_caught_up()) {
             return 0;
         }
         let mut skipped = 0;
         if let Some(age_ms) = backlog.limits.age_ms {
             let oldest_ms = now_ms.saturating_sub(age_ms);
-            self.own.remove(|_, delivery| {
+            self.own.queue.remove(|_, delivery| {
                 let is_old = delivery.token.is_fed() && delivery.message.timestamp_ms < oldest_ms;
                 skipped += u64::from(is_old);
                 is_old
@@ -235,19 +254,22 @@ impl Inbox {
 
     /// Where the session has to read ahead before it knows its backlog. Follows
     /// [`Inbox::trim_backlog`].
-    pub(crate) fn next_to_count(&mut self) -> Option<(PartitionId, Offset)> {
+    pub(super) fn next_to_count(&mut self) -> Option<(PartitionId, Offset)> {
         let backlog = self.backlog.as_mut()?;
         if !backlog.is_worth_counting(&self.own) {
             return None;
         }
         let has_targets = std::mem::replace(&mut backlog.has_targets, true);
-        for (partition, feed, next) in self.own.feeds_behind() {
-            let target = feed.position.begun();
-            let counted = backlog.counted.entry(partition).or_insert_with(|| Counted {
-                entries: VecDeque::new(),
-                end: next,
-                target,
-            });
+        for (tail, next) in self.own.follower.behind() {
+            let target = tail.begun();
+            let counted = backlog
+                .counted
+                .entry(tail.partition())
+                .or_insert_with(|| Counted {
+                    entries: VecDeque::new(),
+                    end: next,
+                    target,
+                });
             if !has_targets {
                 counted.target = target;
             }
@@ -257,25 +279,24 @@ impl Inbox {
         Some((*partition, counted.end))
     }
 
-    /// What the session read ahead from `from`: all that matches up to `next`.
-    pub(crate) fn push_counted(
-        &mut self,
-        partition: PartitionId,
-        (from, next): (Offset, Offset),
-        deliveries: &[Delivery],
-    ) {
-        let (Some(backlog), Some(feed)) = (&mut self.backlog, self.own.feeds.get(&partition))
-        else {
+    /// Counts the messages that the session has read ahead.
+    pub(crate) fn push_counted(&mut self, read: &MatchedRange, now_ms: i64) {
+        let Some(backlog) = &mut self.backlog else {
             return;
         };
-        let counted = backlog.counted.get_mut(&partition);
-        let Some(counted) = counted.filter(|counted| counted.end == from) else {
+        let counted = backlog.counted.get_mut(&read.partition);
+        let Some(counted) = counted.filter(|counted| counted.end == read.range.start) else {
             return;
         };
-        // The log may end below `from` after a crash.
-        counted.end = if next > from { next } else { counted.target };
-        for delivery in deliveries {
-            if self.own.fate_of(feed, delivery) == Qos0::Deliver {
+        // The log may end below the start of the read after a crash.
+        counted.end = if read.range.is_empty() {
+            counted.target
+        } else {
+            read.range.end
+        };
+        for delivery in &read.deliveries {
+            let is_due = self.own.follower.will_deliver(read.partition, delivery);
+            if is_due && !delivery.message.is_expired(now_ms) {
                 counted.entries.push_back(Entry::of(delivery));
                 backlog.size.add(delivery.message.payload.len());
             }
@@ -294,14 +315,7 @@ impl Inbox {
     pub(crate) fn pause_backlog(&mut self, is_taken: bool) {
         if let Some(backlog) = &mut self.backlog {
             backlog.has_targets = false;
-            backlog.is_held &= !is_taken && self.own.queued() > 0;
-        }
-    }
-
-    /// Feeds have moved back.
-    pub(super) fn forget_backlog(&mut self) {
-        if let Some(backlog) = &mut self.backlog {
-            backlog.forget();
+            backlog.is_held &= !is_taken && self.own.queue.pinned() > 0;
         }
     }
 }

@@ -3,7 +3,7 @@
 //! A session is *stalled* while its socket takes nothing, and while its window is closed and it has
 //! not acknowledged anything on this connection. The queues of all stalled sessions, and the
 //! messages in flight to clients that have not acknowledged any, share one budget of the node. A
-//! session that does not fit gives its queue up and reads the log later. Clients that read are
+//! session that does not fit evicts its queued messages and reads them again later. Clients that read are
 //! bound by the limits of their own queues only.
 
 use std::sync::{
@@ -125,8 +125,8 @@ impl Inbox {
     /// What is left of `free` places in the window once the queued messages of share groups have theirs.
     /// Other messages do not count, or a busy subscription would keep the session's groups from it.
     pub(crate) fn left_for_groups(&self, free: usize) -> usize {
-        let queued = self.own.acked_queue.iter();
-        let shared = queued.filter(|(_, it)| matches!(it.token.origin, Origin::Shared(_)));
+        let queued = self.own.queue.windowed();
+        let shared = queued.filter(|entry| matches!(entry.token.origin, Origin::Shared(_)));
         free - shared.take(free).count()
     }
 
@@ -156,9 +156,10 @@ impl Inbox {
             return;
         }
         if self.queued_bytes() > self.flow.free() {
-            self.own.rewind();
-            self.rewind_replays();
-            self.forget_backlog();
+            self.own.queue.evict();
+            for replay in &mut self.replays {
+                replay.stream.queue.evict();
+            }
         }
         self.settle();
     }
@@ -173,7 +174,7 @@ impl Inbox {
     /// Whether a whole batch waits for a client that has not shown that it reads. Nothing more is
     /// read for it then: many such sessions may be waiting for their reads at once.
     pub(crate) fn has_first_batch(&self) -> bool {
-        self.own.bytes > self.flow.batch_bytes_max()
+        self.own.queue.bytes() > self.flow.batch_bytes_max()
     }
 
     /// Whether the connection waits for messages.
@@ -190,8 +191,7 @@ impl Inbox {
     }
 
     fn queued_bytes(&self) -> usize {
-        let replays = self.replays.iter().map(|replay| replay.lane.bytes);
-        self.own.bytes + replays.sum::<usize>()
+        self.streams().map(|stream| stream.queue.bytes()).sum()
     }
 
     /// Brings the session's part of the budget up to date.

@@ -67,6 +67,14 @@ impl LazyInbox {
         inbox.map(|inbox| inbox.positions()).unwrap_or_default()
     }
 
+    /// The partitions that the plain subscriptions want and cannot follow yet.
+    pub(crate) fn deferred(&self) -> Vec<PartitionId> {
+        let inbox = self.inbox.get().into_iter();
+        inbox
+            .flat_map(|inbox| inbox.follower().deferred())
+            .collect()
+    }
+
     pub(crate) fn inflight(&self) -> Vec<(u16, &Flight)> {
         let inbox = self.inbox.get();
         inbox.map(|inbox| inbox.inflight()).unwrap_or_default()

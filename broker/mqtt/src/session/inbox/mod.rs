@@ -1,38 +1,29 @@
-//! What waits for one session, and what is in flight to it. Pure: no I/O, no clock.
+//! What waits for one session, and what is in flight to it. No I/O, and no clock.
 //!
-//! For every partition that the session wants there is a *feed*. A live feed is pushed by the
-//! partition's dispatcher. When the queue is full, no message is dropped, whatever its QoS: the feed
-//! falls behind at its offset, nothing more is pushed, and the session itself reads the log from
-//! there once it has room, until it has caught up with the dispatcher and is live again. Only
-//! QoS 0 that is more than [`QueueLimits::lag`] records behind by then is shed.
-//!
-//! ```text
-//!                queue full                          read up to what the dispatcher handles
-//!   Live(from) ─────────────> Behind(next)  ────────────────────────────────> Live(next)
-//! ```
+//! A follower of the log fills a queue ([`stream`], [`queue`]). When the queue is full, no message is
+//! dropped, whatever its QoS: the follower stays where it is, and reads on once there is room. Only QoS 0
+//! that is more than [`QueueLimits::lag`] records behind by then is shed.
 //!
 //! I-MQTT-1: a record of QoS 1 or 2 that matches is in the queue, handed out, in flight, done, or at
-//! or above [`Inbox::positions`] of its partition. The positions are what survives, so nothing is
-//! missed. Becoming live again is safe because a dispatcher announces which records it is about to
-//! handle (`Position::begin`) before it matches them, and pushes under the same lock.
+//! or above the follower's position. [`Inbox::positions`] passes none that is queued or handed out, and
+//! is stored together with what is in flight.
 //!
-//! - [`lane`]: a queue and its feeds. Each of the [`replays`] has its own.
-//! - [`turns`]: which feed may go on.
+//! - [`reads`]: which read of the log comes next. Each of the [`replays`] has a stream of its own.
 //! - [`topics`]: which QoS 0 has to wait for the window.
-//! - [`flow`]: the node's budget for clients that do not read.
-//! - [`rewind`]: how a session that does not fit it gives its queue up.
+//! - [`flow`]: the node's budget for clients that do not read, whose messages are [`evicted`].
 //! - [`backlog`]: the optional limits on what waits.
 
 mod backlog;
+mod evicted;
 mod flow;
-mod lane;
 mod lazy;
 mod overtakers;
 mod owed;
+mod queue;
+mod reads;
 mod replays;
-mod rewind;
+mod stream;
 mod topics;
-mod turns;
 mod withdraw;
 
 use std::{
@@ -40,22 +31,21 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use mainstem_broker_follower::{LogFollower, TailPosition};
 use mainstem_broker_mapping::QoS;
 use mainstem_metadata::Image;
-use mainstem_record::{Offset, PartitionId};
+use mainstem_record::{Offset, PartitionId, TopicId};
 use rustc_hash::FxHashMap;
 
-use self::{
-    backlog::Backlog,
-    flow::Flow,
-    lane::{Batch, Lane},
-    replays::Replay,
+use self::{backlog::Backlog, flow::Flow, queue::Batch, replays::Replay, stream::DeliveryStream};
+pub(crate) use self::{
+    backlog::BacklogLimits,
+    flow::StallBudget,
+    lazy::LazyInbox,
+    replays::{ReplayGate, ReplaySlot},
+    stream::{MatchedRange, ReadJob, ReadPurpose, StreamId},
 };
-pub(crate) use self::{backlog::BacklogLimits, flow::StallBudget, lazy::LazyInbox};
-pub(crate) use super::{
-    feed::{Feed, Mode, Qos0},
-    flight::{Flight, FlightSource},
-};
+pub(crate) use super::flight::{Flight, FlightSource};
 use super::{late_join::LateJobs, retained_job::RetainedJob};
 use crate::{
     Delivery,
@@ -69,15 +59,15 @@ use crate::{
 pub(crate) struct QueueLimits {
     pub(crate) messages: usize,
     pub(crate) bytes: usize,
-    /// Records by which a feed may be behind without loss.
+    /// Records by which a follower may be behind without loss.
     pub(crate) lag: i64,
 }
 
 /// What waits for one session, and what is in flight to it.
 #[derive(Debug)]
 pub(crate) struct Inbox {
-    /// Of everything but replays.
-    own: Lane,
+    /// The stream of everything but replays.
+    own: DeliveryStream,
     replays: Vec<Replay>,
     /// Whether the replays come first in the next batch.
     is_replays_turn: bool,
@@ -98,17 +88,6 @@ pub(crate) struct Inbox {
     pub(crate) uncredited: Vec<Weak<Member>>,
 }
 
-/// What a push did.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Pushed {
-    /// The session has something to do.
-    pub(crate) wake: bool,
-    /// QoS 0 messages that were too far behind.
-    pub(crate) dropped: u64,
-    /// Where reading goes on, if what was read counts.
-    pub(crate) reached: Option<Offset>,
-}
-
 /// Records of shared subscriptions that others must get.
 pub(crate) type Returned = Vec<(Arc<Member>, PartitionId, Offset)>;
 
@@ -117,7 +96,7 @@ pub(crate) type Returned = Vec<(Arc<Member>, PartitionId, Offset)>;
 impl Inbox {
     pub(crate) fn new(limits: QueueLimits) -> Self {
         Self {
-            own: Lane::new(limits, false),
+            own: DeliveryStream::new(None, limits),
             replays: Vec::new(),
             is_replays_turn: false,
             flow: Flow::default(),
@@ -134,118 +113,97 @@ impl Inbox {
 
     /// The messages that wait in memory.
     pub(crate) fn queued(&self) -> usize {
-        let replays = self.replays.iter().map(|replay| replay.lane.queued());
-        self.own.queued() + replays.sum::<usize>()
+        self.streams().map(|stream| stream.queue.pinned()).sum()
     }
 
-    /// The lane of a replay, or else that of everything else.
-    fn lane_mut(&mut self, replay: Option<u64>) -> Option<&mut Lane> {
-        match replay {
-            Some(number) => self.replay_mut(number).map(|replay| &mut replay.lane),
-            None => Some(&mut self.own),
-        }
+    fn streams(&self) -> impl Iterator<Item = &DeliveryStream> {
+        let replays = self.replays.iter().map(|replay| &replay.stream);
+        std::iter::once(&self.own).chain(replays)
     }
 
-    /// How many more messages may be read for it; 0 until half of the queue is free, so that reads
-    /// are worth their while.
+    /// `None` if the stream was that of a replay which has ended.
+    fn stream_mut(&mut self, id: StreamId) -> Option<&mut DeliveryStream> {
+        let Some(number) = id else {
+            return Some(&mut self.own);
+        };
+        let mut replays = self.replays.iter_mut();
+        let replay = replays.find(|replay| replay.start.number == number)?;
+        Some(&mut replay.stream)
+    }
+
+    /// The follower of the plain subscriptions.
+    pub(crate) fn follower(&self) -> &LogFollower {
+        &self.own.follower
+    }
+
+    /// The same, to change what it follows.
+    pub(crate) fn follower_mut(&mut self) -> &mut LogFollower {
+        &mut self.own.follower
+    }
+
+    /// The follower of any stream.
+    pub(crate) fn follower_of(&mut self, id: StreamId) -> Option<&mut LogFollower> {
+        Some(&mut self.stream_mut(id)?.follower)
+    }
+
+    /// How many more messages may be queued for the plain subscriptions; 0 until half of the queue is free.
     pub(crate) fn room(&self) -> usize {
-        self.own.room(self.flow.spare())
+        self.own.queue.room(self.flow.spare())
     }
 
-    /// Queues a delivery that belongs to no feed (retained, shared); gives it back if it does not
-    /// fit.
+    /// Queues a retained message or one of a shared subscription; gives it back if it does not fit.
     pub(crate) fn push(&mut self, delivery: Delivery) -> Result<(), Delivery> {
-        self.own.push(delivery, &mut self.flow.spare())?;
+        self.own.queue.push(delivery, &mut self.flow.spare())?;
         self.settle();
         Ok(())
     }
 
     /// Queues QoS 0 that is not in the log, also beyond a full queue; whether it fits even so.
     pub(crate) fn push_broadcast(&mut self, delivery: Delivery) -> bool {
-        let fits = self.own.queued() < self.own.limits.messages + BROADCAST_RESERVE;
+        let queue = &mut self.own.queue;
+        let fits = queue.pinned() < queue.limits.messages + BROADCAST_RESERVE;
         if fits {
-            self.own.enqueue(delivery);
+            queue.enqueue(delivery);
         }
         fits
     }
 
-    /// Whether the record of a delivery is still to come from its feed, and will not be dropped. The feed must
-    /// have become live after the subscription did; see [`Inbox::expect_retained`].
+    /// Whether the record of a delivery is still to come from the log, and will not be dropped. The follower
+    /// must have reached the tail after the subscription was listed; see [`Inbox::expect_retained`].
     pub(crate) fn will_read(&self, delivery: &Delivery) -> bool {
-        let token = &delivery.token;
-        self.own.feeds.get(&token.partition).is_some_and(|feed| {
-            self.own.fate_of(feed, delivery) == Qos0::Deliver
-                && match feed.mode {
-                    Mode::Behind(next) => next <= token.offset,
-                    Mode::Live(next) => next.max(feed.position.done()) <= token.offset,
-                }
-        })
+        let partition = delivery.token.partition;
+        self.own.follower.will_deliver(partition, delivery)
     }
 
-    /// What the dispatcher of a partition found, in order: all for one replay, or all for none.
+    /// Queues what the dispatcher of `tail` has found for one stream, and empties `deliveries`. Returns
+    /// whether the session has something to do.
     pub(crate) fn push_live(
         &mut self,
-        partition: PartitionId,
+        image: &Image,
+        tail: &TailPosition,
         deliveries: &mut Vec<Delivery>,
-    ) -> Pushed {
-        let replay = deliveries.first().and_then(|first| first.token.replay());
+    ) -> bool {
+        let id = deliveries.first().and_then(|first| first.token.replay());
+        let deliveries = deliveries.drain(..);
         let spare = self.flow.spare();
-        let lane = self.lane_mut(replay);
-        let pushed = lane.map(|lane| lane.push_live(partition, deliveries, spare));
-        deliveries.clear();
+        let stream = self.stream_mut(id);
+        let is_pushed = stream.is_some_and(|own| own.push_live(image, tail, deliveries, spare));
         self.settle();
-        pushed.unwrap_or_default()
+        is_pushed
     }
 
-    /// What the session read for a feed that was behind at `from`: all that matches up to `next`.
-    pub(crate) fn push_read(
-        &mut self,
-        (replay, partition): (Option<u64>, PartitionId),
-        (from, next): (Offset, Offset),
-        deliveries: Vec<Delivery>,
-    ) -> Pushed {
-        let spare = self.flow.spare();
-        let lane = self.lane_mut(replay);
-        let pushed = lane.map(|lane| lane.push_read(partition, (from, next), deliveries, spare));
-        self.settle();
-        pushed.unwrap_or_default()
-    }
-
-    /// Whether the session follows a partition for its plain subscriptions.
-    pub(crate) fn has_feed(&self, partition: PartitionId) -> bool {
-        self.own.feeds.contains_key(&partition)
-    }
-
-    /// Follows a partition from now on; a feed that is there stays as it is.
-    pub(crate) fn add_feed(&mut self, partition: PartitionId, feed: Feed) {
-        self.own.add_feed(partition, feed);
-    }
-
-    /// Forgets the feeds of plain subscriptions that `keep` rejects.
-    pub(crate) fn retain_feeds(&mut self, keep: impl FnMut(PartitionId) -> bool) {
-        self.own.retain_feeds(keep);
-    }
-
-    /// Whether a feed of a replay, or else of the plain subscriptions, is behind.
-    pub(crate) fn is_behind(&mut self, (replay, partition): (Option<u64>, PartitionId)) -> bool {
-        let lane = self.lane_mut(replay).filter(|lane| !lane.behind.is_empty());
-        let feed = lane.and_then(|lane| lane.feeds.get(&partition));
-        feed.is_some_and(|feed| matches!(feed.mode, Mode::Behind(_)))
-    }
-
-    /// Forgets the feed of a partition that is gone.
-    pub(crate) fn remove_feed(&mut self, (replay, partition): (Option<u64>, PartitionId)) {
-        if let Some(lane) = self.lane_mut(replay) {
-            lane.retain_feeds(|other| other != partition);
+    /// Stops following the topics that are not `is_open`. Those that still exist keep their positions,
+    /// without which they would be delivered again.
+    pub(crate) fn close_topics(&mut self, image: &Image, is_open: impl Fn(TopicId) -> bool) {
+        let exists = |topic| image.topic_by_id(topic).is_some();
+        self.own.park(&self.handed, &is_open);
+        self.own.follower.forget(|id| is_open(id) || exists(id));
+        for replay in &mut self.replays {
+            let stream = &mut replay.stream;
+            stream.park(&self.handed, &is_open);
+            stream.follower.forget(|id| is_open(id) || exists(id));
+            stream.queue.retain_partitions(|id| is_open(id.topic));
         }
-    }
-
-    /// A feed of plain subscriptions that is behind, and where it must go on.
-    pub(crate) fn next_behind(
-        &mut self,
-        image: impl FnOnce() -> Arc<Image>,
-    ) -> Option<(PartitionId, Offset)> {
-        self.own.next_behind(image)
     }
 
     /// Drops the retained jobs that `keep` rejects.
@@ -256,31 +214,25 @@ impl Inbox {
         }
     }
 
-    /// By partition, from where every record is still to come from its feed.
+    /// By partition, from where every record is still to come from the log.
     pub(super) fn live_starts(&self) -> BTreeMap<PartitionId, Offset> {
-        let start = |(id, feed): (&PartitionId, &Feed)| {
-            let furthest = self.own.given_up.furthest(*id, feed);
-            (
-                *id,
-                furthest.max(feed.position.begun()).max(feed.online_from),
-            )
-        };
-        self.own.feeds.iter().map(start).collect()
+        self.own.follower.complete_from().collect()
     }
 
     /// What of retained messages comes before anything that was published later, so that none comes after what
     /// has replaced it; unless too much has been published.
     pub(crate) fn first_retained(&self) -> Option<&RetainedJob> {
         let first = self.retained_jobs.front().filter(|job| job.is_new)?;
-        (self.own.lag() <= self.own.limits.messages as i64).then_some(first)
+        (self.own.follower.lag() <= self.own.queue.limits.messages as i64).then_some(first)
     }
 
     /// Whether it is too far behind, and dropping QoS 0 does not help.
     pub(crate) fn is_too_slow(&self) -> bool {
-        let own = &self.own;
-        own.unacked_queue.is_empty()
-            && (!own.acked_queue.is_empty() || self.flow.is_stalled)
-            && own.lag() > own.limits.lag
+        let queue = &self.own.queue;
+        let waiting = queue.windowed().len();
+        waiting == queue.pinned()
+            && (waiting > 0 || self.flow.is_stalled)
+            && self.own.follower.lag() > queue.limits.lag
     }
 
     /// Takes what may be sent now: `window` of QoS 1 and 2, and QoS 0, until they exceed `bytes_max`.
@@ -294,18 +246,20 @@ impl Inbox {
     ) -> (Vec<Delivery>, u64) {
         let mut batch = Batch::new(window, bytes_max.min(self.flow.batch_bytes_max()), now_ms);
         if !self.is_replays_turn {
-            self.own.take(&mut batch);
+            self.own.queue.take(&mut batch);
         }
         let from_own = batch.taken.len();
         for replay in &mut self.replays {
-            replay.lane.take(&mut batch);
+            replay.stream.queue.take(&mut batch);
+            replay.stream.follower.shrink();
         }
         if batch.taken.len() > from_own {
             self.replays.rotate_left(1);
         }
         if self.is_replays_turn {
-            self.own.take(&mut batch);
+            self.own.queue.take(&mut batch);
         }
+        self.own.follower.shrink();
         self.is_replays_turn = from_own > 0 && !self.replays.is_empty();
         for token in &batch.expired {
             self.acknowledge_shared(token);
@@ -329,10 +283,8 @@ impl Inbox {
 
     /// Whether anything of QoS 0, or of QoS 1 or 2 if `window` allows, waits.
     pub(crate) fn has_deliverable(&self, window: usize) -> bool {
-        let mut replays = self.replays.iter();
-        !self.flow.is_resending
-            && (self.own.has_deliverable(window)
-                || replays.any(|replay| replay.lane.has_deliverable(window)))
+        let has_deliverable = |stream: &DeliveryStream| stream.queue.has_deliverable(window);
+        !self.flow.is_resending && self.streams().any(has_deliverable)
     }
 
     /// What was handed out and never sent counts as done: the connection has let it go (expired,
@@ -346,21 +298,29 @@ impl Inbox {
     /// Per partition the lowest offset that has not gone out for plain subscriptions: with what is in
     /// flight, all that must survive of them.
     pub(crate) fn positions(&self) -> Vec<(PartitionId, Offset)> {
-        let handed = self.handed.iter().filter(|token| token.replay().is_none());
-        self.own.positions(handed)
+        self.own.positions(&self.handed)
     }
 
-    /// The connection has ended: drops the queue and all feeds. The caller has taken
-    /// [`Inbox::positions`] before. Retained messages that were queued stay queued.
+    /// The partitions in which [`Inbox::positions`] does not move with the tail. Sorted.
+    pub(crate) fn off_tail(&self) -> Vec<PartitionId> {
+        let unsent = self.own.unsent(&self.handed).map(|(id, _)| id);
+        let mut partitions: Vec<_> = self.own.follower.off_tail().chain(unsent).collect();
+        partitions.sort_unstable();
+        partitions.dedup();
+        partitions
+    }
+
+    /// The connection has ended: parks the positions and drops the queues. Retained messages that were
+    /// queued stay queued.
     pub(crate) fn detach(&mut self) -> Returned {
         let mut returned = Returned::new();
-        self.park_replays();
+        self.detach_replays();
         let is_interrupted = self.interrupt_owed();
-        for delivery in self.own.clear() {
+        for delivery in self.own.detach(&self.handed) {
             match &delivery.token.origin {
                 // Its walk goes on behind the last message that was sent.
                 Origin::Retained(1..) if is_interrupted => {}
-                Origin::Retained(_) => self.own.enqueue(delivery),
+                Origin::Retained(_) => self.own.queue.enqueue(delivery),
                 Origin::Shared(group) => {
                     let token = &delivery.token;
                     returned.push((group.clone(), token.partition, token.offset));
@@ -397,7 +357,7 @@ impl Inbox {
             job.is_new = false;
         }
         // The jobs go on in the next connection.
-        self.own.overtakers = (!self.retained_jobs.is_empty()).then(Box::default);
+        self.own.queue.overtakers = (!self.retained_jobs.is_empty()).then(Box::default);
         returned
     }
 }

@@ -59,27 +59,35 @@ impl Inbox {
     /// Starts noting live messages, before a subscription that gets retained ones goes live. The feeds fall
     /// behind, so that the retained messages come first, and no record is matched without that subscription.
     pub(crate) fn expect_retained(&mut self) {
-        self.own.fall_behind();
-        self.own.overtakers.get_or_insert_default().is_expected = true;
+        self.own.follower.fall_behind_everywhere();
+        self.own
+            .queue
+            .overtakers
+            .get_or_insert_default()
+            .is_expected = true;
     }
 
     /// Queues the jobs that were expected.
     pub(crate) fn queue_retained(&mut self, jobs: impl Iterator<Item = RetainedJob>) {
         self.retained_jobs.extend(jobs);
-        if let Some(overtakers) = &mut self.own.overtakers {
+        if let Some(overtakers) = &mut self.own.queue.overtakers {
             overtakers.is_expected = false;
         }
     }
 
     /// Starts noting live messages, before the join of the late jobs.
     pub(crate) fn expect_late(&mut self) {
-        self.own.overtakers.get_or_insert_default().is_late_expected = true;
+        self.own
+            .queue
+            .overtakers
+            .get_or_insert_default()
+            .is_late_expected = true;
     }
 
     /// That join is over. Returns whether live messages were noted throughout, which the end of a
     /// connection prevents.
     pub(crate) fn end_late(&mut self) -> bool {
-        let overtakers = self.own.overtakers.as_mut();
+        let overtakers = self.own.queue.overtakers.as_mut();
         overtakers.is_some_and(|it| std::mem::take(&mut it.is_late_expected))
     }
 
@@ -87,6 +95,7 @@ impl Inbox {
     pub(crate) fn settle_retained(&mut self) {
         if self.retained_jobs.is_empty() {
             self.own
+                .queue
                 .overtakers
                 .take_if(|it| !it.is_expected && !it.is_late_expected);
         }
@@ -95,7 +104,7 @@ impl Inbox {
     /// Bounds the notes, to which at most a full queue is added between two calls. Returns whether the feeds
     /// must not be read. They are behind then.
     pub(crate) fn hold_feeds(&mut self, is_last_value: impl Fn(PartitionId) -> bool) -> bool {
-        let Some(overtakers) = &mut self.own.overtakers else {
+        let Some(overtakers) = &mut self.own.queue.overtakers else {
             return false;
         };
         if !overtakers.is_full && overtakers.latest.len() >= RETAINED_OVERTAKERS_MAX {
@@ -104,7 +113,7 @@ impl Inbox {
         }
         let is_full = overtakers.is_full;
         if is_full {
-            self.own.fall_behind();
+            self.own.follower.fall_behind_everywhere();
         }
         is_full
     }
@@ -116,7 +125,13 @@ impl Inbox {
         topic: &str,
         is_last_value: impl Fn(PartitionId) -> bool,
     ) -> Option<(PartitionId, Offset)> {
-        let latest = self.own.overtakers.as_ref()?.latest.get(&hash(topic))?;
+        let latest = self
+            .own
+            .queue
+            .overtakers
+            .as_ref()?
+            .latest
+            .get(&hash(topic))?;
         let any = latest
             .any
             .filter(|(partition, _)| is_last_value(*partition));

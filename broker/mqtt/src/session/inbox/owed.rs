@@ -14,7 +14,7 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::Inbox;
 use crate::{
-    delivery::{Origin, Token},
+    delivery::Token,
     session::{
         RetainedJob, Subscription,
         records::{OutboundRecord, WalkRecord},
@@ -38,10 +38,6 @@ pub(super) struct Owed {
     sending: u64,
     /// Some of the messages are in no job and no queue: the next connection starts the jobs anew.
     is_interrupted: bool,
-}
-
-fn is_retained(token: &Token) -> bool {
-    matches!(token.origin, Origin::Retained(_))
 }
 
 // === impl Owed ===
@@ -109,8 +105,7 @@ impl Inbox {
         all.dedup_by(|one, other| Arc::ptr_eq(one, other));
         let mut passed = BTreeMap::new();
         for (id, start) in all.iter().flat_map(|starts| starts.iter()) {
-            let feed = self.own.feeds.get(id);
-            let next = feed.map(|feed| self.own.given_up.furthest(*id, feed));
+            let next = self.own.follower.position(*id);
             passed.extend(next.filter(|next| next > start).map(|next| (*id, next)));
         }
         passed.into_iter().collect()
@@ -178,7 +173,7 @@ impl Inbox {
         let Some(owed) = &mut self.owed else {
             return false;
         };
-        owed.is_interrupted |= self.handed.iter().any(is_retained);
+        owed.is_interrupted |= self.handed.iter().any(Token::is_retained);
         owed.is_interrupted
     }
 
@@ -208,14 +203,19 @@ impl Inbox {
     }
 
     fn is_retained_pending(&self, owed: &Owed) -> bool {
-        let own = &self.own;
-        let mut queued = own.acked_queue.iter().chain(&own.unacked_queue);
+        let own = &self.own.queue;
+        let mut queued = own.iter();
         owed.is_interrupted
             || !self.retained_jobs.is_empty()
             || self.late_jobs.is_some()
             || own.overtakers.as_ref().is_some_and(|it| it.is_expected)
-            || self.handed.iter().any(is_retained)
-            || queued.any(|(_, delivery)| is_retained(&delivery.token))
+            || self.handed.iter().any(Token::is_retained)
+            || queued.any(|(_, delivery)| delivery.token.is_retained())
+    }
+
+    /// Whether a subscription still has retained messages to come, or queued.
+    pub(crate) fn has_retained_to_come(&self) -> bool {
+        self.is_retained_pending(self.owed.as_deref().unwrap_or(&Owed::default()))
     }
 
     /// Forgets the subscriptions once all is sent. Returns whether that happened now.

@@ -10,7 +10,7 @@ use crate::{
 };
 
 impl Inbox {
-    /// What was just handed out is not sent. Its feed moves past it; its share group, if it has one,
+    /// What was just handed out is not sent. The position moves past it; its share group, if it has one,
     /// still waits for it.
     pub(crate) fn withdraw_handed(&mut self, token: &Token) {
         let is_same = |other: &Token| match (&other.origin, &token.origin) {
@@ -26,13 +26,16 @@ impl Inbox {
     /// behind them is dropped too, because they would come after it.
     pub(crate) fn discard_shared(&mut self, member: &Member) {
         let mut first = u64::MAX;
-        self.own.remove(|sequence, Delivery { qos, token, .. }| {
-            let is_its = matches!(&token.origin, Origin::Shared(of) if of.number == member.number);
-            if is_its && *qos > QoS::AtMostOnce {
-                first = first.min(sequence);
-            }
-            is_its && sequence >= first
-        });
+        self.own
+            .queue
+            .remove(|sequence, Delivery { qos, token, .. }| {
+                let is_its =
+                    matches!(&token.origin, Origin::Shared(of) if of.number == member.number);
+                if is_its && *qos > QoS::AtMostOnce {
+                    first = first.min(sequence);
+                }
+                is_its && sequence >= first
+            });
         self.settle();
     }
 
@@ -40,6 +43,7 @@ impl Inbox {
     pub(crate) fn withdraw_shared(&mut self, is_lost: impl Fn(&Member) -> bool) -> Returned {
         let mut returned = Returned::new();
         self.own
+            .queue
             .remove(|_, Delivery { token, .. }| match &token.origin {
                 Origin::Shared(group) if is_lost(group) => {
                     returned.push((group.clone(), token.partition, token.offset));

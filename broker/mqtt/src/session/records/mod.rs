@@ -17,7 +17,8 @@
 //!                         flight (of QoS 1 possibly stale, of QoS 2 exact); then, if there are any,
 //!                         the replays: each one's filter, FROM and positions; then, from feature
 //!                         level 3, the filters that have retained messages to come, and the walks of
-//!                         those of QoS 2, if any
+//!                         those of QoS 2, if any; then, from feature level 4, a reference to a record
+//!                         of kind 14, if it has one
 //! 4, 8, 9              -> share groups: see `share/records.rs`
 //! 5 client             -> a claim: who owns the session, and its term; then, unless
 //!                         it is anonymous, its user
@@ -28,11 +29,13 @@
 //!                         connection; QoS byte 3 means QoS 2, followed by a partition and a time
 //! 11                   -> share groups: see `share/takes.rs`
 //! 12, 13               -> presence: see `presence/records.rs`
+//! 14 node              -> from feature level 4: how far its quiet sessions have got ([`progress`])
 //! 20                   -> links: see `links.rs`
 //! ```
 
 mod outbound;
 pub(crate) mod packed;
+pub(crate) mod progress;
 pub(crate) mod vector;
 
 use std::{net::IpAddr, sync::Arc};
@@ -66,6 +69,7 @@ const OUTBOUND: u8 = 3;
 pub(super) const CLAIM: u8 = 5;
 pub(super) const VECTOR: u8 = 6;
 pub(super) const WILL: u8 = 10;
+pub(super) const PROGRESS: u8 = 14;
 
 /// What a record is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use mainstem_broker_core::codec::{Reader, Writer};
 use mainstem_broker_mapping::QoS;
 use mainstem_record::{Offset, PartitionId};
 
-use super::{FORMAT, open, read_positions, write_positions};
+use super::{FORMAT, open, progress::ProgressReference, read_positions, write_positions};
 
 /// Where a message in flight comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,6 +57,8 @@ pub(crate) struct OutboundRecord {
     pub(crate) retained: Vec<String>,
     /// In place of that for subscriptions of QoS 2. Here, so that they are written together with their flights.
     pub(crate) walks: Vec<WalkRecord>,
+    /// The progress record that moves `feeds` on, from feature level 4.
+    pub(crate) progress: Option<ProgressReference>,
 }
 
 /// How far a QoS 2 subscription has got with its retained messages, in the order of their topics.
@@ -118,7 +120,9 @@ impl OutboundRecord {
                 writer.varint(u64::from(*id));
             }
         }
-        let has_retained = !self.retained.is_empty() || !self.walks.is_empty();
+        // A list is left out only if all that follows it is.
+        let has_retained =
+            !self.retained.is_empty() || !self.walks.is_empty() || self.progress.is_some();
         if !self.replays.is_empty() || has_retained {
             writer.varint(self.replays.len() as u64);
         }
@@ -132,6 +136,9 @@ impl OutboundRecord {
                 writer.text(filter);
             }
             write_walks(&mut writer, &self.walks);
+        }
+        if let Some(progress) = &self.progress {
+            progress.write(&mut writer);
         }
         writer.finish()
     }
@@ -152,6 +159,10 @@ impl OutboundRecord {
             walks: match reader.rest().is_empty() {
                 true => Vec::new(),
                 false => read_walks(&mut reader)?,
+            },
+            progress: match reader.rest() {
+                [] => None,
+                _ => Some(ProgressReference::read(&mut reader)?),
             },
         })
     }

@@ -115,7 +115,9 @@ proptest! {
         let shared = Some(Arc::from(starts.as_slice()));
         let mut walks = vec![walk(shared.clone()), walk(None), walk(shared)];
         walks.retain(|_| retain_as_published);
-        let outbound = OutboundRecord { walks, feeds: starts, inflight, replays: Vec::new(), retained: vec!["a/#".to_owned(); usize::from(no_local)] };
+        let excepted = starts.iter().map(|(id, _)| *id).collect();
+        let progress = (starts.len() % 2 == 1).then_some(progress::ProgressReference { generation: 7, excepted });
+        let outbound = OutboundRecord { progress, walks, feeds: starts, inflight, replays: Vec::new(), retained: vec!["a/#".to_owned(); usize::from(no_local)] };
         prop_assert_eq!(OutboundRecord::decode(&outbound.encode()), Some(outbound));
         let intent = Intent { sequence, is_stored: no_local, partition, since_ms: partition.and(offline_since_ms) };
         prop_assert_eq!(Intent::decode(&intent.encode()), Some(intent));

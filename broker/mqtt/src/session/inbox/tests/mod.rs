@@ -1,19 +1,20 @@
 //! Nothing of QoS 1 and 2 is missed, whatever the order of pushes, reads, sends, acknowledgements
 //! and reconnects.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
+use mainstem_broker_follower::{Begin, StartAt, TopicTails};
 use mainstem_broker_mapping::{Message, MessageProperties};
 use mainstem_record::{PartitionIndex, TopicId};
 use proptest::prelude::*;
 use uuid::Uuid;
 
 use super::*;
-use crate::{
-    delivery::Position,
-    session::records::{Options, OutboundRecord},
-};
+use crate::session::records::{Options, OutboundRecord};
 
 mod stalls;
 
@@ -58,12 +59,30 @@ fn delivery(offset: i64) -> Delivery {
     Delivery::new(Arc::new(message), &options, token)
 }
 
+fn tail_at(offset: i64) -> Arc<TailPosition> {
+    Arc::new(TailPosition::new(partition(), Offset(offset)))
+}
+
+fn follow(inbox: &mut Inbox, tail: &Arc<TailPosition>, next: i64, online_from: i64) {
+    let tails = Arc::new(TopicTails::new(
+        partition().topic,
+        vec![Some(tail.clone())],
+        (),
+    ));
+    let begin = Begin {
+        next: Offset(next),
+        online_from: Offset(online_from),
+    };
+    let follower = inbox.follower_mut();
+    follower.follow(&tails, StartAt::Resumed, |_, _, _| Some(begin));
+}
+
 /// A partition, its dispatcher, a session and its client, step by step.
 struct World {
     log_end: i64,
     /// The QoS of the subscription.
     granted: QoS,
-    position: Arc<Position>,
+    position: Arc<TailPosition>,
     inbox: Inbox,
     handed: VecDeque<Delivery>,
     /// The offsets of all that was handed out.
@@ -109,11 +128,15 @@ fn step() -> impl Strategy<Value = Step> {
 
 impl World {
     fn new() -> Self {
+        Self::with(LIMITS)
+    }
+
+    fn with(limits: QueueLimits) -> Self {
         let mut world = Self {
             log_end: 0,
             granted: QoS::ExactlyOnce,
-            position: Arc::new(Position::new(Offset::ZERO)),
-            inbox: Inbox::new(LIMITS),
+            position: tail_at(0),
+            inbox: Inbox::new(limits),
             handed: VecDeque::new(),
             taken: Vec::new(),
             next_id: 1,
@@ -127,14 +150,8 @@ impl World {
     }
 
     fn attach(&mut self, at: Offset) {
-        let feed = Feed {
-            mode: Mode::Behind(at),
-            position: self.position.clone(),
-            online_from: Offset(self.log_end),
-            _interest: None,
-        };
-        self.inbox.add_feed(partition(), feed);
-        // Without a budget, every stall gives the queue up.
+        follow(&mut self.inbox, &self.position, at.0, self.log_end);
+        // Without a budget, every stall evicts the queue.
         self.inbox.set_budget(Arc::new(StallBudget::new(0)));
     }
 
@@ -201,20 +218,13 @@ impl World {
                 let end = (from + i64::from(count)).min(self.log_end);
                 self.position.begin(Offset(end));
                 let mut found = self.found(from..end);
-                self.inbox.push_live(partition(), &mut found);
+                self.push_live(&mut found);
                 self.position.finish(Offset(end));
             }
             Step::Read(count) => {
-                if self.inbox.room() == 0 {
-                    return;
+                if let Some(job) = self.start_read() {
+                    self.finish_read(job, count);
                 }
-                let Some((partition, from)) = self.inbox.next_behind(Arc::default) else {
-                    return;
-                };
-                let end = (from.0 + i64::from(count)).min(self.log_end);
-                let found = self.found(from.0..end);
-                self.inbox
-                    .push_read((None, partition), (from, Offset(end)), found);
             }
             Step::Take(window) => {
                 if !self.handed.is_empty() {
@@ -263,13 +273,49 @@ impl World {
             }
             Step::Crash => {
                 self.inbox = Inbox::new(LIMITS);
-                self.position = Arc::new(Position::new(Offset(self.log_end)));
+                self.position = tail_at(self.log_end);
                 self.resume(self.durable.clone());
             }
             Step::Checkpoint => self.checkpoint(),
             Step::Stall => self.inbox.stall(),
             Step::Resubscribe(qos) => self.granted = qos,
         }
+    }
+
+    fn push_live(&mut self, found: &mut Vec<Delivery>) {
+        self.inbox
+            .push_live(&Image::default(), &self.position, found);
+    }
+
+    fn start_read(&mut self) -> Option<ReadJob> {
+        let gate = ReplayGate::new(prometheus::IntGauge::new("replays", "Replays.").unwrap(), 1);
+        let next = self
+            .inbox
+            .next_read(&Image::default(), Duration::ZERO, &gate, true);
+        next.ok()
+    }
+
+    /// The read gives `count` records at most.
+    fn finish_read(&mut self, job: ReadJob, count: u8) {
+        match &job.purpose {
+            ReadPurpose::CatchUp(request, _) => {
+                let end = (request.from.0 + i64::from(count)).min(self.log_end);
+                let read = MatchedRange {
+                    partition: request.partition,
+                    range: request.from..Offset(end),
+                    deliveries: self.found(request.from.0..end),
+                };
+                self.inbox.push_read(&Image::default(), None, read, 0);
+            }
+            ReadPurpose::Reload(records) => {
+                for record in records.iter().take(count.into()) {
+                    let message = delivery(record.1.0).message;
+                    self.inbox.reload(None, *record, Some(message));
+                }
+            }
+            ReadPurpose::Count(_) => panic!("the backlog has no limits"),
+        }
+        self.inbox.end_read(job, None);
     }
 
     fn send(&mut self) {
@@ -310,8 +356,8 @@ impl World {
             ] {
                 self.apply(step);
             }
-            let is_idle = self.inbox.own.queued() == 0
-                && self.inbox.own.behind.is_empty()
+            let is_idle = self.inbox.queued() == 0
+                && self.inbox.is_caught_up()
                 && self.position.done().0 == self.log_end
                 && self.client.is_empty();
             if is_idle {
@@ -324,6 +370,7 @@ impl World {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
+    /// I-MQTT-1 and I-MQTT-3.
     #[test]
     fn qos_1_is_never_missed_and_qos_2_comes_exactly_once(
         steps in prop::collection::vec(step(), 1..150)
@@ -331,7 +378,7 @@ proptest! {
         let mut world = World::new();
         for step in &steps {
             world.apply(*step);
-            prop_assert!(world.inbox.own.queued() <= LIMITS.messages);
+            prop_assert!(world.inbox.queued() <= LIMITS.messages);
         }
         world.finish();
         let expected: BTreeSet<i64> =
@@ -352,6 +399,7 @@ proptest! {
         prop_assert_eq!(world.inbox.positions(), vec![(partition(), Offset(world.log_end))]);
     }
 
+    /// I-MQTT-7.
     #[test]
     fn each_topic_comes_whole_and_in_order_whatever_its_qos(
         steps in prop::collection::vec(
@@ -359,8 +407,7 @@ proptest! {
             1..100,
         )
     ) {
-        let mut world = World::new();
-        world.inbox.own.limits.lag = i64::MAX;
+        let mut world = World::with(QueueLimits { lag: i64::MAX, ..LIMITS });
         for step in steps {
             if !matches!(step, Step::Crash | Step::Reconnect) {
                 world.apply(step);
@@ -377,8 +424,10 @@ proptest! {
 
 #[test]
 fn qos_0_passes_a_full_window_unless_its_topic_waits_there() {
-    let mut world = World::new();
-    world.inbox.own.limits.messages = 10;
+    let mut world = World::with(QueueLimits {
+        messages: 10,
+        ..LIMITS
+    });
     for step in [
         Step::Read(1),
         Step::Append(2),
@@ -389,7 +438,7 @@ fn qos_0_passes_a_full_window_unless_its_topic_waits_there() {
     }
     // Offset 3 has the topic of 2, and 6 has the other one.
     let mut found = [2, 3, 6].map(delivery).into();
-    world.inbox.push_live(partition(), &mut found);
+    world.push_live(&mut found);
     let mut take = |window| {
         let (taken, _) = world.inbox.take(window, usize::MAX, 0);
         Vec::from_iter(taken.iter().map(|delivery| delivery.token.offset.0))
@@ -417,13 +466,8 @@ fn live_messages_wait_instead_of_replacing_retained_ones_unnoticed() {
     for retain in [false, true] {
         let mut inbox = Inbox::new(LIMITS);
         inbox.expect_retained();
-        let feed = Feed {
-            mode: Mode::Live(Offset(0)),
-            position: Arc::new(Position::new(Offset(0))),
-            online_from: Offset(0),
-            _interest: None,
-        };
-        inbox.add_feed(partition(), feed);
+        let tail = tail_at(0);
+        follow(&mut inbox, &tail, 0, 0);
         for offset in 0..count {
             let (flags, properties) = ((QoS::AtMostOnce, retain), MessageProperties::default());
             let message = Message::new(offset.to_string(), Bytes::new(), flags, properties, 0);
@@ -432,11 +476,11 @@ fn live_messages_wait_instead_of_replacing_retained_ones_unnoticed() {
                 qos: QoS::AtMostOnce,
                 ..delivery(offset)
             };
-            inbox.push_live(partition(), &mut vec![live]);
+            inbox.push_live(&Image::default(), &tail, &mut vec![live]);
             assert_eq!(inbox.take(1, usize::MAX, 0).0.len(), 1);
         }
         assert_eq!(inbox.hold_feeds(|_| false), retain);
-        assert_eq!(inbox.is_behind((None, partition())), retain);
+        assert_eq!(inbox.follower().is_behind(partition()), retain);
         let last = inbox.overtaker(&(count - 1).to_string(), |_| false);
         assert_eq!(last, retain.then_some((partition(), Offset(count - 1))));
 
@@ -450,16 +494,10 @@ fn live_messages_wait_instead_of_replacing_retained_ones_unnoticed() {
 #[test]
 fn what_is_in_flight_is_above_no_position_while_the_dispatcher_is_at_it() {
     let mut inbox = Inbox::new(LIMITS);
-    let position = Arc::new(Position::new(Offset(0)));
-    let feed = Feed {
-        mode: Mode::Live(Offset(0)),
-        position: position.clone(),
-        online_from: Offset(0),
-        _interest: None,
-    };
-    inbox.add_feed(partition(), feed);
+    let position = tail_at(0);
+    follow(&mut inbox, &position, 0, 0);
     position.begin(Offset(3));
-    inbox.push_live(partition(), &mut vec![delivery(2)]);
+    inbox.push_live(&Image::default(), &position, &mut vec![delivery(2)]);
     let (taken, _) = inbox.take(10, usize::MAX, 0);
     inbox.sent(1, &taken[0]);
     assert_eq!(inbox.inflight_count(), 1);

@@ -1,4 +1,4 @@
-//! A session that gives up its queue gets what it would have got with it.
+//! A session whose messages are evicted gets what it would have got with them.
 
 use super::{
     Step::{Append, Follow, Read, Resubscribe, Send, Stall, Take},
@@ -20,7 +20,7 @@ fn taken(mut world: World) -> Vec<i64> {
 /// Offsets 0 to 2 are queued by the dispatcher.
 const QUEUED: [Step; 3] = [Read(1), Append(3), Follow(3)];
 
-/// The session has read further than the dispatcher, so it is live again below what it gave up.
+/// The session has read further than the dispatcher, so it is at the tail when its messages are evicted.
 #[test]
 fn qos_0_comes_from_the_dispatcher() {
     let ahead = [
@@ -53,9 +53,6 @@ fn a_higher_qos_repeats_nothing() {
     let (passed, _) = world.inbox.take(0, usize::MAX, 0);
     assert_eq!(passed.last().unwrap().token.offset, Offset(2));
     world.apply(Stall);
-    let mut expired = [1, 2, 3].map(Offset).into();
-    world.inbox.retain_due((None, partition()), &mut expired);
-    assert_eq!(expired, [1, 3].map(Offset));
     world.apply(Resubscribe(QoS::ExactlyOnce));
     assert_eq!(taken(world), [1]);
 }
@@ -75,70 +72,57 @@ fn a_retained_message_stays_behind_older_ones() {
 
 /// Its topic was closed to MQTT while offsets 3 to 5 were written.
 #[test]
-fn what_no_feed_had_stays_out() {
+fn what_no_follower_had_stays_out() {
     for is_stalled_while_closed in [false, true] {
         let mut world = after(&QUEUED);
-        world.inbox.retain_feeds(|_| false);
+        world.inbox.follower_mut().forget(|_| false);
         world.apply(Append(3));
         world.apply(Follow(3));
         if is_stalled_while_closed {
             world.apply(Stall);
         }
-        let feed = Feed {
-            mode: Mode::Live(Offset(6)),
-            position: world.position.clone(),
-            online_from: Offset(6),
-            _interest: None,
-        };
-        world.inbox.add_feed(partition(), feed);
+        follow(&mut world.inbox, &world.position, 6, 6);
         world.apply(Stall);
         assert_eq!(taken(world), [0, 1, 2]);
     }
 }
 
-/// The other partition may continue the first one's topics after a change of the routes.
 #[test]
-fn a_read_that_began_before_is_made_again() {
-    let mut world = after(&QUEUED);
-    let mut later = delivery(1);
-    later.token.partition.index = PartitionIndex(1);
-    let other = later.token.partition;
-    let feed = Feed {
-        mode: Mode::Behind(Offset(1)),
-        position: Arc::new(Position::new(Offset(2))),
-        online_from: Offset(0),
-        _interest: None,
-    };
-    world.inbox.add_feed(other, feed);
-    let inbox = &mut world.inbox;
-    assert_eq!(inbox.next_behind(Arc::default), Some((other, Offset(1))));
-    inbox.stall();
-    inbox.ask(1);
-    inbox.push_read((None, other), (Offset(1), Offset(2)), vec![later]);
-    assert_eq!(inbox.queued(), 0);
-    assert_eq!(inbox.positions()[1], (other, Offset(1)));
+fn a_read_that_began_before_does_not_overtake_evicted_messages() {
+    let mut world = after(&[Append(2), Follow(2), Append(2)]);
+    world.inbox.follower_mut().fall_behind(partition());
+    world.apply(Follow(2));
+    let job = world.start_read().unwrap();
+    world.inbox.stall();
+    world.inbox.ask(1);
+    world.finish_read(job, 2);
+    assert_eq!(world.inbox.queued(), 0);
+    assert_eq!(world.inbox.positions(), [(partition(), Offset(1))]);
+    assert_eq!(taken(world), [0, 1, 2, 3]);
+}
+
+#[test]
+fn a_record_that_the_log_has_lost_does_not_resolve_to_the_next_one() {
+    let mut world = after(&[&QUEUED[..], &[Stall, Take(1)]].concat());
+    let record = |offset| (partition(), Offset(offset));
+    assert!(
+        !world
+            .inbox
+            .reload(None, record(1), Some(delivery(1).message))
+    );
+    assert!(world.inbox.reload(None, record(0), None));
+    assert_eq!(taken(world), [1, 2]);
 }
 
 #[test]
 fn a_stall_does_not_make_a_session_too_slow() {
     let mut world = after(&QUEUED);
     world.position.begin(Offset(50));
-    world.inbox.push_live(partition(), &mut vec![delivery(49)]);
+    world.push_live(&mut vec![delivery(49)]);
     world.position.finish(Offset(50));
     world.apply(Stall);
     assert_eq!(world.inbox.queued(), 0);
     assert!(!world.inbox.is_too_slow());
-}
-
-/// It had passed an open transaction, and then the topic became `read_committed`.
-#[test]
-fn records_come_after_the_dispatcher_has_moved_back() {
-    let mut world = after(&QUEUED);
-    world.position.jump(Offset(6));
-    world.apply(Stall);
-    world.position.jump(Offset(3));
-    world.apply(Append(3));
-    assert_eq!(taken(world), [0, 1, 2, 3, 4, 5]);
 }
 
 #[test]

@@ -1,92 +1,21 @@
 //! Messages that were in flight when a connection ended, read again for the next one.
 
-use std::{ops::ControlFlow, sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use mainstem_broker_mapping::{Message, QoS, presence, topic};
-use mainstem_record::{Offset, PartitionId};
+use mainstem_record::PartitionId;
 
-use super::{Deliverer, Lost, Origin, Reading, Scan, Token, scan};
+use super::{
+    SessionEntry,
+    inbox::{Flight, FlightSource},
+};
 use crate::{
     Delivery, OutboundPhase, Resume,
+    delivery::{Deliverer, Lost, Origin, Token},
     drops::Dropped,
     hub::Hub,
     rules::Offer,
-    session::{
-        SessionEntry,
-        inbox::{Flight, FlightSource},
-    },
 };
-
-/// Who has not heard of a committed record for so long is no node to read it from.
-const KNOWN_AFTER: Duration = Duration::from_secs(3);
-/// The pause between two looks at what this node has heard of.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(25);
-
-// === impl Deliverer ===
-
-impl Deliverer {
-    /// One record of a partition, which some node has given to a client, as a message; `Ok(None)` if it
-    /// is gone for good, `Err` if it cannot be read now.
-    pub(crate) async fn read_message(
-        &self,
-        client_id: &str,
-        partition: PartitionId,
-        offset: Offset,
-    ) -> Result<Option<Arc<Message>>, ()> {
-        let reading = async {
-            loop {
-                match self.read_log(partition, offset, 1).await {
-                    Reading::Chunk(chunk) if chunk.next > offset => return Ok(Some(chunk)),
-                    Reading::Gap(..) => return Ok(None),
-                    Reading::Retry => return Err(()),
-                    // This node may only not have heard of it yet.
-                    Reading::Chunk(_) | Reading::Gone => {
-                        if self.is_lost(partition, offset).await? {
-                            return Ok(None);
-                        }
-                        self.core.env.sleep(LOOK_AGAIN_AFTER).await;
-                    }
-                }
-            }
-        };
-        let reading = self.core.env.timeout(KNOWN_AFTER, reading).await;
-        let Some(chunk) = reading.unwrap_or(Err(()))? else {
-            return Ok(None);
-        };
-        let image = self.core.image();
-        let Some(topic) = image.topic_by_id(partition.topic) else {
-            return Ok(None);
-        };
-        let how = Scan {
-            kafka_topic: &topic.name,
-            partition,
-            image: &image,
-            decompressed_bytes_max: self.core.config.storage.decompressed_batch_bytes_max,
-            metrics: &self.metrics,
-            core: &self.core,
-        };
-        let mut found = None;
-        scan(&how, &chunk, offset, &mut String::new(), |scanned| {
-            if scanned.offset == offset {
-                found = Some(Arc::new(scanned.message(client_id)));
-            }
-            ControlFlow::Break(())
-        });
-        Ok(found)
-    }
-
-    /// Whether not even the leader has a record that was committed: the topic was deleted, or the record
-    /// went with the power of all who had it.
-    async fn is_lost(&self, partition: PartitionId, offset: Offset) -> Result<bool, ()> {
-        // A leader that was replaced would not know, either.
-        self.core.metadata.barrier().await.map_err(drop)?;
-        if self.core.image().partition(partition).is_none() {
-            return Ok(true);
-        }
-        let end = self.core.leader_end(partition).await.map_err(drop)?;
-        Ok(end <= offset)
-    }
-}
 
 // === impl Hub ===
 
@@ -159,38 +88,6 @@ impl Hub {
         is_allowed
     }
 
-    /// A presence record was sent under its alias if the session subscribes only to that.
-    fn as_subscribed(
-        &self,
-        entry: &SessionEntry,
-        id: PartitionId,
-        message: Arc<Message>,
-    ) -> Arc<Message> {
-        let is_presence = |_: &String| {
-            let image = self.core.image();
-            image.presence_topic().is_some_and(|it| it.id == id.topic)
-        };
-        let alias = presence::alias(&message.topic, &message.payload);
-        let Some(alias) = alias.filter(is_presence) else {
-            return message;
-        };
-        let state = entry.state.lock();
-        let is_subscribed = |name: &str| {
-            let mut filters = state.subscriptions.values().flat_map(|it| it.filters());
-            filters.any(|filter| topic::matches(filter, name))
-        };
-        if is_subscribed(&message.topic) || !is_subscribed(&alias) {
-            return message;
-        }
-        Arc::new(Message::new(
-            alias,
-            message.payload.clone(),
-            (message.qos, message.retain),
-            message.properties.clone(),
-            message.timestamp_ms,
-        ))
-    }
-
     async fn message_of(
         &self,
         entry: &SessionEntry,
@@ -207,11 +104,45 @@ impl Hub {
             }
             FlightSource::Feed | FlightSource::Shared(_) => {
                 let (delivery, id) = (&self.delivery, flight.partition);
-                let message = delivery.read_message(client_id, id, flight.offset).await?;
-                Ok(message.map(|message| self.as_subscribed(entry, id, message)))
+                let offsets = [flight.offset];
+                let found = delivery.read_messages(client_id, id, &offsets).await;
+                let message = found.ok_or(())?.pop().and_then(Result::ok);
+                Ok(message.map(|message| as_subscribed(delivery, entry, id, message)))
             }
         }
     }
+}
+
+/// A presence record was sent under its alias if the session subscribes only to that.
+pub(super) fn as_subscribed(
+    deliverer: &Deliverer,
+    entry: &SessionEntry,
+    id: PartitionId,
+    message: Arc<Message>,
+) -> Arc<Message> {
+    let is_presence = |_: &String| {
+        let image = deliverer.core.image();
+        image.presence_topic().is_some_and(|it| it.id == id.topic)
+    };
+    let alias = presence::alias(&message.topic, &message.payload);
+    let Some(alias) = alias.filter(is_presence) else {
+        return message;
+    };
+    let state = entry.state.lock();
+    let is_subscribed = |name: &str| {
+        let mut filters = state.subscriptions.values().flat_map(|it| it.filters());
+        filters.any(|filter| topic::matches(filter, name))
+    };
+    if is_subscribed(&message.topic) || !is_subscribed(&alias) {
+        return message;
+    }
+    Arc::new(Message::new(
+        alias,
+        message.payload.clone(),
+        (message.qos, message.retain),
+        message.properties.clone(),
+        message.timestamp_ms,
+    ))
 }
 
 fn redelivery(flight: Flight, message: Arc<Message>) -> Delivery {

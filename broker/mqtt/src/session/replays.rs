@@ -1,4 +1,4 @@
-//! A session's `$replay` subscriptions: their admission, their feeds and their restoration. What
+//! A session's `$replay` subscriptions: their admission and their restoration. What
 //! waits for them is in [`super::inbox`].
 
 use std::sync::Arc;
@@ -7,19 +7,13 @@ use mainstem_broker_mapping::{
     replay::{self, ReplayStart, Since},
     topic::ParsedFilter,
 };
-use mainstem_metadata::{FeatureLevel, Image, Topic};
-use mainstem_record::Offset;
+use mainstem_metadata::FeatureLevel;
 
 use super::{
-    SessionEntry, State, Subscription,
-    inbox::{Feed, Mode},
-    records::ReplayRecord,
+    SessionEntry, State, Subscription, inbox::ReplaySlot, records::ReplayRecord,
     subscribe::QUOTA_EXCEEDED,
 };
-use crate::{
-    delivery::{ReplaySlot, partitions_of},
-    hub::Hub,
-};
+use crate::hub::Hub;
 
 /// The SUBACK reason code for a valid filter that the server does not accept.
 const IMPLEMENTATION_SPECIFIC_ERROR: u8 = 0x83;
@@ -43,52 +37,12 @@ pub(super) fn admit(
     if replays >= hub.core.config.mqtt.replays_per_client_max {
         return Err(QUOTA_EXCEEDED);
     }
-    let slot = hub.delivery.replays.admit().ok_or(QUOTA_EXCEEDED)?;
+    let slot = hub.sessions.replays.admit().ok_or(QUOTA_EXCEEDED)?;
     let start = ReplayStart {
         number: hub.next_number(),
         from_ms: since.resolve(hub.core.env.wall_ms()),
     };
     Ok((Some(Arc::new(start)), Some(slot)))
-}
-
-/// Makes the session's replays follow a readable topic, if they want it and do not follow it yet.
-pub(super) fn add_feeds(hub: &Arc<Hub>, entry: &SessionEntry, image: &Image, topic: &Topic) {
-    let mut missing = Vec::new();
-    {
-        let state = entry.state.lock();
-        let filters = state.inbox.replay_filters();
-        let subscriptions = filters.filter_map(|filter| state.subscriptions.get(filter));
-        let wanting = subscriptions.filter(|replay| hub.wants(image, replay, topic));
-        for number in wanting.filter_map(|replay| replay.replay_number()) {
-            let partitions = partitions_of(topic);
-            let new = partitions.filter(|id| !state.inbox.has_replay_feed(number, *id));
-            missing.extend(new.map(|partition| (number, partition)));
-        }
-    }
-    for (number, partition) in missing {
-        // If it is not open yet, this is called again when it is.
-        let (Ok(reader), Ok((position, interest))) =
-            (hub.core.reader(partition), hub.follow(topic, partition))
-        else {
-            let mut state = entry.state.lock();
-            if state.online {
-                state.inbox.await_replay_feed(number, partition);
-            }
-            continue;
-        };
-        let ends = reader.ends();
-        let feed = |left: Option<Offset>| Feed {
-            mode: Mode::Behind(left.map_or(ends.log_start, |left| hub.left_off(left, &ends))),
-            position,
-            online_from: Offset::ZERO,
-            _interest: Some(interest),
-        };
-        let mut state = entry.state.lock();
-        if state.online {
-            state.inbox.add_replay_feed(number, partition, feed);
-            entry.notify.notify_one();
-        }
-    }
 }
 
 /// Turns the restored subscriptions that `records` name into replays. One without a record stays a
@@ -110,7 +64,7 @@ pub(super) fn restore(hub: &Hub, state: &mut State, records: &[ReplayRecord]) {
             replay: Some(start.clone()),
             ..Subscription::clone(subscription)
         });
-        let replay = (subscription.full.clone(), start);
-        state.inbox.add_replay(replay, &record.positions, None);
+        let full = subscription.full.clone();
+        state.inbox.add_replay(full, start, &record.positions, None);
     }
 }

@@ -7,11 +7,11 @@ use mainstem_log::Ends;
 use mainstem_record::PartitionId;
 use prometheus::{IntGaugeVec, Opts};
 
-use super::waiting::positions;
-use crate::{
-    hub::Hub,
-    session::describe::{Scope, View, client_ids},
+use super::{
+    describe::{Scope, View, client_ids},
+    waiting::positions,
 };
+use crate::hub::Hub;
 
 /// The pause between two passes over the sessions.
 const PASS_PAUSE: Duration = Duration::from_secs(10);

@@ -1,22 +1,24 @@
 //! What waits in the log for a session, as operators see it. Nothing here moves a cursor.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_broker_core::query::common::Binary;
+use mainstem_broker_follower::{ReadRequest, StartAt};
 use mainstem_broker_mapping::{self as mapping, QoS, Source};
 use mainstem_broker_security::MqttRights;
 use mainstem_metadata::Topic;
 use mainstem_record::{Offset, PartitionId};
 
-use super::{OwnFilters, Scanned, partitions_of};
+use super::{SessionEntry, Subscription, matcher::Matcher};
 use crate::{
+    delivery::{Reading, Scanned, inspect, partitions_of},
     hub::Hub,
     operator::{
         api::{Backlog, Waiting},
         cut,
     },
-    session::{SessionEntry, StartAt, Subscription},
+    trie::Scratch,
 };
 
 /// The reads for one count: 32 MiB, unless single batches are larger than a read.
@@ -28,27 +30,24 @@ const LISTED_MAX: usize = 20;
 
 /// Where the plain subscriptions of a session go on, in each partition that they may match.
 pub(crate) fn positions(hub: &Hub, entry: &SessionEntry) -> Vec<(PartitionId, Offset)> {
-    let (own, cursors) = {
+    let (own, stored) = {
         let state = entry.state.lock();
-        let own = state.subscriptions.values().filter(|it| it.is_plain());
-        let cursors = state.cursors.iter().map(|(id, at)| (*id, *at));
-        let cursors: BTreeMap<_, _> = cursors.chain(state.inbox.positions()).collect();
-        (own.cloned().collect::<Vec<_>>(), cursors)
+        let own = state.subscriptions.values().filter(|one| one.is_plain());
+        (own.cloned().collect::<Vec<_>>(), state.inbox.positions())
     };
-    let (image, mut found) = (hub.core.image(), Vec::new());
-    for topic in image.topics_by_id.values().filter(|it| !it.internal) {
-        let topic: &Topic = topic;
-        let wants = |it: &&Arc<Subscription>| hub.is_relevant(&image, &it.filter, topic);
-        let wanting: Vec<_> = own.iter().filter(wants).collect();
-        if wanting.is_empty() || !hub.is_readable(topic) {
-            continue;
-        }
+    let (deliverer, image) = (&hub.delivery, hub.core.image());
+    let mut found = Vec::new();
+    let topics = deliverer.relevant_topics(&image, own.iter().map(|one| &*one.filter));
+    for topic in topics
+        .into_iter()
+        .filter(|topic| deliverer.is_readable(topic))
+    {
+        let wants = |one: &&Arc<Subscription>| deliverer.is_relevant(&image, &one.filter, topic);
         for id in partitions_of(topic) {
-            let starts = wanting.iter().filter_map(|it| {
-                let first = || hub.first_offset(&image, &it.filter, (topic, id), StartAt::Resumed);
-                it.start(id).or_else(first)
-            });
-            let from = cursors.get(&id).copied().or_else(|| starts.min());
+            let place = stored.binary_search_by_key(&id, |(id, _)| *id);
+            let wanting = own.iter().filter(wants);
+            let first = || hub.first_wanted(&image, wanting, topic, id, StartAt::Resumed);
+            let from = place.ok().map(|place| stored[place].1).or_else(first);
             found.extend(from.map(|from| (id, from)));
         }
     }
@@ -83,29 +82,78 @@ impl Count<'_> {
     async fn run(&mut self, entry: &SessionEntry) -> bool {
         let hub = self.hub;
         let _turn = hub.sessions.devices.counting.lock().await;
-        let (mut filters, mut reads, mut is_complete) = (OwnFilters::default(), 0, true);
+        let mut matcher = Matcher::default();
+        matcher.refresh(&entry.state.lock(), None);
+        let mut reads = 0;
+        let mut is_complete = true;
         for (id, mut from) in positions(hub, entry) {
             let topic = hub.core.image().topic_by_id(id.topic).cloned();
             let (Some(topic), Ok(ends)) = (topic, hub.core.leader_ends(id).await) else {
                 is_complete = false;
                 continue;
             };
-            while from < hub.delivery.isolation_of(id).end_of(&ends) {
+            let end = hub.delivery.isolation_of(id).end_of(&ends);
+            while from < end {
+                let request = ReadRequest {
+                    tail: end,
+                    ..ReadRequest::unbounded(id, from)
+                };
+                let skipped_to = hub.delivery.skip_unmatched(&request, &matcher.filters);
+                if skipped_to > from {
+                    from = skipped_to;
+                    continue;
+                }
                 if reads == READS_MAX {
                     return false;
                 }
-                reads += 1;
-                let add = |record: &Scanned<'_>, qos| self.add(&topic, id, record, qos);
-                let next = filters.peek(hub, entry, (id, from), add).await;
-                let Some(next) = next.filter(|next| *next > from) else {
+                let Some((next, has_records)) = self.read(entry, &matcher, &topic, &request).await
+                else {
                     is_complete = false;
                     break;
                 };
+                reads += usize::from(has_records);
                 from = next;
                 tokio::task::yield_now().await;
             }
         }
         is_complete
+    }
+
+    /// Counts one read. Returns where to go on and whether the read had records, unless it has failed.
+    async fn read(
+        &mut self,
+        entry: &SessionEntry,
+        matcher: &Matcher,
+        topic: &Topic,
+        request: &ReadRequest,
+    ) -> Option<(Offset, bool)> {
+        let (deliverer, id) = (&self.hub.delivery, request.partition);
+        let chunk = match deliverer.read_behind(request, &matcher.filters).await {
+            Reading::Chunk(chunk) => chunk,
+            Reading::Gap(next, _) if next > request.from => return Some((next, false)),
+            Reading::Gap(..) | Reading::Gone | Reading::Retry => return None,
+        };
+        let image = deliverer.core.image();
+        let how = deliverer.scan_of(&image, &topic.name, id);
+        let mut scratch = Scratch::default();
+        let mut is_counted = |record: &Scanned<'_>| {
+            let mut highest = None;
+            matcher.for_each(&entry.client_id, id, record, &mut scratch, |subscription| {
+                highest = highest.max(Some(subscription.options.qos));
+            });
+            highest
+                .inspect(|qos| self.add(topic, id, record, *qos))
+                .is_some()
+        };
+        inspect(&how, &chunk, request.from, &mut String::new(), |record| {
+            if !is_counted(record)
+                && let Some(alias) = record.alias()
+            {
+                is_counted(&record.named(&alias));
+            }
+            ControlFlow::Continue(())
+        });
+        Some((chunk.next, chunk.bytes > 0))
     }
 
     /// A subscription whose maximum is `qos` matches the record.

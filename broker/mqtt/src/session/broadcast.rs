@@ -12,12 +12,12 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use super::{Origin, Target, Token};
+use super::{SessionEntry, Subscription};
 use crate::{
     Delivery,
+    delivery::{Origin, Token},
     drops::Dropped,
     hub::Hub,
-    session::{SessionEntry, Subscription},
     trie::Scratch,
 };
 
@@ -46,11 +46,9 @@ impl Broadcasts {
         latest.insert(topic.to_owned(), message.clone());
         let mut found = Vec::new();
         {
-            let trie = hub.trie.read();
-            trie.for_each_match(topic, &mut Scratch::default(), |target| {
-                if let Target::Session(entry, subscription) = target {
-                    found.push((entry.clone(), subscription.clone()));
-                }
+            let trie = hub.subscribers.sessions.read();
+            trie.for_each_match(topic, &mut Scratch::default(), |subscriber| {
+                found.push((subscriber.entry.clone(), subscriber.subscription.clone()));
             });
         }
         // Several of the filters that are granted of one subscription may match.

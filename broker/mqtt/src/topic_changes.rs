@@ -1,16 +1,23 @@
-//! Which partitions a subscription wants, and what happens when topics come, go or change their
-//! exposure, and when routes are added.
+//! Has subscribers follow the topics that come, and leave those that go, as the metadata changes. A change of a
+//! topic's exposure and a new route do the same.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+};
 
 use mainstem_broker_core::Isolation;
+use mainstem_broker_follower::StartAt;
 use mainstem_broker_mapping as mapping;
-use mainstem_config::MqttAccess;
-use mainstem_metadata::{Image, Topic};
-use mainstem_record::TopicId;
+use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
+use mainstem_metadata::{FeatureLevel, Image, Topic};
+use mainstem_record::{PartitionId, TimestampMs, TopicId};
 
-use super::partitions_of;
-use crate::{hub::Hub, session::StartAt};
+use crate::{
+    delivery::partitions_of,
+    hub::Hub,
+    limits::{CLOCK_SKEW_MS_MAX, RETRY_PAUSE},
+};
 
 /// What is seen of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,22 +47,11 @@ fn topics_to_look_at(before: &Image, image: &Image) -> Vec<TopicId> {
 }
 
 impl Hub {
-    /// Whether a filter may match records of a Kafka topic, by its first level.
-    pub(crate) fn is_relevant(&self, image: &Image, filter: &str, kafka_topic: &Topic) -> bool {
-        self.router.holds_by_default(image, filter, kafka_topic)
-            || mapping::is_routed_to(image, filter, kafka_topic)
-    }
-
-    /// Whether subscribers may see a topic's records.
-    pub(crate) fn is_readable(&self, topic: &Topic) -> bool {
-        mapping::is_readable(mapping::access(topic, &self.core.topic_config(topic)))
-    }
-
     fn seen(&self, image: &Image, ids: &[TopicId]) -> BTreeMap<TopicId, TopicState> {
         let topics = ids.iter().filter_map(|id| image.topic_by_id(*id));
         let visible = topics.filter(|topic| !topic.internal);
         let seen = visible.map(|topic| {
-            let is_readable = self.is_readable(topic);
+            let is_readable = self.delivery.is_readable(topic);
             let routes = image.mqtt_routes.reaching(&topic.name);
             (
                 topic.id,
@@ -112,7 +108,7 @@ impl Hub {
                     let topics = awaited
                         .iter()
                         .filter_map(|id| image.topic_by_id(*id).cloned());
-                    hub.add_all_feeds(
+                    hub.follow_topics(
                         &image,
                         &topics
                             .map(|topic| (topic, StartAt::Left))
@@ -162,21 +158,15 @@ impl Hub {
         }
         if closed {
             for entry in &self.sessions.online {
-                let mut state = entry.state.lock();
-                if state.inbox.used().is_none() {
-                    continue;
+                if let Some(inbox) = entry.state.lock().inbox.used() {
+                    inbox.close_topics(image, |topic| is_open(&topic));
                 }
-                state.close_feeds(image, |partition| is_open(&partition.topic));
-                state.inbox.close_replay_feeds(
-                    |partition| is_open(&partition.topic),
-                    |partition| all.contains_key(&partition.topic),
-                );
             }
             let groups = &self.shares.coordinator;
-            groups.retain_feeds(image, |partition| is_open(&partition.topic));
+            groups.retain_topics(image, |topic| is_open(&topic));
         }
         self.follow_closed_levels(image, before, now);
-        self.add_all_feeds(image, &opened);
+        self.follow_topics(image, &opened);
     }
 
     /// The publishes of a level go to the overflow topic while its own topic is closed. Has its subscribers
@@ -201,19 +191,61 @@ impl Hub {
             }
         }
         self.follow_closed(image, &closed);
-        self.note_reopened(&reopened);
+        self.delivery.note_reopened(&reopened);
     }
 
-    /// Gives everybody who wants one of `topics` and does not follow it a feed of it.
-    pub(super) fn add_all_feeds(self: &Arc<Self>, image: &Image, topics: &[(Arc<Topic>, StartAt)]) {
+    /// Has the connected subscribers of `levels`, which were just closed, follow the overflow topic.
+    fn follow_closed(self: &Arc<Self>, image: &Image, levels: &[String]) {
+        let Some(overflow) = image.topic(OVERFLOW_TOPIC) else {
+            return;
+        };
+        if levels.is_empty() || image.feature_level < FeatureLevel::V2 {
+            return;
+        }
+        let closed = &self.delivery.closed;
+        // Another node may have applied the closure first.
+        let since_ms = self.core.env.wall_ms().saturating_sub(CLOCK_SKEW_MS_MAX);
+        let since = TimestampMs(since_ms.max(closed.reopened_ms.load(Ordering::SeqCst)));
+        for id in partitions_of(overflow) {
+            closed.set_start(id, levels, None);
+            let (hub, levels) = (self.clone(), levels.to_vec());
+            self.core.spawn("mqtt closed levels", async move {
+                let following = Box::pin(hub.follow_since(id, &levels, since));
+                hub.core.stop.run_until_cancelled(following).await;
+            });
+        }
+    }
+
+    async fn follow_since(
+        self: &Arc<Self>,
+        id: PartitionId,
+        levels: &[String],
+        since: TimestampMs,
+    ) {
+        let start = loop {
+            let start = self.core.offset_at(id, since).await;
+            if start.is_some() || self.core.image().partition(id).is_none() {
+                break start;
+            }
+            self.core.env.sleep(RETRY_PAUSE).await;
+        };
+        self.delivery.closed.set_start(id, levels, start);
+        let image = self.core.image();
+        if let Some(overflow) = image.topic_by_id(id.topic) {
+            self.follow_topics(&image, &[(overflow.clone(), StartAt::Left)]);
+        }
+    }
+
+    /// Has every subscriber that wants one of `topics` follow all of its partitions.
+    fn follow_topics(self: &Arc<Self>, image: &Image, topics: &[(Arc<Topic>, StartAt)]) {
         if topics.is_empty() {
             return;
         }
         for entry in self.sessions.all_online() {
             for (topic, start) in topics {
-                self.add_feeds(&entry, image, topic, *start);
+                self.follow_topic(&entry, image, topic, *start);
             }
         }
-        self.shares.coordinator.add_feeds(self, image, topics);
+        self.shares.coordinator.follow_topics(image, topics);
     }
 }

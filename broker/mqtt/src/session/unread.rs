@@ -4,7 +4,9 @@
 //! file for it. So it is kept for the session's next turns.
 
 use mainstem_log::Chunk;
-use mainstem_record::{BatchHeader, Codec, Offset, PartitionId};
+use mainstem_record::{BatchHeader, Offset, PartitionId};
+
+use crate::delivery::is_packed;
 
 /// For so many partitions a read is kept.
 const PARTITIONS_MAX: usize = 8;
@@ -13,14 +15,9 @@ const PARTITIONS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct Unread(Vec<(PartitionId, Offset, Chunk)>);
 
-/// Whether a batch is a compressed one of MQTT publishes.
-pub(super) fn is_packed(header: &BatchHeader) -> bool {
-    header.attributes.is_mqtt() && header.attributes.codec() != Ok(Codec::None)
-}
-
 impl Unread {
     /// Keeps a read from `from` on, if it is worth it.
-    pub(super) fn keep(&mut self, (id, from): (PartitionId, Offset), chunk: Chunk) {
+    pub(super) fn keep(&mut self, id: PartitionId, from: Offset, chunk: Chunk) {
         let first = chunk.batches.first().map(|run| BatchHeader::parse(run));
         let is_history = !chunk.from_cache && matches!(first, Some(Ok(it)) if is_packed(&it));
         if is_history && self.0.len() < PARTITIONS_MAX {
@@ -29,7 +26,7 @@ impl Unread {
     }
 
     /// Gives up what is kept of a partition, and returns it if it has the records from `from` on.
-    pub(super) fn take(&mut self, (id, from): (PartitionId, Offset)) -> Option<Chunk> {
+    pub(super) fn take(&mut self, id: PartitionId, from: Offset) -> Option<Chunk> {
         let at = self.0.iter().position(|(other, ..)| *other == id)?;
         let (_, began, chunk) = self.0.swap_remove(at);
         (began..chunk.next).contains(&from).then_some(chunk)

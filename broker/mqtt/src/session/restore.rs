@@ -19,6 +19,7 @@ use super::{
     intents::Inbound,
     records::{
         Intent, Key, Options, OutboundRecord, SessionRecord, SubscriptionRecord, decode_claim,
+        progress::ProgressRecord,
     },
 };
 use crate::{delivery::InProgress, hub::Hub, share::ShareGroup};
@@ -61,6 +62,15 @@ impl ReplayedSession {
             Key::Vector { .. } => return None,
         }
         Some(())
+    }
+
+    /// Moves its positions to the progress record that it refers to, if `find` has that generation.
+    pub(super) fn advance<'a>(&mut self, find: impl FnOnce(u64) -> Option<&'a ProgressRecord>) {
+        if let Some(reference) = self.outbound.progress.take()
+            && let Some(progress) = find(reference.generation)
+        {
+            progress.advance(&reference, &mut self.outbound.feeds);
+        }
     }
 
     /// Whether it has no record but a claim.
@@ -158,7 +168,9 @@ impl Hub {
         for (packet_id, intent) in session.intents {
             state.inbound.insert(packet_id, Inbound::of(intent));
         }
-        state.cursors = session.outbound.feeds.iter().copied().collect();
+        for (partition, next) in &session.outbound.feeds {
+            state.inbox.follower_mut().park_at(*partition, *next);
+        }
         for record in &session.outbound.inflight {
             state
                 .inbox
@@ -176,7 +188,7 @@ impl Hub {
             let restored = restored.map(|it| (it.full.clone(), Arc::new(it)));
             state.subscriptions.extend(restored);
         }
-        super::history::restore(self, &mut state, &session.outbound.replays);
+        super::replays::restore(self, &mut state, &session.outbound.replays);
         state
             .inbox
             .restore_owed(&session.outbound, &state.subscriptions);
@@ -205,6 +217,7 @@ impl Hub {
             options,
             starts: starts.clone(),
             in_progress,
+            has_stale_record: false,
         })
     }
 }

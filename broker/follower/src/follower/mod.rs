@@ -1,0 +1,641 @@
+//! The cursors of one subscriber, and the order in which its partitions are read.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    sync::Arc,
+    time::Duration,
+};
+
+use mainstem_broker_mapping::Handovers;
+use mainstem_metadata::Image;
+use mainstem_record::{Offset, PartitionId, TopicId};
+use rustc_hash::FxHashMap;
+
+use crate::{TailPosition, TopicTails};
+
+/// How often a partition that waits at a change of the routes is looked at again. The tails that it waits
+/// for may pass the change without a record for this follower, and then wake nobody.
+const ROUTE_PAUSE: Duration = Duration::from_millis(500);
+/// An offset above every record.
+const NO_END: Offset = Offset(i64::MAX);
+
+/// Where one subscriber is in the partitions that it follows.
+#[derive(Debug)]
+pub struct LogFollower {
+    /// Sorted by topic id.
+    topics: Vec<Arc<TopicTails>>,
+    /// The partitions of `topics` in which it has not begun yet.
+    deferred: BTreeMap<PartitionId, StartAt>,
+    /// The followed partitions in which it is not simply at the tail.
+    cursors: FxHashMap<PartitionId, Cursor>,
+    /// The partitions whose cursor is behind, in the order of their turns.
+    behind: VecDeque<PartitionId>,
+    /// Where it goes on in the partitions that it does not follow now.
+    parked: BTreeMap<PartitionId, Offset>,
+    /// The version of the routes whose changes it has passed in all partitions.
+    passed_routes: u64,
+    /// False if its records have no MQTT topics, so that routes do not order them.
+    follows_routes: bool,
+    /// The records by which it may be behind before QoS 0 is shed.
+    lag_max: i64,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Cursor {
+    next: Offset,
+    online_from: Offset,
+    is_behind: bool,
+    /// The partition is not read before this time of the node's clock.
+    paused_until: Duration,
+}
+
+/// Why a subscriber begins to follow a partition. A later variant skips more.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StartAt {
+    /// It goes on where it left off, or where its subscriptions begin.
+    Left,
+    /// The same, after a time without a connection.
+    Resumed,
+    /// It skips to the end.
+    End,
+}
+
+/// Where a subscriber begins in a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Begin {
+    /// The first offset that it is offered.
+    pub next: Offset,
+    /// QoS 0 below this offset was published while the subscriber had no connection, and is skipped.
+    pub online_from: Offset,
+}
+
+/// What a follower needs to know of a record that matches.
+pub trait Record {
+    /// The record's offset.
+    fn offset(&self) -> Offset;
+    /// Whether the subscriber would get the record at QoS 0.
+    fn is_at_most_once(&self) -> bool;
+}
+
+impl<T: Record> Record for &T {
+    fn offset(&self) -> Offset {
+        T::offset(self)
+    }
+
+    fn is_at_most_once(&self) -> bool {
+        T::is_at_most_once(self)
+    }
+}
+
+/// What the owner of a follower is to do with a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fate {
+    /// The record is delivered.
+    Deliver,
+    /// The record is counted as dropped: it has QoS 0, and the subscriber is too far behind.
+    Shed,
+}
+
+/// What a follower needs next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NextRead {
+    /// The matching records of this read are to be given to [`LogFollower::read`].
+    Read(ReadRequest),
+    /// Nothing is to be read before this time, or without one, before the follower changes.
+    Wait(Option<Duration>),
+}
+
+/// One read for a follower that is behind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReadRequest {
+    /// The partition to read.
+    pub partition: PartitionId,
+    /// The first offset to read.
+    pub from: Offset,
+    /// The records from here on would not be offered yet.
+    pub end: Offset,
+    /// The tail's reader has seen the records below this offset.
+    pub tail: Offset,
+}
+
+/// How far some offered records have moved a follower.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Advance {
+    /// The follower's new position.
+    pub reached: Offset,
+    /// Whether the owner has declined the record at that position.
+    pub is_blocked: bool,
+}
+
+// === impl ReadRequest ===
+
+impl ReadRequest {
+    /// A read from `from` on that no follower has asked for, such as a count.
+    pub fn unbounded(partition: PartitionId, from: Offset) -> Self {
+        Self {
+            partition,
+            from,
+            end: NO_END,
+            tail: from,
+        }
+    }
+}
+
+// === impl LogFollower ===
+
+impl LogFollower {
+    /// A follower of MQTT messages, which sheds QoS 0 that is more than `lag_max` records behind the tail.
+    pub fn new(lag_max: i64) -> Self {
+        Self {
+            topics: Vec::new(),
+            deferred: BTreeMap::new(),
+            cursors: FxHashMap::default(),
+            behind: VecDeque::new(),
+            parked: BTreeMap::new(),
+            passed_routes: 0,
+            follows_routes: true,
+            lag_max,
+        }
+    }
+
+    /// A follower of Kafka records, whose partitions never wait for each other.
+    pub fn without_routes() -> Self {
+        Self {
+            follows_routes: false,
+            ..Self::new(i64::MAX)
+        }
+    }
+
+    /// Begins in those partitions of a topic that it does not follow yet. The subscriber must already be
+    /// known to the tails' readers. `begin` is given each such partition and its parked position. If it
+    /// returns `None`, or the partition has no tail, a later call begins there.
+    pub fn follow(
+        &mut self,
+        tails: &Arc<TopicTails>,
+        start: StartAt,
+        mut begin: impl FnMut(PartitionId, Option<Offset>, StartAt) -> Option<Begin>,
+    ) {
+        let place = self.place_of(tails.topic());
+        let former = place.ok().map(|place| self.topics[place].clone());
+        // A caller may have been overtaken by one with newer tails.
+        let has_tail = |id: PartitionId| tails.get(id.index).is_some();
+        let mut known = former.iter().flat_map(|former| former.partitions());
+        let is_newest = known.all(|(id, tail)| tail.is_none() || has_tail(id));
+        let tails = former.as_ref().filter(|_| !is_newest).unwrap_or(tails);
+        match place {
+            Ok(place) => self.topics[place] = tails.clone(),
+            Err(place) => {
+                self.topics
+                    .reserve_exact(usize::from(self.topics.is_empty()));
+                self.topics.insert(place, tails.clone());
+            }
+        }
+        for (partition, tail) in tails.partitions() {
+            let deferred = self.deferred.remove(&partition);
+            let had_tail = former
+                .as_ref()
+                .and_then(|former| former.get(partition.index));
+            if deferred.is_none() && had_tail.is_some() {
+                continue;
+            }
+            self.passed_routes = 0;
+            let start = deferred.map_or(start, |deferred| deferred.max(start));
+            let parked = self.parked.get(&partition).copied();
+            let begun = tail.and_then(|tail| Some((tail, begin(partition, parked, start)?)));
+            let Some((tail, Begin { next, online_from })) = begun else {
+                self.deferred.insert(partition, start);
+                continue;
+            };
+            self.parked.remove(&partition);
+            let cursor = Cursor {
+                next,
+                online_from,
+                is_behind: next < tail.begun(),
+                paused_until: Duration::ZERO,
+            };
+            if !cursor.is_redundant(tail) {
+                self.set_cursor(partition, cursor);
+            }
+        }
+    }
+
+    /// Stops following the topics that `keep` rejects, and parks its positions in them.
+    pub fn park(&mut self, keep: impl Fn(TopicId) -> bool) {
+        let positions = self.followed().filter(|(id, _)| !keep(id.topic));
+        let positions: Vec<_> = positions.collect();
+        self.parked.extend(positions);
+        self.unfollow(keep);
+    }
+
+    /// Forgets the topics that `keep` rejects, with their parked positions.
+    pub fn forget(&mut self, keep: impl Fn(TopicId) -> bool) {
+        self.parked.retain(|id, _| keep(id.topic));
+        self.unfollow(keep);
+    }
+
+    fn unfollow(&mut self, keep: impl Fn(TopicId) -> bool) {
+        self.topics.retain(|tails| keep(tails.topic()));
+        self.deferred.retain(|id, _| keep(id.topic));
+        self.cursors.retain(|id, _| keep(id.topic));
+        self.behind.retain(|id| keep(id.topic));
+        self.shrink();
+    }
+
+    /// Sets where it goes on in a partition that it does not follow now.
+    pub fn park_at(&mut self, partition: PartitionId, next: Offset) {
+        if self.tail(partition).is_none() {
+            self.parked.insert(partition, next);
+        }
+    }
+
+    /// The topics that it follows or has parked positions in, in order.
+    pub fn topics(&self) -> Vec<TopicId> {
+        let followed = self.topics.iter().map(|tails| tails.topic());
+        let mut all: Vec<_> = followed
+            .chain(self.parked.keys().map(|id| id.topic))
+            .collect();
+        all.sort_unstable();
+        all.dedup();
+        all
+    }
+
+    /// Whether it has begun in the first `count` partitions of a topic.
+    pub fn follows_all(&self, topic: TopicId, count: usize) -> bool {
+        let is_known = |place: usize| self.topics[place].partition_count() >= count;
+        self.place_of(topic).is_ok_and(is_known) && !self.deferred().any(|id| id.topic == topic)
+    }
+
+    /// The partitions of followed topics in which it has not begun yet, in order.
+    pub fn deferred(&self) -> impl Iterator<Item = PartitionId> {
+        self.deferred.keys().copied()
+    }
+
+    /// The first offset of a partition that it has not passed, also if that position is parked.
+    pub fn position(&self, partition: PartitionId) -> Option<Offset> {
+        match self.tail(partition) {
+            Some(tail) => Some(self.cursor(tail).next),
+            None => self.parked.get(&partition).copied(),
+        }
+    }
+
+    /// [`LogFollower::position`] of every partition that has one, in order.
+    pub fn positions(&self) -> Vec<(PartitionId, Offset)> {
+        let mut all: Vec<_> = self.followed().collect();
+        if !self.parked.is_empty() {
+            all.extend(self.parked.iter().map(|(id, next)| (*id, *next)));
+            all.sort_unstable();
+        }
+        all
+    }
+
+    /// The position of each followed partition in which it is at the tail.
+    pub fn at_tail(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
+        self.followed().filter(|(id, _)| !self.is_behind(*id))
+    }
+
+    /// The partitions in which it has a position and is not at the tail.
+    pub fn off_tail(&self) -> impl Iterator<Item = PartitionId> {
+        self.behind.iter().chain(self.parked.keys()).copied()
+    }
+
+    /// For each followed partition, the offset from which it will be offered every record, QoS 0 too.
+    pub fn complete_from(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
+        self.tails().map(|tail| {
+            let cursor = self.cursor(tail);
+            let from = cursor.next.max(cursor.online_from).max(tail.begun());
+            (tail.partition(), from)
+        })
+    }
+
+    /// Whether it is at the tail of every partition that it follows.
+    #[inline]
+    pub fn is_caught_up(&self) -> bool {
+        self.behind.is_empty()
+    }
+
+    /// Whether it reads a partition itself, so that nothing has to be pushed to it.
+    #[inline]
+    pub fn is_behind(&self, partition: PartitionId) -> bool {
+        !self.is_caught_up() && self.cursors.get(&partition).is_some_and(|at| at.is_behind)
+    }
+
+    /// The tail and its own position, for each partition in which it is behind.
+    pub fn behind(&self) -> impl Iterator<Item = (&TailPosition, Offset)> {
+        let tails = self.behind.iter().filter_map(|id| self.tail(*id));
+        tails.map(|tail| (&**tail, self.cursor(tail).next))
+    }
+
+    /// The most records by which it is behind in a partition.
+    pub fn lag(&self) -> i64 {
+        let lags = self.behind().map(|(tail, next)| tail.lag(next));
+        lags.max().unwrap_or(0)
+    }
+
+    /// Whether a matching record is still to be offered, and would be delivered now.
+    pub fn will_deliver(&self, partition: PartitionId, record: &impl Record) -> bool {
+        self.tail(partition).is_some_and(|tail| {
+            self.fate(tail, &self.cursor(tail), record, true) == Some(Fate::Deliver)
+        })
+    }
+
+    /// Leaves the tail of a partition, so that its next records are read.
+    pub fn fall_behind(&mut self, partition: PartitionId) {
+        if let Some(next) = self.tail(partition).map(|tail| self.cursor(tail).next) {
+            self.seek(partition, next);
+        }
+    }
+
+    /// Leaves the tails of all partitions.
+    pub fn fall_behind_everywhere(&mut self) {
+        let positions: Vec<_> = self.at_tail().collect();
+        for (partition, next) in positions {
+            self.seek(partition, next);
+        }
+    }
+
+    /// Goes on reading a followed partition at `next`, which may be above or below its position.
+    pub fn seek(&mut self, partition: PartitionId, next: Offset) {
+        let Some(mut cursor) = self.tail(partition).map(|tail| self.cursor(tail)) else {
+            return;
+        };
+        if next < cursor.next {
+            self.passed_routes = 0;
+        }
+        cursor.next = next;
+        cursor.is_behind = true;
+        self.set_cursor(partition, cursor);
+    }
+
+    /// Asks for no read of a partition before `until`, or before [`LogFollower::resume`].
+    pub fn pause(&mut self, partition: PartitionId, until: Duration) {
+        if let Some(cursor) = self.cursors.get_mut(&partition) {
+            cursor.paused_until = until;
+        }
+    }
+
+    /// Ends all pauses.
+    pub fn resume(&mut self) {
+        for partition in &self.behind {
+            if let Some(cursor) = self.cursors.get_mut(partition) {
+                cursor.paused_until = Duration::ZERO;
+            }
+        }
+    }
+
+    /// Gives the next turn to a partition, if it is behind.
+    pub fn prefer(&mut self, partition: PartitionId) {
+        if let Some(place) = self.behind.iter().position(|id| *id == partition) {
+            self.behind.rotate_left(place);
+        }
+    }
+
+    /// Says which partition is to be read. They take turns, and those that have reached the tail stay there.
+    pub fn next_read(&mut self, image: &Image, now: Duration) -> NextRead {
+        if self.is_caught_up() {
+            return NextRead::Wait(None);
+        }
+        let handovers = self.handovers(image);
+        let mut earliest = Duration::MAX;
+        for _ in 0..self.behind.len() {
+            let partition = self.behind[0];
+            let Some(tail) = self.tail(partition) else {
+                unreachable!("a partition that is behind is followed");
+            };
+            let mut cursor = self.cursor(tail);
+            let begun = tail.begun();
+            if cursor.next >= begun {
+                cursor.is_behind = false;
+                self.set_cursor(partition, cursor);
+                continue;
+            }
+            self.behind.rotate_left(1);
+            let limit = handovers.as_ref().and_then(|all| all.limit(partition));
+            let end = limit.unwrap_or(NO_END);
+            if cursor.paused_until > now {
+                earliest = earliest.min(cursor.paused_until);
+            } else if cursor.next >= end {
+                earliest = earliest.min(now + ROUTE_PAUSE);
+            } else {
+                return NextRead::Read(ReadRequest {
+                    partition,
+                    from: cursor.next,
+                    end,
+                    tail: begun,
+                });
+            }
+        }
+        self.shrink();
+        NextRead::Wait((earliest < Duration::MAX).then_some(earliest))
+    }
+
+    /// Offers the matching records that the reader of `tail` has found, in order. `take` returns false if
+    /// the owner is full. The result is `None` if the follower is not at that tail, and nothing is offered.
+    pub fn push<T: Record>(
+        &mut self,
+        image: &Image,
+        tail: &TailPosition,
+        records: impl IntoIterator<Item = T>,
+        take: impl FnMut(T, Fate) -> bool,
+    ) -> Option<Advance> {
+        let partition = tail.partition();
+        // A reader that was stopped may still finish its round while its successor runs.
+        self.tail(partition)
+            .filter(|own| std::ptr::eq(&raw const ***own, tail))?;
+        let mut cursor = Some(self.cursor(tail)).filter(|cursor| !cursor.is_behind)?;
+        let limit = self.route_limit(image, partition);
+        let (stop, is_blocked) = self.offer(tail, &mut cursor, limit, records, take);
+        // The cursor stays until the tail has passed it. A position below a record that is already in flight
+        // would repeat that record after a crash.
+        cursor.next = stop.unwrap_or(cursor.next);
+        cursor.is_behind = stop.is_some();
+        self.set_cursor(partition, cursor);
+        let reached = cursor.next;
+        Some(Advance {
+            reached,
+            is_blocked,
+        })
+    }
+
+    /// Offers all matching records of `range`, which was read for a [`ReadRequest`]. `take` is as for
+    /// [`LogFollower::push`]. The result is `None` if the follower has moved since the request. A range that
+    /// ends below its start moves the follower back to where the log now ends.
+    pub fn read<T: Record>(
+        &mut self,
+        image: &Image,
+        partition: PartitionId,
+        range: Range<Offset>,
+        records: impl IntoIterator<Item = T>,
+        take: impl FnMut(T, Fate) -> bool,
+    ) -> Option<Advance> {
+        let is_asked = |cursor: &&Cursor| cursor.is_behind && cursor.next == range.start;
+        let mut cursor = *self.cursors.get(&partition).filter(is_asked)?;
+        let limit = self.route_limit(image, partition).max(range.start);
+        let limit = limit.min(range.end);
+        let tail = self.tail(partition)?;
+        let (stop, is_blocked) = self.offer(tail, &mut cursor, limit, records, take);
+        cursor.next = stop.unwrap_or(limit);
+        cursor.is_behind = is_blocked || cursor.next < tail.begun();
+        self.set_cursor(partition, cursor);
+        let reached = cursor.next;
+        Some(Advance {
+            reached,
+            is_blocked,
+        })
+    }
+
+    /// Drops the cursors that the tails have passed.
+    pub fn shrink(&mut self) {
+        if !self.is_caught_up() || self.cursors.capacity() == 0 {
+            return;
+        }
+        let mut cursors = std::mem::take(&mut self.cursors);
+        cursors.retain(|id, cursor| {
+            self.tail(*id)
+                .is_some_and(|tail| !cursor.is_redundant(tail))
+        });
+        if cursors.capacity() > 4 * cursors.len().max(1) {
+            cursors.shrink_to_fit();
+            self.behind = VecDeque::new();
+        }
+        self.cursors = cursors;
+    }
+
+    /// Returns the offset at which it has stopped before the last record, and whether `take` has declined.
+    fn offer<T: Record>(
+        &self,
+        tail: &TailPosition,
+        cursor: &mut Cursor,
+        limit: Offset,
+        records: impl IntoIterator<Item = T>,
+        mut take: impl FnMut(T, Fate) -> bool,
+    ) -> (Option<Offset>, bool) {
+        for record in records {
+            let offset = record.offset();
+            if offset < cursor.next {
+                continue;
+            }
+            if offset >= limit {
+                return (Some(limit.max(cursor.next)), false);
+            }
+            if let Some(fate) = self.fate(tail, cursor, &record, cursor.is_behind)
+                && !take(record, fate)
+            {
+                return (Some(offset), true);
+            }
+            cursor.next = offset.next();
+        }
+        (None, false)
+    }
+
+    /// `None` if the record is not offered at all.
+    #[inline]
+    fn fate(
+        &self,
+        tail: &TailPosition,
+        cursor: &Cursor,
+        record: &impl Record,
+        may_be_late: bool,
+    ) -> Option<Fate> {
+        let offset = record.offset();
+        if offset < cursor.next || (record.is_at_most_once() && offset < cursor.online_from) {
+            return None;
+        }
+        let is_shed = may_be_late && record.is_at_most_once() && tail.lag(offset) > self.lag_max;
+        Some(if is_shed { Fate::Shed } else { Fate::Deliver })
+    }
+
+    /// The offset from which a partition has to wait for other partitions (I-MQTT-9).
+    fn route_limit(&mut self, image: &Image, partition: PartitionId) -> Offset {
+        let limit = self.handovers(image).and_then(|all| all.limit(partition));
+        limit.unwrap_or(NO_END)
+    }
+
+    /// The changes of the routes that it has not passed.
+    fn handovers<'i>(&mut self, image: &'i Image) -> Option<Handovers<'i>> {
+        let version = image.mqtt_routes.version();
+        if self.passed_routes == version || !self.follows_routes {
+            return None;
+        }
+        let handovers = Handovers::new(image, |partition| match self.tail(partition) {
+            Some(tail) => Some(self.cursor(tail).next..tail.known_end()),
+            // A partition in which it is about to go on may have any number of records.
+            None if self.deferred.get(&partition) > Some(&StartAt::Left) => {
+                Some(*self.parked.get(&partition)?..NO_END)
+            }
+            None => None,
+        });
+        if handovers.is_none() {
+            self.passed_routes = version;
+        }
+        handovers
+    }
+
+    fn place_of(&self, topic: TopicId) -> Result<usize, usize> {
+        let topics = &self.topics;
+        topics.binary_search_by_key(&topic, |tails| tails.topic())
+    }
+
+    /// The tail of a partition in which it has begun.
+    fn tail(&self, partition: PartitionId) -> Option<&Arc<TailPosition>> {
+        let tails = &self.topics[self.place_of(partition.topic).ok()?];
+        let tail = tails.get(partition.index);
+        tail.filter(|_| !self.deferred.contains_key(&partition))
+    }
+
+    fn tails(&self) -> impl Iterator<Item = &Arc<TailPosition>> {
+        let all = self.topics.iter().flat_map(|tails| tails.partitions());
+        all.filter_map(|(id, tail)| tail.filter(|_| !self.deferred.contains_key(&id)))
+    }
+
+    fn followed(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
+        let tails = self.tails();
+        tails.map(|tail| (tail.partition(), self.cursor(tail).next))
+    }
+
+    /// Its cursor in the partition of `tail`, whether it keeps one or not.
+    fn cursor(&self, tail: &TailPosition) -> Cursor {
+        let at_tail = Cursor {
+            next: tail.done(),
+            online_from: Offset::ZERO,
+            is_behind: false,
+            paused_until: Duration::ZERO,
+        };
+        match self.cursors.get(&tail.partition()) {
+            Some(cursor) if cursor.is_behind => *cursor,
+            Some(cursor) => Cursor {
+                next: cursor.next.max(at_tail.next),
+                online_from: cursor.online_from,
+                ..at_tail
+            },
+            None => at_tail,
+        }
+    }
+
+    fn set_cursor(&mut self, partition: PartitionId, cursor: Cursor) {
+        let former = self.cursors.insert(partition, cursor);
+        let was_behind = former.is_some_and(|former| former.is_behind);
+        if cursor.is_behind && !was_behind {
+            self.behind.push_back(partition);
+        } else if was_behind && !cursor.is_behind {
+            // The partition whose turn it was is at one of the two ends.
+            if self.behind.back() == Some(&partition) {
+                self.behind.pop_back();
+            } else if let Some(place) = self.behind.iter().position(|id| *id == partition) {
+                self.behind.remove(place);
+            }
+        }
+    }
+}
+
+// === impl Cursor ===
+
+impl Cursor {
+    /// Whether the tail's own position says the same.
+    fn is_redundant(&self, tail: &TailPosition) -> bool {
+        !self.is_behind && self.next.max(self.online_from) <= tail.done()
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

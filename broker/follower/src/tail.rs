@@ -1,0 +1,216 @@
+//! How far the tails of partitions have been handed to the followers that are there.
+
+use std::{
+    any::Any,
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering},
+    },
+};
+
+use mainstem_metadata::{Gaps, Image};
+use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
+use parking_lot::RwLock;
+
+/// Gaps are looked for only in a range of at least so many offsets, which keeps that off the path of
+/// a message. Those of a recovery or a restore are thousands of times as long.
+const GAP_MIN: i64 = 1 << 19;
+
+/// The progress of the one reader of a partition's tail. It never moves back.
+#[derive(Debug)]
+pub struct TailPosition {
+    partition: PartitionId,
+    begun: AtomicI64,
+    done: AtomicI64,
+    /// The high watermark that the reader has last seen.
+    known_end: AtomicI64,
+    /// The largest recent range of offsets that the end of a transaction released at once.
+    released_start: AtomicI64,
+    released_end: AtomicI64,
+    gaps: RwLock<Gaps>,
+}
+
+/// The tails of a topic's partitions at one moment, which all its followers share. A partition that opens
+/// or is added later is in a new value, so that no follower is at its tail without having started there.
+#[derive(Debug)]
+pub struct TopicTails {
+    topic: TopicId,
+    /// By partition index. `None` if the partition cannot be read yet.
+    tails: Vec<Option<Arc<TailPosition>>>,
+    _readers: Box<dyn Any + Send + Sync>,
+}
+
+// === impl TopicTails ===
+
+impl TopicTails {
+    /// `readers` is dropped with the last follower, and may keep the tails' readers running until then.
+    pub fn new(
+        topic: TopicId,
+        tails: Vec<Option<Arc<TailPosition>>>,
+        readers: impl Any + Send + Sync,
+    ) -> Self {
+        Self {
+            topic,
+            tails,
+            _readers: Box::new(readers),
+        }
+    }
+
+    /// The id of the topic.
+    pub fn topic(&self) -> TopicId {
+        self.topic
+    }
+
+    /// The number of partitions.
+    pub fn partition_count(&self) -> usize {
+        self.tails.len()
+    }
+
+    /// The ids that the partitions of a topic have or will have, in order.
+    pub fn partition_ids(topic: TopicId) -> impl Iterator<Item = PartitionId> {
+        let indexes = (0..).map(PartitionIndex);
+        indexes.map(move |index| PartitionId { topic, index })
+    }
+
+    /// Each partition, with its tail if it can be read.
+    pub fn partitions(&self) -> impl Iterator<Item = (PartitionId, Option<&Arc<TailPosition>>)> {
+        Self::partition_ids(self.topic).zip(self.tails.iter().map(Option::as_ref))
+    }
+
+    pub(crate) fn get(&self, index: PartitionIndex) -> Option<&Arc<TailPosition>> {
+        self.tails.get(usize::try_from(index.0).ok()?)?.as_ref()
+    }
+}
+
+// === impl TailPosition ===
+
+impl TailPosition {
+    /// A tail that is read from `at` on.
+    pub fn new(partition: PartitionId, at: Offset) -> Self {
+        Self {
+            partition,
+            begun: AtomicI64::new(at.0),
+            done: AtomicI64::new(at.0),
+            known_end: AtomicI64::new(at.0),
+            released_start: AtomicI64::new(0),
+            released_end: AtomicI64::new(0),
+            gaps: RwLock::default(),
+        }
+    }
+
+    /// The partition whose tail this is.
+    #[inline]
+    pub fn partition(&self) -> PartitionId {
+        self.partition
+    }
+
+    /// Takes the partition's gaps from the metadata, if there may be one in `range`.
+    pub fn learn_gaps(&self, image: &Image, range: Range<Offset>) {
+        if range.end.0 - range.start.0 >= GAP_MIN
+            && let Some(record) = image.partition(self.partition)
+        {
+            *self.gaps.write() = record.gaps(Offset::ZERO);
+        }
+    }
+
+    /// How many offsets of `range` lie in no gap.
+    pub fn count(&self, range: Range<Offset>) -> i64 {
+        match range.end.0.saturating_sub(range.start.0) {
+            length @ ..GAP_MIN => length.max(0),
+            _ => self.gaps.read().count(range),
+        }
+    }
+
+    /// Announces that the records below `end` are about to be matched. The reader calls this before it
+    /// looks at the subscriptions, so a subscriber that is listed and then sees a lower value will be found.
+    pub fn begin(&self, end: Offset) {
+        self.begun.store(end.0, Ordering::SeqCst);
+    }
+
+    /// Announces that the records below `end` have been pushed.
+    ///
+    /// # Panics
+    /// If the tail would move back, which would repeat records for the followers without a cursor.
+    pub fn finish(&self, end: Offset) {
+        let former = self.done.swap(end.0, Ordering::SeqCst);
+        assert!(former <= end.0, "I-MQTT-1: a tail never moves back");
+    }
+
+    /// Continues at `to` without pushing anything.
+    pub fn jump(&self, to: Offset) {
+        self.begin(to);
+        self.finish(to);
+    }
+
+    /// Notes that `range` was held back and has become deliverable at once. It replaces the range
+    /// that is known if it is larger, or if a subscriber in that one exceeds `lag_max` anyway.
+    pub fn release(&self, range: Range<Offset>, lag_max: i64) {
+        let known = self.released();
+        let is_larger = range.end.0 - range.start.0 >= known.end - known.start;
+        if is_larger || range.start.0 - known.end > lag_max {
+            // The end first: a concurrent reader sees both ranges at worst, never neither.
+            self.released_end.store(range.end.0, Ordering::SeqCst);
+            self.released_start.store(range.start.0, Ordering::SeqCst);
+        }
+    }
+
+    fn released(&self) -> Range<i64> {
+        let start = self.released_start.load(Ordering::SeqCst);
+        start..self.released_end.load(Ordering::SeqCst)
+    }
+
+    /// The records by which a subscriber at `offset` is behind. Released ones do not count: however
+    /// fast it is, it could not have read them as they were written.
+    pub fn lag(&self, offset: Offset) -> i64 {
+        let (begun, released) = (self.begun(), self.released());
+        let excused = Offset(released.start).max(offset)..Offset(released.end).min(begun);
+        self.count(offset..begun) - self.count(excused)
+    }
+
+    /// Notes the partition's high watermark.
+    pub fn set_known_end(&self, end: Offset) {
+        self.known_end.store(end.0, Ordering::SeqCst);
+    }
+
+    /// The tail gets here without a further append, once the open transactions have ended.
+    pub fn known_end(&self) -> Offset {
+        Offset(self.known_end.load(Ordering::SeqCst)).max(self.begun())
+    }
+
+    /// The records below this offset are being pushed, or have been.
+    #[inline]
+    pub fn begun(&self) -> Offset {
+        Offset(self.begun.load(Ordering::SeqCst))
+    }
+
+    /// The records below this offset have been pushed.
+    #[inline]
+    pub fn done(&self) -> Offset {
+        Offset(self.done.load(Ordering::SeqCst))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn released_records_do_not_count_as_lag() {
+        let position = TailPosition::new(crate::follower::tests::partition(0), Offset(100));
+        position.release(Offset(100)..Offset(1100), 50);
+        position.jump(Offset(1100));
+        assert_eq!(position.lag(Offset(90)), 10);
+        assert_eq!(position.lag(Offset(500)), 0);
+
+        // A smaller release counts while a subscriber may still be within the larger one.
+        position.release(Offset(1100)..Offset(1160), 50);
+        position.jump(Offset(1160));
+        assert_eq!(position.lag(Offset(500)), 60);
+
+        position.release(Offset(1160)..Offset(1260), 50);
+        position.jump(Offset(1260));
+        assert_eq!(position.lag(Offset(1160)), 0);
+        assert_eq!(position.lag(Offset(500)), 660);
+    }
+}

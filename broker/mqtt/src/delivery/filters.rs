@@ -1,0 +1,96 @@
+//! The Kafka topics that a filter can match, and what a read asks of the log's index.
+
+use std::sync::Arc;
+
+use mainstem_broker_mapping::{self as mapping, presence, topic::split_first_level};
+use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_log::LabelFilters;
+use mainstem_metadata::{Image, Topic};
+
+use super::Deliverer;
+use crate::limits::INDEXED_FILTERS_MAX;
+
+/// The filters of one follower, prepared for its reads.
+#[derive(Debug, Default)]
+pub(crate) struct ReadFilters {
+    /// `None` if the filters match everything, or are too many to look up.
+    labels: Option<LabelFilters>,
+    /// The first levels that a filter matches with all that is below them.
+    whole_levels: Vec<Box<str>>,
+    /// Whether a filter may match the second name of a presence record, which is not its label.
+    may_match_alias: bool,
+}
+
+// === impl ReadFilters ===
+
+impl ReadFilters {
+    pub(crate) fn new<'a>(filters: impl Iterator<Item = &'a str>) -> Self {
+        let filters: Vec<&str> = filters.take(INDEXED_FILTERS_MAX + 1).collect();
+        let matches_all = |filter: &&str| ["#", "+/#"].contains(filter);
+        if filters.len() > INDEXED_FILTERS_MAX || filters.iter().any(matches_all) {
+            return Self::default();
+        }
+        let levels = filters.iter().map(|filter| split_first_level(filter));
+        let whole = levels.clone().filter(|(_, rest)| *rest == Some("#"));
+        Self {
+            whole_levels: whole.map(|(level, _)| Box::from(level)).collect(),
+            may_match_alias: levels
+                .clone()
+                .any(|(level, _)| level == presence::ALIAS_LEVEL),
+            labels: Some(LabelFilters::new(filters.iter().copied())),
+        }
+    }
+
+    /// The labels to look up in a topic. `None` if every record is to be read.
+    pub(crate) fn labels(&self, topic: &Topic) -> Option<&LabelFilters> {
+        let is_whole = self.whole_levels.iter().any(|level| **level == *topic.name);
+        let needs_all = is_whole || (self.may_match_alias && topic.is_presence());
+        self.labels.as_ref().filter(|_| !needs_all)
+    }
+}
+
+// === impl Deliverer ===
+
+impl Deliverer {
+    /// Whether a filter may match records of a Kafka topic, by its first level.
+    pub(crate) fn is_relevant(&self, image: &Image, filter: &str, kafka_topic: &Topic) -> bool {
+        self.router.is_relevant(image, filter, kafka_topic)
+    }
+
+    /// Whether subscribers may see a topic's records.
+    pub(crate) fn is_readable(&self, topic: &Topic) -> bool {
+        mainstem_broker_mqtt_base::is_readable(&self.core, topic)
+    }
+
+    /// The topics that are not internal and that one of `filters` [is relevant](Self::is_relevant) to, by id.
+    /// Other topics are visited only if a first level is a wildcard.
+    pub(crate) fn relevant_topics<'i, 'f>(
+        &self,
+        image: &'i Image,
+        filters: impl IntoIterator<Item = &'f str>,
+    ) -> Vec<&'i Arc<Topic>> {
+        let levels = filters
+            .into_iter()
+            .map(|filter| split_first_level(filter).0);
+        let mut levels: Vec<&str> = levels.collect();
+        levels.sort_unstable();
+        levels.dedup();
+        let mut found = Vec::new();
+        for level in levels {
+            let is_wanted =
+                |topic: &&Arc<Topic>| !topic.internal && self.is_relevant(image, level, topic);
+            if matches!(level, "+" | "#") {
+                found.extend(image.topics_by_id.values().filter(is_wanted));
+                continue;
+            }
+            let routes = image.mqtt_routes.with_closures();
+            let routes = routes.filter(|route| mapping::shares_first_level(route, level));
+            let names = routes.map(|route| route.topic.as_str());
+            let names = names.chain([level, OVERFLOW_TOPIC, mainstem_metadata::PRESENCE_TOPIC]);
+            found.extend(names.filter_map(|name| image.topic(name)).filter(is_wanted));
+        }
+        found.sort_unstable_by_key(|topic| topic.id);
+        found.dedup_by_key(|topic| topic.id);
+        found
+    }
+}

@@ -1,0 +1,99 @@
+//! Reads messages again by their offsets: those in flight at a reconnect, and evicted ones.
+
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
+
+use mainstem_broker_mapping::Message;
+use mainstem_record::{Offset, PartitionId};
+
+use super::{Deliverer, Lost, Reading, inspect};
+use crate::limits::CATCH_UP_READ_BYTES;
+
+/// How long a node may take to learn of a record that another node has delivered.
+const KNOWN_AFTER: Duration = Duration::from_secs(3);
+/// The pause between two looks at what this node has learned.
+const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(25);
+
+/// The message of a record, or why the log no longer has it.
+pub(crate) type Reread = Result<Arc<Message>, Lost>;
+
+impl Deliverer {
+    /// The messages at the first one or more of `offsets`, which ascend and were chosen for a client by some
+    /// node. A record that is gone never resolves to another one. `None` if they cannot be read now.
+    pub(crate) async fn read_messages(
+        &self,
+        client_id: &str,
+        id: PartitionId,
+        offsets: &[Offset],
+    ) -> Option<Vec<Reread>> {
+        let first = *offsets.first()?;
+        let lost_below = |end: Offset, why| {
+            let count = offsets.partition_point(|offset| *offset < end).max(1);
+            vec![Err(why); count]
+        };
+        let reading = async {
+            loop {
+                let reading = match self.reader(id).await {
+                    Ok(reader) => {
+                        let found = reader.read_records(offsets, CATCH_UP_READ_BYTES);
+                        Reading::of(found.await, first)
+                    }
+                    Err(reading) => reading,
+                };
+                match reading {
+                    Reading::Chunk(chunk) if chunk.next > first => {
+                        let mut found = lost_below(chunk.next, Lost::Retention);
+                        self.decode(client_id, id, &chunk, offsets, &mut found);
+                        return Some(found);
+                    }
+                    Reading::Gap(end, why) => return Some(lost_below(end, why)),
+                    Reading::Retry => return None,
+                    // This node may only not have learned of the record yet.
+                    Reading::Chunk(_) | Reading::Gone if self.is_lost(id, first).await? => {
+                        return Some(lost_below(Offset(i64::MAX), Lost::Retention));
+                    }
+                    Reading::Chunk(_) | Reading::Gone => {
+                        self.core.env.sleep(LOOK_AGAIN_AFTER).await;
+                    }
+                }
+            }
+        };
+        self.core.env.timeout(KNOWN_AFTER, reading).await.ok()?
+    }
+
+    /// Puts each message of `chunk` that is at one of `offsets` into the same place of `found`.
+    fn decode(
+        &self,
+        client_id: &str,
+        id: PartitionId,
+        chunk: &mainstem_log::Chunk,
+        offsets: &[Offset],
+        found: &mut [Reread],
+    ) {
+        let image = self.core.image();
+        let Some(scan) = self.scan_in(&image, id) else {
+            return;
+        };
+        let offsets = &offsets[..found.len()];
+        inspect(&scan, chunk, offsets[0], &mut String::new(), |scanned| {
+            if let Ok(place) = offsets.binary_search(&scanned.offset) {
+                found[place] = Ok(Arc::new(scanned.message(client_id)));
+            }
+            if offsets.last() > Some(&scanned.offset) {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        });
+    }
+
+    /// Whether not even the leader has a record that was committed: the topic was deleted, or a power cut
+    /// has taken the record from all replicas. `None` if that cannot be told now.
+    async fn is_lost(&self, partition: PartitionId, offset: Offset) -> Option<bool> {
+        // A leader that was replaced would not know, either.
+        self.core.metadata.barrier().await.ok()?;
+        if self.core.image().partition(partition).is_none() {
+            return Some(true);
+        }
+        Some(self.core.leader_end(partition).await.ok()? <= offset)
+    }
+}

@@ -1,0 +1,197 @@
+//! Starts the dispatchers of a topic for its first follower, and stops them after its last.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, Weak},
+};
+
+use mainstem_broker_follower::{Begin, StartAt, TailPosition, TopicTails};
+use mainstem_log::Ends;
+use mainstem_metadata::Topic;
+use mainstem_record::{Offset, PartitionId, TopicId};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio_util::sync::DropGuard;
+
+use super::{Deliverer, dispatcher::Dispatcher, partitions_of};
+
+/// The dispatchers that run.
+#[derive(Default)]
+pub(crate) struct Dispatchers(Mutex<Registry>);
+
+#[derive(Default)]
+struct Registry {
+    partitions: BTreeMap<PartitionId, Weak<RunningDispatcher>>,
+    /// The newest tails of each topic.
+    topics: HashMap<TopicId, Weak<TopicTails>>,
+}
+
+/// Keeps the dispatcher of a partition running.
+pub(crate) struct RunningDispatcher {
+    pub(crate) tail: Arc<TailPosition>,
+    /// The offset at which it began.
+    pub(crate) origin: Offset,
+    notify: Arc<Notify>,
+    _stop: DropGuard,
+}
+
+/// A topic at the moment at which a subscriber begins to follow it.
+pub(crate) struct OpenTopic {
+    pub(crate) tails: Arc<TopicTails>,
+    /// By partition index. `None` if the partition cannot be read yet.
+    ends: Vec<Option<Ends>>,
+    /// True if no other node can know of records that this one lacks.
+    is_alone: bool,
+}
+
+// === impl Dispatchers ===
+
+impl Dispatchers {
+    /// Wakes the dispatcher of a partition, if one runs.
+    pub(crate) fn wake(&self, partition: PartitionId) {
+        let running = self.0.lock().partitions.get(&partition).cloned();
+        if let Some(running) = running.as_ref().and_then(Weak::upgrade) {
+            running.notify.notify_one();
+        }
+    }
+
+    /// All that run, in the order of their partitions.
+    pub(crate) fn all(&self) -> Vec<Arc<RunningDispatcher>> {
+        let registry = self.0.lock();
+        let all = registry.partitions.values();
+        all.filter_map(Weak::upgrade).collect()
+    }
+
+    /// The dispatcher of a partition has ended. A successor stays listed.
+    fn forget(&self, partition: PartitionId) {
+        let Registry { partitions, topics } = &mut *self.0.lock();
+        if partitions.get(&partition).map(Weak::strong_count) == Some(0) {
+            partitions.remove(&partition);
+        }
+        if topics.get(&partition.topic).map(Weak::strong_count) == Some(0) {
+            topics.remove(&partition.topic);
+        }
+    }
+}
+
+// === impl Deliverer ===
+
+impl Deliverer {
+    /// Has each partition of `topic` that can be read now dispatched, for as long as the tails are followed.
+    pub(crate) fn open(self: &Arc<Self>, topic: &Topic) -> OpenTopic {
+        let readers = partitions_of(topic).map(|id| self.core.reader(id).ok());
+        let ends: Vec<_> = readers.map(|reader| Some(reader?.ends())).collect();
+        let registry = &mut *self.dispatchers.0.lock();
+        let known = registry.topics.get(&topic.id).and_then(Weak::upgrade);
+        let known_count = known.as_ref().map_or(0, |known| known.partition_count());
+        let is_complete = |known: &Arc<TopicTails>| {
+            let mut pairs = known.partitions().zip(&ends);
+            known_count >= ends.len()
+                && pairs.all(|((_, tail), ends)| tail.is_some() || ends.is_none())
+        };
+        let tails = known.filter(is_complete).unwrap_or_else(|| {
+            let count = known_count.max(ends.len());
+            self.start_dispatchers(registry, topic, count, &ends)
+        });
+        OpenTopic {
+            tails,
+            ends,
+            is_alone: self.core.access().is_none(),
+        }
+    }
+
+    /// New tails of `count` partitions, with every dispatcher that runs and one for each partition that has `ends`.
+    fn start_dispatchers(
+        self: &Arc<Self>,
+        registry: &mut Registry,
+        topic: &Topic,
+        count: usize,
+        ends: &[Option<Ends>],
+    ) -> Arc<TopicTails> {
+        let mut all = Vec::with_capacity(count);
+        for (place, id) in TopicTails::partition_ids(topic.id).take(count).enumerate() {
+            let running = registry.partitions.get(&id).and_then(Weak::upgrade);
+            all.push(running.or_else(|| {
+                let started = self.start_dispatcher(topic, id, ends.get(place)?.as_ref()?);
+                registry.partitions.insert(id, Arc::downgrade(&started));
+                Some(started)
+            }));
+        }
+        let tails = all.iter().map(|one| Some(one.as_ref()?.tail.clone()));
+        let tails = Arc::new(TopicTails::new(topic.id, tails.collect(), all));
+        registry.topics.insert(topic.id, Arc::downgrade(&tails));
+        tails
+    }
+
+    /// Follows the tail of a partition from the end of what is deliverable.
+    fn start_dispatcher(
+        self: &Arc<Self>,
+        topic: &Topic,
+        id: PartitionId,
+        ends: &Ends,
+    ) -> Arc<RunningDispatcher> {
+        let origin = self.isolation(topic).end_of(ends);
+        let tail = Arc::new(TailPosition::new(id, origin));
+        tail.learn_gaps(&self.core.image(), Offset::ZERO..origin);
+        tail.set_known_end(ends.committed_end);
+        let stop = self.core.stop.child_token();
+        let notify = Arc::<Notify>::default();
+        let dispatcher = Dispatcher::new(self, topic, tail.clone(), notify.clone(), stop.clone());
+        let deliverer = self.clone();
+        self.core.spawn("mqtt dispatcher", async move {
+            dispatcher.run().await;
+            deliverer.dispatchers.forget(id);
+        });
+        Arc::new(RunningDispatcher {
+            tail,
+            origin,
+            notify,
+            _stop: stop.drop_guard(),
+        })
+    }
+}
+
+// === impl OpenTopic ===
+
+impl OpenTopic {
+    /// The ends of a partition, if it can be read.
+    pub(crate) fn ends(&self, partition: PartitionId) -> Option<&Ends> {
+        let place = usize::try_from(partition.index.0).ok()?;
+        self.ends.get(place)?.as_ref()
+    }
+
+    /// Where a subscriber goes on that left a partition with these ends at `left`.
+    pub(crate) fn resume_at(&self, left: Offset, ends: &Ends) -> Offset {
+        // On a single node, a position is above the end only if a power cut has taken unsynced records. In a
+        // cluster, the subscriber may come from a node that knew of more records, which must not come again.
+        if self.is_alone {
+            left.min(ends.log_end)
+        } else {
+            left
+        }
+    }
+
+    /// Where live messages begin in a partition. `parked` is the position of an earlier connection, and `first`
+    /// gives the start of the subscriptions. The result is `None` if that is not known yet.
+    pub(crate) fn begin(
+        &self,
+        partition: PartitionId,
+        parked: Option<Offset>,
+        start: StartAt,
+        first: impl FnOnce() -> Option<Offset>,
+    ) -> Option<Begin> {
+        let ends = self.ends(partition)?;
+        let left = parked.or_else(first)?;
+        Some(Begin {
+            next: match start {
+                StartAt::Left | StartAt::Resumed => self.resume_at(left, ends),
+                StartAt::End => ends.committed_end,
+            },
+            // A partition that appears while the subscriber is connected is delivered whole.
+            online_from: match (start, parked) {
+                (StartAt::Left, None) => Offset::ZERO,
+                _ => ends.committed_end,
+            },
+        })
+    }
+}

@@ -1,0 +1,88 @@
+//! What a delivery knows of the record and the subscription that it comes from.
+
+use std::sync::Arc;
+
+use mainstem_broker_follower::Record;
+use mainstem_broker_mapping::{Message, QoS};
+use mainstem_record::{Offset, PartitionId};
+
+use crate::{Delivery, SubscriptionIds, session::records::Options, share::Member};
+
+/// The record of a delivery, and the way by which it came.
+#[derive(Debug, Clone)]
+pub(crate) struct Token {
+    pub(crate) origin: Origin,
+    pub(crate) partition: PartitionId,
+    pub(crate) offset: Offset,
+}
+
+/// The way by which a delivery came.
+#[derive(Debug, Clone)]
+pub(crate) enum Origin {
+    /// The follower of the session's plain subscriptions.
+    Feed,
+    /// The follower of the replay with this number.
+    Replay(u64),
+    /// The retained view, by the session's stored walk with this number; 0 by none.
+    Retained(u64),
+    /// A shared subscription.
+    Shared(Arc<Member>),
+}
+
+// === impl Token ===
+
+impl Token {
+    /// Whether one of the session's own followers has found it, so that it can be read again by offset.
+    pub(crate) fn is_fed(&self) -> bool {
+        matches!(self.origin, Origin::Feed | Origin::Replay(_))
+    }
+
+    pub(crate) fn is_retained(&self) -> bool {
+        matches!(self.origin, Origin::Retained(_))
+    }
+
+    /// The number of its replay.
+    pub(crate) fn replay(&self) -> Option<u64> {
+        match self.origin {
+            Origin::Replay(number) => Some(number),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        self.offset == other.offset
+            && self.partition == other.partition
+            && std::mem::discriminant(&self.origin) == std::mem::discriminant(&other.origin)
+            && self.replay() == other.replay()
+    }
+}
+
+// === impl Delivery ===
+
+impl Delivery {
+    /// A message for a subscription.
+    pub(crate) fn new(message: Arc<Message>, options: &Options, token: Token) -> Self {
+        let mut delivery = Self {
+            qos: options.qos.min(message.qos),
+            retain: options.retain_as_published && message.retain,
+            subscription_ids: SubscriptionIds::None,
+            duplicate: false,
+            message,
+            token,
+        };
+        delivery.subscription_ids.add(options.subscription_id);
+        delivery
+    }
+}
+
+impl Record for Delivery {
+    #[inline]
+    fn offset(&self) -> Offset {
+        self.token.offset
+    }
+
+    #[inline]
+    fn is_at_most_once(&self) -> bool {
+        self.qos == QoS::AtMostOnce
+    }
+}

@@ -1,0 +1,83 @@
+//! Matches the records of a dispatcher against the subscriptions of sessions and of shared groups.
+
+use std::{ops::ControlFlow, sync::Arc};
+
+use mainstem_broker_follower::TailPosition;
+use mainstem_log::Chunk;
+use mainstem_metadata::Image;
+use mainstem_record::Offset;
+
+use crate::{
+    delivery::{Fanout, MatchedRecord, Round, Scan, Scanned, Wakeup, scan},
+    limits::ROUND_RECORDS_MIN,
+    session::{SessionPlan, SessionTrie},
+    share::{GroupPlan, GroupTrie},
+    trie::Scratch,
+};
+
+/// The subscriptions of the sessions that are online, and of the groups that this node coordinates.
+#[derive(Clone, Default)]
+pub(crate) struct Subscribers {
+    pub(crate) sessions: Arc<SessionTrie>,
+    pub(crate) groups: Arc<GroupTrie>,
+}
+
+/// The memory that one dispatcher reuses for every round.
+struct Plans {
+    subscribers: Subscribers,
+    topic: String,
+    scratch: Scratch,
+    sessions: SessionPlan,
+    groups: GroupPlan,
+}
+
+impl Fanout for Subscribers {
+    fn new_round(&self) -> Box<dyn Round> {
+        Box::new(Plans {
+            subscribers: self.clone(),
+            topic: String::new(),
+            scratch: Scratch::default(),
+            sessions: SessionPlan::default(),
+            groups: GroupPlan::default(),
+        })
+    }
+}
+
+impl Round for Plans {
+    fn plan(&mut self, how: &Scan<'_>, chunk: &Chunk, from: Offset) -> Offset {
+        let sessions = self.subscribers.sessions.read();
+        let groups = self.subscribers.groups.read();
+        let mut reached = chunk.next;
+        let mut records = 0;
+        scan(how, chunk, from, &mut self.topic, |scanned| {
+            if records >= ROUND_RECORDS_MIN && self.sessions.is_full() {
+                reached = scanned.offset;
+                return ControlFlow::Break(());
+            }
+            records += 1;
+            let mut add = |scanned: &Scanned<'_>| {
+                let mut record = MatchedRecord::new(scanned);
+                sessions.for_each_match(scanned.topic, &mut self.scratch, |subscriber| {
+                    self.sessions.add(subscriber, how.partition, &mut record);
+                });
+                if !groups.is_empty() {
+                    groups.for_each_match(scanned.topic, &mut self.scratch, |group| {
+                        self.groups.add(group, &mut record);
+                    });
+                }
+            };
+            add(scanned);
+            if let Some(alias) = scanned.alias() {
+                add(&scanned.named(&alias));
+            }
+            ControlFlow::Continue(())
+        });
+        reached
+    }
+
+    fn hand_over(&mut self, image: &Image, tail: &TailPosition, wakeup: &Wakeup) -> usize {
+        let deliveries = self.sessions.hand_over(image, tail, wakeup);
+        self.groups.hand_over(image, tail);
+        deliveries
+    }
+}

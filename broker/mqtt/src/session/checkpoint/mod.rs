@@ -1,0 +1,382 @@
+//! Stores the positions of online sessions. An older position only repeats QoS 1.
+//!
+//! A session that gets messages is written once in each interval. A quiet one passes the records of all
+//! other devices, and would have to pass them again after a crash. A write for each such session would cost
+//! more than its messages do. So from feature level 4 its record refers to a progress record of its node,
+//! and only that one is written as the tails move.
+//!
+//! I-MQTT-12: a progress record passes no message that a session which refers to it has queued, has in
+//! flight without a record of that, or has yet to read. A round upholds that in this order:
+//!
+//! 1. It notes how far the tails have been pushed.
+//! 2. It compares every session whose stored record may refer to the progress with that record, and writes
+//!    the session again if they differ. Only this task writes a reference.
+//! 3. It writes the progress of a partition of `__mqtt_sessions` once all those writes are durable.
+//!
+//! A session that another node has claimed cannot be written. Its partition then gets a new generation, to
+//! which that session's record does not refer.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use mainstem_broker_core::{coordinator::KeyValue, routing::AccessTicket};
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::{Offset, PartitionId, PartitionIndex};
+
+use super::{
+    SessionEntry, State,
+    records::progress::{ProgressRecord, ProgressReference},
+    store,
+    subscribe::pace,
+};
+use crate::{PublishError, delivery::RunningDispatcher, hub::Hub};
+
+/// The shortest time between two progress records.
+const PROGRESS_PAUSE: Duration = Duration::from_secs(5);
+/// What each online session adds to that time, which bounds the share of CPU that comparing them takes.
+const PROGRESS_PAUSE_PER_SESSION: Duration = Duration::from_micros(20);
+/// So many records must have passed before progress is written, and more if the vector is long.
+const PROGRESS_RECORDS_MIN: i64 = 256;
+const PROGRESS_RECORDS_PER_PARTITION: i64 = 16;
+/// After this time any progress is written, so that retention does not overtake a quiet session.
+const PROGRESS_AGE_MAX: Duration = Duration::from_secs(60);
+/// A session that is off the tail in more partitions than this does not refer to the progress.
+const EXCEPTED_MAX: usize = 64;
+/// How long a round waits for its writes to become durable.
+const DURABLE_WAIT: Duration = Duration::from_secs(2);
+
+/// The task that writes checkpoints.
+struct Checkpoints {
+    hub: Arc<Hub>,
+    /// By the index of a partition of `__mqtt_sessions`.
+    generations: Vec<u64>,
+    /// By number, the sessions whose stored record may refer to the progress.
+    referrers: BTreeMap<u64, Referrer>,
+    /// For each partition, the highest offset that a progress record may have.
+    highest: BTreeMap<PartitionId, Offset>,
+    /// The records that the tails have passed since all progress was last written.
+    unwritten: i64,
+    written_at: Duration,
+    next_look: Duration,
+}
+
+struct Referrer {
+    entry: Arc<SessionEntry>,
+    index: PartitionIndex,
+    /// The session as its record has it. `None` unless that record is known to be durable.
+    stored: Option<Summary>,
+}
+
+/// All of a session that decides whether the progress may move it.
+#[derive(PartialEq, Eq)]
+struct Summary {
+    reference: ProgressReference,
+    epoch: u32,
+    subscriptions_version: u64,
+    /// The number of messages that it has had in flight.
+    flights: u64,
+}
+
+/// The write of one session, which may not be durable yet.
+struct Written {
+    entry: Arc<SessionEntry>,
+    summary: Option<Summary>,
+    ticket: Option<AccessTicket>,
+}
+
+/// Runs until the node ends.
+pub(super) async fn run(hub: Arc<Hub>) {
+    let core = hub.core.clone();
+    let mut checkpoints = Checkpoints::new(hub.clone());
+    let interval = Duration::from_millis(core.config.mqtt.cursor_checkpoint_ms);
+    let running = async {
+        loop {
+            core.env.sleep(interval).await;
+            Box::pin(checkpoints.round()).await;
+            hub.sessions.update_gauges(&hub.metrics);
+        }
+    };
+    core.stop.run_until_cancelled(running).await;
+}
+
+/// Enqueues the positions of all online sessions, as the node stops.
+pub(super) async fn write_all(hub: &Hub) {
+    for entry in hub.sessions.all_online() {
+        let epoch = entry.state.lock().epoch;
+        let outbound = |state: &mut State| {
+            let is_needed = state.online && state.is_persistent();
+            Vec::from_iter(is_needed.then(|| store::outbound(&entry.client_id, state)))
+        };
+        if let Err(error @ PublishError::Transient(_)) = hub.write(&entry, epoch, outbound).await {
+            tracing::debug!(%error, "failed to checkpoint session offsets");
+        }
+    }
+}
+
+// === impl Summary ===
+
+impl Summary {
+    /// `None` if the session has no position that the progress could move.
+    fn of(state: &State, generation: u64) -> Option<Self> {
+        let is_following = state.online && state.is_persistent() && !state.subscriptions.is_empty();
+        is_following.then(|| Self {
+            reference: ProgressReference {
+                generation,
+                excepted: state.inbox.off_tail(),
+            },
+            epoch: state.epoch,
+            subscriptions_version: state.subscriptions_version,
+            flights: state.inbox.flights,
+        })
+    }
+}
+
+// === impl Checkpoints ===
+
+impl Checkpoints {
+    fn new(hub: Arc<Hub>) -> Self {
+        let env = &hub.core.env;
+        let parts = hub.sessions.owners.parts().iter();
+        Self {
+            generations: parts.map(|_| env.random_u64()).collect(),
+            referrers: BTreeMap::new(),
+            highest: BTreeMap::new(),
+            unwritten: 0,
+            written_at: env.now(),
+            next_look: Duration::ZERO,
+            hub,
+        }
+    }
+
+    async fn round(&mut self) {
+        let mut entries = self.hub.sessions.take_dirty();
+        let may_refer = self.hub.core.image().feature_level >= FeatureLevel::V4;
+        // The dispatchers are held throughout, so that no session meets a successor that starts lower.
+        let dispatchers = may_refer.then(|| self.due_dispatchers()).flatten();
+        let passed = dispatchers.iter().flatten().map(|one| one.tail.partition());
+        let passed: Vec<_> = passed.map(|id| (id, self.highest[&id])).collect();
+        let online = self.hub.sessions.online.len();
+        if dispatchers.is_some() || self.referrers.len() > online + online / 8 {
+            self.forget_departed();
+        }
+        if dispatchers.is_some() {
+            entries.extend(self.outdated().await);
+            entries.sort_unstable_by_key(|entry| entry.number);
+            entries.dedup_by_key(|entry| entry.number);
+        }
+        let failed = self.write_sessions(entries, may_refer).await;
+        if dispatchers.is_some() {
+            self.write_progress(passed, &failed).await;
+        }
+    }
+
+    /// Notes how far the tails are. Returns their dispatchers if that progress is worth a record.
+    fn due_dispatchers(&mut self) -> Option<Vec<Arc<RunningDispatcher>>> {
+        let (core, now) = (&self.hub.core, self.hub.core.env.now());
+        if now < self.next_look {
+            return None;
+        }
+        let online = u32::try_from(self.hub.sessions.online.len()).unwrap_or(u32::MAX);
+        self.next_look = now + PROGRESS_PAUSE + PROGRESS_PAUSE_PER_SESSION * online;
+        let mut dispatchers = self.hub.delivery.dispatchers.all();
+        dispatchers.retain(|dispatcher| {
+            let done = dispatcher.tail.done();
+            let highest = self.highest.entry(dispatcher.tail.partition());
+            let highest = highest.or_insert(dispatcher.origin);
+            self.unwritten += (done.0 - (*highest).max(dispatcher.origin).0).max(0);
+            *highest = done.max(*highest);
+            // A successor of a dispatcher may have started lower, at a replica that lags.
+            *highest == done
+        });
+        let image = core.image();
+        self.highest.retain(|id, _| image.partition(*id).is_some());
+        dispatchers.retain(|one| self.highest.contains_key(&one.tail.partition()));
+        let worthwhile = PROGRESS_RECORDS_PER_PARTITION * dispatchers.len() as i64;
+        if self.unwritten == 0 {
+            self.written_at = now;
+        }
+        let is_due = self.unwritten >= worthwhile.max(PROGRESS_RECORDS_MIN)
+            || now >= self.written_at + PROGRESS_AGE_MAX;
+        is_due.then_some(dispatchers)
+    }
+
+    /// Forgets the sessions whose last record is known not to refer to the progress, and those that cannot
+    /// be written any more.
+    fn forget_departed(&mut self) {
+        self.referrers.retain(|_, referrer| {
+            let state = referrer.entry.state.lock();
+            let is_stored = !state.online && state.is_offline_stored;
+            if state.gone && !is_stored && state.is_persistent() {
+                self.generations[place(referrer.index)] = self.hub.core.env.random_u64();
+            }
+            !state.gone && !is_stored
+        });
+    }
+
+    /// The sessions that must be written before the progress is, and those that could refer to it.
+    async fn outdated(&self) -> Vec<Arc<SessionEntry>> {
+        let online = self.hub.sessions.online.iter();
+        let unlisted = online.filter(|entry| !self.referrers.contains_key(entry.key()));
+        let mut found: Vec<_> = unlisted.map(|entry| entry.value().clone()).collect();
+        found.retain(|entry| Summary::of(&entry.state.lock(), 0).is_some());
+        for (examined, referrer) in self.referrers.values().enumerate() {
+            pace(examined).await;
+            let generation = self.generations[place(referrer.index)];
+            let present = Summary::of(&referrer.entry.state.lock(), generation);
+            if present.is_none() || present != referrer.stored {
+                found.push(referrer.entry.clone());
+            }
+        }
+        found
+    }
+
+    /// Returns the partitions of `__mqtt_sessions` in which a write is not known to be durable.
+    async fn write_sessions(
+        &mut self,
+        entries: Vec<Arc<SessionEntry>>,
+        may_refer: bool,
+    ) -> BTreeSet<PartitionIndex> {
+        let mut writes = Vec::with_capacity(entries.len());
+        for (count, entry) in entries.into_iter().enumerate() {
+            pace(count).await;
+            writes.push(self.write_session(entry, may_refer).await);
+        }
+        let mut failed = BTreeSet::new();
+        if !may_refer {
+            return failed;
+        }
+        let env = &self.hub.core.env;
+        let deadline = env.now() + DURABLE_WAIT;
+        for Written {
+            entry,
+            summary,
+            ticket,
+        } in writes
+        {
+            let index = self.hub.sessions.owners.part_of(&entry.client_id).index;
+            let left = deadline.saturating_sub(env.now());
+            let is_durable = match ticket {
+                Some(ticket) => matches!(env.timeout(left, ticket).await, Ok(Ok(_))),
+                None => false,
+            };
+            let may_be_referring =
+                summary.is_some() || (!is_durable && self.referrers.contains_key(&entry.number));
+            if !may_be_referring {
+                self.referrers.remove(&entry.number);
+                continue;
+            }
+            if !is_durable {
+                failed.insert(index);
+            }
+            let referrer = Referrer {
+                stored: summary.filter(|_| is_durable),
+                index,
+                entry,
+            };
+            self.referrers.insert(referrer.entry.number, referrer);
+        }
+        failed
+    }
+
+    async fn write_session(&self, entry: Arc<SessionEntry>, may_refer: bool) -> Written {
+        let index = self.hub.sessions.owners.part_of(&entry.client_id).index;
+        let generation = self.generations[place(index)];
+        let (epoch, is_online) = {
+            let state = entry.state.lock();
+            (state.epoch, state.online)
+        };
+        // A session without a connection may be in the midst of a clean start, which deletes its records.
+        let control = (!is_online).then(|| entry.control.try_lock());
+        let mut summary = None;
+        let outbound = |state: &mut State| {
+            if !state.online && !matches!(control, Some(Ok(_))) {
+                return Vec::new();
+            }
+            let mut record = state.outbound_record();
+            summary = Summary::of(state, generation).filter(|_| may_refer);
+            if let Some(Summary { reference, .. }) = &mut summary {
+                let is_passed = |(id, at): &&(_, Offset)| self.highest.get(id) > Some(at);
+                let excepted = &mut reference.excepted;
+                excepted.extend(record.feeds.iter().filter(is_passed).map(|(id, _)| *id));
+                excepted.sort_unstable();
+                excepted.dedup();
+                record.progress = (excepted.len() <= EXCEPTED_MAX).then(|| reference.clone());
+            }
+            vec![store::outbound_of(&entry.client_id, &record)]
+        };
+        let written = self.hub.write(&entry, epoch, outbound).await;
+        drop(control);
+        if let Err(error @ PublishError::Transient(_)) = &written {
+            tracing::debug!(%error, "failed to checkpoint session offsets");
+        }
+        Written {
+            entry,
+            summary,
+            ticket: written.ok().flatten(),
+        }
+    }
+
+    /// Writes `passed` to each partition that has a referrer, unless a write has `failed` there.
+    async fn write_progress(
+        &mut self,
+        passed: Vec<(PartitionId, Offset)>,
+        failed: &BTreeSet<PartitionIndex>,
+    ) {
+        let (core, store) = (&self.hub.core, &self.hub.sessions.store);
+        let mut indexes = BTreeSet::new();
+        for referrer in self.referrers.values() {
+            if !failed.contains(&referrer.index) {
+                let stored = referrer
+                    .stored
+                    .as_ref()
+                    .map(|stored| stored.reference.generation);
+                let generation = self.generations[place(referrer.index)];
+                assert_eq!(
+                    stored,
+                    Some(generation),
+                    "I-MQTT-12: every referrer is stored"
+                );
+                indexes.insert(referrer.index);
+            }
+        }
+        let mut record = ProgressRecord {
+            generation: 0,
+            passed,
+        };
+        let writing = async {
+            let mut tickets = Vec::new();
+            for index in indexes {
+                record.generation = self.generations[place(index)];
+                let progress = KeyValue {
+                    key: ProgressRecord::key(core.me()),
+                    value: Some(record.encode()),
+                };
+                tickets.push(store.append_anywhere(index, vec![progress]).await.ok());
+            }
+            let mut is_complete = failed.is_empty();
+            for ticket in tickets {
+                let is_durable = match ticket {
+                    Some(ticket) => ticket.await.is_ok(),
+                    None => false,
+                };
+                self.hub.metrics.progress_records.inc_by(is_durable.into());
+                is_complete &= is_durable;
+            }
+            is_complete
+        };
+        if matches!(core.env.timeout(DURABLE_WAIT, writing).await, Ok(true)) {
+            self.unwritten = 0;
+            self.written_at = core.env.now();
+        }
+    }
+}
+
+fn place(index: PartitionIndex) -> usize {
+    index.0.unsigned_abs() as usize
+}
+
+#[cfg(test)]
+mod tests;

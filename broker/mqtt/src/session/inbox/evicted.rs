@@ -1,0 +1,98 @@
+//! Queue entries without their messages.
+//!
+//! A client that does not read must not hold the node's memory, and must get the same messages when it
+//! reads again, also if its subscriptions have changed by then. So its entries become references of 16 bytes
+//! to the records, and their messages are read again by offset.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use mainstem_broker_mapping::{Message, QoS};
+use mainstem_record::{Offset, PartitionId};
+
+use crate::{
+    Delivery, SubscriptionIds,
+    delivery::{Origin, Token},
+};
+
+/// The evicted entries of one queue, in order.
+#[derive(Debug, Default)]
+pub(super) struct EvictedMessages {
+    /// Each record's offset, and the index of its grant.
+    references: VecDeque<(Offset, usize)>,
+    grants: Vec<Grant>,
+}
+
+/// The part of an entry that many entries have in common.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Grant {
+    partition: PartitionId,
+    replay: Option<u64>,
+    qos: QoS,
+    retain: bool,
+    subscription_ids: SubscriptionIds,
+}
+
+impl EvictedMessages {
+    pub(super) fn is_empty(&self) -> bool {
+        self.references.is_empty()
+    }
+
+    /// Puts entries before the ones that it has.
+    pub(super) fn prepend<'a>(&mut self, entries: impl DoubleEndedIterator<Item = &'a Delivery>) {
+        for entry in entries.rev() {
+            let grant = Grant {
+                partition: entry.token.partition,
+                replay: entry.token.replay(),
+                qos: entry.qos,
+                retain: entry.retain,
+                subscription_ids: entry.subscription_ids.clone(),
+            };
+            let known = self.grants.iter().rposition(|known| *known == grant);
+            let index = known.unwrap_or_else(|| {
+                self.grants.push(grant);
+                self.grants.len() - 1
+            });
+            self.references.push_front((entry.token.offset, index));
+        }
+        self.references.shrink_to_fit();
+    }
+
+    /// Each entry's record and QoS, in order.
+    pub(super) fn records(&self) -> impl Iterator<Item = ((PartitionId, Offset), QoS)> {
+        self.references.iter().map(|(offset, index)| {
+            let grant = &self.grants[*index];
+            ((grant.partition, *offset), grant.qos)
+        })
+    }
+
+    /// Removes the first entry if it refers to `record`. The result completes that entry with its message.
+    pub(super) fn pop(
+        &mut self,
+        record: (PartitionId, Offset),
+    ) -> Option<impl FnOnce(Arc<Message>) -> Delivery + use<>> {
+        self.records()
+            .next()
+            .filter(|(first, _)| *first == record)?;
+        let (offset, index) = self.references.pop_front()?;
+        let grant = self.grants[index].clone();
+        Some(move |message| Delivery {
+            message,
+            qos: grant.qos,
+            retain: grant.retain,
+            subscription_ids: grant.subscription_ids,
+            token: Token {
+                origin: grant.replay.map_or(Origin::Feed, Origin::Replay),
+                partition: grant.partition,
+                offset,
+            },
+            duplicate: false,
+        })
+    }
+
+    /// Removes the entries of the partitions that `keep` rejects.
+    pub(super) fn retain_partitions(&mut self, keep: impl Fn(PartitionId) -> bool) {
+        let grants = &self.grants;
+        self.references
+            .retain(|(_, index)| keep(grants[*index].partition));
+    }
+}

@@ -1,0 +1,343 @@
+//! The messages that have been chosen for a client and wait to be sent.
+//!
+//! Each entry is a decision that is made once: the record, the granted QoS and the subscription ids. While
+//! the client reads, an entry also pins its message. A client that does not read loses those messages and
+//! keeps the decisions ([`super::evicted`]).
+//!
+//! I-MQTT-7: the messages of a topic leave in the order in which they came, whatever their QoS.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use mainstem_broker_mapping::{Message, QoS};
+use mainstem_record::{Offset, PartitionId};
+
+use super::{QueueLimits, evicted::EvictedMessages, overtakers::Overtakers, topics::WaitingTopics};
+use crate::{
+    Delivery,
+    delivery::{Origin, Token},
+    limits::DELIVERIES_PER_CALL_MAX,
+};
+
+/// The queue of a session's plain subscriptions, or of one replay.
+#[derive(Debug)]
+pub(super) struct DeliveryQueue {
+    pub(super) limits: QueueLimits,
+    /// True if QoS 0 never passes other messages, and counts for the stored positions.
+    is_ordered: bool,
+    /// QoS 0 that need not wait for the client's window. The number orders it among `windowed`.
+    passing: VecDeque<(u64, Delivery)>,
+    /// QoS 1 and 2, and QoS 0 that has met a message of its topic here.
+    windowed: VecDeque<(u64, Delivery)>,
+    /// The entries without a message. They follow the log's entries in the two lists above, and nothing
+    /// else is accepted until all of them have their messages again.
+    evicted: Option<Box<EvictedMessages>>,
+    /// The topics in `windowed`, once QoS 0 has met messages there.
+    waiting_topics: Option<Box<WaitingTopics>>,
+    /// Whether a retained message may be in `windowed`.
+    may_hold_retained: bool,
+    sequence: u64,
+    /// The memory of the pinned messages.
+    bytes: usize,
+    /// True from when a message did not fit until some are taken.
+    is_full: bool,
+    /// Present while retained messages are to come.
+    pub(super) overtakers: Option<Box<Overtakers>>,
+}
+
+/// The messages that one call hands out, from all queues of a session.
+pub(super) struct Batch {
+    /// How many more of QoS 1 and 2 it may have.
+    window: usize,
+    count_max: usize,
+    bytes_max: usize,
+    now_ms: i64,
+    pub(super) bytes: usize,
+    pub(super) taken: Vec<Delivery>,
+    pub(super) expired: Vec<Token>,
+}
+
+// === impl Batch ===
+
+impl Batch {
+    pub(super) fn new(window: usize, bytes_max: usize, now_ms: i64) -> Self {
+        Self {
+            window,
+            count_max: window.max(DELIVERIES_PER_CALL_MAX),
+            bytes_max,
+            now_ms,
+            bytes: 0,
+            taken: Vec::new(),
+            expired: Vec::new(),
+        }
+    }
+}
+
+// === impl DeliveryQueue ===
+
+impl DeliveryQueue {
+    pub(super) fn new(limits: QueueLimits, is_ordered: bool) -> Self {
+        Self {
+            limits,
+            is_ordered,
+            passing: VecDeque::new(),
+            windowed: VecDeque::new(),
+            evicted: None,
+            waiting_topics: None,
+            may_hold_retained: false,
+            sequence: 0,
+            bytes: 0,
+            is_full: false,
+            overtakers: None,
+        }
+    }
+
+    /// The number of entries that have their message.
+    pub(super) fn pinned(&self) -> usize {
+        self.passing.len() + self.windowed.len()
+    }
+
+    /// The memory of their messages.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Those entries with their sequence numbers: first the ones that wait for the window, each kind in order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &(u64, Delivery)> + Clone {
+        self.windowed.iter().chain(&self.passing)
+    }
+
+    /// The entries that wait for the client's window, in order.
+    pub(super) fn windowed(&self) -> impl ExactSizeIterator<Item = &Delivery> {
+        self.windowed.iter().map(|(_, delivery)| delivery)
+    }
+
+    pub(super) fn has_evicted(&self) -> bool {
+        self.evicted.is_some()
+    }
+
+    /// How many new messages may be read for it. Here and below, `spare` is the bytes that the node allows
+    /// it to add.
+    pub(super) fn room(&self, spare: usize) -> usize {
+        if self.has_evicted() {
+            return 0;
+        }
+        self.room_to_pin(spare)
+    }
+
+    /// How many more messages it may pin. That is 0 until half of it is free, so that reads are worth their cost.
+    pub(super) fn room_to_pin(&self, spare: usize) -> usize {
+        if spare == 0 || (self.is_full && self.pinned() > 0) {
+            return 0;
+        }
+        if self.bytes > self.limits.bytes / 2 || self.pinned() > self.limits.messages / 2 {
+            return 0;
+        }
+        (self.limits.messages - self.pinned()).max(1)
+    }
+
+    /// Queues a delivery; gives it back if it does not fit.
+    pub(super) fn push(&mut self, delivery: Delivery, spare: &mut usize) -> Result<(), Delivery> {
+        if self.has_evicted() {
+            return Err(delivery);
+        }
+        let bytes = delivery.message.queued_bytes();
+        // One message always fits, however large it is.
+        let fits = self.pinned() == 0
+            || (self.pinned() < self.limits.messages && self.bytes + bytes <= self.limits.bytes);
+        if *spare == 0 || !fits {
+            self.is_full = true;
+            return Err(delivery);
+        }
+        *spare = spare.saturating_sub(bytes);
+        self.enqueue(delivery);
+        Ok(())
+    }
+
+    /// Queues a delivery whatever the limits.
+    pub(super) fn enqueue(&mut self, delivery: Delivery) {
+        if let Some(overtakers) = &mut self.overtakers {
+            overtakers.note(&delivery);
+        }
+        self.withdraw_replaced(&delivery);
+        self.bytes += delivery.message.queued_bytes();
+        self.sequence += 1;
+        if delivery.qos == QoS::AtMostOnce && self.may_pass(&delivery.message) {
+            self.passing.push_back((self.sequence, delivery));
+        } else {
+            self.windowed.push_back((self.sequence, delivery));
+        }
+    }
+
+    /// Whether QoS 0 may pass what waits for the window (I-MQTT-7).
+    fn may_pass(&mut self, message: &Message) -> bool {
+        if self.is_ordered || self.windowed.is_empty() {
+            return !self.is_ordered;
+        }
+        let topics = self.waiting_topics.get_or_insert_default();
+        !topics.contains(&self.windowed, &message.topic)
+    }
+
+    /// QoS 0 need not wait for the window behind the retained message that it replaces.
+    fn withdraw_replaced(&mut self, new: &Delivery) {
+        self.may_hold_retained =
+            new.token.is_retained() || (self.may_hold_retained && !self.windowed.is_empty());
+        let is_live = matches!(new.token.origin, Origin::Feed);
+        if self.may_hold_retained && is_live && new.qos == QoS::AtMostOnce && new.message.retain {
+            self.windowed.retain(|(_, old)| {
+                let is_replaced = old.token.is_retained()
+                    && old.message.topic == new.message.topic
+                    && old.token.partition == new.token.partition
+                    && old.token.offset < new.token.offset;
+                if is_replaced {
+                    unpin(&mut self.bytes, old);
+                    self.waiting_topics = None;
+                }
+                !is_replaced
+            });
+        }
+    }
+
+    /// Drops the messages that can be read from the log again, and keeps their entries.
+    pub(super) fn evict(&mut self) {
+        // Retained messages stay, and must not get ahead of older ones.
+        let retained = self.iter().filter(|(_, entry)| entry.token.is_retained());
+        let kept_to = retained.map(|(sequence, _)| *sequence).max();
+        let is_evicted =
+            |sequence: u64, entry: &Delivery| Some(sequence) > kept_to && entry.token.is_fed();
+        let mut evicted = self.evicted.take().unwrap_or_default();
+        let mut entries: Vec<_> = self.iter().filter(|(at, e)| is_evicted(*at, e)).collect();
+        entries.sort_unstable_by_key(|(sequence, _)| *sequence);
+        evicted.prepend(entries.into_iter().map(|(_, entry)| entry));
+        self.evicted = (!evicted.is_empty()).then_some(evicted);
+        self.remove(is_evicted);
+        self.passing.shrink_to_fit();
+        self.windowed.shrink_to_fit();
+    }
+
+    /// The records of the first `count` evicted entries.
+    pub(super) fn first_evicted(&self, count: usize) -> Vec<(PartitionId, Offset)> {
+        let evicted = self.evicted.iter().flat_map(|evicted| evicted.records());
+        evicted.take(count).map(|(record, _)| record).collect()
+    }
+
+    /// Gives the first evicted entry its message, or drops it if the log no longer has one. Returns false,
+    /// and does nothing, if `record` is not that entry's.
+    pub(super) fn reload(
+        &mut self,
+        record: (PartitionId, Offset),
+        message: Option<Arc<Message>>,
+    ) -> bool {
+        let evicted = self.evicted.as_mut();
+        let Some(complete) = evicted.and_then(|evicted| evicted.pop(record)) else {
+            return false;
+        };
+        self.evicted.take_if(|evicted| evicted.is_empty());
+        if let Some(message) = message {
+            self.enqueue(complete(message));
+        }
+        true
+    }
+
+    /// Whether anything waits that `window` allows to be sent.
+    pub(super) fn has_deliverable(&self, window: usize) -> bool {
+        !self.passing.is_empty() || self.next_windowed(window).is_some()
+    }
+
+    /// The number of the first entry of `windowed`, if `window` allows it to be sent.
+    fn next_windowed(&self, window: usize) -> Option<u64> {
+        let (sequence, delivery) = self.windowed.front()?;
+        (window > 0 || delivery.qos == QoS::AtMostOnce).then_some(*sequence)
+    }
+
+    /// Moves what may be sent now to `batch`.
+    pub(super) fn take(&mut self, batch: &mut Batch) {
+        self.is_full = false;
+        let due = self.passing.len() + self.windowed.len().min(batch.window);
+        batch.taken.reserve(due.min(DELIVERIES_PER_CALL_MAX));
+        while batch.taken.len() < batch.count_max && batch.bytes <= batch.bytes_max {
+            let queue = match (self.passing.front(), self.next_windowed(batch.window)) {
+                (Some((first, _)), Some(second)) if second < *first => &mut self.windowed,
+                (None, Some(_)) => &mut self.windowed,
+                _ => &mut self.passing,
+            };
+            let Some((_, delivery)) = queue.pop_front() else {
+                break;
+            };
+            unpin(&mut self.bytes, &delivery);
+            if delivery.message.is_expired(batch.now_ms) {
+                batch.expired.push(delivery.token);
+                continue;
+            }
+            batch.window -= usize::from(delivery.qos > QoS::AtMostOnce);
+            batch.bytes += delivery.message.topic.len() + delivery.message.payload.len();
+            batch.taken.push(delivery);
+        }
+        self.give_back_memory();
+    }
+
+    /// Removes the pinned entries that `is_removed` names. It sees them in the order of [`Self::iter`].
+    pub(super) fn remove(&mut self, mut is_removed: impl FnMut(u64, &Delivery) -> bool) {
+        let before = self.pinned();
+        let mut keep = |(sequence, delivery): &(u64, Delivery)| {
+            let is_removed = is_removed(*sequence, delivery);
+            if is_removed {
+                unpin(&mut self.bytes, delivery);
+            }
+            !is_removed
+        };
+        self.windowed.retain(&mut keep);
+        self.passing.retain(&mut keep);
+        if self.pinned() < before {
+            self.is_full = false;
+            self.waiting_topics = None;
+        }
+        self.give_back_memory();
+    }
+
+    /// Removes all entries of the partitions that `keep` rejects.
+    pub(super) fn retain_partitions(&mut self, keep: impl Fn(PartitionId) -> bool) {
+        self.remove(|_, delivery| !keep(delivery.token.partition));
+        if let Some(evicted) = &mut self.evicted {
+            evicted.retain_partitions(keep);
+        }
+        self.evicted.take_if(|evicted| evicted.is_empty());
+    }
+
+    /// A burst must not cost an idle session its memory for ever.
+    fn give_back_memory(&mut self) {
+        assert!(
+            self.pinned() > 0 || self.bytes == 0,
+            "an empty queue has no bytes"
+        );
+        self.waiting_topics.take_if(|_| self.windowed.is_empty());
+        for queue in [&mut self.passing, &mut self.windowed] {
+            if queue.is_empty() && queue.capacity() > 64 {
+                queue.shrink_to(0);
+            }
+        }
+    }
+
+    /// The records of the log that have not been sent, and that a stored position must not pass.
+    pub(super) fn unsent(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
+        let pinned = self.windowed().map(|delivery| &delivery.token);
+        let pinned = pinned.filter(|token| token.is_fed());
+        let evicted = self.evicted.iter().flat_map(|evicted| evicted.records());
+        let evicted = evicted.filter(|(_, qos)| self.is_ordered || *qos > QoS::AtMostOnce);
+        let pinned = pinned.map(|token| (token.partition, token.offset));
+        pinned.chain(evicted.map(|(record, _)| record))
+    }
+
+    /// Empties it, and returns the pinned entries of QoS 1 and 2.
+    pub(super) fn clear(&mut self) -> impl Iterator<Item = Delivery> + use<> {
+        let former = std::mem::replace(self, Self::new(self.limits, self.is_ordered));
+        let queued = former.windowed.into_iter().map(|(_, delivery)| delivery);
+        queued.filter(|delivery| delivery.qos > QoS::AtMostOnce)
+    }
+}
+
+/// Takes a message out of the byte count of its queue.
+fn unpin(bytes: &mut usize, delivery: &Delivery) {
+    let own = delivery.message.queued_bytes();
+    assert!(*bytes >= own, "a queue has counted each of its messages");
+    *bytes -= own;
+}

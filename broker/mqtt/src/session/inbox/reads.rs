@@ -1,0 +1,110 @@
+//! Which read of the log a session needs next, and what its result does to the queues.
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_broker_follower::ReadRequest;
+use mainstem_broker_mapping::Message;
+use mainstem_metadata::Image;
+use mainstem_record::{Offset, PartitionId};
+
+use super::{
+    Inbox, MatchedRange, ReadJob, ReadPurpose, ReplayGate, StreamId,
+    stream::{DeliveryStream, ReadTally},
+};
+
+/// A read to start. Without one, the time of the node's clock at which to ask again, if nothing else will
+/// wake the session.
+pub(crate) type NextJob = Result<ReadJob, Option<Duration>>;
+
+impl Inbox {
+    /// Whether [`Inbox::next_read`] has nothing to do.
+    pub(crate) fn is_caught_up(&self) -> bool {
+        let mut replays = self.replays.iter();
+        self.streams().all(DeliveryStream::is_caught_up) && replays.all(|one| one.slot.is_none())
+    }
+
+    /// Whether a read for the plain subscriptions is in flight.
+    pub(crate) fn is_reading(&self) -> bool {
+        self.own.is_reading
+    }
+
+    /// The next read that fills a queue. With `may_follow` false, the plain subscriptions stay where they are.
+    pub(crate) fn next_read(
+        &mut self,
+        image: &Image,
+        now: Duration,
+        gate: &ReplayGate,
+        may_follow: bool,
+    ) -> NextJob {
+        let spare = self.flow.spare();
+        let mut earliest = None;
+        for replay in &mut self.replays {
+            let next = replay.stream.next_read(image, now, spare, true);
+            if replay.stream.is_caught_up() {
+                replay.slot = None;
+            } else if next.is_ok() {
+                replay.slot.get_or_insert_with(|| gate.slot());
+            }
+            match next {
+                Ok(job) => return Ok(job),
+                Err(until) => earliest = earliest.into_iter().chain(until).min(),
+            }
+        }
+        if self.has_first_batch() {
+            return Err(earliest);
+        }
+        let next = self.own.next_read(image, now, spare, may_follow);
+        next.map_err(|until| earliest.into_iter().chain(until).min())
+    }
+
+    /// The read that must end before any message is handed out, because the session's backlog has limits
+    /// and is not known yet. Follows [`Inbox::trim_backlog`].
+    pub(crate) fn read_for_backlog(&mut self, now: impl FnOnce() -> Duration) -> Option<NextJob> {
+        self.backlog.as_ref()?;
+        let purpose = if !self.own.queue.has_evicted() {
+            let (partition, from) = self.next_to_count()?;
+            ReadPurpose::Count(ReadRequest::unbounded(partition, from))
+        } else if self.flow.is_stalled {
+            return None;
+        } else {
+            ReadPurpose::Reload(self.own.queue.first_evicted(usize::MAX))
+        };
+        Some(self.own.start_read(purpose, now()))
+    }
+
+    /// Queues what was read for a follower that is behind. The result is `None` if the read is outdated.
+    pub(crate) fn push_read(
+        &mut self,
+        image: &Image,
+        id: StreamId,
+        read: MatchedRange,
+        now_ms: i64,
+    ) -> Option<ReadTally> {
+        let spare = self.flow.spare();
+        let tally = self.stream_mut(id)?.push_read(image, read, now_ms, spare);
+        self.settle();
+        tally
+    }
+
+    /// Gives the first evicted entry of a stream its message, or drops it if there is none. Returns false if
+    /// `record` is not that entry's, or if the session may not hold more now.
+    pub(crate) fn reload(
+        &mut self,
+        id: StreamId,
+        record: (PartitionId, Offset),
+        message: Option<Arc<Message>>,
+    ) -> bool {
+        let has_spare = self.flow.spare() > 0;
+        let stream = self.stream_mut(id).filter(|_| has_spare);
+        let is_reloaded = stream.is_some_and(|stream| stream.queue.reload(record, message));
+        self.settle();
+        is_reloaded
+    }
+
+    /// A read is over. If it has failed, it is not repeated before `retry_at`.
+    pub(crate) fn end_read(&mut self, job: ReadJob, retry_at: Option<Duration>) {
+        if let Some(stream) = self.stream_mut(job.stream) {
+            stream.end_read(job, retry_at);
+        }
+    }
+}

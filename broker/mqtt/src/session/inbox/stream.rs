@@ -1,0 +1,249 @@
+//! A follower of the log and the queue that it fills. A session has one such stream for all its plain
+//! subscriptions, and one for each replay.
+
+use std::{collections::VecDeque, ops::Range, time::Duration};
+
+use mainstem_broker_follower::{Fate, LogFollower, NextRead, ReadRequest, TailPosition};
+use mainstem_metadata::Image;
+use mainstem_record::{Offset, PartitionId, TopicId};
+
+use super::{QueueLimits, queue::DeliveryQueue};
+use crate::{Delivery, delivery::Token, session::matcher::Matcher};
+
+/// Names a stream within its session: the number of its replay, or `None` for the plain subscriptions.
+pub(crate) type StreamId = Option<u64>;
+
+/// A follower of the log and the queue that it fills.
+#[derive(Debug)]
+pub(super) struct DeliveryStream {
+    id: StreamId,
+    pub(super) queue: DeliveryQueue,
+    pub(super) follower: LogFollower,
+    /// True from [`DeliveryStream::start_read`] to [`DeliveryStream::end_read`].
+    pub(super) is_reading: bool,
+    /// After a failed count or reload, the time of the node's clock at which to try again.
+    retry_at: Duration,
+    /// The matcher of the last read, while more reads are likely.
+    matcher: Option<Box<Matcher>>,
+}
+
+/// One read of the log for a stream, which has at most one in flight.
+#[derive(Debug)]
+pub(crate) struct ReadJob {
+    pub(crate) stream: StreamId,
+    pub(crate) purpose: ReadPurpose,
+    pub(crate) matcher: Box<Matcher>,
+}
+
+/// What a stream reads the log for.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ReadPurpose {
+    /// The follower is behind, and the queue has room for so many messages.
+    CatchUp(ReadRequest, usize),
+    /// The backlog ahead of the follower is to be counted.
+    Count(ReadRequest),
+    /// The evicted messages with these records are to be read again.
+    Reload(Vec<(PartitionId, Offset)>),
+}
+
+/// All messages for a stream in a range of one partition.
+#[derive(Debug)]
+pub(crate) struct MatchedRange {
+    pub(crate) partition: PartitionId,
+    pub(crate) range: Range<Offset>,
+    pub(crate) deliveries: Vec<Delivery>,
+}
+
+/// What has become of the messages of a read.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ReadTally {
+    /// The follower's new position. The messages from there on are not counted.
+    pub(crate) reached: Offset,
+    pub(crate) queued: u64,
+    /// QoS 0 that was too far behind.
+    pub(crate) shed: u64,
+    pub(crate) expired: u64,
+}
+
+impl DeliveryStream {
+    pub(super) fn new(id: StreamId, limits: QueueLimits) -> Self {
+        Self {
+            id,
+            queue: DeliveryQueue::new(limits, id.is_some()),
+            follower: LogFollower::new(limits.lag),
+            is_reading: false,
+            retry_at: Duration::ZERO,
+            matcher: None,
+        }
+    }
+
+    /// Whether it has nothing to read from the log.
+    pub(super) fn is_caught_up(&self) -> bool {
+        self.follower.is_caught_up() && !self.queue.has_evicted()
+    }
+
+    /// Queues what the dispatcher of `tail` has found, as far as it fits. Returns whether the session has
+    /// something to do.
+    pub(super) fn push_live(
+        &mut self,
+        image: &Image,
+        tail: &TailPosition,
+        deliveries: impl IntoIterator<Item = Delivery>,
+        mut spare: usize,
+    ) -> bool {
+        let queue = &mut self.queue;
+        let enqueue = |delivery, _| queue.push(delivery, &mut spare).is_ok();
+        let advance = self.follower.push(image, tail, deliveries, enqueue);
+        advance.is_some()
+    }
+
+    /// Queues all that matches in `range` of a partition, as far as it fits. The result is `None` if the
+    /// follower has moved since the read began.
+    pub(super) fn push_read(
+        &mut self,
+        image: &Image,
+        read: MatchedRange,
+        now_ms: i64,
+        mut spare: usize,
+    ) -> Option<ReadTally> {
+        let mut tally = ReadTally {
+            reached: read.range.start,
+            queued: 0,
+            shed: 0,
+            expired: 0,
+        };
+        let enqueue = |delivery: Delivery, fate| {
+            if delivery.message.is_expired(now_ms) {
+                tally.expired += 1;
+            } else if fate == Fate::Shed {
+                tally.shed += 1;
+            } else if self.queue.push(delivery, &mut spare).is_ok() {
+                tally.queued += 1;
+            } else {
+                return false;
+            }
+            true
+        };
+        let follower = &mut self.follower;
+        let advance = follower.read(image, read.partition, read.range, read.deliveries, enqueue)?;
+        tally.reached = advance.reached;
+        Some(tally)
+    }
+
+    /// The next read that fills the queue. Without one, the time at which to ask again, if nothing else
+    /// will wake the session. With `may_follow` false, only evicted messages are read.
+    pub(super) fn next_read(
+        &mut self,
+        image: &Image,
+        now: Duration,
+        spare: usize,
+        may_follow: bool,
+    ) -> Result<ReadJob, Option<Duration>> {
+        let room = self.queue.room_to_pin(spare);
+        if self.is_reading || room == 0 {
+            return Err(None);
+        }
+        if self.queue.has_evicted() {
+            return self.start_read(ReadPurpose::Reload(self.queue.first_evicted(room)), now);
+        }
+        if !may_follow {
+            return Err(None);
+        }
+        match self.follower.next_read(image, now) {
+            NextRead::Read(request) => Ok(self.job(ReadPurpose::CatchUp(request, room))),
+            NextRead::Wait(until) => {
+                self.drop_idle_matcher();
+                Err(until)
+            }
+        }
+    }
+
+    /// Starts a count or a reload, unless a read is in flight or the last one has just failed.
+    pub(super) fn start_read(
+        &mut self,
+        purpose: ReadPurpose,
+        now: Duration,
+    ) -> Result<ReadJob, Option<Duration>> {
+        if self.is_reading {
+            return Err(None);
+        }
+        if now < self.retry_at {
+            return Err(Some(self.retry_at));
+        }
+        Ok(self.job(purpose))
+    }
+
+    fn job(&mut self, purpose: ReadPurpose) -> ReadJob {
+        self.is_reading = true;
+        ReadJob {
+            stream: self.id,
+            purpose,
+            matcher: self.matcher.take().unwrap_or_default(),
+        }
+    }
+
+    /// A read is over. If it has failed, it is not repeated before `retry_at`.
+    pub(super) fn end_read(&mut self, job: ReadJob, retry_at: Option<Duration>) {
+        match (job.purpose, retry_at) {
+            (ReadPurpose::CatchUp(request, _), Some(at)) => {
+                self.follower.pause(request.partition, at);
+            }
+            (_, Some(at)) => self.retry_at = at,
+            (_, None) => {}
+        }
+        self.is_reading = false;
+        self.matcher = Some(job.matcher);
+        self.drop_idle_matcher();
+        self.follower.shrink();
+    }
+
+    fn drop_idle_matcher(&mut self) {
+        let is_idle = self.follower.is_caught_up();
+        self.matcher
+            .take_if(|matcher| is_idle && matcher.is_cheap_to_rebuild());
+    }
+
+    /// The records that have been chosen and are not in flight. `handed` has those of the whole session
+    /// that have left their queues.
+    pub(super) fn unsent(
+        &self,
+        handed: &VecDeque<Token>,
+    ) -> impl Iterator<Item = (PartitionId, Offset)> {
+        let own = handed
+            .iter()
+            .filter(|token| token.is_fed() && token.replay() == self.id);
+        let own = own.map(|token| (token.partition, token.offset));
+        self.queue.unsent().chain(own)
+    }
+
+    /// For each partition, the lowest offset that has not gone out (I-MQTT-1). Sorted.
+    pub(super) fn positions(&self, handed: &VecDeque<Token>) -> Vec<(PartitionId, Offset)> {
+        let mut positions = self.follower.positions();
+        for (partition, offset) in self.unsent(handed) {
+            if let Ok(place) = positions.binary_search_by_key(&partition, |(id, _)| *id) {
+                positions[place].1 = offset.min(positions[place].1);
+            }
+        }
+        positions
+    }
+
+    /// Stops following the topics that `keep` rejects, and parks their [`DeliveryStream::positions`].
+    pub(super) fn park(&mut self, handed: &VecDeque<Token>, keep: impl Fn(TopicId) -> bool) {
+        self.follower.park(&keep);
+        for (partition, offset) in self.positions(handed) {
+            self.follower.park_at(partition, offset);
+        }
+    }
+
+    /// The connection has ended. Keeps only the positions, and returns what was queued of QoS 1 and 2.
+    pub(super) fn detach(
+        &mut self,
+        handed: &VecDeque<Token>,
+    ) -> impl Iterator<Item = Delivery> + use<> {
+        self.park(handed, |_| false);
+        self.is_reading = false;
+        self.retry_at = Duration::ZERO;
+        self.matcher = None;
+        self.queue.clear()
+    }
+}

@@ -1,0 +1,122 @@
+//! The sessions that get messages in one round of a dispatcher.
+
+use std::sync::Arc;
+
+use mainstem_broker_follower::TailPosition;
+use mainstem_metadata::Image;
+use mainstem_record::PartitionId;
+use parking_lot::RwLock;
+use rustc_hash::FxHashMap;
+
+use super::{SessionEntry, Subscription};
+use crate::{
+    Delivery,
+    delivery::{MatchedRecord, Wakeup},
+    limits::ROUND_DELIVERIES,
+    trie::Trie,
+};
+
+/// Lists of deliveries that are kept for the next round.
+const SPARE_LISTS_MAX: usize = 64;
+
+/// The subscriptions of the sessions that are online, except shared ones.
+pub(crate) type SessionTrie = RwLock<Trie<Subscriber>>;
+
+/// A subscription and its session.
+#[derive(Debug)]
+pub(crate) struct Subscriber {
+    pub(super) entry: Arc<SessionEntry>,
+    pub(super) subscription: Arc<Subscription>,
+}
+
+/// The deliveries of one round, by stream.
+#[derive(Default)]
+pub(crate) struct SessionPlan {
+    /// The place in `streams`, by the number of a session or a replay. `None` if its follower is behind.
+    places: FxHashMap<u64, Option<usize>>,
+    streams: Vec<(Arc<SessionEntry>, Vec<Delivery>)>,
+    spare: Vec<Vec<Delivery>>,
+    /// The number of deliveries in `streams`.
+    planned: usize,
+}
+
+impl SessionPlan {
+    /// A filter of `subscriber` matches `record`.
+    pub(crate) fn add(
+        &mut self,
+        subscriber: &Subscriber,
+        partition: PartitionId,
+        record: &mut MatchedRecord<'_>,
+    ) {
+        let Subscriber {
+            entry,
+            subscription,
+        } = subscriber;
+        if !subscription.includes(&entry.client_id, partition, record.scanned) {
+            return;
+        }
+        let Some(place) = self.place_of(subscriber, partition) else {
+            return;
+        };
+        let offset = record.scanned.offset;
+        let message = record.message(&entry.client_id);
+        let deliveries = &mut self.streams[place].1;
+        match deliveries.last_mut() {
+            // A session gets a record once, so a presence record not also under its alias.
+            Some(last) if last.token.offset == offset => {
+                if Arc::ptr_eq(&last.message, &message) {
+                    subscription.merge_into(last);
+                }
+            }
+            _ => {
+                deliveries.push(subscription.delivery(message, partition, offset));
+                self.planned += 1;
+            }
+        }
+    }
+
+    /// The place for the deliveries of a subscriber's stream. `None` if its follower is behind, and so
+    /// returns to the tail only above this round.
+    fn place_of(&mut self, subscriber: &Subscriber, partition: PartitionId) -> Option<usize> {
+        let entry = &subscriber.entry;
+        let replay = subscriber.subscription.replay_number();
+        let place = self.places.entry(replay.unwrap_or(entry.number));
+        *place.or_insert_with(|| {
+            let inbox = &mut entry.state.lock().inbox;
+            let follower = inbox.follower_of(replay);
+            if follower.is_some_and(|follower| follower.is_behind(partition)) {
+                return None;
+            }
+            let deliveries = self.spare.pop().unwrap_or_default();
+            self.streams.push((entry.clone(), deliveries));
+            Some(self.streams.len() - 1)
+        })
+    }
+
+    /// Whether it is time to hand over what is planned.
+    pub(crate) fn is_full(&self) -> bool {
+        self.planned >= ROUND_DELIVERIES
+    }
+
+    /// Hands everything over, and returns the number of deliveries. Each session is locked once and woken once.
+    pub(crate) fn hand_over(
+        &mut self,
+        image: &Image,
+        tail: &TailPosition,
+        wakeup: &Wakeup,
+    ) -> usize {
+        self.places.clear();
+        for (entry, mut deliveries) in self.streams.drain(..) {
+            let mut state = entry.state.lock();
+            if state.inbox.push_live(image, tail, &mut deliveries) {
+                state.inbox.woken_by(wakeup);
+                drop(state);
+                entry.notify.notify_one();
+            }
+            if self.spare.len() < SPARE_LISTS_MAX {
+                self.spare.push(deliveries);
+            }
+        }
+        std::mem::take(&mut self.planned)
+    }
+}
