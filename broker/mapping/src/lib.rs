@@ -31,7 +31,7 @@ pub use limits::{
 pub use message::{Message, MessageProperties, QUEUED_OVERHEAD_BYTES, QoS};
 pub use reach::{first_offset, is_routed_to, shares_first_level};
 pub use record::{Encode, RecordKey, Source, View, encode, encode_into, is_retained};
-pub use topic_of::{KeyPrefix, TopicOf};
+pub use topic_of::{KeyPrefix, TopicOf, routes_fingerprint};
 pub use user::{Author, User, UserId};
 
 /// Header: the MQTT topic, where the key is something else.

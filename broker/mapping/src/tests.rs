@@ -1,12 +1,16 @@
 //! The map is a bijection, and every row of the record table survives the way there and back.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_broker_core::Principal;
 use mainstem_log::Qos2Id;
+use mainstem_metadata::{
+    Topic, TopicOrigin,
+    mqtt_routes::{Boundary, MqttRoute, RoutePattern, RouteTable},
+};
 use mainstem_record::{
-    Attributes, BatchBuilder, BatchOptions, EncodedRecord, PartitionId, PartitionIndex,
+    Attributes, BatchBuilder, BatchOptions, EncodedRecord, Offset, PartitionId, PartitionIndex,
     TimestampMs, TopicId, records,
 };
 use proptest::prelude::*;
@@ -359,4 +363,90 @@ fn key_prefix_rules_out_no_record_whose_topic_has_the_prefix() {
         }
     }
     assert_eq!(ruled_out, 2 * (4 + 5));
+}
+
+/// A route's filter and key template, its Kafka topic, and the offsets at which it is added and removed.
+type RouteCase = (
+    (&'static str, Option<&'static str>),
+    &'static str,
+    i64,
+    Option<i64>,
+);
+
+fn route_case() -> impl Strategy<Value = RouteCase> {
+    let patterns = vec![
+        ("a/#", None),
+        ("+/b", None),
+        ("t/#", None),
+        ("a/{id}", Some("{id}")),
+        ("c/{id}/b", Some("{id}")),
+        ("{site}/b/{id}", Some("{site}")),
+    ];
+    let topics = prop::sample::select(vec!["t", "other"]);
+    let patterns = prop::sample::select(patterns);
+    (patterns, topics, 0_i64..3, prop::option::of(0_i64..4))
+}
+
+fn image_with(partition: PartitionId, routes: &[RouteCase]) -> Image {
+    let boundary = |offset: i64| Boundary {
+        offsets: [(partition.topic, vec![Offset(offset)])].into(),
+        is_settled: true,
+        ..Boundary::default()
+    };
+    let routes = routes.iter().map(|((filter, key), topic, added, removed)| {
+        Arc::new(MqttRoute {
+            pattern: RoutePattern::parse(filter, *key).expect("a pattern"),
+            topic: (*topic).to_owned(),
+            partitions: 1,
+            from_now: true,
+            added: boundary(*added),
+            removed: removed.map(boundary),
+        })
+    });
+    let topic = Topic {
+        id: partition.topic,
+        name: "t".to_owned(),
+        internal: false,
+        origin: TopicOrigin::Admin,
+        replication_factor: 1,
+        configs: Default::default(),
+        partitions: Default::default(),
+    };
+    let mut image = Image::default();
+    image.topics_by_id.insert(topic.id, Arc::new(topic));
+    image.mqtt_routes = Arc::new(RouteTable::from(routes.collect::<Vec<_>>()));
+    image
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(2000))]
+
+    /// A node indexes a record when it knows only some of the routes.
+    #[test]
+    fn topic_is_a_candidate_while_the_fingerprint_stays(
+        routes in prop::collection::vec((route_case(), any::<bool>()), 0..4),
+        key in prop::option::of("(a|b|c|t|\\+)(/[abc]){0,2}"),
+        named in prop::option::of("[act]/b"),
+        offset in 0_i64..4,
+    ) {
+        let partition = PartitionId { topic: TopicId(uuid::Uuid::nil()), index: PartitionIndex(0) };
+        let known = routes.iter().filter(|(_, is_known)| *is_known).map(|(route, _)| *route);
+        let before = image_with(partition, &known.collect::<Vec<_>>());
+        let after = image_with(partition, &routes.iter().map(|(route, _)| *route).collect::<Vec<_>>());
+        let offsets = Offset(offset)..Offset(offset + 1);
+        let fingerprint = |image| routes_fingerprint(image, partition, &offsets);
+        let indexed = if fingerprint(&before) == fingerprint(&after) { &before } else { &after };
+        let header = named.as_ref().map(|name| (HEADER_TOPIC.as_bytes(), Some(name.as_bytes())));
+        let record = EncodedRecord::new(key.as_ref().map(String::as_bytes), None, header);
+        for (kafka_topic, is_mqtt) in [("t", false), ("t", true), (OVERFLOW_TOPIC, false)] {
+            let (name, candidates) = read_back(&record, 0, is_mqtt, |view, _| {
+                let view = mainstem_record::RecordView { offset: Offset(offset), ..*view };
+                let of = |image| TopicOf { kafka_topic, partition, image, is_mqtt };
+                let (mut name, mut candidates) = (String::new(), Vec::new());
+                of(indexed).candidates(&view, &mut name, |name| candidates.push(name.to_owned()));
+                (of(&after).write(&view, &mut name).then_some(name), candidates)
+            });
+            prop_assert!(name.as_ref().is_none_or(|name| candidates.contains(name)), "{:?}", name);
+        }
+    }
 }

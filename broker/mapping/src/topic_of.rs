@@ -3,6 +3,8 @@
 //! A publish says in its record which topic it has. A Kafka producer's record gets its topic from the
 //! routes that held at its offset, and never one that they send to another Kafka topic.
 
+use std::ops::Range;
+
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{
     Image, PRESENCE_TOPIC,
@@ -63,6 +65,46 @@ impl<'a> TopicOf<'a> {
         self.write_produced(key, record, out) && !presence::holds(self.image, out)
     }
 
+    /// Calls `add` with every topic that [`TopicOf::write`] can give a record, now or later, and possibly
+    /// with others. That holds while the [`routes_fingerprint`] of the record's offset stays the same.
+    /// `name` is working memory.
+    pub fn candidates(
+        &self,
+        record: &RecordView<'_>,
+        name: &mut String,
+        mut add: impl FnMut(&str),
+    ) {
+        let key = record.key.and_then(|key| std::str::from_utf8(key).ok());
+        name.clear();
+        if self.is_mqtt {
+            self.write_published(key, &record.headers, name);
+            return add(name);
+        }
+        self.write_default(key, is_usable_key, name);
+        add(name);
+        if let Some(named) = named(&record.headers) {
+            add(named);
+        }
+        let Some(key) = key else { return };
+        if self.kafka_topic == OVERFLOW_TOPIC {
+            add(key);
+        }
+        if self.kafka_topic == PRESENCE_TOPIC && presence::write_name(key, name) {
+            add(name);
+        }
+        for route in self.routes().to_topic(self.kafka_topic) {
+            if !route.held_at(self.kafka_topic, self.partition, record.offset) {
+                continue;
+            }
+            if topic::matches(route.pattern.plain(), key) {
+                add(key);
+            }
+            if route.pattern.topic_of(key, name) {
+                add(name);
+            }
+        }
+    }
+
     /// What the keys of its records begin with if their MQTT topics begin with `prefix`.
     pub fn key_prefix<'p>(&self, prefix: &'p str) -> KeyPrefix<'p> {
         let rest = prefix
@@ -90,9 +132,7 @@ impl<'a> TopicOf<'a> {
         if key.is_some_and(|key| self.write_routed(key, offset, out)) {
             return true;
         }
-        let is_usable =
-            |key: &str| topic::is_safe_name(key) && topic::level_count(key) < SENT_TOPIC_LEVELS_MAX;
-        self.write_default(key, is_usable, out);
+        self.write_default(key, is_usable_key, out);
         self.route_at(out, offset)
             .is_none_or(|route| route.topic == self.kafka_topic)
     }
@@ -184,6 +224,49 @@ impl<'a> TopicOf<'a> {
     fn routes(&self) -> &'a RouteTable {
         &self.image.mqtt_routes
     }
+}
+
+/// A digest of all that [`TopicOf::candidates`] takes from the metadata for the records at `offsets`: the
+/// routes into the partition's topic, and the part of `offsets` in which each holds. It is 0 without such
+/// routes. Dictionaries store it, so it must not change between releases.
+pub fn routes_fingerprint(image: &Image, partition: PartitionId, offsets: &Range<Offset>) -> u64 {
+    if image.mqtt_routes.all().is_empty() {
+        return 0;
+    }
+    let Some(topic) = image.topic_by_id(partition.topic) else {
+        return 0;
+    };
+    let mut sum = 0_u64;
+    for route in image.mqtt_routes.to_topic(&topic.name) {
+        let start = route.added.offset(partition).max(offsets.start);
+        let removed = route.removed.as_ref().filter(|removed| removed.is_settled);
+        let end = removed.map_or(offsets.end, |removed| {
+            removed.offset(partition).min(offsets.end)
+        });
+        if start < end {
+            let parts: [&[u8]; 5] = [
+                &start.0.to_le_bytes(),
+                &end.0.to_le_bytes(),
+                route.pattern.filter().as_bytes(),
+                &[0],
+                route.pattern.key_template().unwrap_or_default().as_bytes(),
+            ];
+            // A sum does not depend on the order of the routes, and neither do the candidates.
+            sum = sum.wrapping_add(fnv1a(parts.into_iter().flatten()));
+        }
+    }
+    sum
+}
+
+fn fnv1a<'b>(bytes: impl Iterator<Item = &'b u8>) -> u64 {
+    bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
+}
+
+/// Whether a Kafka producer's key can follow its Kafka topic in a topic name.
+fn is_usable_key(key: &str) -> bool {
+    topic::is_safe_name(key) && topic::level_count(key) < SENT_TOPIC_LEVELS_MAX
 }
 
 /// The header `mqtt.topic`.

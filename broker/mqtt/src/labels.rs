@@ -1,13 +1,16 @@
 //! The labels of records are their MQTT topics, so that a narrow filter over a large partition need
-//! not read all of it: the log keeps a dictionary of them beside each sealed segment.
+//! not read all of it: the log indexes them, in memory and beside each sealed segment.
 
-use std::sync::{Arc, Weak};
+use std::{
+    ops::Range,
+    sync::{Arc, Weak},
+};
 
 use mainstem_broker_core::Core;
 use mainstem_broker_mapping::{self as mapping, TopicOf};
-use mainstem_log::{Label, Labeller, Labels};
-use mainstem_metadata::Image;
-use mainstem_record::{BatchHeader, PartitionId, RecordView};
+use mainstem_log::{Indexer, Label, Labeller, Labels};
+use mainstem_metadata::{FeatureLevel, Image};
+use mainstem_record::{BatchHeader, Offset, PartitionId, RecordView};
 
 /// Labels the partitions whose records MQTT clients may read.
 pub(crate) struct TopicLabels {
@@ -30,6 +33,28 @@ impl TopicLabels {
             core: Arc::downgrade(core),
         }
     }
+
+    /// `None` if MQTT clients cannot read the partition.
+    fn of_topic(&self, partition: PartitionId) -> Option<OfTopic> {
+        let core = self.core.upgrade()?;
+        let image = core.image();
+        let topic = image.topic_by_id(partition.topic)?;
+        if !topic.is_presence()
+            && !mapping::is_readable(mapping::access(topic, &core.topic_config(topic)))
+        {
+            return None;
+        }
+        let kafka_topic = topic.name.to_string();
+        let mut routes = image.mqtt_routes.all().iter();
+        let are_routes_settled = routes.all(|route| route.last_change().is_settled);
+        Some(OfTopic {
+            kafka_topic,
+            partition,
+            are_routes_settled,
+            image,
+            topic: String::new(),
+        })
+    }
 }
 
 impl std::fmt::Debug for TopicLabels {
@@ -40,29 +65,44 @@ impl std::fmt::Debug for TopicLabels {
 
 impl Labels for TopicLabels {
     fn labeller(&self, partition: PartitionId) -> Option<Box<dyn Labeller>> {
-        let core = self.core.upgrade()?;
-        let image = core.image();
-        let topic = image.topic_by_id(partition.topic)?;
-        // A record of presence has two MQTT topics, and a label is only one.
-        if topic.is_presence()
-            || !mapping::is_readable(mapping::access(topic, &core.topic_config(topic)))
-        {
-            return None;
-        }
-        let kafka_topic = topic.name.to_string();
-        let mut routes = image.mqtt_routes.all().iter();
-        let are_routes_settled = routes.all(|route| route.last_change().is_settled);
-        Some(Box::new(OfTopic {
-            kafka_topic,
-            partition,
-            are_routes_settled,
-            image,
-            topic: String::new(),
-        }))
+        let of_topic = self.of_topic(partition)?;
+        // Releases that read this format look up the `$SYS` alias of presence in it, too.
+        let is_presence = of_topic.image.topic_by_id(partition.topic)?.is_presence();
+        (!is_presence).then(|| Box::new(of_topic) as Box<dyn Labeller>)
+    }
+
+    fn indexer(&self, partition: PartitionId) -> Option<Box<dyn Indexer>> {
+        Some(Box::new(self.of_topic(partition)?))
+    }
+
+    fn fingerprint(&self, partition: PartitionId, offsets: Range<Offset>) -> u64 {
+        let of = |core: Arc<Core>| mapping::routes_fingerprint(&core.image(), partition, &offsets);
+        self.core.upgrade().map_or(0, of)
+    }
+
+    fn allows_seekable(&self) -> bool {
+        let core = self.core.upgrade();
+        core.is_some_and(|core| core.image().feature_level >= FeatureLevel::V4)
     }
 }
 
 // === impl OfTopic ===
+
+impl Indexer for OfTopic {
+    fn labels(&mut self, batch: &BatchHeader, record: &RecordView<'_>, add: &mut dyn FnMut(&[u8])) {
+        let topic_of = TopicOf {
+            kafka_topic: &self.kafka_topic,
+            partition: self.partition,
+            image: &self.image,
+            is_mqtt: batch.attributes.is_mqtt(),
+        };
+        topic_of.candidates(record, &mut self.topic, |name| add(name.as_bytes()));
+    }
+
+    fn fingerprint(&self, offsets: Range<Offset>) -> u64 {
+        mapping::routes_fingerprint(&self.image, self.partition, &offsets)
+    }
+}
 
 impl Labeller for OfTopic {
     fn label(&mut self, batch: &BatchHeader, record: &RecordView<'_>, out: &mut Vec<u8>) -> Label {

@@ -14,6 +14,7 @@
 //!   operations and reads of the disk run on other threads, reads of the page cache on the reader's task.
 //! - A **journal** (`journal/`) per shard makes small appends under [`Flush::Always`] durable
 //!   with one sync, whatever the number of partitions.
+//! - The **[`Selector`]** (`select/`) reads only the records whose labels match a reader's filters.
 //! - **Ends** ([`Ends`]): what is written, what is synced, what is committed, which is what
 //!   counts as acknowledged and may be read, and what is stable, which no open transaction precedes.
 //!
@@ -51,6 +52,7 @@ pub mod planted;
 mod producer_state;
 mod recovery;
 mod segment;
+mod select;
 mod shard;
 pub mod verify;
 
@@ -80,7 +82,8 @@ pub use partition::{
 };
 pub use producer_state::aborted::AbortedTransaction;
 pub use segment::exported::{SegmentDictionary, SegmentIndex};
-pub use segment::labels::{Label, LabelFilters, Labeller, Labels};
+pub use segment::labels::{Indexer, Label, Labeller, Labels};
+pub use select::{BatchSource, DictionarySource, LabelFilters, SegmentView, Selector};
 
 /// The header of a QoS 2 record that holds its identity; its value is [`Qos2Id::to_header`].
 pub const QOS2_HEADER: &str = "mqtt.qos2";

@@ -1,7 +1,9 @@
 //! Metrics of the log. Handles are resolved once; they are counted per batch or round, never per
 //! record.
 
-use prometheus::{Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, Opts, Registry};
+use prometheus::{
+    Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
+};
 
 /// Bounds of the histograms of syncs, in seconds.
 const SECONDS: [f64; 14] = [
@@ -36,6 +38,17 @@ pub(crate) struct Metrics {
     pub(crate) scrub_unreadable: IntCounter,
     pub(crate) scrub_passes: IntCounter,
     pub(crate) repaired_blocks: IntCounter,
+    pub(crate) labels: LabelMetrics,
+}
+
+/// The metrics of label indexes and selecting reads.
+#[derive(Debug, Clone)]
+pub(crate) struct LabelMetrics {
+    pub(crate) indexed_records: IntCounter,
+    pub(crate) dictionary_records: IntCounter,
+    pub(crate) unpacked_records: IntCounter,
+    pub(crate) unindexed_segments: IntGauge,
+    pub(crate) cache_bytes: IntGaugeVec,
 }
 
 // === impl Metrics ===
@@ -73,7 +86,28 @@ impl Metrics {
             "Appends rejected, by reason",
             "reason",
         )?;
+        let scanned = labelled(
+            "mainstem_log_label_scanned_records_total",
+            "Records decoded for filtered reads, by purpose (in-memory index, dictionary, or read)",
+            "purpose",
+        )?;
+        let cache_bytes = Opts::new(
+            "mainstem_log_label_cache_bytes",
+            "Memory of filtered reads, by cache (index, directories, blocks, plans or batches)",
+        );
+        let cache_bytes = IntGaugeVec::new(cache_bytes, &["cache"])?;
+        registry.register(Box::new(cache_bytes.clone()))?;
         Ok(Self {
+            labels: LabelMetrics {
+                indexed_records: scanned.with_label_values(&["index"]),
+                dictionary_records: scanned.with_label_values(&["dictionary"]),
+                unpacked_records: scanned.with_label_values(&["read"]),
+                unindexed_segments: gauge(
+                    "mainstem_log_unindexed_segments",
+                    "Sealed segments that should have a dictionary of MQTT topics and have none",
+                )?,
+                cache_bytes,
+            },
             append_bytes: counter(
                 "mainstem_log_append_bytes_total",
                 "Bytes of record batches appended",

@@ -43,6 +43,8 @@ pub struct LogOptions {
     pub open_files_max: usize,
     /// Smaller segments get no dictionary of labels: reading them is cheap.
     pub dictionary_segment_bytes_min: u64,
+    /// Bytes of the in-memory label indexes and of the caches of selecting reads, over the whole node.
+    pub label_cache_bytes: usize,
     /// How fast sealed segments are checked against their digests; 0 never.
     pub scrub_bytes_per_second: u64,
     /// How long after the end of one check of all segments the next one begins.
@@ -75,6 +77,7 @@ impl LogOptions {
             recovery_scan_bytes_max: 512 << 20,
             open_files_max: 4096,
             dictionary_segment_bytes_min: 1 << 20,
+            label_cache_bytes: 256 << 20,
             scrub_bytes_per_second: 0,
             scrub_interval: Duration::from_secs(7 * 24 * 60 * 60),
             proof_file: None,

@@ -186,6 +186,12 @@ pub fn validate_records(
 // === impl Records ===
 
 impl Records<'_> {
+    /// The bytes of all records, decompressed.
+    #[must_use]
+    pub fn into_body(self) -> Vec<u8> {
+        self.body.into_owned()
+    }
+
     /// The header of the batch.
     #[must_use]
     pub const fn header(&self) -> &BatchHeader {
@@ -224,6 +230,12 @@ impl<'a> IntoIterator for &'a Records<'_> {
 // === impl RecordIter ===
 
 impl<'a> RecordIter<'a> {
+    /// The bytes of the body behind the records that have been read.
+    #[must_use]
+    pub const fn remaining_bytes(&self) -> usize {
+        self.rest.len()
+    }
+
     fn read(&mut self) -> Result<RecordView<'a>, RecordError> {
         let mut input = self.rest;
         let mut fields = take_bytes(&mut input)?;

@@ -1,5 +1,6 @@
 //! Reading only the batches that have certain labels, by the dictionary of a sealed segment: a local
-//! one, or one in the store.
+//! one, or one in the store. Only dictionaries of the first format are used here; [`super::selecting`]
+//! serves every segment.
 
 use mainstem_env::BoxFuture;
 use mainstem_log::{Chunk, Read, ReadError};

@@ -6,7 +6,8 @@
 //! through [`forward`]: one forwarding queue for each partition, so that their order holds across
 //! retries. Reads go to the local replica, else over a stream from the leader ([`tail`]) or by a
 //! request to a broker that holds the records; what is missing locally is read from other replicas
-//! ([`remote_read`]) or from the object store ([`stored`]).
+//! ([`remote_read`]) or from the object store ([`stored`]). A reader with filters gets only its own
+//! records from each of these ([`selecting`]).
 //!
 //! The messages between nodes are in [`wire`], their handlers in [`serve_reads`] and
 //! [`serve_appends`].
@@ -18,6 +19,7 @@ mod open_transactions;
 mod read_wire;
 mod reader;
 mod remote_read;
+mod remote_select;
 mod selecting;
 mod sequence;
 mod serve_appends;

@@ -17,7 +17,7 @@
 //! 2, that takes a transaction, and so feature level 2. Question 3 is asked for MQTT replays, which
 //! need that level too. Question 4 needs level 3; each transaction is a producer id and a first offset.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use mainstem_log::{AbortedTransaction, Chunk, Ends};
 use mainstem_record::{Batches, Offset, PartitionId, ProducerId, TimestampMs};
 
@@ -153,6 +153,24 @@ impl Answer {
             next,
             batches: Bytes::new(),
             aborted: Vec::new(),
+        }
+    }
+
+    /// One with the records of `chunk`.
+    pub(crate) fn of_chunk(ends: Ends, chunk: Chunk) -> Self {
+        let batches = match chunk.batches.as_slice() {
+            [one] => one.clone(),
+            many => {
+                let mut joined = BytesMut::with_capacity(chunk.bytes);
+                many.iter().for_each(|run| joined.extend_from_slice(run));
+                joined.freeze()
+            }
+        };
+        Self {
+            ends,
+            next: chunk.next,
+            batches,
+            aborted: chunk.aborted,
         }
     }
 

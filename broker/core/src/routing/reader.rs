@@ -21,7 +21,7 @@ pub struct Reader {
     pub(super) core: Arc<Core>,
     pub(super) id: PartitionId,
     /// The replica that is here: of the open segment if there is no tail, else at most of older ones.
-    here: Option<Partition>,
+    pub(super) here: Option<Partition>,
     tail: Option<Arc<Tail>>,
 }
 

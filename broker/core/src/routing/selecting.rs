@@ -1,43 +1,155 @@
 //! Reads that return only the records that a reader wants.
+//!
+//! The log's [`mainstem_log::Selector`] does the selecting. This module finds the segment for it, here or
+//! in the object store, or else sends the filters to a broker that holds the segment
+//! ([`super::remote_select`]). Wherever neither works, a plain read takes over, and reports any error.
 
 use std::ops::Range;
 
 use mainstem_env::BoxFuture;
-use mainstem_log::{Chunk, LabelFilters, Read, ReadError};
+use mainstem_log::{BatchSource, Chunk, LabelFilters, Read, ReadError, SegmentView};
 use mainstem_record::Offset;
 
-use super::Reader;
+use super::{
+    Reader,
+    remote_read::not_held_if_unanswered,
+    stored::{is_only_stored, segment_at},
+};
 use crate::Isolation;
+
+/// Without a replica, a reader that is behind by no more than this reads the node's tail of the partition.
+const NEAR_BYTES: u64 = 8 << 10;
+const NEAR_RECORDS: i64 = 64;
+
+/// The plain reads of a reader at one isolation level.
+struct Plain<'a> {
+    reader: &'a Reader,
+    isolation: Isolation,
+}
+
+impl BatchSource for Plain<'_> {
+    fn read(&self, read: Read) -> BoxFuture<'_, Result<Chunk, ReadError>> {
+        Box::pin(self.reader.read_isolated(read, self.isolation))
+    }
+
+    fn hides_aborted(&self) -> bool {
+        self.isolation == Isolation::ReadCommitted
+    }
+}
 
 impl Reader {
     /// The lowest offset of `range` that may hold a record which `filters` match, or the end of `range`.
     /// It uses only what is in memory and never waits, so it returns the start of `range` if it cannot tell.
-    pub fn skip_unmatched(&self, _filters: &LabelFilters, range: Range<Offset>) -> Offset {
-        range.start
+    ///
+    /// The answer holds for the routes that this node knows during the call. A caller checks afterwards that
+    /// the node knew every change of the routes, as it does after a read.
+    pub fn skip_unmatched(&self, filters: &LabelFilters, range: Range<Offset>) -> Offset {
+        match &self.here {
+            Some(here) => (self.core.log.selector()).skip_unmatched(here, filters, range),
+            None => range.start,
+        }
     }
 
-    /// As [`Reader::read_isolated`], but records that `filters` do not match may be left out.
+    /// As [`Reader::read_isolated`], but records that `filters` do not match may be left out, and so may
+    /// markers and aborted records. The answer is complete below [`Chunk::next`], which may lie inside a
+    /// stored batch, or far ahead of the last batch.
     pub fn read_matching<'a>(
         &'a self,
-        _filters: &'a LabelFilters,
+        filters: &'a LabelFilters,
         read: Read,
         isolation: Isolation,
     ) -> BoxFuture<'a, Result<Chunk, ReadError>> {
-        Box::pin(self.read_isolated(read, isolation))
+        Box::pin(async move {
+            let ends = self.ends();
+            let end = read.end.min(isolation.end_of(&ends));
+            if filters.filters().is_some() && (ends.log_start..end).contains(&read.from) {
+                let read = Read { end, ..read };
+                if let Some(view) = self.readable_view(read.from).await? {
+                    return self.select(view, filters, read, isolation).await;
+                }
+                let is_near = end.0 - read.from.0 <= NEAR_RECORDS
+                    && (self.tail_bytes(read.from, end)).is_some_and(|bytes| bytes <= NEAR_BYTES);
+                if !is_near
+                    && let Some(chunk) = Box::pin(self.ask_holder(filters, read, isolation)).await
+                {
+                    return Ok(chunk);
+                }
+            }
+            self.plain(isolation).read(read).await
+        })
     }
 
-    /// Reads the committed records at `offsets`, which ascend, and possibly others. A record below
-    /// [`Chunk::next`] that the chunk lacks has been removed.
+    /// Reads the committed records at `offsets`, which ascend, and possibly others. A requested record
+    /// below [`Chunk::next`] that the chunk lacks has been removed.
     pub fn read_records<'a>(
         &'a self,
         offsets: &'a [Offset],
         bytes_max: usize,
     ) -> BoxFuture<'a, Result<Chunk, ReadError>> {
-        Box::pin(self.read(Read {
-            from: offsets.first().copied().unwrap_or(Offset::ZERO),
-            bytes_max,
-            at_least_one_batch: true,
-            end: self.ends().committed_end,
-        }))
+        Box::pin(async move {
+            let ends = self.ends();
+            let from = offsets.first().copied().unwrap_or(Offset::ZERO);
+            let source = self.plain(Isolation::ReadUncommitted);
+            if !offsets.is_empty() && (ends.log_start..ends.committed_end).contains(&from) {
+                let view = self.readable_view(from).await?;
+                if let Some(view) = view.or_else(|| self.remote_view(from, ends.committed_end)) {
+                    let selector = self.core.log.selector();
+                    let reading = selector.read_records(&view, &source, offsets, bytes_max);
+                    return reading.await;
+                }
+            }
+            let read = Read {
+                from,
+                bytes_max,
+                at_least_one_batch: true,
+                end: ends.committed_end,
+            };
+            source.read(read).await
+        })
+    }
+
+    /// The segment at `from`, if this node holds it or reads it from the object store.
+    pub(super) async fn readable_view(
+        &self,
+        from: Offset,
+    ) -> Result<Option<SegmentView>, ReadError> {
+        let held = self.here.as_ref().and_then(|here| here.segment_view(from));
+        if held.is_some() || self.core.tier().is_none() || !self.core.needs_store(self.id, from) {
+            return Ok(held);
+        }
+        let stored = Box::pin(self.core.stored_view(self.id, from)).await;
+        stored.map_err(not_held_if_unanswered)
+    }
+
+    /// [`Reader::read_matching`] in a segment that this node can read.
+    pub(super) async fn select(
+        &self,
+        view: SegmentView,
+        filters: &LabelFilters,
+        read: Read,
+        isolation: Isolation,
+    ) -> Result<Chunk, ReadError> {
+        let view = view.below(isolation.end_of(&self.ends()));
+        let source = self.plain(isolation);
+        let selector = self.core.log.selector();
+        let selected = selector.read_matching(&view, &source, filters, read).await;
+        selected.map_err(not_held_if_unanswered)
+    }
+
+    /// The segment of the chain at `from`, which other brokers hold.
+    fn remote_view(&self, from: Offset, committed_end: Offset) -> Option<SegmentView> {
+        let image = self.core.image();
+        let record = image.partition(self.id)?;
+        let segment = segment_at(record, from).filter(|_| !is_only_stored(record, from))?;
+        let end = segment.end.unwrap_or(committed_end).min(committed_end);
+        let offsets = segment.base..end;
+        Some(SegmentView::elsewhere(self.id, segment.id, offsets, None))
+    }
+
+    fn plain(&self, isolation: Isolation) -> Plain<'_> {
+        Plain {
+            reader: self,
+            isolation,
+        }
     }
 }

@@ -5,7 +5,6 @@ use std::{
     sync::{Arc, Weak},
 };
 
-use bytes::BytesMut;
 use mainstem_log::{Ends, Partition, Read, ReadError, Subscription};
 use mainstem_metadata::FeatureLevel;
 use mainstem_peers::{PeerStream, Peers, Rejection, Service, StreamSender};
@@ -16,6 +15,7 @@ use super::{
     Leader, is_missing_locally, open_transactions,
     read_wire::{Answer, ReadRequest, TailResponse, decode_tail_request},
     remote_read::shorter_damage,
+    remote_select,
 };
 use crate::{
     Isolation,
@@ -45,6 +45,9 @@ async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
     if let Some((id, since)) = super::evicted_qos2::decode(&call.body) {
         let answer = core.evicted_qos2_here(id, since).await;
         return Ok(answer.ok_or_else(not_here)?.encode());
+    }
+    if let Some(question) = remote_select::Question::decode(&call.body) {
+        return Box::pin(question.answer(&core)).await;
     }
     let question = ReadRequest::decode(&call.body).ok_or_else(malformed)?;
     match question {
@@ -226,20 +229,7 @@ async fn read(
         }
         found => found?,
     };
-    let batches = match chunk.batches.as_slice() {
-        [one] => one.clone(),
-        many => {
-            let mut joined = BytesMut::with_capacity(chunk.bytes);
-            many.iter().for_each(|run| joined.extend_from_slice(run));
-            joined.freeze()
-        }
-    };
-    Ok(Answer {
-        ends,
-        next: chunk.next,
-        batches,
-        aborted: chunk.aborted,
-    })
+    Ok(Answer::of_chunk(ends, chunk))
 }
 
 fn not_here() -> Rejection {

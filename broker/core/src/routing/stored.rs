@@ -6,13 +6,14 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use mainstem_config::Config;
-use mainstem_env::Env;
-use mainstem_log::{Chunk, Read, ReadError, Sought, TimeFound};
+use mainstem_env::{BoxFuture, Env};
+use mainstem_log::{Chunk, DictionarySource, Read, ReadError, SegmentView, Sought, TimeFound};
 use mainstem_metadata::{Image, PartitionRecord, SegmentRecord};
 use mainstem_record::{BrokerId, LeaderEpoch, Offset, PartitionId, SegmentId};
 use mainstem_tier::{
-    CacheOptions, Failure, Fault, Key, Kind, Store, TierMetrics, Tiered, TimeSearch,
+    CacheOptions, Entry, Failure, Fault, Key, Kind, Store, TierMetrics, Tiered, TimeSearch,
 };
 use parking_lot::Mutex;
 use uuid::Uuid;
@@ -42,6 +43,12 @@ pub(crate) struct StoreReads {
     reader: mainstem_tier::Reader,
     /// The objects that were found damaged: how, and when.
     damaged: Mutex<BTreeMap<Key, (Fault, Duration)>>,
+}
+
+/// The dictionary of a tiered segment.
+struct StoredDictionary {
+    core: Arc<Core>,
+    entry: Entry,
 }
 
 /// Whether `from` is tiered and its segment has left the chain.
@@ -104,6 +111,24 @@ impl StoreReads {
     }
 }
 
+// === impl StoredDictionary ===
+
+impl DictionarySource for StoredDictionary {
+    fn id(&self) -> u64 {
+        self.entry.dictionary.digest as u64
+    }
+
+    fn read(&self, range: Range<u64>) -> BoxFuture<'_, Result<Option<Bytes>, ReadError>> {
+        Box::pin(async move {
+            let reading = self
+                .core
+                .store_reader()?
+                .read_dictionary(&self.entry, range);
+            self.core.try_store(reading).await
+        })
+    }
+}
+
 // === impl Core ===
 
 impl Core {
@@ -159,6 +184,24 @@ impl Core {
             .ask_store((id, read.from), self.read_limit(), ask)
             .await?;
         Ok(isolation.restrict(chunk))
+    }
+
+    /// The tiered segment that holds `from`, or else begins after it. `None` if there is none, or if the
+    /// manifest is missing or corrupt: a plain read finds out what is wrong.
+    pub(super) async fn stored_view(
+        self: &Arc<Self>,
+        id: PartitionId,
+        from: Offset,
+    ) -> Result<Option<SegmentView>, ReadError> {
+        let (reader, tiered) = (self.store_reader()?, self.tiered(id, from)?);
+        let entry = self.try_store(reader.entry_at(&tiered, from)).await?;
+        Ok(entry.flatten().map(|entry| {
+            let dictionary = entry.dictionary_range().map(|_| {
+                let core = self.clone();
+                Box::new(StoredDictionary { core, entry }) as Box<dyn DictionarySource>
+            });
+            SegmentView::elsewhere(id, entry.id, entry.base..entry.end, dictionary)
+        }))
     }
 
     /// What the dictionary in the store says of the segment at `from`.
@@ -343,7 +386,7 @@ impl Core {
 }
 
 /// The brokers, up or not, that have all of the sealed segment at `from`.
-fn holders<'a>(
+pub(super) fn holders<'a>(
     image: &'a Image,
     record: &'a PartitionRecord,
     from: Offset,

@@ -6,7 +6,7 @@
 
 use std::{ops::ControlFlow, sync::Arc};
 
-use mainstem_broker_core::{ErrorCode, Isolation, routing::Lookup};
+use mainstem_broker_core::{ErrorCode, Isolation};
 use mainstem_broker_mapping::topic::split_first_level;
 use mainstem_broker_mqtt_base::{
     PublishError, ScannedPartition, advanced,
@@ -14,7 +14,7 @@ use mainstem_broker_mqtt_base::{
     partitions_of,
 };
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
-use mainstem_log::Read;
+use mainstem_log::{LabelFilters, Read};
 use mainstem_metadata::{FeatureLevel, Image, RouteTarget, apply::has_room_for_route};
 use mainstem_record::PartitionId;
 use tokio::sync::oneshot;
@@ -118,37 +118,23 @@ impl Router {
         PublishError::Transient(format!("partition {name}: {code}"))
     }
 
-    /// Searches one partition. Of a sealed segment with a dictionary it reads only the batches of `level`.
+    /// Searches one partition. It reads only the records of `level`.
     async fn search(&self, how: &ScannedPartition<'_>, level: &str) -> Result<bool, ErrorCode> {
         let ends = self.core.leader_ends(how.id).await?;
         let (mut from, end) = (ends.log_start, ends.committed_end);
-        let (mut lookup, mut is_found) = (Lookup::All(from), false);
+        let filters = LabelFilters::new([format!("{level}/#").as_str()]);
+        let mut is_found = false;
         while from < end && !is_found {
             let reader = self.core.reader_when_open(how.id).await?;
-            if from >= lookup.end() {
-                let prefix = level.to_owned();
-                let matches = move |label: &[u8]| label.starts_with(prefix.as_bytes());
-                let matching = reader.matching(from, matches).await;
-                lookup = matching.unwrap_or(Lookup::All(from));
-            }
-            let read = match &lookup {
-                Lookup::Hits(hits) => {
-                    let at = (from, FOLLOW_READ_BYTES);
-                    let reading = reader.read_hits_isolated(hits, at, Isolation::ReadUncommitted);
-                    reading.await
-                }
-                Lookup::All(_) => {
-                    let read = Read {
-                        from,
-                        bytes_max: FOLLOW_READ_BYTES,
-                        at_least_one_batch: true,
-                        end,
-                    };
-                    reader.read(read).await
-                }
+            let read = Read {
+                from,
+                bytes_max: FOLLOW_READ_BYTES,
+                at_least_one_batch: true,
+                end,
             };
+            let reading = reader.read_matching(&filters, read, Isolation::ReadUncommitted);
+            let read = reading.await;
             let Some((chunk, _)) = advanced(read, from) else {
-                lookup = Lookup::All(from);
                 self.core.env.sleep(RETRY_PAUSE).await;
                 continue;
             };

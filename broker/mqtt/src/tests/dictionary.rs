@@ -1,17 +1,22 @@
 //! Catching up by the dictionaries of sealed segments gives what reading everything gives, and
 //! reads less.
 
-use mainstem_log::{Ack, Append, Lookup};
+use mainstem_broker_core::Isolation;
+use mainstem_log::{Ack, Append, Chunk, LabelFilters, Read};
+use mainstem_metadata::{
+    TopicOrigin,
+    mqtt_routes::{RouteChange, RoutePattern},
+};
 use mainstem_record::{
-    Attributes, BatchBuilder, BatchOptions, Codec, Offset, PartitionId, ProducerEpoch, ProducerId,
-    Sequence, TimestampMs,
+    Attributes, BatchBuilder, BatchOptions, Batches, Codec, Offset, PartitionId, ProducerEpoch,
+    ProducerId, Sequence, TimestampMs, records,
 };
 use proptest::{
     prelude::*,
     test_runner::{Config as ProptestConfig, TestRunner},
 };
 
-use super::*;
+use super::{cluster::Cluster, remote_read::move_leadership, *};
 use crate::trie::{Scratch, Trie};
 
 /// A record, by whom it is written.
@@ -183,68 +188,145 @@ fn session_gets_the_same_with_and_without_dictionaries() {
     result.expect("it holds");
 }
 
-/// Bytes that were read of files.
-fn read_bytes(running: &RunningNode) -> u64 {
+/// The records that a node has decoded for filtered reads, for one purpose.
+fn scanned(running: &RunningNode, purpose: &str) -> usize {
     let families = running.registry.gather();
-    let reads = families
+    let family = families
         .iter()
-        .find(|family| family.name() == "mainstem_log_read_bytes_total")
+        .find(|family| family.name() == "mainstem_log_label_scanned_records_total")
         .expect("the metric");
-    let from_file = reads.get_metric().iter().find(|metric| {
+    let series = family.get_metric().iter().find(|metric| {
         let labels = metric.get_label();
-        labels.iter().any(|label| label.value() == "file")
+        labels.iter().any(|label| label.value() == purpose)
     });
-    from_file.expect("the label").get_counter().get_value() as u64
+    series.expect("the label").get_counter().get_value() as usize
 }
 
 /// Topics of one partition, with one record each.
 const TOPICS: usize = 4_000;
 
+/// Appends a batch for each number, with that number as its key and its value. The odd ones name their topic.
+async fn fill(core: &Core, id: PartitionId) {
+    let partition = core.log.partition(id).expect("open");
+    let mut last = None;
+    for number in 0..TOPICS {
+        let key = number.to_string();
+        let claim = (number % 2 == 1).then(|| format!("t/named/{key}"));
+        let append = Append::Batch {
+            batch: batch(&key, Some(key.as_bytes()), claim.as_deref()),
+            ack: Ack::Durable,
+        };
+        last = Some(partition.append(append).await.expect("appended"));
+    }
+    last.expect("a ticket").await.expect("stored");
+}
+
+fn values(chunk: &Chunk) -> Vec<String> {
+    let mut values = Vec::new();
+    for batch in chunk.batches.iter().cloned().flat_map(Batches::new) {
+        let (_, bytes) = batch.expect("a batch");
+        for record in records(&bytes, 1 << 20).expect("records").iter() {
+            let value = record.expect("a record").value.unwrap_or_default();
+            values.push(String::from_utf8_lossy(value).into_owned());
+        }
+    }
+    values
+}
+
+/// The values of all records that a node gets for `filter`, whether they match or not.
+async fn select(core: &Arc<Core>, id: PartitionId, filter: &str) -> Vec<String> {
+    let reader = core.reader_when_open(id).await.expect("a reader");
+    let end = core.leader_end(id).await.expect("an end");
+    let filters = LabelFilters::new([filter]);
+    let (mut from, mut found) = (Offset::ZERO, Vec::new());
+    while from < end {
+        let read = Read {
+            from: reader.skip_unmatched(&filters, from..end),
+            bytes_max: 1 << 20,
+            at_least_one_batch: true,
+            end,
+        };
+        let reading = reader.read_matching(&filters, read, Isolation::ReadCommitted);
+        let chunk = reading.await.expect("read");
+        found.extend(values(&chunk));
+        from = chunk.next;
+        tokio::task::yield_now().await;
+    }
+    found
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn narrow_filter_reads_little_of_a_large_partition() {
+async fn narrow_filter_decodes_only_its_records_of_a_sealed_segment() {
     let mut node = Node::start().await;
     let publisher = node.connect("p", 0).await.session;
     put(&publisher, "t/first", "first", QoS::AtLeastOnce).await;
-    for client in ["before", "after"] {
-        subscribe_and_disconnect(&node, client, "t/777").await;
-    }
+    subscribe_and_disconnect(&node, "s", "t/778").await;
     let running = node.running.as_ref().expect("the node runs");
-    let partition = running
-        .log
-        .partition(partition_of(running, "t"))
-        .expect("open");
-    let payload = "x".repeat(100);
-    for number in 0..TOPICS {
-        let key = number.to_string();
-        let append = Append::Batch {
-            batch: batch(&payload, Some(key.as_bytes()), None),
-            ack: Ack::Written,
-        };
-        let ticket = partition.append(append).await.expect("appended");
-        drop(ticket);
-    }
-    partition.flush().await.expect("flushed");
-    let mut costs = Vec::new();
-    // The second one gets the marker of the first one, too.
-    for (client, count) in [("before", 1), ("after", 2)] {
-        node.crash().await;
-        let running = node.running.as_ref().expect("the node runs");
-        if client == "after" {
-            assert!(running.log.make_dictionaries().await > 0);
-            let partition = running
-                .log
-                .partition(partition_of(running, "t"))
-                .expect("open");
-            let lookup = partition.matching(Offset(1), |label| label == b"t/777");
-            assert!(matches!(lookup.await, Ok(Lookup::Hits(hits)) if hits.len() == 1));
+    let id = partition_of(running, "t");
+    fill(&running.core, id).await;
+    // A start seals.
+    node.crash().await;
+    let running = node.running.as_ref().expect("the node runs");
+    running.log.make_dictionaries().await;
+    assert_eq!(select(&running.core, id, "t/778").await, ["778"]);
+    assert_eq!(select(&running.core, id, "t/+/777").await, ["777"]);
+    assert_eq!(
+        (scanned(running, "index"), scanned(running, "read")),
+        (0, 2)
+    );
+    let session = node.connect("s", 1000).await.session;
+    assert_eq!(texts(&take(&session, 1).await), ["778"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn index_is_built_again_when_a_route_renames_its_records() {
+    let mut node = Node::start().await;
+    let publisher = node.connect("p", 0).await.session;
+    put(&publisher, "t/first", "first", QoS::AtLeastOnce).await;
+    let running = node.running.as_ref().expect("the node runs");
+    let id = partition_of(running, "t");
+    fill(&running.core, id).await;
+    node.crash().await;
+    let running = node.running.as_ref().expect("the node runs");
+    running.log.make_dictionaries().await;
+    fill(&running.core, id).await;
+    assert!(select(&running.core, id, "devices/778").await.is_empty());
+    // A route that begins at offset 0 is what a node sees whose metadata has lagged behind the records.
+    let change = RouteChange::Add {
+        expected: node.metadata.image().mqtt_routes.version(),
+        pattern: RoutePattern::parse("devices/{id}", Some("{id}")).expect("a pattern"),
+        topic: id.topic,
+        from_now: true,
+        offsets: Default::default(),
+        before: None,
+    };
+    let command = Command::AlterMqttRoutes { change };
+    node.metadata.propose(command).await.expect("added");
+    assert_eq!(select(&running.core, id, "devices/778").await, ["778"; 2]);
+    running.log.make_dictionaries().await;
+    assert!(scanned(running, "dictionary") > 2 * TOPICS);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn holder_selects_for_nodes_without_the_segment() {
+    let cluster = Box::pin(Cluster::start_with(1)).await;
+    let id = cluster.topic_of("t", 1, TopicOrigin::Admin).await;
+    fill(cluster.core(1), id).await;
+    for is_sealed in [false, true] {
+        if is_sealed {
+            move_leadership(&cluster, id, 1).await;
         }
-        let read = read_bytes(running);
-        let session = node.connect(client, 1000).await.session;
-        take(&session, count).await;
-        let publisher = node.connect("p", 0).await.session;
-        assert_drained(&publisher, &session, "t/777").await;
-        let running = node.running.as_ref().expect("the node runs");
-        costs.push(read_bytes(running) - read);
+        for node in 1..=3 {
+            let core = cluster.core(node);
+            core.metadata.barrier().await.expect("current");
+            assert_eq!(select(core, id, "t/778/#").await, ["778"], "at {node}");
+            assert!(select(core, id, "t/+").await.len() >= TOPICS);
+            let reader = core.reader_when_open(id).await.expect("a reader");
+            let offsets = [Offset(5), Offset(6), Offset(3000)];
+            let chunk = reader.read_records(&offsets, 1 << 20).await.expect("read");
+            assert_eq!(values(&chunk), ["5", "6", "3000"]);
+        }
     }
-    assert!(costs[0] > 100 * costs[1], "{costs:?}");
+    let indexed = [1, 2, 3].map(|node| scanned(&cluster.nodes[&node], "index"));
+    assert_eq!(indexed, [TOPICS, 0, 0]);
 }

@@ -8,7 +8,7 @@ use super::{cluster::Cluster, *};
 
 /// Has the partition led by another node than `from`, which alone holds all that is in it. Returns by
 /// whom.
-async fn move_leadership(cluster: &Cluster, id: PartitionId, from: i32) -> i32 {
+pub(super) async fn move_leadership(cluster: &Cluster, id: PartitionId, from: i32) -> i32 {
     let core = cluster.core(from);
     let open = core.image().partition(id).and_then(|r| r.active()).cloned();
     let open = open.expect("open");

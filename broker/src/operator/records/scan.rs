@@ -1,5 +1,7 @@
 //! One partition's part of a page.
 //!
+//! With a filter, a scan reads only the records that the index of MQTT topics names.
+//!
 //! The log is read only forward. To go backward, a scan reads a window of offsets that ends at its
 //! position. It doubles a window that held too little, which crosses holes and gaps in few reads, and
 //! halves one that a single read does not cover.
@@ -8,7 +10,7 @@ use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_broker_core::{Core, ErrorCode, Isolation, routing::Reader};
-use mainstem_log::{Chunk, Read, ReadError};
+use mainstem_log::{Chunk, LabelFilters, Read, ReadError};
 use mainstem_record::{BatchError, BatchHeader, Batches, Offset, records};
 use tokio::sync::Notify;
 
@@ -113,8 +115,13 @@ impl Scan {
             true => SEARCH_WIDTH,
             false => i64::try_from(self.budget.records).unwrap_or(1),
         };
+        let filter = self.viewer.filter.as_deref();
+        let filters = LabelFilters::new([filter.unwrap_or("#")]);
+        // Records that an index leaves out cost time, but none of the budget.
+        let is_timed = is_costly || filter.is_some();
         while !self.is_finished() && !self.is_spent() {
-            if is_costly && self.position != from && core.env.now() >= self.budget.until {
+            if is_timed && self.position != from && core.env.now() >= self.budget.until {
+                Box::pin(self.note_time_reached(&reader)).await;
                 break;
             }
             let mut window = match is_forward {
@@ -127,7 +134,8 @@ impl Scan {
                 at_least_one_batch: true,
                 end: window.end,
             };
-            let chunk = match Box::pin(reader.read_isolated(read, Isolation::ReadCommitted)).await {
+            let reading = reader.read_matching(&filters, read, Isolation::ReadCommitted);
+            let chunk = match reading.await {
                 Ok(chunk) => chunk,
                 // The next page begins at the error, and reports it.
                 Err(_) if self.position != from => break,
@@ -149,6 +157,10 @@ impl Scan {
                 window.end = chunk.next;
             }
             width = width.saturating_mul(2);
+            if chunk.batches.is_empty() {
+                self.position = if is_forward { window.end } else { window.start };
+                continue;
+            }
             let limit = core.config.storage.decompressed_batch_bytes_max;
             let chunk = Arc::new(chunk);
             while window.start < window.end && !self.is_spent() {
@@ -168,6 +180,32 @@ impl Scan {
             }
         }
         Ok(self)
+    }
+
+    /// Takes [`Scan::reached_ms`] from the next batch, because the index may have left out all batches so far.
+    async fn note_time_reached(&mut self, reader: &Reader) {
+        if self.viewer.filter.is_none() {
+            return;
+        }
+        let from = match self.direction {
+            Direction::Forward => self.position,
+            Direction::Backward => self.position.plus(-1),
+        };
+        let read = Read {
+            from,
+            bytes_max: 1,
+            at_least_one_batch: true,
+            end: self.bounds.stable,
+        };
+        let runs = reader.read(read).await.map(|chunk| chunk.batches);
+        let batches = runs.into_iter().flatten().flat_map(Batches::new);
+        let mut headers = batches.map_while(Result::ok).map(|(header, _)| header);
+        if let Some(header) = headers.find(|header| from < header.next_offset()) {
+            self.reached_ms = Some(match self.direction {
+                Direction::Forward => header.base_timestamp.0,
+                Direction::Backward => header.max_timestamp.0,
+            });
+        }
     }
 
     /// Goes through `window`, all of whose batches are in `chunk`, as far as one turn reaches.

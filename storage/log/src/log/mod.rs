@@ -6,7 +6,7 @@ use std::{
     collections::HashMap,
     hash::Hasher,
     sync::{
-        Arc, OnceLock, Weak,
+        Arc, Weak,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -39,6 +39,7 @@ use crate::{
         RecoverOptions, Recovered, checkpoint::Checkpoint, progress::Progress, recover, salvage,
     },
     segment::{file_pool::Pool, labels::Labels, open_files::Files},
+    select::Selector,
     shard::{
         Core, Shard,
         activity::ShardActivity,
@@ -73,7 +74,7 @@ struct Inner {
     closed: AtomicBool,
     scrub: Arc<ScrubState>,
     trash: Arc<trash::Seen>,
-    labels: OnceLock<Arc<dyn Labels>>,
+    selector: Selector,
 }
 
 enum Entry {
@@ -173,6 +174,7 @@ impl Log {
                 .map_err(LogError::io(&options.dir))?;
             shards.push(inbox);
         }
+        let selector = Selector::new(env.clone(), options, tools.metrics.labels.clone());
         let inner = Inner {
             tools,
             shards,
@@ -186,7 +188,7 @@ impl Log {
             closed: AtomicBool::new(false),
             scrub,
             trash: Arc::default(),
-            labels: OnceLock::new(),
+            selector,
         };
         let inner = Arc::new(inner);
         let log = Self { inner };
@@ -197,9 +199,9 @@ impl Log {
     }
 
     /// From now on dictionaries of these labels are made of sealed segments, so that
-    /// [`Partition::matching`] can look records up. Only the first call counts.
+    /// the [`Selector`] can look records up. Only the first call counts.
     pub fn set_labels(&self, labels: Arc<dyn Labels>) {
-        let is_first = self.inner.labels.set(labels).is_ok();
+        let is_first = self.inner.selector.set_labels(labels);
         if is_first && self.inner.tools.options.scrub_bytes_per_second == 0 {
             self.start_upkeep();
         }
@@ -211,8 +213,9 @@ impl Log {
         self.inner.tools.producer_expiry.set(expiry_ms);
     }
 
-    pub(crate) fn labels(&self) -> Option<&Arc<dyn Labels>> {
-        self.inner.labels.get()
+    /// The indexes and caches for reads that select records by their labels.
+    pub fn selector(&self) -> &Selector {
+        &self.inner.selector
     }
 
     fn start_upkeep(&self) {

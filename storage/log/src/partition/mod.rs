@@ -122,6 +122,10 @@ impl Partition {
         &self.inner.shared
     }
 
+    pub(crate) fn tools(&self) -> &Tools {
+        &self.inner.tools
+    }
+
     pub(crate) fn inbox(&self) -> &Inbox {
         &self.inner.inbox
     }
@@ -208,7 +212,8 @@ impl Partition {
     }
 
     /// The batches of the sealed segment that holds `from` whose records may have a label that
-    /// `matches` (see [`crate::Log::set_labels`]), if they are few.
+    /// `matches` (see [`crate::Log::set_labels`]), if they are few. It uses only dictionaries of the
+    /// first format; the [`crate::Selector`] serves every segment.
     ///
     /// # Errors
     /// [`ReadError::OutOfRange`], [`ReadError::Removed`].

@@ -264,7 +264,7 @@ fn ask_ahead(segment: &Segment, located: &Located, position: u64) -> bool {
 }
 
 /// Reads off the async workers.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     tools: &Tools,
     work: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
 ) -> Result<T, ReadError> {

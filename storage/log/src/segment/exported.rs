@@ -132,7 +132,7 @@ impl SegmentDictionary {
     }
 
     /// The rising positions of the batches that may have a label that `matches`; `None` if they are so
-    /// many that the whole segment should be read.
+    /// many that the whole segment should be read, and for a seekable dictionary, which names no batches.
     pub fn find(&self, matches: impl FnMut(&[u8]) -> bool) -> Option<Vec<u32>> {
         self.0.find_few(matches)
     }

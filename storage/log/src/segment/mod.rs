@@ -18,7 +18,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicI64, AtomicU8, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering},
     },
 };
 
@@ -42,6 +42,9 @@ use crate::{
         scan::BatchRule,
     },
 };
+
+/// The next [`Segment::dictionary_id`].
+static DICTIONARY_IDS: AtomicU64 = AtomicU64::new(1);
 
 /// One segment.
 pub(crate) struct Segment {
@@ -67,6 +70,9 @@ pub(crate) struct Segment {
     pub(crate) names: Mutex<()>,
     /// A [`Labelled`].
     labelled: AtomicU8,
+    dictionary_id: AtomicU64,
+    /// True if corruption has kept a dictionary from being built. The next start tries again.
+    pub(crate) is_unlabellable: AtomicBool,
     /// A [`Redundancy`].
     redundancy: AtomicU8,
     /// Whether the log says that it is damaged: readers come again and again.
@@ -135,6 +141,8 @@ impl Segment {
             dropped: AtomicBool::new(false),
             names: Mutex::new(()),
             labelled: AtomicU8::new(Labelled::NotYet.to_byte()),
+            dictionary_id: AtomicU64::new(0),
+            is_unlabellable: AtomicBool::new(false),
             redundancy: AtomicU8::new(Redundancy::Unknown as u8),
             corruption_logged: AtomicBool::new(false),
             state: RwLock::new(state),
@@ -208,7 +216,14 @@ impl Segment {
         Labelled::from_byte(self.labelled.load(Ordering::Acquire)).unwrap_or(Labelled::NotYet)
     }
 
+    /// Identifies the present dictionary in the caches.
+    pub(crate) fn dictionary_id(&self) -> u64 {
+        self.dictionary_id.load(Ordering::Acquire)
+    }
+
     pub(crate) fn set_labelled(&self, labelled: Labelled) {
+        let id = DICTIONARY_IDS.fetch_add(1, Ordering::Relaxed);
+        self.dictionary_id.store(id, Ordering::Release);
         self.labelled.store(labelled.to_byte(), Ordering::Release);
     }
 

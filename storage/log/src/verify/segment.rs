@@ -25,6 +25,7 @@ use crate::{
         index_file::{self, Contents, INDEX_FILE_BYTES_MAX, Labelled},
         scan::{Bad, BatchRule, read_range},
     },
+    select::dictionary::{Directory, StoredRun},
 };
 
 /// What the rest of the partition needs to know of a segment.
@@ -142,6 +143,9 @@ impl Checker<'_> {
 
     /// The dictionary must be whole, and speak of batches that the segment can have.
     fn dictionary(&mut self, path: &Path, contents: &Contents) {
+        if contents.header.labelled == Labelled::Seekable {
+            return self.seekable_dictionary(path, contents);
+        }
         if contents.header.labelled != Labelled::Yes {
             return;
         }
@@ -172,6 +176,24 @@ impl Checker<'_> {
             Err(error) => Problem::unread(self.fs, path, &error),
         };
         self.found(Finding::new(path, problem));
+    }
+
+    /// Every block must be whole, and every run must lie in the segment.
+    fn seekable_dictionary(&mut self, path: &Path, contents: &Contents) {
+        let file = self.fs.open(path, OpenMode::Read);
+        let read = file.and_then(|file| index_file::read_dictionary(&*file, 0..u64::MAX));
+        let is_inside = |run: &StoredRun| {
+            let offsets = &run.coverage.offsets;
+            contents.header.base <= offsets.start && offsets.end <= contents.header.end
+        };
+        let reason = match read.map(|bytes| bytes.map(|bytes| Directory::list(&bytes, |_, _| {}))) {
+            Ok(Some(Some(directory))) if directory.runs.iter().all(is_inside) => return,
+            Ok(Some(_)) => "the label dictionary does not match the batches",
+            Ok(None) => "the label dictionary is missing",
+            Err(error) => return self.found(Finding::unread(self.fs, path, &error)),
+        };
+        let reason = reason.to_owned();
+        self.found(Finding::new(path, Problem::IndexFile { reason }));
     }
 
     /// A sealed segment: everything must be as its index file says.

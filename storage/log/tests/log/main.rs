@@ -33,6 +33,7 @@ mod rolling;
 mod salvage;
 mod scrub;
 mod seeded;
+mod selecting;
 mod sim;
 mod space;
 mod strays;

@@ -3,6 +3,7 @@
 //! It reports what it finds. Whether a missing object is damage or the work of retention is for the
 //! caller to decide, from the metadata.
 
+mod dictionary;
 mod segment;
 mod streams;
 #[cfg(test)]
@@ -174,7 +175,13 @@ impl Reader {
         }
     }
 
-    /// Looks in the dictionary of the segment that holds `from`, or else begins after it.
+    /// The segment that holds `from`, or else begins after it. Reads no pack.
+    pub async fn entry_at(&self, of: &Tiered, from: Offset) -> Result<Option<Entry>, Failure> {
+        self.manifest(of, from).await?.at(from, self).await
+    }
+
+    /// Looks in the dictionary of the segment that holds `from`, or else begins after it. It uses only
+    /// dictionaries of the first format; see [`Reader::read_dictionary`] for seekable ones.
     pub async fn matching(
         &self,
         of: &Tiered,

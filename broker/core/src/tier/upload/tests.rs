@@ -1,6 +1,7 @@
 //! The uploader over a real log, metadata in memory and a scripted store.
 
 mod reads;
+mod selecting;
 
 use std::{
     collections::BTreeMap,

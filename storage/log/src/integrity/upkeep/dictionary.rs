@@ -1,71 +1,58 @@
-//! Making the dictionaries of sealed segments.
+//! Decides which sealed segments get a dictionary, and stores it in their index files.
 
-use std::{io, sync::Arc};
+use std::{
+    io,
+    sync::{Arc, atomic::Ordering},
+};
 
-use mainstem_env::{File, Fs, OpenMode};
-use mainstem_record::{BatchHeader, SegmentId, records};
+use mainstem_record::SegmentId;
 
-use super::{SEALED_BYTES_PER_SECOND, pause};
+use super::{
+    SEALED_BYTES_PER_SECOND,
+    labelling::{Format, Labelling, Progress},
+    pause,
+};
 use crate::{
     log::Log,
     partition::{Partition, Tools},
     segment::{
         Segment,
-        index_file::{self, Labelled, LabelsBuilder},
-        labels::{Label, Labeller},
-        scan::BatchReader,
+        index_file::{self, IndexFileError, Labelled},
+        labels::Labels,
     },
 };
-
-/// Bytes that are read before the task pauses.
-const SLICE_BYTES: u64 = 4 << 20;
-
-/// Bytes of one read. They are cleared, copied, checked and decoded while they are in the processor's cache.
-const WINDOW_BYTES: usize = 128 << 10;
 
 /// A byte of a rewritten segment counts as so many, because reading a repacked one means unpacking it.
 const REWRITTEN_WEIGHT: u64 = 16;
 
-/// A dictionary that is being made.
-struct Making {
-    segment: Arc<Segment>,
-    file: Arc<dyn File>,
-    labeller: Box<dyn Labeller>,
-    builder: LabelsBuilder,
-    position: u64,
-    bytes: u64,
-    decompressed_bytes_max: usize,
-}
-
-/// How far it is.
-enum Progress {
-    More(Making),
-    /// The section, or that there can be none.
-    Done(Option<Vec<u8>>),
-    /// It was given up: a batch is damaged, which its readers will meet.
-    GivenUp,
-}
-
 impl Log {
-    /// Makes the dictionaries of all sealed segments that have none and are to have one; returns
-    /// how many were made. The log does so by itself after [`Log::set_labels`].
+    /// Builds the dictionaries of all sealed segments that are to have one, and have none of the newest
+    /// allowed format. Returns how many were built. The log does so by itself after [`Log::set_labels`].
     pub async fn make_dictionaries(&self) -> usize {
-        let tools = self.tools();
-        let Some(labels) = self.labels() else {
+        let Some(labels) = self.selector().labels() else {
             return 0;
         };
-        let mut made = 0;
+        let mut due = Vec::new();
         for partition in self.partitions() {
-            for segment in unlabelled(&partition, tools) {
-                if !self.is_open() {
-                    return made;
-                }
-                let Some(labeller) = labels.labeller(partition.id()) else {
-                    break;
-                };
-                made += usize::from(
-                    make(tools, segment, labeller, Some(SEALED_BYTES_PER_SECOND)).await,
-                );
+            let segments = unlabelled(&partition, &**labels);
+            if !segments.is_empty() && Format::of(&**labels, partition.id()).is_some() {
+                let of_partition = |segment| (partition.clone(), Arc::downgrade(&segment));
+                due.extend(segments.into_iter().map(of_partition));
+            }
+        }
+        let gauge = &self.tools().metrics.labels.unindexed_segments;
+        gauge.set(due.len() as i64);
+        let mut made = 0;
+        for (partition, segment) in due {
+            if !self.is_open() {
+                break;
+            }
+            let rate = Some(SEALED_BYTES_PER_SECOND);
+            if let Some(segment) = segment.upgrade()
+                && make(&partition, segment, &**labels, rate).await
+            {
+                made += 1;
+                gauge.set((gauge.get() - 1).max(0));
             }
         }
         made
@@ -74,91 +61,80 @@ impl Log {
     /// Builds the dictionary of sealed segment `id` at once, if it is to have one and has none. It is not
     /// paced, so that an export keeps up with any producer. After a failure the segment has none.
     pub async fn settle_dictionary(&self, partition: &Partition, id: SegmentId) {
-        let (tools, segment) = (self.tools(), partition.shared().segment(id));
-        let segment = segment.filter(|segment| needs_dictionary(segment, tools));
-        let labeller = || self.labels()?.labeller(partition.id());
-        if let Some(segment) = segment
-            && let Some(labeller) = labeller()
+        if let Some(labels) = self.selector().labels()
+            && let Some(segment) = partition.shared().segment(id)
         {
-            make(tools, segment, labeller, None).await;
+            make(partition, segment, &**labels, None).await;
         }
     }
 }
 
-/// The sealed segments of a partition that nobody has tried to make a dictionary of.
-fn unlabelled(partition: &Partition, tools: &Tools) -> Vec<Arc<Segment>> {
+/// The sealed segments of a partition that lack a dictionary.
+fn unlabelled(partition: &Partition, labels: &dyn Labels) -> Vec<Arc<Segment>> {
+    let allows_seekable = labels.allows_seekable();
+    let lacks =
+        |segment: &&Arc<Segment>| lacks_dictionary(segment, partition.tools(), allows_seekable);
     let chain = partition.shared().chain.read();
-    let without = chain.iter().filter(|it| needs_dictionary(it, tools));
-    without.cloned().collect()
+    chain.iter().filter(lacks).cloned().collect()
 }
 
-fn needs_dictionary(segment: &Segment, tools: &Tools) -> bool {
+fn lacks_dictionary(segment: &Segment, tools: &Tools, allows_seekable: bool) -> bool {
+    let is_missing = match segment.labelled() {
+        Labelled::NotYet => true,
+        Labelled::Yes | Labelled::Never => allows_seekable,
+        Labelled::Seekable => false,
+    };
     let state = segment.state.read();
-    let is_here = state.end.is_some() && segment.held;
+    let is_here = state.end.is_some() && segment.held && !segment.is_dropped();
     let weight = segment.rule.compacted_from.map_or(1, |_| REWRITTEN_WEIGHT);
-    let is_large = state.bytes * weight >= tools.options.dictionary_segment_bytes_min;
-    is_here && is_large && segment.labelled() == Labelled::NotYet
+    is_missing && is_here && state.bytes * weight >= tools.options.dictionary_segment_bytes_min
 }
 
-/// Whether a dictionary was made. A failure is logged and tried again later: it costs reads, no
-/// records.
+/// Returns whether a dictionary was built. A failure is logged and tried again later: it costs reads, and
+/// no records.
 async fn make(
-    tools: &Tools,
+    partition: &Partition,
     segment: Arc<Segment>,
-    labeller: Box<dyn Labeller>,
+    labels: &dyn Labels,
     bytes_per_second: Option<u64>,
 ) -> bool {
-    let (fs, path) = (tools.env.fs.clone(), segment.path.clone());
-    let decompressed_bytes_max = tools.options.decompressed_bytes_max;
-    let opened = tools
-        .env
-        .blocking("log-labels", {
-            let segment = segment.clone();
-            move || {
-                let file = fs.open(&segment.path, OpenMode::Read)?;
-                let bytes = segment.state.read().bytes;
-                Ok(Making {
-                    segment,
-                    file,
-                    labeller,
-                    builder: LabelsBuilder::default(),
-                    position: 0,
-                    bytes,
-                    decompressed_bytes_max,
-                })
-            }
-        })
-        .await;
-    let mut making = match opened {
-        Some(Ok(making)) => making,
-        Some(Err(error)) => return failed(&error, &segment),
-        None => return false,
+    let tools = partition.tools();
+    let Some(format) = Format::of(labels, partition.id()) else {
+        return false;
     };
-    loop {
-        if segment.labelled() != Labelled::NotYet {
-            // An export has built it meanwhile.
-            return false;
-        }
-        let before = making.position;
-        let progress = tools.env.blocking("log-labels", || making.slice()).await;
-        making = match progress {
-            Some(Ok(Progress::More(making))) => making,
-            Some(Ok(Progress::GivenUp)) => {
-                tracing::warn!(
-                    partition = %segment.partition, path = %path.display(),
-                    "skipping the label dictionary of a corrupt segment"
-                );
-                segment.set_labelled(Labelled::Never);
-                return false;
+    let is_seekable = matches!(format, Format::Seekable(_));
+    let mut labelling = Labelling::new(tools, segment.clone(), format);
+    // An export may build the dictionary meanwhile.
+    while lacks_dictionary(&segment, tools, is_seekable)
+        && !segment.is_unlabellable.load(Ordering::Acquire)
+    {
+        let before = labelling.position;
+        labelling = match tools.env.blocking("log-labels", || labelling.slice()).await {
+            Some(Ok(Progress::More(labelling))) => labelling,
+            Some(Ok(Progress::Corrupt)) => return give_up(&segment),
+            Some(Ok(Progress::Done(labelled, section))) => {
+                return store(partition, &segment, labelled, Arc::new(section)).await;
             }
-            Some(Ok(Progress::Done(section))) => return store(tools, segment, section).await,
             Some(Err(error)) => return failed(&error, &segment),
             None => return false,
         };
         if let Some(rate) = bytes_per_second {
-            tools.env.sleep(pause(making.position - before, rate)).await;
+            tools
+                .env
+                .sleep(pause(labelling.position - before, rate))
+                .await;
         }
     }
+    false
+}
+
+fn give_up(segment: &Segment) -> bool {
+    tracing::warn!(
+        partition = %segment.partition, path = %segment.path.display(),
+        "skipping the label dictionary of a corrupt segment"
+    );
+    segment.is_unlabellable.store(true, Ordering::Release);
+    false
 }
 
 fn failed(error: &io::Error, segment: &Segment) -> bool {
@@ -171,83 +147,45 @@ fn failed(error: &io::Error, segment: &Segment) -> bool {
     false
 }
 
-/// Whether there is a dictionary now; that there can be none is noted in the file, too.
-async fn store(tools: &Tools, segment: Arc<Segment>, section: Option<Vec<u8>>) -> bool {
-    let (files, of) = (tools.files.clone(), segment.clone());
-    let work = move || add_labels(&*files.fs, &segment, section.as_deref());
-    match tools.env.blocking("log-labels", work).await {
-        Some(Ok(labelled)) => labelled == Labelled::Yes,
-        Some(Err(error)) => failed(&error, &of),
+/// Replaces the index file by one with the outcome. Returns whether the segment has a dictionary now.
+async fn store(
+    partition: &Partition,
+    segment: &Arc<Segment>,
+    labelled: Labelled,
+    section: Arc<Option<Vec<u8>>>,
+) -> bool {
+    let env = &partition.tools().env;
+    let write = || {
+        let (fs, segment, section) = (env.fs.clone(), segment.clone(), section.clone());
+        env.blocking("log-labels", move || {
+            let change = |file: &[u8]| index_file::with_labels(file, labelled, section.as_deref());
+            segment.replace_index(&*fs, change)?;
+            segment.set_labelled(labelled);
+            io::Result::Ok(())
+        })
+    };
+    let mut written = write().await;
+    // A corrupt dictionary also fails the checksum of the whole index file.
+    if matches!(&written, Some(Err(error)) if is_unusable(error)) && !segment.is_dropped() {
+        partition.rebuild_index(segment).await;
+        written = write().await;
+    }
+    match written {
+        Some(Ok(())) => section.is_some(),
+        Some(Err(error)) if is_unusable(&error) && !segment.is_dropped() => give_up(segment),
+        Some(Err(error)) => failed(&error, segment),
         None => false,
     }
 }
 
-/// Replaces the index file by one with the dictionary.
-fn add_labels(fs: &dyn Fs, segment: &Segment, section: Option<&[u8]>) -> io::Result<Labelled> {
-    segment.replace_index(fs, |index| index_file::with_labels(index, section))?;
-    let labelled = match section {
-        Some(_) => Labelled::Yes,
-        None => Labelled::Never,
-    };
-    segment.set_labelled(labelled);
-    Ok(labelled)
-}
-
-// === impl Making ===
-
-impl Making {
-    fn slice(mut self) -> io::Result<Progress> {
-        let file = self.file.clone();
-        let mut reader = BatchReader::new(&*file, self.bytes, WINDOW_BYTES);
-        let until = self.position.saturating_add(SLICE_BYTES);
-        while self.position < self.bytes.min(until) {
-            if self.segment.is_dropped() {
-                return Err(io::ErrorKind::NotFound.into());
-            }
-            let Ok(header) = reader.header(self.position)? else {
-                return Ok(Progress::GivenUp);
-            };
-            let Ok(batch) = reader.batch(self.position, &header)? else {
-                return Ok(Progress::GivenUp);
-            };
-            if !self.add(&header, batch) {
-                return Ok(Progress::Done(None));
-            }
-            self.position += header.size_bytes() as u64;
-        }
-        if self.position < self.bytes {
-            return Ok(Progress::More(self));
-        }
-        Ok(Progress::Done(self.builder.finish()))
-    }
-
-    /// Whether there can still be a dictionary.
-    fn add(&mut self, header: &BatchHeader, batch: &[u8]) -> bool {
-        self.builder.begin_batch();
-        if header.attributes.is_control() {
-            return true;
-        }
-        let Ok(position) = u32::try_from(self.position) else {
-            return false;
-        };
-        let Ok(records) = records(batch, self.decompressed_bytes_max) else {
-            // Readers shall meet it, and count it, as ever.
-            return self.builder.add(position, None).is_ok();
-        };
-        let mut label = Vec::new();
-        for record in records.iter() {
-            let known = match record {
-                Ok(record) => {
-                    label.clear();
-                    self.labeller.label(header, &record, &mut label) == Label::Known
-                }
-                Err(_) => false,
-            };
-            let added = self.builder.add(position, known.then_some(&label));
-            if added.is_err() {
-                return false;
-            }
-        }
-        true
-    }
+/// Whether the index file is missing, corrupt or too large, so that a retry would fail too.
+fn is_unusable(error: &io::Error) -> bool {
+    let is_corrupt = error
+        .get_ref()
+        .is_some_and(|cause| cause.is::<IndexFileError>());
+    is_corrupt
+        || matches!(
+            error.kind(),
+            io::ErrorKind::NotFound | io::ErrorKind::FileTooLarge
+        )
 }

@@ -8,6 +8,7 @@
 //! dropped meanwhile is passed over.
 
 mod dictionary;
+mod labelling;
 mod missing;
 mod repair;
 mod scrub;
@@ -29,6 +30,9 @@ const SEALED_INTERVAL: Duration = Duration::from_secs(2);
 /// How often it is asked whether to look for damage.
 const DAMAGE_INTERVAL: Duration = Duration::from_secs(10);
 
+/// How often the caches of selecting reads drop their idle entries.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
+
 /// How often it is looked for files that are gone.
 const MISSING_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
@@ -44,7 +48,11 @@ fn pause(bytes: u64, per_second: u64) -> Duration {
 /// The background task of a log, until the log is closed or gone.
 pub(crate) async fn run(env: Env, log: WeakLog) {
     // A pass of the scrub may take days: new segments do not wait for it.
-    tokio::join!(add_what_is_missing(&env, &log), look_for_damage(&env, &log));
+    tokio::join!(
+        add_what_is_missing(&env, &log),
+        look_for_damage(&env, &log),
+        expire_caches(&env, &log)
+    );
 }
 
 async fn add_what_is_missing(env: &Env, log: &WeakLog) {
@@ -55,6 +63,16 @@ async fn add_what_is_missing(env: &Env, log: &WeakLog) {
         };
         log.make_parities().await;
         log.make_dictionaries().await;
+    }
+}
+
+async fn expire_caches(env: &Env, log: &WeakLog) {
+    loop {
+        env.sleep(EXPIRY_INTERVAL).await;
+        let Some(log) = log.upgrade().filter(Log::is_open) else {
+            return;
+        };
+        log.selector().expire();
     }
 }
 

@@ -1,4 +1,5 @@
-//! The dictionary of a segment's labels: which labels its records have, and in which batches.
+//! The first dictionary format, which is written below feature level 4. It lists the labels of a segment,
+//! and the batches that have them.
 //!
 //! ```text
 //! batches u32  labels u32  unlabelled postings
@@ -16,6 +17,7 @@ use bytes::Bytes;
 use mainstem_record::fields::Fields;
 
 use super::LABELS_BYTES_MAX;
+use crate::select::dictionary;
 
 /// The most labels of one segment.
 const LABELS_MAX: usize = 1 << 20;
@@ -213,7 +215,8 @@ impl Dictionary {
 
     fn body(&self) -> Option<Fields<'_>> {
         let (body, _) = self.payload.split_last_chunk::<4>()?;
-        Some(Fields(body))
+        // A pack may hold a seekable dictionary in the same place.
+        (!body.starts_with(&dictionary::MAGIC)).then_some(Fields(body))
     }
 }
 
@@ -258,7 +261,7 @@ fn skip_postings(fields: &mut Fields<'_>) -> Option<()> {
     Some(())
 }
 
-fn write_varint(out: &mut Vec<u8>, mut value: u32) {
+pub(crate) fn write_varint(out: &mut Vec<u8>, mut value: u32) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
         value >>= 7;

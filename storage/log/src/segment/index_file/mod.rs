@@ -9,12 +9,13 @@
 
 mod labels;
 
-use std::io;
+use std::{io, ops::Range};
 
+use bytes::Bytes;
 use mainstem_env::File;
 use mainstem_record::{LeaderEpoch, Offset, SegmentId, fields::Fields};
 
-pub(crate) use labels::{Dictionary, LabelsBuilder};
+pub(crate) use labels::{Dictionary, LabelsBuilder, write_varint};
 
 use crate::{
     integrity::digest::{Digest, digest_of_chunks},
@@ -43,10 +44,11 @@ const TAG_LABELS: u32 = 8;
 const TAG_PARITY: u32 = 9;
 const TAG_TRANSACTIONS: u32 = 10;
 const TAG_ABORTED: u32 = 11;
+const TAG_SEEKABLE: u32 = 12;
 
 /// Every section that is written, in the order of the tags.
 #[cfg(test)]
-pub(crate) const TAGS: [u32; 10] = [
+pub(crate) const TAGS: [u32; 11] = [
     TAG_HEADER,
     TAG_OFFSETS,
     TAG_TIMES,
@@ -57,9 +59,10 @@ pub(crate) const TAGS: [u32; 10] = [
     TAG_PARITY,
     TAG_TRANSACTIONS,
     TAG_ABORTED,
+    TAG_SEEKABLE,
 ];
 
-/// The largest dictionary that is written, or read back.
+/// The largest dictionary of the first format that is written, or read back.
 pub(crate) const LABELS_BYTES_MAX: usize = 64 << 20;
 
 const HEADER_BYTES: usize = 1 + 16 + 8 + 8 + 4 + 4 + 8 + 8 + 8 + 8 + 16 + 4;
@@ -76,10 +79,12 @@ pub(crate) const INDEX_FILE_BYTES_MAX: usize = 512 << 20;
 pub(crate) enum Labelled {
     /// Nobody has tried to make one.
     NotYet,
-    /// Yes.
+    /// It has one of the first format.
     Yes,
-    /// It would be too large, or there is nothing to put into it.
+    /// One of the first format would be too large, or there is nothing to put into it.
     Never,
+    /// It has a seekable one.
+    Seekable,
 }
 
 /// What the header section says.
@@ -147,6 +152,7 @@ impl Labelled {
             Self::NotYet => 0,
             Self::Yes => 1,
             Self::Never => 2,
+            Self::Seekable => 3,
         }
     }
 
@@ -155,6 +161,7 @@ impl Labelled {
             0 => Some(Self::NotYet),
             1 => Some(Self::Yes),
             2 => Some(Self::Never),
+            3 => Some(Self::Seekable),
             _ => None,
         }
     }
@@ -233,13 +240,17 @@ fn section(out: &mut Vec<u8>, tag: u32, write: impl FnOnce(&mut Vec<u8>)) {
     }
 }
 
-/// The same file with the outcome of making its dictionary, `labels`.
-pub(crate) fn with_labels(file: &[u8], labels: Option<&[u8]>) -> Result<Vec<u8>, IndexFileError> {
-    let labelled = match labels {
-        Some(_) => Labelled::Yes,
-        None => Labelled::Never,
+/// The same file with the outcome of building its dictionary, in place of any earlier one.
+pub(crate) fn with_labels(
+    file: &[u8],
+    labelled: Labelled,
+    labels: Option<&[u8]>,
+) -> Result<Vec<u8>, IndexFileError> {
+    let tag = match labelled {
+        Labelled::Seekable => TAG_SEEKABLE,
+        Labelled::NotYet | Labelled::Yes | Labelled::Never => TAG_LABELS,
     };
-    with_section(file, (TAG_LABELS, labels), Some(labelled))
+    with_section(file, (tag, labels), Some(labelled))
 }
 
 /// The same file with the parity of its segment.
@@ -265,6 +276,7 @@ fn with_section(
                 header.labelled = labelled.unwrap_or(header.labelled);
                 section(&mut out, tag, |out| encode_header(out, &header));
             }
+            TAG_LABELS | TAG_SEEKABLE if labelled.is_some() => {}
             _ if tag == replaced => {}
             _ => section(&mut out, tag, |out| out.extend_from_slice(payload)),
         }
@@ -279,13 +291,39 @@ fn with_section(
 
 // === decoding ===
 
-/// The dictionary of a file, read without the rest of it. `None` if it has none. Blocks.
+/// The dictionary of the first format, read without the rest of its file. `None` if there is none. Blocks.
 pub(crate) fn read_labels(
     file: &dyn File,
 ) -> io::Result<Result<Option<Dictionary>, IndexFileError>> {
+    let corrupt = IndexFileError::Section(TAG_LABELS);
+    Ok(match locate_section(file, TAG_LABELS)? {
+        Ok(Some(Range { start, end })) if end - start <= LABELS_BYTES_MAX as u64 => {
+            let dictionary = Dictionary::open(read_range(file, start, end)?);
+            dictionary.map(Some).ok_or(corrupt)
+        }
+        Ok(Some(_)) => Err(corrupt),
+        Ok(None) => Ok(None),
+        Err(error) => Err(error),
+    })
+}
+
+/// A range of the seekable dictionary, unchecked and cut off at its end. `None` if there is none. Blocks.
+pub(crate) fn read_dictionary(file: &dyn File, range: Range<u64>) -> io::Result<Option<Bytes>> {
+    let Ok(Some(section)) = locate_section(file, TAG_SEEKABLE)? else {
+        return Ok(None);
+    };
+    let position = |within: u64| section.start.saturating_add(within).min(section.end);
+    read_range(file, position(range.start), position(range.end)).map(Some)
+}
+
+/// The place of a section's payload. Blocks.
+fn locate_section(
+    file: &dyn File,
+    wanted: u32,
+) -> io::Result<Result<Option<Range<u64>>, IndexFileError>> {
     let len = file.len()?;
     // Magic and version are known from the header of the segment.
-    let mut position = 8;
+    let mut position = len.min(8);
     loop {
         // The trailer has fewer bytes than a section's head.
         let head = read_range(file, position, len.min(position + SECTION_HEAD_BYTES))?;
@@ -298,33 +336,27 @@ pub(crate) fn read_labels(
             Some(end) => end,
             None => return Ok(Err(IndexFileError::Truncated)),
         };
-        if tag != TAG_LABELS {
-            continue;
+        if tag == wanted {
+            return Ok(Ok(Some(start..position)));
         }
-        if length > LABELS_BYTES_MAX as u64 {
-            return Ok(Err(IndexFileError::Section(tag)));
-        }
-        let payload = read_range(file, start, position)?;
-        let dictionary = Dictionary::open(payload);
-        return Ok(dictionary.map(Some).ok_or(IndexFileError::Section(tag)));
     }
 }
 
 /// The parity in a file, if there is one.
 pub(crate) fn parity(file: &[u8]) -> Result<Option<&[u8]>, IndexFileError> {
-    find_section(file, TAG_PARITY)
+    find_section(file, &[TAG_PARITY])
 }
 
-/// The dictionary in a file, if there is one.
+/// The dictionary of either format in a file, if there is one.
 pub(crate) fn labels(file: &[u8]) -> Result<Option<&[u8]>, IndexFileError> {
-    find_section(file, TAG_LABELS)
+    find_section(file, &[TAG_LABELS, TAG_SEEKABLE])
 }
 
-fn find_section(file: &[u8], wanted: u32) -> Result<Option<&[u8]>, IndexFileError> {
+fn find_section<'a>(file: &'a [u8], wanted: &[u32]) -> Result<Option<&'a [u8]>, IndexFileError> {
     let mut fields = checked(file)?;
     while !fields.0.is_empty() {
         let (tag, payload) = next_section(&mut fields)?;
-        if tag == wanted {
+        if wanted.contains(&tag) {
             return Ok(Some(payload));
         }
     }
@@ -372,7 +404,7 @@ pub(crate) fn decode(
             TAG_TIMES => times = payload,
             TAG_CHUNKS => chunks = payload,
             // Read by itself when it is wanted.
-            TAG_LABELS | TAG_PARITY => {}
+            TAG_LABELS | TAG_SEEKABLE | TAG_PARITY => {}
             TAG_PRODUCERS => {
                 dedupe.producers = Producers::decode(payload, expiry_ms).ok_or(bad)?;
             }

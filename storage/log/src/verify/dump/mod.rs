@@ -27,6 +27,7 @@ use crate::{
         index_file::{self, Contents, Labelled},
         scan::BatchRule,
     },
+    select::dictionary::Directory,
 };
 
 /// Characters of a key that are shown.
@@ -256,7 +257,31 @@ impl Dumper<'_> {
         Ok(())
     }
 
+    /// Lists the labels of each run with the number of their records.
+    fn seekable_labels(&mut self, path: &Path) -> io::Result<()> {
+        let file = self.fs.open(path, OpenMode::Read);
+        let bytes = match file.and_then(|file| index_file::read_dictionary(&*file, 0..u64::MAX)) {
+            Ok(bytes) => bytes.unwrap_or_default(),
+            Err(error) => return self.damage(&Finding::unread(self.fs, path, &error)),
+        };
+        let mut shown = Ok(());
+        let directory = Directory::list(&bytes, |label, postings| {
+            if shown.is_ok() {
+                let item = label_item(label).number("records", as_i64(postings.len() as u64));
+                shown = self.show(&item);
+            }
+        });
+        if shown.is_ok() && directory.is_none() {
+            let reason = "unusable dictionary".to_owned();
+            return self.damage(&Finding::new(path, Problem::IndexFile { reason }));
+        }
+        shown
+    }
+
     fn labels(&mut self, path: &Path, contents: &Contents) -> io::Result<()> {
+        if contents.header.labelled == Labelled::Seekable {
+            return self.seekable_labels(path);
+        }
         if contents.header.labelled != Labelled::Yes {
             return Ok(());
         }
@@ -278,11 +303,7 @@ impl Dumper<'_> {
             if shown.is_err() {
                 return;
             }
-            let item = Item::new("label");
-            let item = match label {
-                Some(label) => item.text("label", readable(label)),
-                None => item.field("label", Value::Null),
-            };
+            let item = label_item(label);
             shown = self.show(&item.number("batches", as_i64(positions.len() as u64)));
         });
         shown
@@ -348,6 +369,14 @@ impl Dumper<'_> {
             }
         }
         Ok(())
+    }
+}
+
+/// `None` stands for the postings that every look-up returns.
+fn label_item(label: Option<&[u8]>) -> Item {
+    match label {
+        Some(label) => Item::new("label").text("label", readable(label)),
+        None => Item::new("label").field("label", Value::Null),
     }
 }
 

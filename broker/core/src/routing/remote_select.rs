@@ -1,0 +1,164 @@
+//! Sends a reader's filters to a broker that holds the segment, which answers from its index.
+//!
+//! ```text
+//! FETCH call   version, 6, partition, from, end, most bytes, read committed, fingerprint, filters
+//!                -> an answer (`read_wire.rs`)
+//! ```
+//!
+//! The fingerprint stands for the routes that the asker knows for these offsets. A holder that knows other
+//! routes rejects the question, because it would select other records. The asker then makes a plain read.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use mainstem_log::{Chunk, LabelFilters, Read};
+use mainstem_metadata::{FeatureLevel, Image, SegmentState};
+use mainstem_peers::{CallError, Service};
+use mainstem_record::{BrokerId, Offset, PartitionId};
+
+use super::{
+    CALL_TIMEOUT, Reader, is_reachable,
+    read_wire::Answer,
+    serve_reads::READ_BYTES_MAX,
+    stored::{holders, segment_at},
+    wire::{VERSION, open},
+};
+use crate::{
+    Isolation,
+    calls::{Code, Reply},
+    codec::Writer,
+    core::Core,
+};
+
+const QUESTION: u8 = 6;
+
+/// A holder of only sealed segments learns the ends from the leader first. It waits no longer for them.
+const OPEN_WAIT: Duration = Duration::from_secs(1);
+
+/// A selecting read for another node.
+pub(super) struct Question {
+    partition: PartitionId,
+    read: Read,
+    isolation: Isolation,
+    fingerprint: u64,
+    filters: LabelFilters,
+}
+
+// === impl Question ===
+
+impl Question {
+    /// `None` if the filters match everything.
+    fn encode(&self) -> Option<Bytes> {
+        let filters = self.filters.filters()?;
+        let bytes_max = u32::try_from(self.read.bytes_max).unwrap_or(u32::MAX);
+        let mut writer = Writer::new(VERSION);
+        writer.u8(QUESTION).partition(self.partition);
+        writer.offset(self.read.from).offset(self.read.end);
+        writer.u32(bytes_max);
+        writer.u8(u8::from(self.isolation == Isolation::ReadCommitted));
+        writer.u64(self.fingerprint).varint(filters.len() as u64);
+        for filter in filters {
+            writer.text(filter);
+        }
+        Some(writer.finish())
+    }
+
+    /// `None` if a FETCH call is not this question.
+    pub(super) fn decode(body: &[u8]) -> Option<Self> {
+        let mut reader = open(body)?;
+        reader.u8().filter(|question| *question == QUESTION)?;
+        Some(Self {
+            partition: reader.partition()?,
+            read: Read {
+                from: reader.offset()?,
+                end: reader.offset()?,
+                bytes_max: reader.u32()?.min(READ_BYTES_MAX) as usize,
+                at_least_one_batch: true,
+            },
+            isolation: match reader.bool()? {
+                true => Isolation::ReadCommitted,
+                false => Isolation::ReadUncommitted,
+            },
+            fingerprint: reader.u64()?,
+            filters: LabelFilters::new(reader.list(|reader| reader.text())?),
+        })
+    }
+
+    /// Answers from this node's segments or from the object store. The question is never passed on.
+    pub(super) async fn answer(self, core: &Arc<Core>) -> Reply {
+        let not_here = || Code::NotHere.with("this node cannot read the segment");
+        let opening = core.reader_when_open(self.partition);
+        let reader = core.env.timeout(OPEN_WAIT, opening).await;
+        let reader = reader.ok().and_then(Result::ok).ok_or_else(not_here)?;
+        let offsets = self.read.from..self.read.end;
+        if core.log.selector().fingerprint(self.partition, offsets) != Some(self.fingerprint) {
+            return Err(Code::NotReady.with("this node knows other MQTT routes"));
+        }
+        let view = reader.readable_view(self.read.from).await;
+        let view = view.ok().flatten().ok_or_else(not_here)?;
+        let selecting = reader.select(view, &self.filters, self.read, self.isolation);
+        match selecting.await {
+            Ok(chunk) => Ok(Answer::of_chunk(reader.ends(), chunk).encode()),
+            Err(error) => Err(Code::ReadFailed.with(&error.to_string())),
+        }
+    }
+}
+
+// === impl Reader ===
+
+impl Reader {
+    /// [`Reader::read_matching`] at another broker. `None` if none has answered with any progress.
+    pub(super) async fn ask_holder(
+        &self,
+        filters: &LabelFilters,
+        read: Read,
+        isolation: Isolation,
+    ) -> Option<Chunk> {
+        let (core, image) = (&self.core, self.core.image());
+        if image.feature_level < FeatureLevel::V4 {
+            return None;
+        }
+        let peers = core.access()?.peers();
+        let question = Question {
+            partition: self.id,
+            read,
+            isolation,
+            fingerprint: (core.log.selector()).fingerprint(self.id, read.from..read.end)?,
+            filters: filters.clone(),
+        };
+        let body = question.encode()?;
+        for node in candidates(&image, self.id, read.from)? {
+            if node == core.node_id() || !is_reachable(&image, node) {
+                continue;
+            }
+            let call = peers.call_when_free(node, Service::FETCH, body.clone(), CALL_TIMEOUT);
+            match call.await.map(|answer| Answer::decode(&answer)) {
+                Ok(Some(answer)) if answer.next > read.from => {
+                    let fits = read.at_least_one_batch || answer.batches.len() <= read.bytes_max;
+                    return fits.then(|| answer.into_chunk());
+                }
+                Ok(_) | Err(CallError::Rejected { .. }) => {}
+                // The plain read tries each broker, so further timeouts here would only add to its own.
+                Err(_) => return None,
+            }
+        }
+        None
+    }
+}
+
+/// The brokers that can read the segment at `from`. All readers ask them in the same order, so that one index serves all.
+fn candidates(image: &Image, id: PartitionId, from: Offset) -> Option<Vec<BrokerId>> {
+    let record = image.partition(id)?;
+    let segment = segment_at(record, from)?;
+    if from < record.local_start() {
+        // The leader reads the object store for a node that has tiering off.
+        let leader = record.active().filter(|_| from < record.tier_end())?.leader;
+        return Some(vec![leader]);
+    }
+    if segment.state == SegmentState::Sealed {
+        return Some(holders(image, record, from).collect());
+    }
+    let followers = segment.replicas.iter().copied();
+    let followers = followers.filter(|node| *node != segment.leader);
+    Some(std::iter::once(segment.leader).chain(followers).collect())
+}

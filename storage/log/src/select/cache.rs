@@ -1,0 +1,174 @@
+//! A cache of values that each cover a range of a segment, bounded by bytes and by idle time.
+//!
+//! Keys name the segment's id, and the committed records of a segment never change. So nothing is
+//! invalidated: the entries of a replaced or deleted segment are no longer asked for, and expire.
+
+use std::{
+    collections::BTreeMap,
+    ops::{Bound, Range},
+    sync::Arc,
+    time::Duration,
+};
+
+use mainstem_record::{PartitionId, SegmentId};
+use parking_lot::Mutex;
+use prometheus::IntGauge;
+
+/// The bookkeeping of one entry, in bytes.
+const ENTRY_BYTES: usize = 256;
+
+/// A set of entries whose ranges are looked up together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Scope {
+    pub(super) segment: SegmentId,
+    pub(super) partition: PartitionId,
+    /// Separates the sets of one segment.
+    pub(super) tag: u64,
+}
+
+/// A scope, and the end of a range.
+type Key = (Scope, i64);
+
+pub(super) struct RangeCache<V> {
+    bytes_max: usize,
+    idle_max: Duration,
+    gauge: IntGauge,
+    state: Mutex<State<V>>,
+}
+
+struct State<V> {
+    entries: BTreeMap<Key, Entry<V>>,
+    bytes: usize,
+    /// Eviction goes round the entries, and goes on behind this key.
+    hand: Option<Key>,
+    /// The time of the last [`RangeCache::expire`].
+    now: Duration,
+}
+
+struct Entry<V> {
+    start: i64,
+    value: Arc<V>,
+    bytes: usize,
+    /// True if the entry was used since eviction last passed it.
+    is_referenced: bool,
+    used_at: Duration,
+}
+
+impl<V> RangeCache<V> {
+    pub(super) fn new(
+        bytes_max: usize,
+        idle_max: Duration,
+        gauge: IntGauge,
+        now: Duration,
+    ) -> Self {
+        let state = State {
+            entries: BTreeMap::new(),
+            bytes: 0,
+            hand: None,
+            now,
+        };
+        Self {
+            bytes_max,
+            idle_max,
+            gauge,
+            state: Mutex::new(state),
+        }
+    }
+
+    pub(super) fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
+    /// The value of the first range that ends above `at`, if that range holds `at`.
+    pub(super) fn get(&self, scope: Scope, at: i64) -> Option<Arc<V>> {
+        let mut state = self.state.lock();
+        let now = state.now;
+        let ((found, _), entry) = state.entries.range_mut(above((scope, at))).next()?;
+        if *found != scope || entry.start > at {
+            return None;
+        }
+        entry.is_referenced = true;
+        entry.used_at = now;
+        Some(entry.value.clone())
+    }
+
+    /// The range around `at` that no entry covers, given that none holds `at`.
+    pub(super) fn gap(&self, scope: Scope, at: i64) -> Range<i64> {
+        let state = self.state.lock();
+        let mut before = state.entries.range((scope, i64::MIN)..=(scope, at));
+        let start = before.next_back().map_or(i64::MIN, |((_, end), _)| *end);
+        let after = state.entries.range(above((scope, at))).next();
+        let after = after.filter(|((found, _), _)| *found == scope);
+        start..after.map_or(i64::MAX, |(_, entry)| entry.start)
+    }
+
+    /// Adds a value of `bytes`, in place of one with the same end. A value above the limit is kept alone.
+    pub(super) fn insert(&self, scope: Scope, range: Range<i64>, value: Arc<V>, bytes: usize) {
+        let bytes = bytes + ENTRY_BYTES;
+        let key = (scope, range.end);
+        // Declared first, so that the values are freed after the lock is released.
+        let mut evicted = Vec::new();
+        let mut state = self.state.lock();
+        evicted.extend(state.remove(&key));
+        while state.bytes + bytes > self.bytes_max
+            && let Some(victim) = state.victim()
+        {
+            evicted.extend(state.remove(&victim));
+        }
+        let entry = Entry {
+            start: range.start,
+            value,
+            bytes,
+            is_referenced: true,
+            used_at: state.now,
+        };
+        state.entries.insert(key, entry);
+        state.bytes += bytes;
+        self.gauge.set(state.bytes as i64);
+    }
+
+    /// Removes the range that ends at `end`.
+    pub(super) fn remove(&self, scope: Scope, end: i64) {
+        let mut state = self.state.lock();
+        state.remove(&(scope, end));
+        self.gauge.set(state.bytes as i64);
+    }
+
+    /// Removes the entries that have been idle for too long.
+    pub(super) fn expire(&self, now: Duration) {
+        let mut expired = Vec::new();
+        let mut state = self.state.lock();
+        state.now = now;
+        let entries = state.entries.iter();
+        let idle = entries.filter(|(_, entry)| now.saturating_sub(entry.used_at) > self.idle_max);
+        let idle: Vec<Key> = idle.map(|(key, _)| *key).collect();
+        expired.extend(idle.iter().filter_map(|key| state.remove(key)));
+        self.gauge.set(state.bytes as i64);
+    }
+}
+
+impl<V> State<V> {
+    fn remove(&mut self, key: &Key) -> Option<Arc<V>> {
+        let entry = self.entries.remove(key)?;
+        self.bytes -= entry.bytes;
+        Some(entry.value)
+    }
+
+    /// The next entry that was not used since the hand last passed it.
+    fn victim(&mut self) -> Option<Key> {
+        while !self.entries.is_empty() {
+            let start = self.hand.take().map_or(Bound::Unbounded, Bound::Excluded);
+            for (key, entry) in self.entries.range_mut((start, Bound::Unbounded)) {
+                if !std::mem::take(&mut entry.is_referenced) {
+                    self.hand = Some(*key);
+                    return self.hand;
+                }
+            }
+        }
+        None
+    }
+}
+
+fn above(key: Key) -> (Bound<Key>, Bound<Key>) {
+    (Bound::Excluded(key), Bound::Unbounded)
+}

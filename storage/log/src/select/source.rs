@@ -1,0 +1,209 @@
+//! The places that a selecting read gets its batches and its dictionary from.
+
+use std::{io, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use mainstem_env::{BoxFuture, OpenMode};
+use mainstem_record::{Offset, PartitionId, SegmentId};
+
+use super::cache::Scope;
+use crate::{
+    directory::paths,
+    error::ReadError,
+    partition::{
+        Partition,
+        read::{Chunk, Read},
+        reader::blocking,
+    },
+    segment::{
+        Segment,
+        index_file::{self, Labelled},
+        open_files::Files,
+        scan::{BatchReader, SEEK_WINDOW_BYTES},
+    },
+};
+
+/// Plain reads of one partition, wherever its records are.
+pub trait BatchSource: Sync {
+    /// As [`Partition::read`], or as [`Partition::read_committed`] if [`BatchSource::hides_aborted`].
+    fn read(&self, read: Read) -> BoxFuture<'_, Result<Chunk, ReadError>>;
+
+    /// Whether the reader must not get the records of aborted transactions.
+    fn hides_aborted(&self) -> bool;
+}
+
+/// The dictionary of a segment that is stored outside the log.
+pub trait DictionarySource: Send + Sync {
+    /// A number that differs between different dictionaries of one segment.
+    fn id(&self) -> u64;
+
+    /// A range of the dictionary's bytes, or `None` if they are missing.
+    fn read(&self, range: Range<u64>) -> BoxFuture<'_, Result<Option<Bytes>, ReadError>>;
+}
+
+/// The readable part of one segment, for a [`super::Selector`].
+pub struct SegmentView {
+    partition: PartitionId,
+    id: SegmentId,
+    pub(super) offsets: Range<Offset>,
+    place: Place,
+}
+
+enum Place {
+    Held {
+        partition: Partition,
+        segment: Arc<Segment>,
+    },
+    Elsewhere(Option<Box<dyn DictionarySource>>),
+}
+
+// === impl Partition ===
+
+impl Partition {
+    /// The committed part of the segment that holds `from`, if this replica can read that segment.
+    pub fn segment_view(&self, from: Offset) -> Option<SegmentView> {
+        // Read first: a segment that is sealed afterwards does not end below this offset.
+        let committed_end = self.ends_if_readable(from)?.committed_end;
+        let segment = self.shared().segment_at(from)?;
+        let end = segment.end().unwrap_or(committed_end).min(committed_end);
+        let offsets = segment.base..end;
+        (segment.held && offsets.contains(&from)).then(|| SegmentView {
+            partition: self.id(),
+            id: segment.id,
+            offsets,
+            place: Place::Held {
+                partition: self.clone(),
+                segment,
+            },
+        })
+    }
+}
+
+// === impl SegmentView ===
+
+impl SegmentView {
+    /// The committed `offsets` of a segment that other nodes or the object store hold.
+    pub fn elsewhere(
+        partition: PartitionId,
+        id: SegmentId,
+        offsets: Range<Offset>,
+        dictionary: Option<Box<dyn DictionarySource>>,
+    ) -> Self {
+        Self {
+            partition,
+            id,
+            offsets,
+            place: Place::Elsewhere(dictionary),
+        }
+    }
+
+    /// The part of this view below `end`.
+    #[must_use]
+    pub fn below(mut self, end: Offset) -> Self {
+        self.offsets.end = self.offsets.end.min(end);
+        self
+    }
+
+    pub(super) fn partition(&self) -> PartitionId {
+        self.partition
+    }
+
+    pub(super) fn scope(&self, tag: u64) -> Scope {
+        Scope {
+            segment: self.id,
+            partition: self.partition,
+            tag,
+        }
+    }
+
+    /// The scope of the dictionary's parts in the caches, or `None` if the segment has no dictionary.
+    pub(super) fn dictionary(&self) -> Option<Scope> {
+        let id = match &self.place {
+            Place::Held { segment, .. } => {
+                let id = segment.dictionary_id();
+                (segment.labelled() == Labelled::Seekable).then_some(id)
+            }
+            Place::Elsewhere(dictionary) => dictionary.as_ref().map(|source| source.id()),
+        };
+        Some(self.scope(id?))
+    }
+
+    /// As [`DictionarySource::read`].
+    pub(super) async fn read_dictionary(
+        &self,
+        range: Range<u64>,
+    ) -> Result<Option<Bytes>, ReadError> {
+        match &self.place {
+            Place::Held { partition, segment } => {
+                let fs = partition.tools().env.fs.clone();
+                let path = segment.path.with_extension(paths::INDEX);
+                let read = move || {
+                    let file = fs.open(&path, OpenMode::Read);
+                    let bytes = file.and_then(|file| index_file::read_dictionary(&*file, range));
+                    Ok(bytes.ok().flatten())
+                };
+                blocking(partition.tools(), read).await
+            }
+            Place::Elsewhere(Some(dictionary)) => dictionary.read(range).await,
+            Place::Elsewhere(None) => Ok(None),
+        }
+    }
+
+    /// Has a local dictionary built again, unless it has been replaced since `scope` was taken.
+    pub(super) fn reject_dictionary(&self, scope: Scope, reason: &'static str) {
+        if let Place::Held { segment, .. } = &self.place
+            && self.dictionary() == Some(scope)
+            && !segment.is_dropped()
+        {
+            tracing::warn!(
+                partition = %segment.partition, path = %segment.path.display(), reason,
+                "label dictionary is unusable and will be rebuilt"
+            );
+            segment.set_labelled(Labelled::NotYet);
+        }
+    }
+
+    /// Reads the batch that holds `offset` in a local repacked segment. A plain read would hash a whole
+    /// chunk for it. `None` leaves the batch to a plain read.
+    pub(super) async fn read_repacked(&self, offset: Offset) -> Option<Bytes> {
+        let Place::Held { partition, segment } = &self.place else {
+            return None;
+        };
+        segment.rule.without_gaps()?;
+        let tools = partition.tools();
+        let (files, segment) = (tools.files.clone(), segment.clone());
+        let read = move || Ok(read_gapless(&files, &segment, offset).ok().flatten());
+        let batch = blocking(tools, read).await.ok()??;
+        tools.metrics.read_bytes_file.inc_by(batch.len() as u64);
+        Some(batch)
+    }
+}
+
+/// The checksum of a batch does not cover its offset, so the batches on both sides must adjoin it. Blocks.
+fn read_gapless(files: &Files, segment: &Segment, offset: Offset) -> io::Result<Option<Bytes>> {
+    let Some(rule) = segment.rule.without_gaps() else {
+        return Ok(None);
+    };
+    let located = segment.locate_offset(files, offset)?;
+    let file = files.get(segment, located.limit)?.unchecked();
+    let mut reader = BatchReader::new(&*file, located.limit, SEEK_WINDOW_BYTES);
+    let (mut position, mut next) = (located.start, located.next);
+    loop {
+        let header = reader.header(position)?.ok();
+        let Some(header) = header.filter(|header| rule.check(header, next).is_ok()) else {
+            return Ok(None);
+        };
+        let after = position + header.size_bytes() as u64;
+        next = header.next_offset();
+        if next > offset {
+            let batch = reader.batch(position, &header)?;
+            let batch = batch.ok().map(Bytes::copy_from_slice);
+            let following = match after == located.limit {
+                true => segment.end(),
+                false => reader.header(after)?.ok().map(|next| next.base_offset),
+            };
+            return Ok(batch.filter(|_| following == Some(next)));
+        }
+        position = after;
+    }
+}

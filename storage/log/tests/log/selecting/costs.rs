@@ -1,0 +1,156 @@
+//! The cost of selecting reads, in records that are decoded and bytes that are kept.
+
+use std::{path::Path, sync::atomic::Ordering::Relaxed};
+
+use mainstem_log::LabelFilters;
+use mainstem_record::{BatchOptions, Codec, Offset};
+
+use super::{Rig, keyed};
+use crate::support::{assert_undamaged, damage, run};
+
+const DEVICES: usize = 10_000;
+const ROUNDS: usize = 5;
+const RECORDS: usize = DEVICES * ROUNDS;
+const CACHE_BYTES: &str = "mainstem_log_label_cache_bytes";
+
+/// A partition with one command for each device in each round, in batches of `batch_records`.
+async fn fleet(batch_records: usize, codec: Codec, is_seekable: bool) -> Rig {
+    let rig = Rig::start(64 << 20, is_seekable).await;
+    for first in (0..RECORDS).step_by(batch_records) {
+        let keys = (first..first + batch_records).map(|number| (number % DEVICES).to_string());
+        let options = BatchOptions {
+            codec,
+            ..BatchOptions::default()
+        };
+        rig.put(keyed(options, keys)).await;
+    }
+    rig
+}
+
+impl Rig {
+    /// The number of records that a reader with one filter gets from `from` on.
+    async fn count(&self, filter: &str, from: usize) -> usize {
+        let offsets = Offset(from as i64)..self.partition.ends().committed_end;
+        let filters = LabelFilters::new([filter]);
+        self.select(&filters, offsets, 1 << 20, true).await.len()
+    }
+}
+
+#[test]
+fn fleet_shares_one_scan_and_unpacks_each_batch_once() {
+    run(async {
+        let rig = fleet(DEVICES, Codec::Lz4, true).await;
+        assert_eq!(rig.metric(CACHE_BYTES, None), 0, "appends build nothing");
+        for device in (0..DEVICES).step_by(10) {
+            assert_eq!(rig.count(&format!("r0/{device}"), 0).await, ROUNDS);
+        }
+        assert_eq!(
+            (rig.scanned("index"), rig.scanned("read")),
+            (RECORDS, RECORDS)
+        );
+        let all = Offset(0)..Offset(RECORDS as i64);
+        let skip = |filter| {
+            let filters = LabelFilters::new([filter]);
+            (rig.log.selector()).skip_unmatched(&rig.partition, &filters, all.clone())
+        };
+        assert_eq!((skip("r0/77/#"), skip("r0/other")), (Offset(77), all.end));
+    });
+}
+
+#[test]
+fn index_begins_at_the_lowest_offset_demanded() {
+    run(async {
+        let rig = fleet(10, Codec::None, true).await;
+        assert_eq!(rig.count("r0/7", RECORDS - 20).await, 20);
+        assert_eq!(rig.scanned("index"), 0, "a reader near the end starts none");
+        assert_eq!(rig.count("r0/7", RECORDS - DEVICES).await, 1);
+        assert_eq!(rig.scanned("index"), DEVICES);
+        assert_eq!(rig.count("r0/7", 0).await, ROUNDS);
+        assert_eq!(rig.scanned("index"), RECORDS);
+    });
+}
+
+#[test]
+fn broad_reader_indexes_little() {
+    run(async {
+        let rig = fleet(10, Codec::None, true).await;
+        assert_eq!(rig.count("r0/+", 0).await, RECORDS);
+        assert!(
+            rig.scanned("index") < RECORDS / 5,
+            "{}",
+            rig.scanned("index")
+        );
+        assert_eq!(rig.scanned("read"), 0);
+    });
+}
+
+#[test]
+fn old_dictionary_is_replaced_and_then_needs_no_scan() {
+    run(async {
+        let mut rig = fleet(10, Codec::None, false).await;
+        rig.roll().await;
+        assert_eq!(rig.log.make_dictionaries().await, 1);
+        assert_eq!(rig.count("r0/7", 0).await, ROUNDS);
+        rig.rules.is_seekable.store(true, Relaxed);
+        assert_eq!(rig.log.make_dictionaries().await, 1);
+        let rig = rig.restart().await;
+        assert_eq!(rig.log.make_dictionaries().await, 0);
+        assert_eq!(rig.count("r0/7", 0).await, ROUNDS);
+        assert_eq!(
+            (rig.scanned("index"), rig.scanned("read")),
+            (0, ROUNDS * 10)
+        );
+        assert!(rig.metric(CACHE_BYTES, Some("blocks")) < 32 << 10);
+        assert_eq!(rig.metric("mainstem_log_unindexed_segments", None), 0);
+    });
+}
+
+#[test]
+fn corrupt_dictionary_costs_a_scan_and_is_rebuilt() {
+    // The head, and the first block.
+    for place in [20, 1000] {
+        run(async {
+            let mut rig = fleet(10, Codec::None, true).await;
+            rig.roll().await;
+            assert_eq!(rig.log.make_dictionaries().await, 1);
+            rig.corrupt_dictionary(0, place);
+            assert!(!damage(&*rig.fs, Path::new("/log")).is_empty());
+            assert_eq!(rig.count("r0/0", 0).await, ROUNDS);
+            assert_eq!(rig.scanned("index"), RECORDS);
+            assert_eq!(rig.log.make_dictionaries().await, 1);
+            assert_undamaged(&*rig.fs);
+            let rig = rig.restart().await;
+            assert_eq!(rig.count("r0/0", 0).await, ROUNDS);
+            assert_eq!(rig.scanned("index"), 0);
+        });
+    }
+}
+
+#[test]
+fn many_keys_and_long_keys_stay_within_the_budget() {
+    run(async {
+        let budget = 16 << 20;
+        let mut rig = Rig::start(budget, true).await;
+        let options = || BatchOptions {
+            codec: Codec::Lz4,
+            ..BatchOptions::default()
+        };
+        let long = |number: usize| format!("{number}/{}", "k".repeat(65_000));
+        rig.put(keyed(options(), (0..50).map(long))).await;
+        for first in (0..1_100_000).step_by(5000) {
+            let keys = (first..first + 5000).map(|number| number.to_string());
+            rig.put(keyed(options(), keys)).await;
+        }
+        for is_sealed in [false, true] {
+            if is_sealed {
+                rig.roll().await;
+                assert_eq!(rig.log.make_dictionaries().await, 1);
+                rig = rig.restart().await;
+            }
+            assert_eq!(rig.count(&format!("r0/{}", long(7)), 0).await, 1);
+            assert_eq!(rig.count("r0/1099999", 0).await, 1);
+            assert!(rig.metric(CACHE_BYTES, None) <= budget);
+        }
+        assert_eq!(rig.scanned("index"), 0);
+    });
+}
