@@ -42,7 +42,7 @@ pub(super) struct Fetch<'a> {
     selection: Selection,
     /// The batch of the last record.
     batch: Option<Arc<DecodedBatch>>,
-    /// The last plain read, which may hold later batches too.
+    /// The last read. It has the batch of each wanted offset from its start up to its [`Chunk::next`].
     buffer: Chunk,
     decoded_bytes: usize,
 }
@@ -84,11 +84,9 @@ impl<'a> Fetch<'a> {
     /// whether the answer has reached `end`, and can take more.
     pub(super) async fn add(&mut self, offsets: &[Offset], end: Offset) -> Result<bool, ReadError> {
         let end = end.min(self.read.end);
+        let offsets = &offsets[..offsets.partition_point(|offset| *offset < end)];
         let offsets = &offsets[offsets.partition_point(|offset| *offset < self.next)..];
         for (number, offset) in offsets.iter().copied().enumerate() {
-            if offset >= end {
-                break;
-            }
             if offset < self.next {
                 continue;
             }
@@ -97,7 +95,7 @@ impl<'a> Fetch<'a> {
             let batch = match held.filter(|batch| offset < batch.header.next_offset()) {
                 Some(batch) => batch,
                 None if self.decoded_bytes >= DECODED_BYTES_MAX => return Ok(false),
-                None => match self.locate(offset, offsets.get(number + 1)).await? {
+                None => match self.locate(offset, &offsets[number..]).await? {
                     Located::Batch(batch) => batch,
                     Located::Gap(next) if next > offset => {
                         self.next = next.min(self.read.end);
@@ -134,18 +132,15 @@ impl<'a> Fetch<'a> {
         (batch.is_aborted.is_some() || !self.source.hides_aborted()).then_some(batch)
     }
 
-    /// The first batch of the last plain read that ends above `offset`.
+    /// The first batch of the last read that ends above `offset`.
     fn buffered(&self, offset: Offset) -> Option<(BatchHeader, Bytes)> {
         let runs = self.buffer.batches.iter().cloned();
         let mut batches = runs.flat_map(Batches::new).map_while(Result::ok);
         batches.find(|(header, _)| offset < header.next_offset())
     }
 
-    async fn locate(
-        &mut self,
-        offset: Offset,
-        following: Option<&Offset>,
-    ) -> Result<Located, ReadError> {
+    /// `wanted` are the offsets from `offset` on.
+    async fn locate(&mut self, offset: Offset, wanted: &[Offset]) -> Result<Located, ReadError> {
         if let Some(batch) = self.cached(offset) {
             return Ok(Located::Batch(batch));
         }
@@ -157,8 +152,7 @@ impl<'a> Fetch<'a> {
             if let Some(batch) = self.cached(offset) {
                 return Ok(Located::Batch(batch));
             }
-            let is_near = following.is_some_and(|next| next.0 - offset.0 <= NEAR_OFFSETS);
-            self.buffer = self.read_at(offset, is_near).await?;
+            self.buffer = self.read_at(offset, wanted).await?;
             self.decoded_bytes += LOAD_BYTES;
         }
         let Some((header, bytes)) = self.buffered(offset) else {
@@ -169,13 +163,11 @@ impl<'a> Fetch<'a> {
         Ok(Located::Batch(batch))
     }
 
-    async fn read_at(&self, offset: Offset, is_near: bool) -> Result<Chunk, ReadError> {
-        if let Some(batch) = self.view.read_repacked(offset).await
-            && let Ok(header) = BatchHeader::parse(&batch)
-            && !header.attributes.is_transactional()
-        {
-            return Ok(Chunk::of_file(batch, header.next_offset()));
+    async fn read_at(&self, offset: Offset, wanted: &[Offset]) -> Result<Chunk, ReadError> {
+        if let Some(chunk) = self.view.read_rewritten(wanted).await {
+            return Ok(chunk);
         }
+        let is_near = (wanted.get(1)).is_some_and(|next| next.0 - offset.0 <= NEAR_OFFSETS);
         let read = Read {
             from: offset,
             bytes_max: if is_near { NEAR_BYTES } else { 1 },

@@ -25,6 +25,7 @@ mod fetch;
 mod filters;
 mod flights;
 mod plan;
+mod rewritten;
 mod runs;
 mod search;
 mod source;
@@ -326,6 +327,8 @@ impl Selector {
 fn is_light(header: &BatchHeader) -> bool {
     match header.attributes.codec() {
         Ok(Codec::None) => header.size_bytes() <= LIGHT_BYTES,
+        // The broker repacks publishes into small batches, which a replay decodes by the thousand.
+        Ok(_) if header.attributes.is_mqtt() => header.size_bytes() <= 4 * LIGHT_COMPRESSED_BYTES,
         Ok(_) | Err(_) => header.size_bytes() <= LIGHT_COMPRESSED_BYTES,
     }
 }

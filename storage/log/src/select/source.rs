@@ -1,12 +1,12 @@
 //! The places that a selecting read gets its batches and its dictionary from.
 
-use std::{io, ops::Range, sync::Arc};
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_env::{BoxFuture, OpenMode};
 use mainstem_record::{Offset, PartitionId, SegmentId};
 
-use super::cache::Scope;
+use super::{cache::Scope, rewritten};
 use crate::{
     directory::paths,
     error::ReadError,
@@ -18,8 +18,6 @@ use crate::{
     segment::{
         Segment,
         index_file::{self, Labelled},
-        open_files::Files,
-        scan::{BatchReader, SEEK_WINDOW_BYTES},
     },
 };
 
@@ -163,47 +161,19 @@ impl SegmentView {
         }
     }
 
-    /// Reads the batch that holds `offset` in a local repacked segment. A plain read would hash a whole
-    /// chunk for it. `None` leaves the batch to a plain read.
-    pub(super) async fn read_repacked(&self, offset: Offset) -> Option<Bytes> {
+    /// Reads the batches at the first few of the ascending `offsets` in a local compacted or repacked
+    /// segment, and no batch between them. `None` leaves the first offset to a plain read.
+    pub(super) async fn read_rewritten(&self, offsets: &[Offset]) -> Option<Chunk> {
         let Place::Held { partition, segment } = &self.place else {
             return None;
         };
-        segment.rule.without_gaps()?;
+        segment.rule.compacted_from?;
         let tools = partition.tools();
         let (files, segment) = (tools.files.clone(), segment.clone());
-        let read = move || Ok(read_gapless(&files, &segment, offset).ok().flatten());
-        let batch = blocking(tools, read).await.ok()??;
-        tools.metrics.read_bytes_file.inc_by(batch.len() as u64);
-        Some(batch)
-    }
-}
-
-/// The checksum of a batch does not cover its offset, so the batches on both sides must adjoin it. Blocks.
-fn read_gapless(files: &Files, segment: &Segment, offset: Offset) -> io::Result<Option<Bytes>> {
-    let Some(rule) = segment.rule.without_gaps() else {
-        return Ok(None);
-    };
-    let located = segment.locate_offset(files, offset)?;
-    let file = files.get(segment, located.limit)?.unchecked();
-    let mut reader = BatchReader::new(&*file, located.limit, SEEK_WINDOW_BYTES);
-    let (mut position, mut next) = (located.start, located.next);
-    loop {
-        let header = reader.header(position)?.ok();
-        let Some(header) = header.filter(|header| rule.check(header, next).is_ok()) else {
-            return Ok(None);
-        };
-        let after = position + header.size_bytes() as u64;
-        next = header.next_offset();
-        if next > offset {
-            let batch = reader.batch(position, &header)?;
-            let batch = batch.ok().map(Bytes::copy_from_slice);
-            let following = match after == located.limit {
-                true => segment.end(),
-                false => reader.header(after)?.ok().map(|next| next.base_offset),
-            };
-            return Ok(batch.filter(|_| following == Some(next)));
-        }
-        position = after;
+        let offsets = offsets[..offsets.len().min(rewritten::BATCHES_MAX)].to_vec();
+        let read = move || Ok(rewritten::read(&files, &segment, &offsets));
+        let chunk = blocking(tools, read).await.ok()??;
+        tools.metrics.read_bytes_file.inc_by(chunk.bytes as u64);
+        Some(chunk)
     }
 }

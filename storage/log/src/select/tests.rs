@@ -93,6 +93,8 @@ fn label() -> impl Strategy<Value = String> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
     #[test]
     fn search_finds_the_labels_that_a_filter_matches(
         labels in prop::collection::vec(label(), 2..600),

@@ -178,7 +178,7 @@ fn missing_files_are_named() {
 }
 
 /// All that a dump can show, of one partition or of all.
-fn everything(partition: Option<PartitionId>) -> DumpOptions {
+pub(crate) fn everything(partition: Option<PartitionId>) -> DumpOptions {
     DumpOptions {
         partition,
         batches: true,

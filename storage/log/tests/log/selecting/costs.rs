@@ -2,11 +2,14 @@
 
 use std::{path::Path, sync::atomic::Ordering::Relaxed};
 
-use mainstem_log::LabelFilters;
+use mainstem_log::{LabelFilters, verify::dump};
 use mainstem_record::{BatchOptions, Codec, Offset};
 
 use super::{Rig, keyed};
-use crate::support::{assert_undamaged, damage, run};
+use crate::{
+    support::{assert_undamaged, damage, run},
+    verify::everything,
+};
 
 const DEVICES: usize = 10_000;
 const ROUNDS: usize = 5;
@@ -152,5 +155,27 @@ fn many_keys_and_long_keys_stay_within_the_budget() {
             assert!(rig.metric(CACHE_BYTES, None) <= budget);
         }
         assert_eq!(rig.scanned("index"), 0);
+    });
+}
+
+#[test]
+fn dump_lists_the_labels_of_a_seekable_dictionary() {
+    run(async {
+        let mut rig = fleet(DEVICES, Codec::Lz4, true).await;
+        rig.roll().await;
+        assert_eq!(rig.log.make_dictionaries().await, 1);
+        let mut labels = 0;
+        let options = everything(Some(rig.partition.id()));
+        let dumped = dump(&*rig.fs, Path::new("/log"), &options, &mut |item| {
+            assert_ne!(item.kind, "damage");
+            labels += usize::from(item.kind == "label");
+            Ok(())
+        });
+        dumped.unwrap();
+        assert_eq!(
+            labels,
+            DEVICES + 1,
+            "with the unlabelled postings of the run"
+        );
     });
 }
