@@ -19,13 +19,13 @@
 //! ```
 //!
 //! Invariants, upheld here and tested in `tests`:
-//! - I-MQTT-1: acknowledgements of PUBLISHes (PUBACK, PUBREC) leave in the order in which the
+//! - I-PACKET-1: acknowledgements of PUBLISHes (PUBACK, PUBREC) leave in the order in which the
 //!   PUBLISHes came.
-//! - I-MQTT-2: a QoS 2 message goes up once, however often its PUBLISH comes before its PUBREL.
-//! - I-MQTT-3: no packet identifier is given out while an exchange holds it.
-//! - I-MQTT-4: never are more PUBLISHes of QoS 1 and 2 unfinished than the client's Receive Maximum
+//! - I-PACKET-2: a QoS 2 message goes up once, however often its PUBLISH comes before its PUBREL.
+//! - I-PACKET-3: no packet identifier is given out while an exchange holds it.
+//! - I-PACKET-4: never are more PUBLISHes of QoS 1 and 2 unfinished than the client's Receive Maximum
 //!   (and our own bound) allows, after a resumption either.
-//! - I-MQTT-5: state that must survive goes to the broker before the packet that reveals it goes to
+//! - I-PACKET-5: state that must survive goes to the broker before the packet that reveals it goes to
 //!   the client: PUBREC after `published`, PUBCOMP after `released`, PUBREL after
 //!   `marked_received`.
 //!

@@ -257,7 +257,7 @@ impl World {
             .outbound
             .iter()
             .any(|resume| resume.packet_id == id);
-        assert_eq!(held, sent.resumed, "I-MQTT-3: no identifier twice");
+        assert_eq!(held, sent.resumed, "I-PACKET-3: no identifier twice");
         assert_eq!(sent.dup, sent.resumed);
         if !sent.resumed {
             let phase = ResumePhase::Published {
@@ -271,7 +271,7 @@ impl World {
         }
         let before = self.on_the_wire.insert(id, sent.delivery);
         assert_eq!(before, None, "once on a connection");
-        assert!(self.on_the_wire.len() <= usize::from(WINDOW), "I-MQTT-4");
+        assert!(self.on_the_wire.len() <= usize::from(WINDOW), "I-PACKET-4");
         self.down.push_back(Down::Publish(sent));
     }
 
