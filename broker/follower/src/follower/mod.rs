@@ -339,11 +339,13 @@ impl LogFollower {
         })
     }
 
-    /// Leaves the tail of a partition, so that its next records are read.
-    pub fn fall_behind(&mut self, partition: PartitionId) {
-        if let Some(next) = self.tail(partition).map(|tail| self.cursor(tail).next) {
-            self.seek(partition, next);
-        }
+    /// Leaves the tail of a partition, so that its next records are read. Returns where it was, unless it was
+    /// not at that tail.
+    pub fn fall_behind(&mut self, partition: PartitionId) -> Option<Offset> {
+        let cursor = self.cursor(self.tail(partition)?);
+        let next = (!cursor.is_behind).then_some(cursor.next)?;
+        self.seek(partition, next);
+        Some(next)
     }
 
     /// Leaves the tails of all partitions.

@@ -240,3 +240,13 @@ fn a_paused_partition_leaves_its_turns_to_the_others() {
     let next = follower.next_read(&image, Duration::ZERO);
     assert_eq!(next, NextRead::Wait(Some(until)));
 }
+
+/// A shared subscription marks all below the returned offset as done.
+#[test]
+fn only_a_follower_at_the_tail_falls_behind() {
+    let mut world = World::new();
+    world.follower.park_at(partition(1), Offset(7));
+    assert_eq!(world.follower.fall_behind(partition(1)), None);
+    assert_eq!(world.follower.fall_behind(partition(0)), Some(Offset(0)));
+    assert_eq!(world.follower.fall_behind(partition(0)), None);
+}

@@ -360,11 +360,8 @@ impl State {
     /// Leaves the tail of a partition. Must come before a record that the follower has passed becomes
     /// available again.
     pub(super) fn fall_behind(&mut self, partition: PartitionId) {
-        if !self.follower.is_behind(partition)
-            && let Some(next) = self.follower.position(partition)
-        {
+        if let Some(next) = self.follower.fall_behind(partition) {
             self.ledger.skip_to(partition, next);
-            self.follower.fall_behind(partition);
         }
         self.rewound.insert(partition);
     }
