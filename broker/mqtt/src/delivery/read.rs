@@ -78,13 +78,18 @@ impl Deliverer {
     /// The offset below which `filters` match nothing of what `request` asks for, as far as the node knows that
     /// without reading.
     pub(crate) fn skip_unmatched(&self, request: &ReadRequest, filters: &ReadFilters) -> Offset {
-        let range = request.from..request.end.min(request.tail);
-        let labels = self.labels_in(request.partition, filters);
+        let (id, range) = (request.partition, request.from..request.end.min(request.tail));
+        let image = self.core.image();
+        let labels = image.topic_by_id(id.topic).and_then(|topic| filters.labels(topic));
         let skipped = labels.filter(|_| !range.is_empty()).and_then(|labels| {
-            let reader = self.core.reader(request.partition).ok()?;
+            let reader = self.core.reader(id).ok()?;
             Some(reader.skip_unmatched(labels, range))
         });
-        skipped.unwrap_or(request.from)
+        // The index answers for the routes that this node knows. If it may lack a change, a read finds out.
+        let knows_routes = |_: &Offset| {
+            !self.core.may_be_fenced() && self.core.image().mqtt_routes.version() <= image.version
+        };
+        skipped.filter(knows_routes).unwrap_or(request.from)
     }
 
     /// Waits for a turn to read, which lasts until the result is dropped.
