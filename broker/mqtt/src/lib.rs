@@ -30,8 +30,8 @@
 //! - I-MQTT-7: a subscription gets the messages of a topic in the order of their partition, whatever
 //!   their QoS (`session/inbox/lane.rs`).
 //! - I-MQTT-8: a retained publish reaches a new subscription live, or else it or a later one does as the
-//!   retained message, before the live ones (`../retained/src/join.rs`, `session/inbox/overtakers.rs`). If the join
-//!   times out, it comes late, unless a live one has replaced it (`session/late_join.rs`).
+//!   retained message, before the live ones (`../retained/src/join.rs`, `session/retained/`). If the join
+//!   times out, it comes late, unless a live one has replaced it (`session/retained/join.rs`).
 //! - I-MQTT-9: the messages of an MQTT topic keep their order across a change of its route
 //!   (`../routes/src/fence.rs`, `delivery/route_order.rs`).
 //! - I-MQTT-10: a new subscription gets each transaction that is open at its start whole (`delivery/in_progress.rs`).

@@ -30,7 +30,7 @@ pub(crate) use self::{
     read::Reading,
     scan::{Payloads, Scan, Scanned, inspect, is_packed, scan, scan_below},
     tails::{OpenTopic, RunningDispatcher},
-    token::{Origin, Token},
+    token::{Origin, Token, WalkId},
 };
 use crate::{metrics::MqttMetrics, routes::Router, rules::Rules};
 

@@ -1,6 +1,6 @@
 //! What a delivery knows of the record and the subscription that it comes from.
 
-use std::sync::Arc;
+use std::{num::NonZeroU64, sync::Arc};
 
 use mainstem_broker_follower::Record;
 use mainstem_broker_mapping::{Message, QoS};
@@ -23,11 +23,15 @@ pub(crate) enum Origin {
     Feed,
     /// The follower of the replay with this number.
     Replay(u64),
-    /// The retained view, by the session's stored walk with this number; 0 by none.
-    Retained(u64),
+    /// The retained view, with the stored walk that the message advances, if there is one.
+    Retained(Option<WalkId>),
     /// A shared subscription.
     Shared(Arc<Member>),
 }
+
+/// Names a stored walk over retained messages within its session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WalkId(pub(crate) NonZeroU64);
 
 // === impl Token ===
 

@@ -7,7 +7,7 @@ use mainstem_broker_mapping::{User, UserId, topic};
 use mainstem_log::Qos2Id;
 
 use super::{
-    Session, SessionEntry, State, grants::PresentEnds, inbox::QueueLimits, late_join::Interrupted,
+    Session, SessionEntry, State, grants::PresentEnds, inbox::QueueLimits, retained::Interrupted,
     store, takeover::Handover,
 };
 use crate::{

@@ -81,7 +81,7 @@ fn delivery(message: &Arc<Message>, subscription: &Subscription) -> Delivery {
         index: PartitionIndex(0),
     };
     let token = Token {
-        origin: Origin::Retained(0),
+        origin: Origin::Retained(None),
         partition: nowhere,
         offset: Offset::ZERO,
     };

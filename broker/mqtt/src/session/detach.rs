@@ -97,7 +97,7 @@ impl Hub {
             return;
         }
         self.wind_up(entry, None);
-        self.drop_empty_retained_jobs(entry);
+        super::retained::drop_empty(self, entry);
         // Not waited for. Without it a crash leaves an older checkpoint, which repeats QoS 1 only.
         if let Err(error) = self.store_offline(entry, epoch).await {
             tracing::warn!(%error, "failed to persist offline session state");

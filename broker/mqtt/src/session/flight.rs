@@ -105,7 +105,9 @@ impl Inbox {
         let source = match &token.origin {
             Origin::Feed | Origin::Replay(_) => FlightSource::Feed,
             Origin::Retained(walk) => {
-                self.advance_walk(*walk, &delivery.message.topic);
+                if let Some((pending, walk)) = self.retained.as_mut().zip(*walk) {
+                    pending.on_sent(walk, &delivery.message.topic);
+                }
                 FlightSource::Retained(delivery.message.topic.clone())
             }
             Origin::Shared(group) => FlightSource::Shared(Some(group.clone())),

@@ -35,7 +35,6 @@ mod inbound;
 pub(crate) mod inbox;
 mod intents;
 mod keeper;
-mod late_join;
 mod matcher;
 mod order;
 mod owners;
@@ -48,6 +47,7 @@ mod release;
 mod replays;
 mod restore;
 mod resume;
+mod retained;
 mod retained_job;
 mod revoke;
 mod rights;
@@ -101,7 +101,6 @@ pub(crate) use owners::Owners;
 pub(crate) use plan::{SessionPlan, SessionTrie};
 pub use presence::Arrival;
 pub(crate) use registry::Sessions;
-pub(crate) use retained_job::RetainedJob;
 pub(crate) use subscription::Subscription;
 pub use ticket::PublishTicket;
 
@@ -310,7 +309,7 @@ impl State {
             .inflight()
             .into_iter()
             .map(|(id, flight)| flight.record(id));
-        let (retained, walks) = self.inbox.owed_record();
+        let (retained, walks) = retained::record(&self.inbox);
         OutboundRecord {
             feeds: self.inbox.positions(),
             inflight: inflight.collect(),

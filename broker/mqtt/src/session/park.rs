@@ -9,13 +9,11 @@ use mainstem_broker_core::coordinator::KeyValue;
 use mainstem_record::Offset;
 use tokio_util::sync::CancellationToken;
 
-use super::{SessionEntry, State, Subscription, store};
+use super::{SessionEntry, State, Subscription, retained, store};
 use crate::{PublishError, hub::Hub, limits::SUBSCRIPTION_BATCH_BYTES};
 
 /// Subscriptions whose starts are dropped at the end of one connection.
 const RETIRED_AT_ONCE: usize = 1024;
-/// Subscriptions whose pending retained messages are looked for at the end of one connection.
-const JOBS_EXAMINED_MAX: usize = 64;
 
 // === impl State ===
 
@@ -28,8 +26,11 @@ impl State {
             && self.is_persistent()
             && self.will.is_none()
             && self.inbound.is_empty()
-            && self.inbox.retained_jobs.is_empty()
-            && self.inbox.late_jobs.is_none()
+            && !self
+                .inbox
+                .retained
+                .as_ref()
+                .is_some_and(|all| all.is_active())
             && !self.inbox.has_deliverable(1)
     }
 
@@ -41,12 +42,16 @@ impl State {
     /// Drops the starts that the cursors have reached: nothing below a cursor is delivered anyway.
     /// Returns the records of the subscriptions that have changed.
     fn retire_starts(&mut self, client: &str) -> Vec<KeyValue> {
-        self.inbox.settle_owed();
+        retained::settle(&mut self.inbox);
         let (positions, inbox) = (self.inbox.positions(), &self.inbox);
         let (mut records, mut bytes) = (Vec::new(), 0);
         let plain = self.subscriptions.values_mut().filter(|one| {
             let has_starts = !one.starts.is_empty() || one.in_progress.size_bytes() > 0;
-            one.is_plain() && !inbox.has_walk(&one.full) && (has_starts || one.has_stale_record)
+            let has_walk = inbox
+                .retained
+                .as_ref()
+                .is_some_and(|all| all.has_walk(&one.full));
+            one.is_plain() && !has_walk && (has_starts || one.has_stale_record)
         });
         for subscription in plain.take(RETIRED_AT_ONCE) {
             let stale = || {
@@ -79,19 +84,6 @@ impl State {
 // === impl Hub ===
 
 impl Hub {
-    /// Drops the retained jobs of an offline session that would deliver nothing, and would keep it from
-    /// being parked: its client has left right after a SUBACK. The caller holds `control`.
-    pub(super) fn drop_empty_retained_jobs(&self, entry: &SessionEntry) {
-        let has_none = |filter: &Arc<str>| self.retained.has_none(filter);
-        for _ in 0..JOBS_EXAMINED_MAX {
-            let first = entry.state.lock().inbox.retained_jobs.front().cloned();
-            if !first.is_some_and(|job| job.subscription.filters().iter().all(has_none)) {
-                return;
-            }
-            entry.state.lock().inbox.retained_jobs.pop_front();
-        }
-    }
-
     /// Writes the state of an offline session, and parks it when that is applied, if it can be. The token
     /// is cancelled when the write is over; there is none if the session is online again.
     pub(super) async fn store_offline(

@@ -189,9 +189,7 @@ impl Hub {
             state.subscriptions.extend(restored);
         }
         super::replays::restore(self, &mut state, &session.outbound.replays);
-        state
-            .inbox
-            .restore_owed(&session.outbound, &state.subscriptions);
+        super::retained::restore(&mut state, &session.outbound);
         state
     }
 

@@ -147,7 +147,7 @@ pub(super) fn as_subscribed(
 
 fn redelivery(flight: Flight, message: Arc<Message>) -> Delivery {
     let origin = match flight.source {
-        FlightSource::Retained(_) => Origin::Retained(0),
+        FlightSource::Retained(_) => Origin::Retained(None),
         FlightSource::Shared(Some(group)) => Origin::Shared(group),
         FlightSource::Feed | FlightSource::Shared(None) => Origin::Feed,
     };

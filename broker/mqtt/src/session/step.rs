@@ -2,7 +2,12 @@
 
 use std::time::Duration;
 
-use super::{RetainedJob, Session, SessionEntry, State, catch_up::CatchUp, inbox::ReadJob};
+use super::{
+    Session, SessionEntry, State,
+    catch_up::CatchUp,
+    inbox::ReadJob,
+    retained::{self, Phase, Walker},
+};
 use crate::{Delivery, SessionEvent, drops::Dropped, share::renew_credit};
 
 /// After so many steps in a row, other tasks run.
@@ -17,7 +22,7 @@ enum Step {
     /// So many messages were beyond the limits on the backlog.
     Skipped(u64),
     /// Queue retained messages.
-    Retained(Box<RetainedJob>),
+    Retained(Box<Phase>),
     /// All retained messages are sent, which the next checkpoint is to say.
     RetainedSent,
     /// New subscriptions are at the tails, and no longer need their starts.
@@ -67,8 +72,8 @@ impl Session {
                         metrics.record_drop(Dropped::Backlog, self.client_id(), count, &"oldest");
                         self.hub.sessions.mark_dirty(&self.entry);
                     }
-                    Step::Retained(job) => {
-                        Box::pin(self.deliver_retained(*job)).await;
+                    Step::Retained(phase) => {
+                        Box::pin(self.queue_retained(&phase)).await;
                         tokio::task::yield_now().await;
                     }
                     Step::RetainedSent => self.hub.sessions.mark_dirty(&self.entry),
@@ -98,6 +103,18 @@ impl Session {
             epoch: self.epoch,
         };
         catch_up.start(job);
+    }
+
+    async fn queue_retained(&self, phase: &Phase) {
+        let walker = Walker {
+            core: &self.hub.core,
+            index: &self.hub.retained,
+            rules: self.hub.rules.as_deref(),
+            entry: &self.entry,
+            epoch: self.epoch,
+        };
+        walker.advance(phase).await;
+        retained::start_late_join(&self.hub, &self.entry);
     }
 
     async fn wait_until(&self, until: Duration) {
@@ -176,16 +193,21 @@ impl Session {
     /// because a queue that never runs empty would otherwise never catch up.
     fn filling_step(&self, state: &mut State, window: usize) -> Step {
         let inbox = &mut *state.inbox;
-        inbox.settle_retained();
-        if inbox.settle_owed() {
+        if retained::settle(inbox) {
             return Step::RetainedSent;
         }
-        let is_held = inbox.hold_feeds(|id| self.hub.retained.is_last_value(id));
+        let (pending, follower) = inbox.retained_and_follower();
+        let is_last_value = |id| self.hub.retained.is_last_value(id);
+        let is_held = pending.is_some_and(|pending| pending.hold(follower, is_last_value));
         let has_room = inbox.room() > 0;
         if has_room {
             renew_credit(inbox, window);
-            if let Some(job) = inbox.first_retained().filter(|job| job.is_ready()) {
-                return Step::Retained(Box::new(job.clone()));
+            // A new subscription gets its retained messages before what was published later, unless too much was.
+            if let Some(phase) = inbox.retained.as_ref().and_then(|all| all.ready())
+                && phase.is_new
+                && inbox.is_near_tails()
+            {
+                return Step::Retained(Box::new(phase.clone()));
             }
         }
         let mut until = None;
@@ -198,8 +220,8 @@ impl Session {
             }
         }
         let may_add = has_room && !inbox.is_reading() && !inbox.has_first_batch();
-        match inbox.retained_jobs.front() {
-            Some(job) if may_add && job.is_ready() => Step::Retained(Box::new(job.clone())),
+        match inbox.retained.as_ref().and_then(|all| all.ready()) {
+            Some(phase) if may_add => Step::Retained(Box::new(phase.clone())),
             _ => Step::Wait(until),
         }
     }

@@ -1,7 +1,6 @@
 //! SUBSCRIBE and UNSUBSCRIBE.
 
 use std::{
-    collections::HashSet,
     ops::Bound::{Excluded, Unbounded},
     sync::Arc,
 };
@@ -17,12 +16,12 @@ use mainstem_broker_security::MqttRights;
 use mainstem_metadata::{FeatureLevel, Image, Topic};
 
 use super::{
-    RetainedJob, SessionEntry, State, Subscription,
+    SessionEntry, State, Subscription,
     grants::{Narrowed, PresentEnds},
     inbox::ReplaySlot,
     records::{Key, Options},
     replays,
-    retained_job::queue_retained,
+    retained::{self, Subscribing},
     starts::{KnownStarts, Starts},
     store,
 };
@@ -76,7 +75,9 @@ fn remove(client_id: &str, state: &mut State, filter: &str) -> Option<Arc<Subscr
     let total = total_cost(client_id, state);
     let removed = state.set_subscription(filter, None)?;
     state.inbox.remove_replay(filter);
-    state.inbox.forget_owed(filter);
+    if let Some(pending) = &mut state.inbox.retained {
+        pending.remove(filter);
+    }
     let total = total.saturating_sub(cost(client_id, &removed));
     state.subscription_bytes = Some((total, state.subscriptions_version));
     Some(removed)
@@ -111,7 +112,7 @@ impl State {
     /// Whether new subscriptions hold starts that neither a read nor a retained message needs any more.
     pub(super) fn may_drop_starts(&self) -> bool {
         let inbox = &self.inbox;
-        !self.with_starts.is_empty() && inbox.is_caught_up() && !inbox.has_retained_to_come()
+        !self.with_starts.is_empty() && inbox.is_caught_up() && !retained::has_unsent(inbox)
     }
 }
 
@@ -122,13 +123,14 @@ impl Hub {
             return;
         };
         let mut state = entry.state.lock();
+        // The connection may have ended, or a SUBSCRIBE may have run, since the step that asked for this.
+        if !state.online || !state.may_drop_starts() {
+            return;
+        }
         let positions = state.inbox.positions();
         let mut smaller = Vec::new();
         for full in std::mem::take(&mut state.with_starts) {
-            let former = state
-                .subscriptions
-                .get(&full)
-                .filter(|_| !state.inbox.has_walk(&full));
+            let former = state.subscriptions.get(&full);
             let Some(new) = former.and_then(|former| former.without_passed_starts(&positions))
             else {
                 continue;
@@ -164,27 +166,19 @@ impl Hub {
         let rights = Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
         let image = self.core.image();
         let mut answers = Vec::with_capacity(filters.len());
-        let (mut added, mut jobs) = (Vec::new(), Vec::new());
+        let mut added = Vec::new();
         let mut starts = KnownStarts::new();
         let asked = filters.len();
         let granted_max = self.core.config.mqtt.subscriptions_per_packet_max;
-        let mut walk_room = {
-            let mut state = entry.state.lock();
-            state.inbox.settle_owed();
-            let is_stored = state.is_persistent() && image.feature_level >= FeatureLevel::V3;
-            is_stored.then(|| state.inbox.room_for_walks())
-        };
+        let mut subscribing = Subscribing::begin(entry, image.feature_level >= FeatureLevel::V3);
         for filter in filters.into_iter().take(granted_max) {
             pace(answers.len()).await;
-            if let Some(room) = &mut walk_room
-                && filter.qos == QoS::ExactlyOnce
+            if filter.qos == QoS::ExactlyOnce
                 && filter.retain_handling < 2
+                && !subscribing.reserve_walk(&filter.filter)
             {
-                let Some(left) = room.checked_sub(filter.filter.len()) else {
-                    answers.push(Err(QUOTA_EXCEEDED));
-                    continue;
-                };
-                *room = left;
+                answers.push(Err(QUOTA_EXCEEDED));
+                continue;
             }
             match self
                 .add_subscription(entry, (&image, rights.as_deref()), &filter, &mut starts)
@@ -198,7 +192,7 @@ impl Hub {
                         _ => false,
                     };
                     if wanted && subscription.is_plain() {
-                        jobs.push(RetainedJob::new(subscription.clone(), is_new));
+                        subscribing.want(subscription.clone(), is_new);
                     }
                     added.push(subscription);
                 }
@@ -206,14 +200,7 @@ impl Hub {
             }
         }
         answers.resize(asked, Err(QUOTA_EXCEEDED));
-        if !jobs.is_empty() {
-            let mut state = entry.state.lock();
-            state.inbox.settle_owed();
-            state.inbox.expect_retained();
-            if walk_room.is_some() {
-                state.inbox.owe_retained(&mut jobs);
-            }
-        }
+        subscribing.create_phases();
         for (at, subscription) in added.iter().enumerate() {
             pace(at).await;
             self.go_live(entry, subscription);
@@ -226,7 +213,7 @@ impl Hub {
         self.follow_subscribed(entry, &added, StartAt::Left);
         self.shares.members.subscribed(self, entry, &added).await?;
         self.write_subscriptions(entry, epoch, &added).await?;
-        Box::pin(queue_retained(self, entry, jobs, is_loaded)).await;
+        Box::pin(subscribing.join(self, is_loaded)).await;
         Ok(answers)
     }
 
@@ -436,9 +423,6 @@ impl Hub {
             .await?;
         let mut removed = Vec::new();
         let mut answers = Vec::with_capacity(filters.len());
-        let named: HashSet<&str> = filters.iter().map(String::as_str).collect();
-        let is_kept = |job: &RetainedJob| !named.contains(&*job.subscription.full);
-        entry.state.lock().inbox.retain_jobs(is_kept);
         for filter in &filters {
             pace(answers.len()).await;
             let subscription = remove(&entry.client_id, &mut entry.state.lock(), filter);

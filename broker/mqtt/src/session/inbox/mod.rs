@@ -17,8 +17,6 @@ mod backlog;
 mod evicted;
 mod flow;
 mod lazy;
-mod overtakers;
-mod owed;
 mod queue;
 mod reads;
 mod replays;
@@ -44,9 +42,10 @@ pub(crate) use self::{
     lazy::LazyInbox,
     replays::{ReplayGate, ReplaySlot},
     stream::{MatchedRange, ReadJob, ReadPurpose, StreamId},
+    topics::hash as topic_hash,
 };
 pub(crate) use super::flight::{Flight, FlightSource};
-use super::{late_join::LateJobs, retained_job::RetainedJob};
+use super::retained::PendingRetained;
 use crate::{
     Delivery,
     delivery::{Origin, Token},
@@ -78,12 +77,8 @@ pub(crate) struct Inbox {
     pub(super) handed: VecDeque<Token>,
     pub(super) inflight: FxHashMap<u16, Flight>,
     pub(super) flights: u64,
-    /// Retained messages that are still to be queued.
-    pub(crate) retained_jobs: VecDeque<RetainedJob>,
-    /// Those that this node does not know yet.
-    pub(super) late_jobs: Option<Box<LateJobs>>,
-    /// Whose they are; `None` unless that is to be stored.
-    owed: Option<Box<owed::Owed>>,
+    /// `None` unless a subscription has retained messages to come.
+    pub(super) retained: Option<Box<PendingRetained>>,
     /// Memberships of share groups that get new credit when there is room.
     pub(crate) uncredited: Vec<Weak<Member>>,
 }
@@ -104,9 +99,7 @@ impl Inbox {
             handed: VecDeque::new(),
             inflight: FxHashMap::default(),
             flights: 0,
-            retained_jobs: VecDeque::new(),
-            late_jobs: None,
-            owed: None,
+            retained: None,
             uncredited: Vec::new(),
         }
     }
@@ -123,12 +116,27 @@ impl Inbox {
 
     /// `None` if the stream was that of a replay which has ended.
     fn stream_mut(&mut self, id: StreamId) -> Option<&mut DeliveryStream> {
+        Some(self.stream_and_retained(id)?.0)
+    }
+
+    /// A stream, and the retained phases that must see the messages which it queues.
+    fn stream_and_retained(
+        &mut self,
+        id: StreamId,
+    ) -> Option<(&mut DeliveryStream, Option<&mut PendingRetained>)> {
         let Some(number) = id else {
-            return Some(&mut self.own);
+            return Some((&mut self.own, self.retained.as_deref_mut()));
         };
         let mut replays = self.replays.iter_mut();
         let replay = replays.find(|replay| replay.start.number == number)?;
-        Some(&mut replay.stream)
+        Some((&mut replay.stream, None))
+    }
+
+    /// The retained phases, and the follower that they may hold back.
+    pub(super) fn retained_and_follower(
+        &mut self,
+    ) -> (Option<&mut PendingRetained>, &mut LogFollower) {
+        (self.retained.as_deref_mut(), &mut self.own.follower)
     }
 
     /// The follower of the plain subscriptions.
@@ -153,7 +161,9 @@ impl Inbox {
 
     /// Queues a retained message or one of a shared subscription; gives it back if it does not fit.
     pub(crate) fn push(&mut self, delivery: Delivery) -> Result<(), Delivery> {
-        self.own.queue.push(delivery, &mut self.flow.spare())?;
+        self.own
+            .queue
+            .push(delivery, &mut self.flow.spare(), None)?;
         self.settle();
         Ok(())
     }
@@ -168,13 +178,6 @@ impl Inbox {
         fits
     }
 
-    /// Whether the record of a delivery is still to come from the log, and will not be dropped. The follower
-    /// must have reached the tail after the subscription was listed; see [`Inbox::expect_retained`].
-    pub(crate) fn will_read(&self, delivery: &Delivery) -> bool {
-        let partition = delivery.token.partition;
-        self.own.follower.will_deliver(partition, delivery)
-    }
-
     /// Queues what the dispatcher of `tail` has found for one stream, and empties `deliveries`. Returns
     /// whether the session has something to do.
     pub(crate) fn push_live(
@@ -186,8 +189,10 @@ impl Inbox {
         let id = deliveries.first().and_then(|first| first.token.replay());
         let deliveries = deliveries.drain(..);
         let spare = self.flow.spare();
-        let stream = self.stream_mut(id);
-        let is_pushed = stream.is_some_and(|own| own.push_live(image, tail, deliveries, spare));
+        let stream = self.stream_and_retained(id);
+        let is_pushed = stream.is_some_and(|(stream, retained)| {
+            stream.push_live(image, tail, deliveries, spare, retained)
+        });
         self.settle();
         is_pushed
     }
@@ -206,12 +211,10 @@ impl Inbox {
         }
     }
 
-    /// Drops the retained jobs that `keep` rejects.
-    pub(crate) fn retain_jobs(&mut self, keep: impl Fn(&RetainedJob) -> bool) {
-        self.retained_jobs.retain(&keep);
-        if let Some(late) = &mut self.late_jobs {
-            late.jobs.retain(|_, job| keep(job));
-        }
+    /// Whether a retained message is queued or handed out.
+    pub(super) fn holds_retained(&self) -> bool {
+        let queued = self.own.queue.iter().map(|(_, delivery)| &delivery.token);
+        self.handed.iter().chain(queued).any(Token::is_retained)
     }
 
     /// By partition, from where every record is still to come from the log.
@@ -219,11 +222,9 @@ impl Inbox {
         self.own.follower.complete_from().collect()
     }
 
-    /// What of retained messages comes before anything that was published later, so that none comes after what
-    /// has replaced it; unless too much has been published.
-    pub(crate) fn first_retained(&self) -> Option<&RetainedJob> {
-        let first = self.retained_jobs.front().filter(|job| job.is_new)?;
-        (self.own.follower.lag() <= self.own.queue.limits.messages as i64).then_some(first)
+    /// Whether the follower of the plain subscriptions is behind by at most one queue.
+    pub(super) fn is_near_tails(&self) -> bool {
+        self.own.follower.lag() <= self.own.queue.limits.messages as i64
     }
 
     /// Whether it is too far behind, and dropping QoS 0 does not help.
@@ -315,11 +316,13 @@ impl Inbox {
     pub(crate) fn detach(&mut self) -> Returned {
         let mut returned = Returned::new();
         self.detach_replays();
-        let is_interrupted = self.interrupt_owed();
+        let has_dropped = self.handed.iter().any(Token::is_retained);
+        let retained = self.retained.as_mut();
+        let is_interrupted = retained.is_some_and(|pending| pending.on_detached(has_dropped));
         for delivery in self.own.detach(&self.handed) {
             match &delivery.token.origin {
                 // Its walk goes on behind the last message that was sent.
-                Origin::Retained(1..) if is_interrupted => {}
+                Origin::Retained(Some(_)) if is_interrupted => {}
                 Origin::Retained(_) => self.own.queue.enqueue(delivery),
                 Origin::Shared(group) => {
                     let token = &delivery.token;
@@ -349,15 +352,6 @@ impl Inbox {
         self.flow = Flow::default();
         self.backlog = None;
         self.uncredited = Vec::new();
-        let late = self
-            .late_jobs
-            .iter_mut()
-            .flat_map(|it| it.jobs.values_mut());
-        for job in self.retained_jobs.iter_mut().chain(late) {
-            job.is_new = false;
-        }
-        // The jobs go on in the next connection.
-        self.own.queue.overtakers = (!self.retained_jobs.is_empty()).then(Box::default);
         returned
     }
 }

@@ -11,11 +11,12 @@ use std::{collections::VecDeque, sync::Arc};
 use mainstem_broker_mapping::{Message, QoS};
 use mainstem_record::{Offset, PartitionId};
 
-use super::{QueueLimits, evicted::EvictedMessages, overtakers::Overtakers, topics::WaitingTopics};
+use super::{QueueLimits, evicted::EvictedMessages, topics::WaitingTopics};
 use crate::{
     Delivery,
     delivery::{Origin, Token},
     limits::DELIVERIES_PER_CALL_MAX,
+    session::retained::PendingRetained,
 };
 
 /// The queue of a session's plain subscriptions, or of one replay.
@@ -40,8 +41,6 @@ pub(super) struct DeliveryQueue {
     bytes: usize,
     /// True from when a message did not fit until some are taken.
     is_full: bool,
-    /// Present while retained messages are to come.
-    pub(super) overtakers: Option<Box<Overtakers>>,
 }
 
 /// The messages that one call hands out, from all queues of a session.
@@ -87,7 +86,6 @@ impl DeliveryQueue {
             sequence: 0,
             bytes: 0,
             is_full: false,
-            overtakers: None,
         }
     }
 
@@ -136,7 +134,12 @@ impl DeliveryQueue {
     }
 
     /// Queues a delivery; gives it back if it does not fit.
-    pub(super) fn push(&mut self, delivery: Delivery, spare: &mut usize) -> Result<(), Delivery> {
+    pub(super) fn push(
+        &mut self,
+        delivery: Delivery,
+        spare: &mut usize,
+        retained: Option<&mut PendingRetained>,
+    ) -> Result<(), Delivery> {
         if self.has_evicted() {
             return Err(delivery);
         }
@@ -149,15 +152,15 @@ impl DeliveryQueue {
             return Err(delivery);
         }
         *spare = spare.saturating_sub(bytes);
+        if let Some(retained) = retained {
+            retained.on_queued(&delivery);
+        }
         self.enqueue(delivery);
         Ok(())
     }
 
     /// Queues a delivery whatever the limits.
     pub(super) fn enqueue(&mut self, delivery: Delivery) {
-        if let Some(overtakers) = &mut self.overtakers {
-            overtakers.note(&delivery);
-        }
         self.withdraw_replaced(&delivery);
         self.bytes += delivery.message.queued_bytes();
         self.sequence += 1;

@@ -81,7 +81,8 @@ impl Inbox {
         now_ms: i64,
     ) -> Option<ReadTally> {
         let spare = self.flow.spare();
-        let tally = self.stream_mut(id)?.push_read(image, read, now_ms, spare);
+        let (stream, retained) = self.stream_and_retained(id)?;
+        let tally = stream.push_read(image, read, now_ms, spare, retained);
         self.settle();
         tally
     }

@@ -8,7 +8,11 @@ use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, TopicId};
 
 use super::{QueueLimits, queue::DeliveryQueue};
-use crate::{Delivery, delivery::Token, session::matcher::Matcher};
+use crate::{
+    Delivery,
+    delivery::Token,
+    session::{matcher::Matcher, retained::PendingRetained},
+};
 
 /// Names a stream within its session: the number of its replay, or `None` for the plain subscriptions.
 pub(crate) type StreamId = Option<u64>;
@@ -90,9 +94,14 @@ impl DeliveryStream {
         tail: &TailPosition,
         deliveries: impl IntoIterator<Item = Delivery>,
         mut spare: usize,
+        mut retained: Option<&mut PendingRetained>,
     ) -> bool {
         let queue = &mut self.queue;
-        let enqueue = |delivery, _| queue.push(delivery, &mut spare).is_ok();
+        let enqueue = |delivery, _| {
+            queue
+                .push(delivery, &mut spare, retained.as_deref_mut())
+                .is_ok()
+        };
         let advance = self.follower.push(image, tail, deliveries, enqueue);
         advance.is_some()
     }
@@ -105,6 +114,7 @@ impl DeliveryStream {
         read: MatchedRange,
         now_ms: i64,
         mut spare: usize,
+        mut retained: Option<&mut PendingRetained>,
     ) -> Option<ReadTally> {
         let mut tally = ReadTally {
             reached: read.range.start,
@@ -117,7 +127,11 @@ impl DeliveryStream {
                 tally.expired += 1;
             } else if fate == Fate::Shed {
                 tally.shed += 1;
-            } else if self.queue.push(delivery, &mut spare).is_ok() {
+            } else if self
+                .queue
+                .push(delivery, &mut spare, retained.as_deref_mut())
+                .is_ok()
+            {
                 tally.queued += 1;
             } else {
                 return false;

@@ -19,7 +19,7 @@ pub(super) struct WaitingTopics {
 }
 
 /// Stands for a topic, so that long topics take no more memory.
-pub(super) fn hash(topic: &str) -> u64 {
+pub(crate) fn hash(topic: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     topic.hash(&mut hasher);
     hasher.finish()

@@ -53,7 +53,7 @@ pub(crate) struct OutboundRecord {
     pub(crate) inflight: Vec<FlightRecord>,
     /// Here, so that their positions are written together with their flights.
     pub(crate) replays: Vec<ReplayRecord>,
-    /// The subscriptions that have not got all their retained messages (`inbox/owed.rs`).
+    /// The subscriptions that have not got all their retained messages (`retained/stored.rs`).
     pub(crate) retained: Vec<String>,
     /// In place of that for subscriptions of QoS 2. Here, so that they are written together with their flights.
     pub(crate) walks: Vec<WalkRecord>,

@@ -465,7 +465,7 @@ fn live_messages_wait_instead_of_replacing_retained_ones_unnoticed() {
     let count = crate::limits::RETAINED_OVERTAKERS_MAX as i64 + 1;
     for retain in [false, true] {
         let mut inbox = Inbox::new(LIMITS);
-        inbox.expect_retained();
+        inbox.retained.get_or_insert_default().set_joining(true);
         let tail = tail_at(0);
         follow(&mut inbox, &tail, 0, 0);
         for offset in 0..count {
@@ -479,14 +479,20 @@ fn live_messages_wait_instead_of_replacing_retained_ones_unnoticed() {
             inbox.push_live(&Image::default(), &tail, &mut vec![live]);
             assert_eq!(inbox.take(1, usize::MAX, 0).0.len(), 1);
         }
-        assert_eq!(inbox.hold_feeds(|_| false), retain);
+        let is_held = |inbox: &mut Inbox| {
+            let (pending, follower) = inbox.retained_and_follower();
+            pending.is_some_and(|pending| pending.hold(follower, |_| false))
+        };
+        assert_eq!(is_held(&mut inbox), retain);
         assert_eq!(inbox.follower().is_behind(partition()), retain);
-        let last = inbox.overtaker(&(count - 1).to_string(), |_| false);
+        let pending = inbox.retained.as_mut().unwrap();
+        let last = pending.replacement(&(count - 1).to_string());
         assert_eq!(last, retain.then_some((partition(), Offset(count - 1))));
 
-        inbox.queue_retained(std::iter::empty());
-        inbox.settle_retained();
-        assert!(!inbox.hold_feeds(|_| false));
+        pending.set_joining(false);
+        crate::session::retained::settle(&mut inbox);
+        assert!(!is_held(&mut inbox));
+        assert!(inbox.retained.is_none());
     }
 }
 

@@ -61,7 +61,7 @@ fn a_higher_qos_repeats_nothing() {
 fn a_retained_message_stays_behind_older_ones() {
     let mut world = after(&[Read(1), Append(2), Follow(2)]);
     let mut retained = delivery(1);
-    retained.token.origin = Origin::Retained(0);
+    retained.token.origin = Origin::Retained(None);
     world.inbox.push(retained).unwrap();
     for step in [Append(1), Follow(1), Stall] {
         world.apply(step);

@@ -1,0 +1,349 @@
+//! How a phase begins. It walks only once the index has all retained publishes that do not come live
+//! (I-MQTT-8), and the wait for that is its join.
+//!
+//! A SUBSCRIBE joins before its SUBACK. If that times out, the subscription gets what the node knows at once,
+//! and the rest late: one task for each session repeats the join until it succeeds. The same task joins
+//! for the phases that an earlier connection has left, so that CONNACK waits for no join.
+
+use std::{collections::HashSet, sync::Arc, time::Duration};
+
+use mainstem_broker_follower::LogFollower;
+use mainstem_broker_mapping::QoS;
+use mainstem_record::{Offset, PartitionId};
+
+use super::{
+    Pass, PendingRetained, Phase, Stage, Stored,
+    phase::{JoinTimeout, Offsets, ResumePoint},
+    settle,
+};
+use crate::{
+    hub::Hub,
+    limits::RETRY_PAUSE,
+    retained::Retained,
+    session::{SessionEntry, State, Subscription, subscribe::pace},
+};
+
+/// The pause between two late joins doubles up to this: a whole fleet may wait for one partition.
+const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// Phases whose retained messages are looked for at the end of one connection.
+const PHASES_EXAMINED_MAX: usize = 64;
+
+/// One SUBSCRIBE in progress, whose caller holds `control`. If it fails or is cancelled, the next connection
+/// restarts its phases.
+pub(crate) struct Subscribing<'a> {
+    entry: &'a Arc<SessionEntry>,
+    /// The subscriptions that get retained messages, each with whether it is new.
+    wanted: Vec<(Arc<Subscription>, bool)>,
+    /// The bytes of filters that may still get a walk. `None` if the phases are not stored.
+    walk_room: Option<usize>,
+}
+
+/// The positions of a session with interrupted phases, as it gets a connection.
+pub(crate) struct Interrupted(Offsets);
+
+// === impl Subscribing ===
+
+impl<'a> Subscribing<'a> {
+    /// Call it before the first subscription is added. The follower reads nothing until the SUBSCRIBE ends.
+    /// A read could match a subscription that the dispatchers do not know yet, so that no offset would separate
+    /// its live messages from its retained ones, and could queue live messages ahead of the retained ones.
+    pub(crate) fn begin(entry: &'a Arc<SessionEntry>, may_store: bool) -> Self {
+        let mut state = entry.state.lock();
+        let is_stored = may_store && state.is_persistent();
+        settle(&mut state.inbox);
+        let pending = state.inbox.retained.get_or_insert_default();
+        pending.is_subscribing = true;
+        Self {
+            entry,
+            wanted: Vec::new(),
+            walk_room: is_stored.then(|| pending.room_for_walks()),
+        }
+    }
+
+    /// Reserves the room for a walk of `filter`, if phases are stored. Returns false if there is none.
+    pub(crate) fn reserve_walk(&mut self, filter: &str) -> bool {
+        let Some(room) = &mut self.walk_room else {
+            return true;
+        };
+        let left = room.checked_sub(filter.len());
+        *room = left.unwrap_or(*room);
+        left.is_some()
+    }
+
+    /// A subscription is to get retained messages.
+    pub(crate) fn want(&mut self, subscription: Arc<Subscription>, is_new: bool) {
+        self.wanted.push((subscription, is_new));
+    }
+
+    /// Creates the phases, before their subscriptions are listed. The follower leaves the tails, so that no
+    /// later record is matched without those subscriptions.
+    pub(crate) fn create_phases(&mut self) {
+        // The last subscription to a filter replaces those before it.
+        let mut seen = HashSet::new();
+        self.wanted.reverse();
+        self.wanted.retain(|(one, _)| seen.insert(one.full.clone()));
+        self.wanted.reverse();
+        if self.wanted.is_empty() {
+            return;
+        }
+        let inbox = &mut *self.entry.state.lock().inbox;
+        inbox.follower_mut().fall_behind_everywhere();
+        let live_from = self.walk_room.map(|_| self.passed_starts(inbox.follower()));
+        let pending = inbox.retained.get_or_insert_default();
+        pending.drop_unneeded_notes();
+        pending.is_joining = true;
+        for (subscription, is_new) in &self.wanted {
+            let stored = live_from.as_ref().map_or(Stored::Nothing, |live_from| {
+                pending.stored_from_start(subscription, is_new.then(|| live_from.clone()))
+            });
+            let phase = Phase::new(subscription.clone(), *is_new, stored);
+            pending.insert(phase, Stage::Joining);
+        }
+    }
+
+    /// The positions that have passed the start of a new QoS 2 subscription before it could match.
+    fn passed_starts(&self, follower: &LogFollower) -> Arc<[(PartitionId, Offset)]> {
+        let wanted = self.wanted.iter();
+        let new = wanted.filter(|(one, is_new)| *is_new && one.options.qos == QoS::ExactlyOnce);
+        let mut all: Vec<_> = new.map(|(one, _)| &one.starts).collect();
+        all.dedup_by(|one, other| Arc::ptr_eq(one, other));
+        let mut passed = Offsets::new();
+        for (id, start) in all.iter().flat_map(|starts| starts.iter()) {
+            let next = follower.position(*id);
+            passed.extend(next.filter(|next| next > start).map(|next| (*id, next)));
+        }
+        passed.into_iter().collect()
+    }
+
+    /// Joins, and lets the phases walk. `is_loaded` says that the node knew all acknowledged retained messages
+    /// before the subscriptions were made.
+    pub(crate) async fn join(self, hub: &Arc<Hub>, is_loaded: bool) {
+        if self.wanted.is_empty() {
+            return;
+        }
+        let filters: Vec<&str> = self.wanted.iter().map(|(one, _)| &*one.filter).collect();
+        let is_joined = hub.join_retained(&filters).await && is_loaded;
+        let mut are_empty = Vec::with_capacity(self.wanted.len());
+        for (subscription, _) in &self.wanted {
+            pace(are_empty.len()).await;
+            // A filter with wildcards may take a whole step through the index.
+            if !are_empty.is_empty() && subscription.filter.contains(['+', '#']) {
+                tokio::task::yield_now().await;
+            }
+            hub.broadcasts.send_latest(hub, self.entry, subscription);
+            are_empty.push(is_joined && has_none(&hub.retained, subscription));
+        }
+        let mut state = self.entry.state.lock();
+        let timeouts = (!is_joined).then(|| {
+            let cut = hub.retained.cut();
+            [None, Some(state.inbox.live_starts())].map(|live_starts| {
+                let cut = cut.clone();
+                Arc::new(JoinTimeout { cut, live_starts })
+            })
+        });
+        let pending = state.inbox.retained.get_or_insert_default();
+        for ((subscription, is_new), is_empty) in self.wanted.iter().zip(are_empty) {
+            let phase = pending.take_at(subscription, Stage::Joining);
+            let Some(mut phase) = phase.filter(|_| !is_empty) else {
+                continue;
+            };
+            let Some([of_new, of_repeated]) = &timeouts else {
+                pending.start_pass(phase);
+                continue;
+            };
+            let timeout = if *is_new { of_new } else { of_repeated }.clone();
+            if phase.walk_id().is_some() {
+                // One cursor cannot describe two passes, so a stored walk gets all its messages late.
+                phase.pass = Pass::Missed(timeout);
+                pending.insert(phase, Stage::JoiningLate);
+            } else {
+                phase.pass = Pass::Known(timeout);
+                pending.start_pass(phase);
+            }
+        }
+        pending.is_joining = false;
+        drop(state);
+        start_late_join(hub, self.entry);
+    }
+}
+
+impl Drop for Subscribing<'_> {
+    fn drop(&mut self) {
+        if let Some(pending) = &mut self.entry.state.lock().inbox.retained {
+            pending.is_subscribing = false;
+            if std::mem::take(&mut pending.is_joining) {
+                pending.interrupt(|phase| phase.stage == Stage::Joining);
+            }
+        }
+        self.entry.notify.notify_one();
+    }
+}
+
+// === impl Interrupted ===
+
+impl Interrupted {
+    /// Call it before the session follows the log.
+    pub(crate) fn take(state: &mut State) -> Option<Self> {
+        let inbox = state.inbox.used()?;
+        let is_interrupted = inbox.retained.as_ref()?.is_interrupted;
+        is_interrupted.then(|| Self(inbox.positions().into_iter().collect()))
+    }
+
+    /// Restarts the phases with the session's present subscriptions, which it follows by now.
+    pub(crate) fn restart(self, hub: &Arc<Hub>, entry: &Arc<SessionEntry>) {
+        let mut guard = entry.state.lock();
+        let state = &mut *guard;
+        let point = Arc::new(ResumePoint {
+            positions: self.0,
+            live_starts: state.inbox.live_starts(),
+        });
+        let pending = state.inbox.retained.get_or_insert_default();
+        pending.is_interrupted = false;
+        pending.sending = None;
+        // A join in flight may have begun before this point.
+        pending.is_joining_late = false;
+        for filter in pending.filters_where(|phase| phase.stage == Stage::Interrupted) {
+            let Some((former, present)) =
+                pending.take(&filter).zip(state.subscriptions.get(&filter))
+            else {
+                continue;
+            };
+            if !present.is_plain() || !present.is_granted() {
+                pending.insert(former, Stage::Queued);
+                continue;
+            }
+            let stored = match former.stored {
+                // A later SUBSCRIBE may have raised the QoS without asking for retained messages.
+                Stored::Filter => pending.stored_from_start(present, None),
+                stored => stored,
+            };
+            let mut phase = Phase::new(present.clone(), false, stored);
+            phase.pass = Pass::Resumed(point.clone());
+            pending.insert(phase, Stage::JoiningLate);
+        }
+        drop(guard);
+        start_late_join(hub, entry);
+    }
+}
+
+// === impl PendingRetained ===
+
+impl PendingRetained {
+    /// Takes the phase of `subscription`, unless it has left `stage` or a later SUBSCRIBE has replaced it.
+    fn take_at(&mut self, subscription: &Arc<Subscription>, stage: Stage) -> Option<Phase> {
+        let phase = self.phases.get(&subscription.full);
+        phase.filter(|phase| phase.stage == stage && phase.is_for(subscription))?;
+        self.take(&subscription.full)
+    }
+}
+
+fn has_none(index: &Retained, subscription: &Subscription) -> bool {
+    let mut filters = subscription.filters().iter();
+    filters.all(|filter| index.has_none(filter))
+}
+
+/// Ends the passes of an offline session that would deliver nothing, and would keep it from being parked.
+/// The caller holds `control`.
+pub(crate) fn drop_empty(hub: &Arc<Hub>, entry: &Arc<SessionEntry>) {
+    for _ in 0..PHASES_EXAMINED_MAX {
+        let first = with_pending(entry, |all| Some(all.first()?.subscription.clone()));
+        if !first.is_some_and(|first| has_none(&hub.retained, &first)) {
+            break;
+        }
+        if let Some(pending) = &mut entry.state.lock().inbox.retained {
+            pending.end_pass();
+        }
+    }
+    start_late_join(hub, entry);
+}
+
+/// Calls `change` with the phases of a session, if it exists and has any.
+fn with_pending<T>(
+    entry: &SessionEntry,
+    change: impl FnOnce(&mut PendingRetained) -> Option<T>,
+) -> Option<T> {
+    let mut state = entry.state.lock();
+    let is_gone = state.gone;
+    change(state.inbox.used()?.retained.as_mut().filter(|_| !is_gone)?)
+}
+
+/// Starts the task for the late join, if a phase waits for one and the session has none.
+pub(crate) fn start_late_join(hub: &Arc<Hub>, entry: &Arc<SessionEntry>) {
+    let task = with_pending(entry, |pending| {
+        let is_needed = pending.late_task.is_none() && !pending.late.is_empty();
+        is_needed.then(|| *pending.late_task.insert(hub.next_number()))
+    });
+    if let Some(task) = task {
+        let joining = Box::pin(keep_joining(hub.clone(), entry.clone(), task));
+        let joining = hub.core.stop.clone().run_until_cancelled_owned(joining);
+        hub.core.spawn("mqtt retained", async {
+            joining.await;
+        });
+    }
+}
+
+async fn keep_joining(hub: Arc<Hub>, entry: Arc<SessionEntry>, task: u64) {
+    let mut pause = RETRY_PAUSE;
+    loop {
+        hub.core.env.sleep(pause).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+        match join_late(&hub, &entry, task).await {
+            Some(true) => break,
+            Some(false) => {}
+            None => return,
+        }
+    }
+    // The late phases have kept an offline session from being parked.
+    let _control = entry.control.lock().await;
+    let epoch = {
+        let state = entry.state.lock();
+        if state.online || state.gone || !state.is_persistent() {
+            return;
+        }
+        state.epoch
+    };
+    drop_empty(&hub, &entry);
+    if let Err(error) = hub.store_offline(&entry, epoch).await {
+        tracing::debug!(%error, "failed to park an offline session");
+    }
+}
+
+/// One attempt. Returns whether no phase waits any more; `None` if the session no longer needs `task`.
+async fn join_late(hub: &Hub, entry: &SessionEntry, task: u64) -> Option<bool> {
+    let is_own = |pending: &PendingRetained| (pending.late_task == Some(task)).then_some(());
+    let asked: Vec<Arc<Subscription>> = with_pending(entry, |pending| {
+        is_own(pending)?;
+        let phases = pending.late.iter().map(|filter| &pending.phases[filter]);
+        Some(phases.map(|phase| phase.subscription.clone()).collect())
+    })?;
+    let filters: Vec<&str> = asked.iter().map(|one| &*one.filter).collect();
+    // Live messages are not noted for as long as a partition is down, but only from here on. The second
+    // join brings the entries of all earlier ones, so no retained message follows what has replaced it.
+    if !(hub.retained.catch_up_again(&filters).await && hub.join_retained(&filters).await) {
+        return Some(false);
+    }
+    with_pending(entry, |pending| {
+        is_own(pending)?;
+        pending.drop_unneeded_notes();
+        pending.is_joining_late = true;
+        Some(())
+    })?;
+    let is_joined = hub.join_retained(&filters).await;
+    let is_done = with_pending(entry, |pending| {
+        is_own(pending)?;
+        let was_noting = std::mem::take(&mut pending.is_joining_late);
+        for subscription in asked.iter().filter(|_| is_joined && was_noting) {
+            if let Some(phase) = pending.take_at(subscription, Stage::JoiningLate) {
+                pending.start_pass(phase);
+            }
+        }
+        Some(
+            pending
+                .late_task
+                .take_if(|_| pending.late.is_empty())
+                .is_some(),
+        )
+    });
+    entry.notify.notify_one();
+    is_done
+}

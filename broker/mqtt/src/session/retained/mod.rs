@@ -1,0 +1,257 @@
+//! Retained messages are the first phase of a subscription (I-MQTT-8).
+//!
+//! The retained index and the log both have a retained publish, and a subscriber must get it from one of
+//! them, and never after the message that has replaced it. [`PendingRetained`] holds one [`Phase`] for each
+//! subscription that has retained messages to come, and exists only while there is one.
+//!
+//! ```text
+//! SUBSCRIBE -> Joining ---------> Walking <-> Paused
+//!                 | timeout        ^  |  \
+//!                 v                |  |   `-> Queued -> forgotten once all is sent
+//! Interrupted -> JoiningLate ------'  |
+//!                 ^-------------------' after a pass over what was known at the timeout
+//! ```
+//!
+//! - [`join`]: how a phase begins, at a SUBSCRIBE or a CONNECT, and waits for the index.
+//! - [`walk`]: how its messages are read and queued. One phase walks at a time.
+//! - [`phase`]: its state, and the rule for which records come from the log instead.
+//! - [`replacements`]: the live messages that were queued meanwhile.
+//! - [`stored`]: what the session's next owner learns of it.
+
+mod join;
+mod phase;
+mod replacements;
+mod stored;
+mod walk;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use mainstem_broker_follower::LogFollower;
+use mainstem_record::PartitionId;
+
+pub(super) use self::{
+    join::{Interrupted, Subscribing, drop_empty, start_late_join},
+    phase::Phase,
+    stored::{record, restore},
+    walk::Walker,
+};
+use self::{
+    phase::{Pass, Stage, Stored},
+    replacements::Replacements,
+};
+use super::inbox::Inbox;
+use crate::{Delivery, delivery::WalkId};
+
+/// The retained phases of one session. Filters are in their full form.
+#[derive(Debug, Default)]
+pub(crate) struct PendingRetained {
+    phases: BTreeMap<Arc<str>, Phase>,
+    /// The filters of the walking and paused phases, by turn. Only the first one advances.
+    turns: BTreeMap<u64, Arc<str>>,
+    /// The filters of the phases in [`Stage::JoiningLate`].
+    late: BTreeSet<Arc<str>>,
+    /// The filters of the phases with a [`Stored::Walk`].
+    walks: BTreeMap<WalkId, Arc<str>>,
+    /// The last number given to a turn or a walk.
+    last_number: u64,
+    /// The walk of the last flight, unless the phases have restarted since.
+    sending: Option<WalkId>,
+    /// True if the session's stored record may name a phase, also one that has ended.
+    is_stored: bool,
+    /// True if a phase may be in [`Stage::Interrupted`].
+    is_interrupted: bool,
+    /// True while a SUBSCRIBE is in progress; see [`Subscribing::begin`].
+    is_subscribing: bool,
+    /// True while a SUBSCRIBE has phases in [`Stage::Joining`].
+    is_joining: bool,
+    /// True while live messages have been noted since the late join in flight began.
+    is_joining_late: bool,
+    /// The number of the task that repeats the late join. A clean start can leave an older task.
+    late_task: Option<u64>,
+    replacements: Replacements,
+}
+
+/// Whether a subscription still has retained messages to come, or queued.
+pub(super) fn has_unsent(inbox: &Inbox) -> bool {
+    inbox.retained.as_ref().is_some_and(|all| all.has_work()) || inbox.holds_retained()
+}
+
+/// Frees what is no longer needed. Returns whether the stored record has to change, because all is sent.
+pub(super) fn settle(inbox: &mut Inbox) -> bool {
+    let Some(pending) = inbox.retained.as_deref_mut() else {
+        return false;
+    };
+    pending.drop_unneeded_notes();
+    let is_stored = pending.is_stored;
+    if pending.has_work() || (is_stored && inbox.holds_retained()) {
+        return false;
+    }
+    inbox.retained = None;
+    is_stored
+}
+
+impl PendingRetained {
+    /// Whether a phase is in progress in a way that no record holds, so that the session cannot be parked.
+    pub(super) fn is_active(&self) -> bool {
+        !self.turns.is_empty() || !self.late.is_empty()
+    }
+
+    fn has_work(&self) -> bool {
+        self.is_active() || self.is_interrupted || self.is_subscribing || self.is_joining
+    }
+
+    /// The phase whose turn it is, unless it is paused.
+    pub(super) fn ready(&self) -> Option<&Phase> {
+        let first = self.first()?;
+        matches!(first.stage, Stage::Walking(_)).then_some(first)
+    }
+
+    fn first(&self) -> Option<&Phase> {
+        self.phases.get(self.turns.values().next()?)
+    }
+
+    fn first_mut(&mut self) -> Option<&mut Phase> {
+        self.phases.get_mut(self.turns.values().next()?)
+    }
+
+    /// Ends the phase of a subscription, if it has one.
+    pub(super) fn remove(&mut self, filter: &str) {
+        self.take(filter);
+    }
+
+    /// A phase changes its turn or its walk only between this and [`Self::insert`], which keep the indexes.
+    fn take(&mut self, filter: &str) -> Option<Phase> {
+        let phase = self.phases.remove(filter)?;
+        if let Stage::Walking(turn) | Stage::Paused(turn) = phase.stage {
+            self.turns.remove(&turn);
+        }
+        self.late.remove(filter);
+        if let Some(id) = phase.walk_id() {
+            self.walks.remove(&id);
+        }
+        Some(phase)
+    }
+
+    /// Adds a phase in `stage`, in place of any that its subscription has.
+    fn insert(&mut self, mut phase: Phase, stage: Stage) {
+        let filter = phase.subscription.full.clone();
+        self.remove(&filter);
+        match stage {
+            Stage::Walking(turn) | Stage::Paused(turn) => {
+                self.turns.insert(turn, filter.clone());
+            }
+            Stage::JoiningLate => _ = self.late.insert(filter.clone()),
+            Stage::Interrupted => self.is_interrupted = true,
+            Stage::Queued if !phase.is_stored() => return,
+            Stage::Joining | Stage::Queued => {}
+        }
+        if let Some(id) = phase.walk_id() {
+            self.walks.insert(id, filter.clone());
+        }
+        self.is_stored |= phase.is_stored();
+        phase.stage = stage;
+        self.phases.insert(filter, phase);
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    /// Gives a phase the last turn.
+    fn start_pass(&mut self, mut phase: Phase) {
+        phase.log_waits = 0;
+        phase.begin_part(0);
+        let turn = self.next_number();
+        self.insert(phase, Stage::Walking(turn));
+    }
+
+    /// The phase whose turn it is has queued all messages of its pass.
+    fn end_pass(&mut self) {
+        let first = self.turns.values().next().cloned();
+        let Some(mut phase) = first.and_then(|filter| self.take(&filter)) else {
+            return;
+        };
+        if let Pass::Known(timeout) = phase.pass {
+            phase.pass = Pass::Missed(timeout);
+            self.insert(phase, Stage::JoiningLate);
+        } else {
+            self.insert(phase, Stage::Queued);
+        }
+    }
+
+    /// Moves the phases that `is_cut_off` names to [`Stage::Interrupted`].
+    fn interrupt(&mut self, is_cut_off: impl Fn(&Phase) -> bool) {
+        for filter in self.filters_where(is_cut_off) {
+            if let Some(phase) = self.take(&filter) {
+                self.insert(phase, Stage::Interrupted);
+            }
+        }
+    }
+
+    fn filters_where(&self, is_wanted: impl Fn(&Phase) -> bool) -> Vec<Arc<str>> {
+        let wanted = self.phases.iter().filter(|(_, phase)| is_wanted(phase));
+        wanted.map(|(filter, _)| filter.clone()).collect()
+    }
+
+    /// Whether live messages are noted. A phase that waits for a partition to return does not need that.
+    fn is_noting(&self) -> bool {
+        !self.turns.is_empty() || self.is_joining || self.is_joining_late
+    }
+
+    fn drop_unneeded_notes(&mut self) {
+        if !self.is_noting() {
+            self.replacements = Replacements::default();
+        }
+    }
+
+    /// Returns whether the session's follower must not read now. Call it at each step.
+    pub(super) fn hold(
+        &mut self,
+        follower: &mut LogFollower,
+        is_last_value: impl Fn(PartitionId) -> bool,
+    ) -> bool {
+        self.replacements.hold(follower, is_last_value) || self.is_subscribing
+    }
+
+    /// A message is queued for the first time.
+    pub(super) fn on_queued(&mut self, delivery: &Delivery) {
+        if self.is_noting() {
+            self.replacements.note(delivery);
+        }
+    }
+
+    /// The retained message of `topic` has become a flight, which moves the stored cursor of its walk.
+    pub(super) fn on_sent(&mut self, id: WalkId, topic: &str) {
+        let filter = self.walks.get(&id);
+        let phase = filter.and_then(|filter| self.phases.get_mut(filter));
+        let Some(Stored::Walk(_, cursor)) = phase.map(|phase| &mut phase.stored) else {
+            return;
+        };
+        cursor.after = Some(Arc::from(topic));
+        // Phases take turns and the queue keeps their order, so the walk before this one is over.
+        let former = self.sending.replace(id).filter(|former| *former != id);
+        if let Some(filter) = former.and_then(|former| self.walks.get(&former).cloned()) {
+            self.remove(&filter);
+        }
+    }
+
+    /// The connection has ended. `has_dropped` says that it was handed retained messages and has not sent them.
+    /// Returns whether the walks go on at their stored cursors, so that their queued messages must be dropped.
+    pub(super) fn on_detached(&mut self, has_dropped: bool) -> bool {
+        let restarts = self.is_stored && (has_dropped || self.is_interrupted);
+        if restarts {
+            self.is_interrupted = true;
+            self.interrupt(Phase::is_stored);
+        }
+        for phase in self.phases.values_mut() {
+            phase.is_new = false;
+        }
+        self.replacements = Replacements::default();
+        self.is_joining_late = false;
+        restarts
+    }
+}

@@ -1,0 +1,97 @@
+//! The live messages that a session has queued while retained ones are still to come. A retained
+//! message must not follow the message that has replaced it.
+
+use std::collections::HashMap;
+
+use mainstem_broker_follower::LogFollower;
+use mainstem_record::{Offset, PartitionId};
+
+use crate::{
+    Delivery, delivery::Origin, limits::RETAINED_OVERTAKERS_MAX, session::inbox::topic_hash,
+};
+
+#[derive(Debug, Default)]
+pub(super) struct Replacements {
+    /// By a hash of the topic, so that long topics take no more memory.
+    topics: HashMap<u64, Latest>,
+    /// The number of topics when the follower last had to leave the tails. `None` while it may read.
+    held_at: Option<usize>,
+}
+
+/// The latest live messages of a topic.
+#[derive(Debug, Default)]
+struct Latest {
+    any: Option<(PartitionId, Offset)>,
+    with_retain: Option<(PartitionId, Offset)>,
+}
+
+impl Replacements {
+    pub(super) fn note(&mut self, delivery: &Delivery) {
+        let (message, token) = (&delivery.message, &delivery.token);
+        if matches!(token.origin, Origin::Feed) {
+            let latest = self.topics.entry(topic_hash(&message.topic)).or_default();
+            latest.any = Some((token.partition, token.offset));
+            if message.retain {
+                latest.with_retain = latest.any;
+            }
+        }
+    }
+
+    /// The record of the latest live message that set or cleared the retained message of `topic`.
+    /// Messages without RETAIN do so only if `is_last_value` holds for their partition.
+    pub(super) fn latest(
+        &self,
+        topic: &str,
+        is_last_value: impl Fn(PartitionId) -> bool,
+    ) -> Option<(PartitionId, Offset)> {
+        let latest = self.topics.get(&topic_hash(topic))?;
+        let any = latest.any.filter(|(id, _)| is_last_value(*id));
+        any.or(latest.with_retain)
+    }
+
+    /// Bounds the notes, to which at most a full queue is added between two calls. Returns whether live
+    /// messages have to wait in the log until the retained ones are queued.
+    pub(super) fn hold(
+        &mut self,
+        follower: &mut LogFollower,
+        is_last_value: impl Fn(PartitionId) -> bool,
+    ) -> bool {
+        if self.held_at.is_none() {
+            if self.topics.len() < RETAINED_OVERTAKERS_MAX {
+                return false;
+            }
+            self.prune(is_last_value);
+            if self.topics.len() < RETAINED_OVERTAKERS_MAX / 2 {
+                return false;
+            }
+        }
+        // A read that was in flight, or a new partition, may have brought the follower to a tail again.
+        if self.held_at.replace(self.topics.len()) != Some(self.topics.len()) {
+            follower.fall_behind_everywhere();
+        }
+        true
+    }
+
+    /// Forgets the topics whose messages have replaced no retained one.
+    fn prune(&mut self, is_last_value: impl Fn(PartitionId) -> bool) {
+        let mut known = HashMap::new();
+        self.topics.retain(|_, latest| {
+            latest.with_retain.is_some()
+                || latest
+                    .any
+                    .is_some_and(|(id, _)| *known.entry(id).or_insert_with(|| is_last_value(id)))
+        });
+    }
+}
+
+#[cfg(test)]
+impl super::PendingRetained {
+    /// Stands for the start or the end of a SUBSCRIBE's join.
+    pub(crate) fn set_joining(&mut self, is_joining: bool) {
+        self.is_joining = is_joining;
+    }
+
+    pub(crate) fn replacement(&self, topic: &str) -> Option<(PartitionId, Offset)> {
+        self.replacements.latest(topic, |_| false)
+    }
+}

@@ -1,0 +1,114 @@
+//! The phases in a session's outbound record. They are stored with its positions and flights, so that its
+//! next owner sends the remaining messages.
+
+use std::{collections::BTreeSet, num::NonZeroU64, sync::Arc};
+
+use mainstem_broker_mapping::QoS;
+use mainstem_record::{Offset, PartitionId};
+
+use super::{PendingRetained, Phase, Stage, Stored, has_unsent};
+use crate::{
+    delivery::WalkId,
+    session::{
+        State, Subscription,
+        inbox::Inbox,
+        records::{OutboundRecord, WalkRecord},
+    },
+};
+
+/// Bytes of filters without a walk that are stored. Beyond that, [`ALL_FILTERS`] is stored instead.
+const FILTER_BYTES_MAX: usize = 64 << 10;
+/// Stands for all of a session's subscriptions of QoS 0 and 1. No filter is empty.
+const ALL_FILTERS: &str = "";
+/// Bytes of walks beyond which a session gets no more of them.
+const WALK_BYTES_MAX: usize = 4 << 20;
+
+/// The filters without a walk, and the walks, to store.
+pub(crate) fn record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
+    let Some(pending) = inbox.retained.as_ref().filter(|_| has_unsent(inbox)) else {
+        return (Vec::new(), Vec::new());
+    };
+    let phases = pending.phases.iter();
+    let plain = phases.filter(|(_, phase)| matches!(phase.stored, Stored::Filter));
+    let bytes: usize = plain.clone().map(|(filter, _)| filter.len()).sum();
+    let filters = match bytes > FILTER_BYTES_MAX {
+        true => vec![ALL_FILTERS.to_owned()],
+        false => plain.map(|(filter, _)| filter.to_string()).collect(),
+    };
+    (filters, pending.cursors().cloned().collect())
+}
+
+/// Puts back what [`record`] has stored. The session has its subscriptions already.
+pub(crate) fn restore(state: &mut State, stored: &OutboundRecord) {
+    if stored.retained.is_empty() && stored.walks.is_empty() {
+        return;
+    }
+    let all = &state.subscriptions;
+    let pending = state.inbox.retained.get_or_insert_default();
+    pending.is_stored = true;
+    let listed: BTreeSet<&str> = stored.retained.iter().map(String::as_str).collect();
+    for (filter, subscription) in all {
+        let is_implied = subscription.options.qos != QoS::ExactlyOnce;
+        if listed.contains(&**filter) || (is_implied && listed.contains(ALL_FILTERS)) {
+            let phase = Phase::new(subscription.clone(), false, Stored::Filter);
+            pending.insert(phase, Stage::Interrupted);
+        }
+    }
+    for cursor in &stored.walks {
+        if let Some(subscription) = all.get(&cursor.filter) {
+            let walk = Stored::Walk(pending.next_walk_id(), cursor.clone());
+            let phase = Phase::new(subscription.clone(), false, walk);
+            pending.insert(phase, Stage::Interrupted);
+        }
+    }
+}
+
+impl PendingRetained {
+    fn next_walk_id(&mut self) -> WalkId {
+        WalkId(NonZeroU64::MIN.saturating_add(self.next_number()))
+    }
+
+    fn cursors(&self) -> impl Iterator<Item = &WalkRecord> {
+        let phases = self.walks.values().map(|filter| &self.phases[filter]);
+        phases.filter_map(|phase| match &phase.stored {
+            Stored::Walk(_, cursor) => Some(cursor),
+            Stored::Nothing | Stored::Filter => None,
+        })
+    }
+
+    /// What is stored of a phase that has sent nothing yet. For `live_from`, see [`WalkRecord`].
+    pub(super) fn stored_from_start(
+        &mut self,
+        subscription: &Subscription,
+        live_from: Option<Arc<[(PartitionId, Offset)]>>,
+    ) -> Stored {
+        if subscription.options.qos != QoS::ExactlyOnce {
+            return Stored::Filter;
+        }
+        let cursor = WalkRecord {
+            filter: subscription.full.clone(),
+            after: None,
+            live_from,
+        };
+        Stored::Walk(self.next_walk_id(), cursor)
+    }
+
+    /// Whether a subscription has a stored walk, which needs the subscription's starts.
+    pub(crate) fn has_walk(&self, filter: &str) -> bool {
+        self.phases.get(filter).and_then(Phase::walk_id).is_some()
+    }
+
+    /// The bytes of filters that may still get a walk.
+    pub(super) fn room_for_walks(&self) -> usize {
+        let (mut bytes, mut last) = (0, None);
+        for cursor in self.cursors() {
+            bytes += cursor.filter.len() + cursor.after.as_deref().map_or(0, str::len);
+            if let Some(live_from) = cursor.live_from.as_deref()
+                && last.replace(live_from) != Some(live_from)
+            {
+                bytes += size_of_val(live_from);
+            }
+        }
+        WALK_BYTES_MAX.saturating_sub(bytes)
+    }
+}

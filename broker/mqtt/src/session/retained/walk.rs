@@ -1,0 +1,132 @@
+//! Reads the retained messages of the phase whose turn it is, and queues them.
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_broker_core::Core;
+
+use super::{
+    PendingRetained, Phase, Stage,
+    phase::{LOG_WAITS_MAX, Verdict},
+};
+use crate::{
+    limits::RETRY_PAUSE,
+    retained::{Retained, RetainedEntry},
+    rules::{Rules, withhold_retained},
+    session::{SessionEntry, State, inbox::Inbox},
+};
+
+/// How long a phase pauses for a follower that has not reached a retained message.
+const LOG_PAUSE: Duration = Duration::from_millis(5);
+
+/// The connection for which retained messages are read.
+pub(crate) struct Walker<'a> {
+    pub(crate) core: &'a Arc<Core>,
+    pub(crate) index: &'a Arc<Retained>,
+    pub(crate) rules: Option<&'a Rules>,
+    pub(crate) entry: &'a Arc<SessionEntry>,
+    /// The owner epoch of the connection.
+    pub(crate) epoch: u32,
+}
+
+impl Walker<'_> {
+    /// Queues some of the messages of a phase, of which `phase` is a copy.
+    pub(crate) async fn advance(&self, phase: &Phase) {
+        let (index, client_id) = (self.index, &*self.entry.client_id);
+        let filters = phase.subscription.filters();
+        let room = self.entry.state.lock().inbox.room().max(1);
+        let is_in_order = phase.walk_id().is_some();
+        let stride = match is_in_order {
+            true => index.stride_in_order(filters, &phase.next, room).await,
+            false => index.stride(&filters[phase.part], &phase.next, room).await,
+        };
+        let mut stride = match stride {
+            Ok(stride) => stride,
+            Err(error) => {
+                tracing::warn!(%client_id, %error, "failed to read retained messages; retrying");
+                if let Some(own) = self.original(&mut self.entry.state.lock(), phase) {
+                    self.pause(own, RETRY_PAUSE);
+                }
+                return;
+            }
+        };
+        let entries = &mut stride.entries;
+        entries.retain(|entry| phase.includes(index, client_id, entry));
+        withhold_retained(self.core, self.rules, entries);
+        let state = &mut *self.entry.state.lock();
+        if self.original(state, phase).is_none() {
+            return;
+        }
+        let (passed, must_wait) = self.offer(&mut state.inbox, phase, entries);
+        let Some(own) = self.original(state, phase) else {
+            return;
+        };
+        if must_wait {
+            own.log_waits += 1;
+            self.pause(own, LOG_PAUSE);
+        } else if own.log_waits < LOG_WAITS_MAX {
+            own.log_waits = 0;
+        }
+        if passed < entries.len() {
+            if let Some(last) = entries[..passed].last() {
+                own.next.pass(last);
+            }
+        } else if let Some(next) = stride.next {
+            own.next = next;
+        } else if !is_in_order && phase.part + 1 < filters.len() {
+            own.begin_part(phase.part + 1);
+        } else if let Some(pending) = &mut state.inbox.retained {
+            pending.end_pass();
+        }
+    }
+
+    /// The phase of which `copy` was made, unless it or the connection has ended during the read.
+    fn original<'s>(&self, state: &'s mut State, copy: &Phase) -> Option<&'s mut Phase> {
+        let is_connected = state.epoch == self.epoch && state.online;
+        let first = state.inbox.retained.as_mut()?.first_mut()?;
+        (is_connected && first.is_for(&copy.subscription)).then_some(first)
+    }
+
+    /// Returns how many of `entries` are queued or skipped, and whether the next one waits for the log.
+    fn offer(&self, inbox: &mut Inbox, phase: &Phase, entries: &[RetainedEntry]) -> (usize, bool) {
+        for (passed, entry) in entries.iter().enumerate() {
+            let Some(pending) = &inbox.retained else {
+                unreachable!("the phase is pending");
+            };
+            let delivery = phase.delivery(entry);
+            match phase.verdict(
+                &delivery,
+                inbox.follower(),
+                &pending.replacements,
+                self.index,
+            ) {
+                Verdict::Wait => return (passed, true),
+                Verdict::Skip => {}
+                Verdict::Queue => {
+                    if inbox.push(delivery).is_err() {
+                        return (passed, false);
+                    }
+                }
+            }
+        }
+        (entries.len(), false)
+    }
+
+    fn pause(&self, phase: &mut Phase, pause: Duration) {
+        if let Stage::Walking(turn) = phase.stage {
+            phase.stage = Stage::Paused(turn);
+        }
+        let (entry, pause) = (self.entry.clone(), self.core.env.sleep(pause));
+        self.core.spawn("mqtt retained", async move {
+            pause.await;
+            let mut state = entry.state.lock();
+            let pending = state.inbox.retained.as_deref_mut();
+            if let Some(first) = pending.and_then(PendingRetained::first_mut)
+                && let Stage::Paused(turn) = first.stage
+            {
+                first.stage = Stage::Walking(turn);
+            }
+            drop(state);
+            entry.notify.notify_one();
+        });
+    }
+}
