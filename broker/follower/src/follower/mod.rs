@@ -169,7 +169,8 @@ impl LogFollower {
 
     /// Begins in those partitions of a topic that it does not follow yet. The subscriber must already be
     /// known to the tails' readers. `begin` is given each such partition and its parked position. If it
-    /// returns `None`, or the partition has no tail, a later call begins there.
+    /// returns `None`, or the partition has no tail, a later call begins there. Nothing is offered before
+    /// the owner has asked for [`LogFollower::next_read`], so it can deliver retained messages first.
     pub fn follow(
         &mut self,
         tails: &Arc<TopicTails>,
@@ -202,8 +203,8 @@ impl LogFollower {
             self.passed_routes = 0;
             let start = deferred.map_or(start, |deferred| deferred.max(start));
             let parked = self.parked.get(&partition).copied();
-            let begun = tail.and_then(|tail| Some((tail, begin(partition, parked, start)?)));
-            let Some((tail, Begin { next, online_from })) = begun else {
+            let begun = tail.and_then(|_| begin(partition, parked, start));
+            let Some(Begin { next, online_from }) = begun else {
                 self.deferred.insert(partition, start);
                 continue;
             };
@@ -211,12 +212,10 @@ impl LogFollower {
             let cursor = Cursor {
                 next,
                 online_from,
-                is_behind: next < tail.begun(),
+                is_behind: true,
                 paused_until: Duration::ZERO,
             };
-            if !cursor.is_redundant(tail) {
-                self.set_cursor(partition, cursor);
-            }
+            self.set_cursor(partition, cursor);
         }
     }
 

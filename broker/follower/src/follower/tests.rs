@@ -107,6 +107,7 @@ impl World {
     fn follow(&mut self) {
         let tails = self.topic_tails(self.open);
         self.follower.follow(&tails, StartAt::Resumed, from_parked);
+        self.follower.next_read(&Image::default(), Duration::ZERO);
     }
 
     fn apply(&mut self, step: Step) {
