@@ -4,20 +4,19 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use mainstem_broker_mapping::{User, UserId};
+use mainstem_broker_mqtt_delayed::{Envelope, Id};
+use mainstem_broker_mqtt_retained::{kafka_topic_of, with_user};
 use mainstem_broker_security::Users;
 use mainstem_metadata::Image;
 
-pub use crate::{
-    delayed::{DELAYED_PARTITIONS, DELAYED_TOPIC},
-    retained::RETAINED_TOPIC,
-    session::SESSIONS_TOPIC,
-};
 use crate::{
-    delayed::{Envelope, Id},
-    presence::{EVENT, POSITION},
-    retained::{kafka_topic_of, with_user},
+    presence::records::{EVENT, POSITION},
     session::records::{Key, SessionHead, SessionRecord},
 };
+pub use mainstem_broker_mqtt_delayed::{DELAYED_PARTITIONS, DELAYED_TOPIC};
+pub use mainstem_broker_mqtt_retained::RETAINED_TOPIC;
+
+pub use crate::session::store::SESSIONS_TOPIC;
 
 /// Whether a key of `__mqtt_sessions` means anything in another cluster: a claim names a node, and
 /// a will or a presence event tells of a connection to this one.

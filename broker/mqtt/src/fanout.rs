@@ -3,15 +3,16 @@
 use std::{ops::ControlFlow, sync::Arc};
 
 use mainstem_broker_follower::TailPosition;
+use mainstem_broker_mqtt_base::scan::{Scan, Scanned, scan};
 use mainstem_log::Chunk;
 use mainstem_metadata::Image;
 use mainstem_record::Offset;
 
 use crate::{
-    delivery::{Fanout, MatchedRecord, Round, Scan, Scanned, Wakeup, scan},
+    delivery::{Fanout, MatchedRecord, Round, Wakeup},
     limits::ROUND_RECORDS_MIN,
-    session::{SessionPlan, SessionTrie},
-    share::{GroupPlan, GroupTrie},
+    session::plan::{SessionPlan, SessionTrie},
+    share::following::{GroupPlan, GroupTrie},
     trie::Scratch,
 };
 

@@ -11,19 +11,18 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_mapping::is_retained;
-use mainstem_broker_mqtt_base::append_error;
+use mainstem_broker_mqtt_base::{append_error, drops::Dropped};
+use mainstem_broker_mqtt_retained::{Pending, Retained};
+use mainstem_broker_mqtt_routes::RouteFence;
 use mainstem_env::BoxFuture;
 use mainstem_log::{AppendChain, AppendError, Partition, Qos2Id};
 use mainstem_record::{Offset, PartitionId};
 
 use crate::{
     delivery::Deliverer,
-    drops::Dropped,
     metrics::MqttMetrics,
-    retained::{Pending, Retained},
-    routes::RouteFence,
     rules::Rules,
-    session::{Admission, Fence, Sessions},
+    session::store::{Sessions, admission::Admission, fence::Fence},
 };
 
 /// Takes the appends of the forwarding queues, and this node's own records of sessions.
@@ -138,7 +137,7 @@ impl LeaderAppends {
                     Payload::Burst { records, .. } => records.len() as u64,
                     Payload::Record { .. } | Payload::Records(_) => 1,
                 };
-                self.metrics.record_drop(
+                self.metrics.drops.record(
                     Dropped::Fenced,
                     &guard.client,
                     count,

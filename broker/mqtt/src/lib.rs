@@ -1,39 +1,44 @@
 //! The MQTT side of the broker: sessions, delivery, retained messages, wills and shared
 //! subscriptions, over the log.
 //!
-//! - [`trie`] (pure): subscriptions and their matching.
-//! - [`session`]: what is known of a client. Its durable part is the records of `__mqtt_sessions`.
-//!   An offline session is only those records, with positions in shared offset vectors.
-//! - [`delivery`]: from the log to the sessions; a session is subscriptions and a cursor per
-//!   partition, so nothing is copied for those who are away.
-//! - [`publish`]: the checks of a publish, and its append.
-//! - [`leader`]: what the leader of a partition does around an append, local or forwarded.
-//! - [`rules`]: with security, the checks of sessions, publishes and deliveries.
-//! - [`operator`]: what operators see and do.
-//! - [`presence`], [`share`], [`links`].
+//! `wiring.rs` builds the parts, and each holds only the parts that it calls. From the top:
 //!
-//! The parts that need no session are crates below this one: [`routes`], [`retained`], [`delayed`], and
-//! [`mainstem_broker_mqtt_base`] with the types that all parts share.
+//! - [`operator`]: what operators see and do. [`topic_changes`] and [`fanout`] connect sessions and share groups
+//!   to the metadata and to delivery.
+//! - [`session`]: what is known of a client, in services of its own. Its durable part is the records of
+//!   `__mqtt_sessions`. An offline session is only those records, with positions in shared offset vectors.
+//! - [`share`], [`presence`] and [`links`] use the session store. A session's subscriptions use [`share`].
+//! - [`leader`]: what the leader of a partition does around an append, local or forwarded.
+//! - [`starts`]: where a new subscription or share group begins.
+//! - [`publish`]: the checks of a publish, and its append.
+//! - [`delivery`]: reads the log for subscribers. A session is subscriptions and a cursor per partition, so
+//!   nothing is copied for clients that are away.
+//! - [`rules`]: with security, the checks of sessions, publishes and deliveries.
+//! - [`trie`] (pure): subscriptions and their matching.
+//!
+//! The parts that need no session are crates below this one: [`mainstem_broker_mqtt_routes`],
+//! [`mainstem_broker_mqtt_retained`], [`mainstem_broker_mqtt_delayed`], and [`mainstem_broker_mqtt_base`] with
+//! the types that all parts share and the decoding of records.
 //!
 //! What may not live here: packets, sockets, keep alive, topic aliases, packet ids of outgoing
 //! messages: the protocol crate's affair. It calls [`Mqtt::connect`] and then the [`Session`].
 //!
 //! Invariants:
 //! - I-MQTT-1: nothing of QoS 1 or 2 is missed by a persistent session (`session/inbox/mod.rs`).
-//! - I-MQTT-2: an inbound QoS 2 publish is stored once (`session/inbound.rs`).
+//! - I-MQTT-2: an inbound QoS 2 publish is stored once (`session/connection/inbound.rs`).
 //! - I-MQTT-3: an outbound QoS 2 message goes out under one packet id only: the session's outbound
 //!   record, written before it goes out, is past its offset and has it in flight.
 //! - I-MQTT-4: the owner epoch of a session rises with every connection; older handles are refused.
 //! - I-MQTT-5: the publishes of a connection, its will and the publishes of the next connection of
-//!   that client id are appended in this order (`session/order.rs`, `session/fence.rs`).
+//!   that client id are appended in this order (`session/state/order.rs`, `session/store/fence.rs`).
 //! - I-MQTT-6: a message leaves for a client only if the present rules allow it (`rules/read.rs`).
 //! - I-MQTT-7: a subscription gets the messages of a topic in the order of their partition, whatever
-//!   their QoS (`session/inbox/lane.rs`).
+//!   their QoS (`session/inbox/queue.rs`).
 //! - I-MQTT-8: a retained publish reaches a new subscription live, or else it or a later one does as the
 //!   retained message, before the live ones (`../retained/src/join.rs`, `session/retained/`). If the join
 //!   times out, it comes late, unless a live one has replaced it (`session/retained/join.rs`).
 //! - I-MQTT-9: the messages of an MQTT topic keep their order across a change of its route
-//!   (`../routes/src/fence.rs`, `delivery/route_order.rs`).
+//!   (`../routes/src/fence.rs`, `../../follower/src/follower/mod.rs`).
 //! - I-MQTT-10: a new subscription gets each transaction that is open at its start whole (`delivery/in_progress.rs`).
 //! - I-MQTT-11: in `mqtt.presence`, a client's `connected` and `disconnected` alternate in the order of its
 //!   connections, and once faults have ended the last one is true (`presence/ledger.rs`).
@@ -41,23 +46,24 @@
 pub mod backup;
 mod delivery;
 mod fanout;
-mod hub;
 mod labels;
 mod leader;
 mod limits;
 mod links;
 mod metrics;
+pub mod mqtt_api;
 mod operator;
 mod presence;
 mod publish;
-mod readers;
 mod rules;
 mod session;
 mod share;
+mod starts;
 mod topic_changes;
 mod totals;
 mod trie;
 mod types;
+mod wiring;
 
 #[cfg(test)]
 mod tests;
@@ -70,31 +76,34 @@ use mainstem_broker_mapping::UserId;
 pub use mainstem_broker_mapping::{
     Message, MessageProperties, QoS, USER_PROPERTIES_MAX, topic::has_control_character,
 };
-use mainstem_broker_mqtt_base::drops;
 pub use mainstem_broker_mqtt_base::{
     Publish, PublishError, Rejection, SubscribeFilter, limits::STORED_PACKET_BYTES_MAX,
 };
-use mainstem_broker_mqtt_delayed as delayed;
-use mainstem_broker_mqtt_retained as retained;
-use mainstem_broker_mqtt_routes as routes;
 use mainstem_broker_security::Security;
 use mainstem_env::BoxFuture;
 
 use self::{
-    hub::Hub,
-    operator::Parts,
-    session::{admin::SessionAdmin, timers},
+    links::LinkCheckpoints,
+    session::{broadcast::Broadcasts, checkpoint, connection::Connections},
+    share::Shares,
 };
-pub use crate::operator::{Lens, MqttAdmin, Traced, Tracer, api as mqtt_api};
+pub use crate::operator::{Lens, MqttAdmin, Traced, Tracer};
 pub use limits::QOS2_UNANSWERED_MAX;
 pub use links::{LINK_CLIENT_PREFIX, LinkStore, LinkView, RetainedPage, RetainedRecord};
+pub use mainstem_broker_mqtt_routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};
 pub use publish::{AppendOrder, Location, MessageTicket, Publisher, Sender};
-pub use routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};
 pub use session::{
-    Arrival, PublishTicket, Session,
-    adopt::Queued,
-    describe::ConnectionInfo,
-    events::{Connected, Delivery, OutboundPhase, Resume, SessionEvent},
+    connection::{
+        adopt::Queued,
+        attach::Connected,
+        events::{OutboundPhase, Resume, SessionEvent},
+        handle::Session,
+    },
+    inbox::delivery::Delivery,
+    state::{
+        connection::{Arrival, ConnectionInfo},
+        ticket::PublishTicket,
+    },
 };
 pub use totals::MqttTotals;
 pub use types::{
@@ -104,7 +113,10 @@ pub use types::{
 /// The MQTT side of one node. Cheap to clone.
 #[derive(Clone)]
 pub struct Mqtt {
-    hub: Arc<Hub>,
+    connections: Arc<Connections>,
+    broadcasts: Arc<Broadcasts>,
+    shares: Arc<Shares>,
+    links: Arc<LinkCheckpoints>,
     admin: MqttAdmin,
 }
 
@@ -120,20 +132,7 @@ impl Mqtt {
         Box::pin(async move {
             core.log
                 .set_labels(Arc::new(labels::TopicLabels::new(core)));
-            let hub = Hub::start(core, security.clone()).await?;
-            let admin = MqttAdmin::start(Parts {
-                core: core.clone(),
-                rules: hub.rules.clone(),
-                router: hub.router.clone(),
-                retained: hub.retained.clone(),
-                delayed: hub.publisher.delayed.clone(),
-                publisher: hub.publisher.clone(),
-                presence: hub.presence.clone(),
-                sessions: SessionAdmin::new(&hub),
-                security,
-                tracer: Arc::new(Tracer::new(core)),
-            });
-            Ok(Self { hub, admin })
+            Self::build(core, security).await
         })
     }
 
@@ -147,8 +146,12 @@ impl Mqtt {
     /// sessions durable. New connections are refused.
     pub fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            self.hub.close().await;
-            self.hub.router.flush().await;
+            let sessions = &self.connections.sessions;
+            sessions.close().await;
+            checkpoint::write_all(&self.connections.writer).await;
+            self.shares.close().await;
+            sessions.flush().await;
+            self.connections.router.flush().await;
         })
     }
 
@@ -176,37 +179,37 @@ impl Mqtt {
         user_id: Option<UserId>,
         request: ConnectRequest,
     ) -> BoxFuture<'a, Result<Connected, ConnectError>> {
-        Box::pin(self.hub.connect(caller, user_id, request))
+        Box::pin(self.connections.connect(caller, user_id, request))
     }
 
     /// Gives a message that is not in the log (`$SYS` topics) to the present subscribers, with
     /// QoS 0, and keeps it for new subscriptions. It is dropped for clients that have stopped reading.
     pub fn broadcast(&self, topic: &str, payload: Bytes) {
-        self.hub.broadcasts.publish(&self.hub, topic, payload);
+        self.broadcasts.publish(topic, payload);
     }
 
     /// Appends messages without a session.
     pub fn publisher(&self) -> &Publisher {
-        &self.hub.publisher
+        &self.connections.publisher
     }
 
     /// Where links keep their positions.
     pub fn link_store(&self) -> LinkStore {
         LinkStore {
-            core: self.hub.core.clone(),
-            sessions: self.hub.sessions.clone(),
-            checkpoints: self.hub.links.clone(),
+            core: self.connections.core.clone(),
+            sessions: self.connections.sessions.clone(),
+            checkpoints: self.links.clone(),
         }
     }
 
     /// What a link reads by `filters`, with the rights of `caller`.
     pub fn link_view(&self, caller: Caller, filters: Vec<Arc<str>>) -> LinkView {
-        let hub = &self.hub;
+        let publisher = self.publisher();
         LinkView::new(
-            hub.core.clone(),
-            hub.router.clone(),
-            hub.retained.clone(),
-            hub.rules.clone(),
+            publisher.core.clone(),
+            publisher.router.clone(),
+            publisher.retained.clone(),
+            publisher.rules.clone(),
             caller,
             filters,
         )
@@ -214,32 +217,42 @@ impl Mqtt {
 
     /// The routes, for operators.
     pub fn routes(&self) -> Routes {
-        self.hub.router.admin(self.hub.retained.clone())
+        self.connections
+            .router
+            .admin(self.connections.retained.clone())
     }
 
     /// The Receive Maximum to announce now: the configured one, but less during an upgrade.
     pub fn receive_maximum(&self) -> u16 {
-        let configured = self.hub.core.config.mqtt.receive_maximum;
-        configured.clamp(1, self.hub.unreleased_max())
+        let configured = self.connections.core.config.mqtt.receive_maximum;
+        configured.clamp(1, self.connections.sessions.unreleased_max())
     }
 
     /// Counts and logs `count` QoS 0 publishes that could not be stored.
     pub fn report_shed(&self, client_id: &str, count: usize, error: &PublishError) {
-        self.hub.report_shed(client_id, count, error);
+        self.connections
+            .metrics
+            .report_shed(client_id, count, error);
     }
 
     /// How many clients have a session on this node now.
     pub fn connected_clients(&self) -> usize {
-        self.hub.sessions.online.len()
+        self.connections.sessions.online.len()
     }
 
     /// The present totals. This visits every partition that the node leads.
     pub fn totals(&self) -> MqttTotals {
-        MqttTotals::of(&self.hub.core, &self.hub.metrics)
+        MqttTotals::of(&self.connections.core, &self.connections.metrics)
     }
 
     /// Present numbers.
     pub fn stats(&self) -> MqttStats {
-        self.hub.stats()
+        let (sessions, metrics) = (&self.connections.sessions, &self.connections.metrics);
+        MqttStats {
+            sessions_online: sessions.online.len(),
+            sessions_offline: sessions.offline_count(),
+            subscriptions: usize::try_from(metrics.subscriptions.get()).unwrap_or(0),
+            retained: self.connections.retained.count(),
+        }
     }
 }

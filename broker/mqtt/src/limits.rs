@@ -1,10 +1,9 @@
 //! Bounds that are not configuration.
 
-use std::time::Duration;
-
 pub(crate) use mainstem_broker_mqtt_base::limits::{
     APPLY_WAIT, FOLLOW_READ_BYTES, RETAINED_SCAN_STEP, RETRY_PAUSE,
 };
+use std::time::Duration;
 
 /// Bytes that a session reads at once when it catches up; small, so that one slow session does not
 /// hold much.
@@ -51,7 +50,7 @@ pub(crate) const RETAINED_OVERTAKERS_MAX: usize = 16_384;
 
 /// QoS 2 publishes of one connection that the caller may have unanswered. Half of the sequences that
 /// a partition remembers of a session, so that it knows every one whose intent is not marked as
-/// stored (`session/inbound.rs`).
+/// stored (`session/connection/inbound.rs`).
 pub const QOS2_UNANSWERED_MAX: usize = 64;
 
 /// Unreleased QoS 2 publishes of one session while some node of the cluster cannot read the marks
@@ -167,7 +166,7 @@ pub(crate) const OTHER_PARTITIONS_WAIT: Duration = Duration::from_millis(500);
 pub(crate) const OPEN_TRANSACTIONS_MAX: usize = 4096;
 
 /// How long a CONNACK waits for the ends of a resumed session's partitions that have no replica here.
-pub(crate) const FEED_RESUME_WAIT: Duration = Duration::from_secs(1);
+pub(crate) const FOLLOW_RESUME_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a CONNACK waits for a resumed session to join its share groups again.
 pub(crate) const SHARE_RESUME_WAIT: Duration = Duration::from_secs(1);

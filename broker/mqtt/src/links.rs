@@ -16,6 +16,8 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mapping::{Message, first_offset};
 use mainstem_broker_mqtt_base::is_readable;
+use mainstem_broker_mqtt_retained::{Retained, RetainedEntry};
+use mainstem_broker_mqtt_routes::Router;
 use mainstem_broker_security::MqttRights;
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{Image, Topic};
@@ -24,10 +26,8 @@ use parking_lot::Mutex;
 
 use crate::{
     delivery::ReadFilters,
-    retained::{Retained, RetainedEntry},
-    routes::Router,
     rules::{Rules, withhold_retained},
-    session::Sessions,
+    session::store::Sessions,
 };
 
 /// What the client id of a link's inbound messages begins with. No client may have such an id.

@@ -1,8 +1,11 @@
 //! The metrics of the MQTT side of the broker. Handles are resolved once.
 
-use std::{fmt::Display, sync::Arc};
+use std::sync::Arc;
 
-use mainstem_broker_mqtt_base::drops::{DropMetrics, Dropped};
+use mainstem_broker_mqtt_base::{
+    PublishError,
+    drops::{DropMetrics, Dropped},
+};
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 
 /// Handles on all metrics of MQTT sessions and delivery.
@@ -137,14 +140,9 @@ impl MqttMetrics {
         })
     }
 
-    /// See [`DropMetrics::record`].
-    pub(crate) fn record_drop(
-        &self,
-        why: Dropped,
-        client_id: &str,
-        count: u64,
-        detail: &dyn Display,
-    ) {
-        self.drops.record(why, client_id, count, detail);
+    /// Counts and logs `count` QoS 0 publishes that could not be stored.
+    pub(crate) fn report_shed(&self, client_id: &str, count: usize, error: &PublishError) {
+        self.drops
+            .record(Dropped::Shed, client_id, count as u64, error);
     }
 }

@@ -6,17 +6,20 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use mainstem_broker_core::Isolation;
+use mainstem_broker_core::{Core, Isolation};
 use mainstem_broker_follower::StartAt;
-use mainstem_broker_mapping as mapping;
+use mainstem_broker_mapping::{self as mapping};
+use mainstem_broker_mqtt_base::partitions_of;
+use mainstem_broker_mqtt_routes::Router;
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_metadata::{FeatureLevel, Image, Topic};
 use mainstem_record::{PartitionId, TimestampMs, TopicId};
 
 use crate::{
-    delivery::partitions_of,
-    hub::Hub,
+    delivery::Deliverer,
     limits::{CLOCK_SKEW_MS_MAX, RETRY_PAUSE},
+    session::{store::Sessions, subscriptions::Subscriptions},
+    share::coordinator::Coordinator,
 };
 
 /// What is seen of a topic.
@@ -46,7 +49,17 @@ fn topics_to_look_at(before: &Image, image: &Image) -> Vec<TopicId> {
     ids
 }
 
-impl Hub {
+/// Applies changes of the topics to sessions and share groups.
+pub(crate) struct TopicChanges {
+    pub(crate) core: Arc<Core>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) delivery: Arc<Deliverer>,
+    pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) subscriptions: Arc<Subscriptions>,
+}
+
+impl TopicChanges {
     fn seen(&self, image: &Image, ids: &[TopicId]) -> BTreeMap<TopicId, TopicState> {
         let topics = ids.iter().filter_map(|id| image.topic_by_id(*id));
         let visible = topics.filter(|topic| !topic.internal);
@@ -72,18 +85,18 @@ impl Hub {
     pub(crate) fn follow_metadata(
         self: &Arc<Self>,
     ) -> impl Future<Output = ()> + Send + 'static + use<> {
-        let hub = self.clone();
-        let mut changes = hub.core.metadata.changes();
-        let mut opened = hub.core.opened_partitions();
-        let mut last = hub.core.image();
-        let mut all = hub.seen(&last, &last.changed_topics(&Image::default()));
-        hub.router.followed.send_replace(last.version);
+        let watcher = self.clone();
+        let mut changes = watcher.core.metadata.changes();
+        let mut opened = watcher.core.opened_partitions();
+        let mut last = watcher.core.image();
+        let mut all = watcher.seen(&last, &last.changed_topics(&Image::default()));
+        watcher.router.followed.send_replace(last.version);
         async move {
             loop {
                 let mut is_again = false;
                 tokio::select! {
                     biased;
-                    () = hub.core.stop.cancelled() => return,
+                    () = watcher.core.stop.cancelled() => return,
                     changed = changes.changed() => if changed.is_err() { return },
                     _ = opened.changed() => is_again = true,
                 }
@@ -91,24 +104,24 @@ impl Hub {
                 changes.borrow_and_update();
                 // A new topic is in the metadata before its partitions are open. While this lock is
                 // held, every topic of the image has its partitions open.
-                let topics_stand_still = hub.core.topics_change.lock().await;
+                let topics_stand_still = watcher.core.topics_change.lock().await;
                 // Before the image is taken, which then has them all.
-                let awaited = is_again.then(|| hub.core.take_awaited_topics());
-                let image = hub.core.image();
+                let awaited = is_again.then(|| watcher.core.take_awaited_topics());
+                let image = watcher.core.image();
                 let ids = topics_to_look_at(&last, &image);
                 let before: BTreeMap<_, _> =
                     ids.iter().filter_map(|id| all.remove_entry(id)).collect();
-                let now = hub.seen(&image, &ids);
+                let now = watcher.seen(&image, &ids);
                 all.extend(&now);
                 if now != before {
-                    hub.topics_changed(&image, &before, &now, &all);
+                    watcher.topics_changed(&image, &before, &now, &all);
                 }
                 if let Some(awaited) = awaited {
                     // What could not be followed when it was wanted.
                     let topics = awaited
                         .iter()
                         .filter_map(|id| image.topic_by_id(*id).cloned());
-                    hub.follow_topics(
+                    watcher.follow_topics(
                         &image,
                         &topics
                             .map(|topic| (topic, StartAt::Left))
@@ -116,7 +129,7 @@ impl Hub {
                     );
                 }
                 drop(topics_stand_still);
-                hub.router.followed.send_replace(image.version);
+                watcher.router.followed.send_replace(image.version);
                 last = image;
             }
         }
@@ -162,7 +175,7 @@ impl Hub {
                     inbox.close_topics(image, |topic| is_open(&topic));
                 }
             }
-            let groups = &self.shares.coordinator;
+            let groups = &self.coordinator;
             groups.retain_topics(image, |topic| is_open(&topic));
         }
         self.follow_closed_levels(image, before, now);
@@ -208,10 +221,10 @@ impl Hub {
         let since = TimestampMs(since_ms.max(closed.reopened_ms.load(Ordering::SeqCst)));
         for id in partitions_of(overflow) {
             closed.set_start(id, levels, None);
-            let (hub, levels) = (self.clone(), levels.to_vec());
+            let (watcher, levels) = (self.clone(), levels.to_vec());
             self.core.spawn("mqtt closed levels", async move {
-                let following = Box::pin(hub.follow_since(id, &levels, since));
-                hub.core.stop.run_until_cancelled(following).await;
+                let following = Box::pin(watcher.follow_since(id, &levels, since));
+                watcher.core.stop.run_until_cancelled(following).await;
             });
         }
     }
@@ -243,9 +256,10 @@ impl Hub {
         }
         for entry in self.sessions.all_online() {
             for (topic, start) in topics {
-                self.follow_topic(&entry, image, topic, *start);
+                self.subscriptions
+                    .follow_topic(&entry, image, topic, *start);
             }
         }
-        self.shares.coordinator.follow_topics(image, topics);
+        self.coordinator.follow_topics(image, topics);
     }
 }

@@ -76,6 +76,10 @@ const ALIASES: &[(&str, &str)] = &[
         "mainstem_broker_mqtt::routes",
         "mainstem_broker_mqtt_routes",
     ),
+    (
+        "mainstem_broker_mqtt::session::starts",
+        "mainstem_broker_mqtt::starts",
+    ),
     ("mainstem_broker::mqtt", "mainstem_broker_mqtt"),
     ("mainstem_broker::security", "mainstem_broker_security"),
     (

@@ -8,12 +8,10 @@ pub mod drops;
 pub mod emqx;
 pub mod limits;
 mod log;
+pub mod scan;
 mod types;
 
 pub use self::{
-    log::{
-        MqttRecord, RecordScanner, ScannedPartition, advanced, is_readable,
-        is_reserved_for_presence, partitions_of,
-    },
+    log::{advanced, is_readable, is_reserved_for_presence, partitions_of},
     types::{Publish, PublishError, Rejection, SubscribeFilter, append_error},
 };

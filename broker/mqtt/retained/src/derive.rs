@@ -10,9 +10,10 @@ use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 use mainstem_broker_core::{Isolation, coordinator::KeyValue};
 use mainstem_broker_mapping as mapping;
 use mainstem_broker_mqtt_base::{
-    MqttRecord, PublishError, ScannedPartition, advanced,
+    PublishError, advanced,
     drops::Dropped,
     limits::{FOLLOW_READ_BYTES, RETRY_PAUSE, STORED_PACKET_BYTES_MAX},
+    scan::{Scan, Scanned, inspect},
 };
 use mainstem_config::MqttRetained;
 use mainstem_log::{Chunk, Partition, Read};
@@ -317,12 +318,14 @@ impl Retained {
         let Some(topic) = image.topic_by_id(id.topic) else {
             return (latest, next);
         };
-        let partition = ScannedPartition {
-            id,
+        let how = Scan {
+            partition: id,
+            core: &self.core,
+            drops: &self.drops,
             kafka_topic: &topic.name,
             image: &image,
         };
-        let skipped = self.scanner.scan(&partition, chunk, from, &mut |scanned| {
+        let skipped = inspect(&how, chunk, from, &mut String::new(), |scanned| {
             // A record whose key cannot be part of an MQTT topic goes by the name of its Kafka topic.
             let is_keyed = scanned.view.has_key() && scanned.topic != topic.name;
             if !scanned.view.retain() && (pass == Pass::Flagged || !is_keyed) {
@@ -348,7 +351,7 @@ impl Retained {
         (latest, next)
     }
 
-    fn derived(&self, topic: &Topic, partition: PartitionId, scanned: &MqttRecord<'_>) -> Derived {
+    fn derived(&self, topic: &Topic, partition: PartitionId, scanned: &Scanned<'_>) -> Derived {
         let now = TimestampMs(self.core.env.wall_ms());
         let place = Place {
             partition,
@@ -356,7 +359,7 @@ impl Retained {
             // A producer must not mark a removal, or outlast the publishes to other partitions.
             timestamp: scanned.timestamp.min(now).max(TimestampMs::NONE),
         };
-        let message = (scanned.message)();
+        let message = scanned.message("");
         let is_admitted = message.retain || topic.is_presence();
         let is_too_large = message.payload.len() > self.core.config.mqtt.retained_bytes_max
             || message.queued_bytes() > STORED_PACKET_BYTES_MAX;

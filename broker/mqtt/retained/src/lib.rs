@@ -47,7 +47,7 @@ use std::{
 
 use mainstem_broker_core::{BrokerError, Core, coordinator::InternalTopic};
 use mainstem_broker_mapping::Message;
-use mainstem_broker_mqtt_base::{RecordScanner, drops::DropMetrics};
+use mainstem_broker_mqtt_base::drops::DropMetrics;
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 use parking_lot::{Mutex, RwLock};
 use prometheus::IntGauge;
@@ -76,7 +76,6 @@ pub const RETAINED_TOPIC: &str = "__mqtt_retained";
 /// The retained messages of the cluster, as this node sees them.
 pub struct Retained {
     core: Arc<Core>,
-    scanner: Arc<dyn RecordScanner>,
     drops: Arc<DropMetrics>,
     /// The gauge `mainstem_mqtt_retained_messages`.
     messages: IntGauge,
@@ -167,18 +166,13 @@ impl Place {
 
 impl Retained {
     /// Opens `__mqtt_retained`.
-    pub async fn open(
-        core: &Arc<Core>,
-        scanner: Arc<dyn RecordScanner>,
-        drops: Arc<DropMetrics>,
-    ) -> Result<Arc<Self>, BrokerError> {
+    pub async fn open(core: &Arc<Core>, drops: Arc<DropMetrics>) -> Result<Arc<Self>, BrokerError> {
         let messages = IntGauge::new("mainstem_mqtt_retained_messages", "Retained MQTT messages.")?;
         core.registry.register(Box::new(messages.clone()))?;
         let config = &core.config.mqtt;
         let topic = InternalTopic::open(core, RETAINED_TOPIC, config.retained_partitions).await?;
         Ok(Arc::new(Self {
             core: core.clone(),
-            scanner,
             drops,
             messages,
             store: Store::new(topic),

@@ -360,7 +360,7 @@ impl Router {
     }
 
     /// Lets forwarded publishes arrive. Returns whether the subscribers follow the topics of `version`: their
-    /// feeds of a topic that was opened again start at its end, and must be there before its next publish.
+    /// followers of a topic that was opened again start at its end, and must be there before its next publish.
     async fn drain(&self, version: u64) -> bool {
         self.core.drain_forwarded(None, DRAIN_TIMEOUT).await;
         let ids = losers_at(&self.core.image(), version);

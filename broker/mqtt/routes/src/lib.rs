@@ -38,7 +38,8 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mapping::{self as mapping, MARK_LEVEL, Place, topic, was_always_own};
 use mainstem_broker_mqtt_base::{
-    PublishError, RecordScanner, Rejection,
+    PublishError, Rejection,
+    drops::DropMetrics,
     limits::{APPLY_WAIT, RETRY_PAUSE},
 };
 use mainstem_broker_security::{MqttRights, Security};
@@ -68,11 +69,11 @@ use crate::{
 /// Sends publishes to their Kafka topics.
 pub struct Router {
     core: Arc<Core>,
-    scanner: Arc<dyn RecordScanner>,
+    drops: Arc<DropMetrics>,
     security: Option<Security>,
     /// Checks the route of each append to a partition that this node leads.
     pub fence: Arc<RouteFence>,
-    /// The version of the metadata for which this node's subscribers have got their feeds.
+    /// The version of the metadata for which this node's subscribers follow their topics.
     pub followed: watch::Sender<u64>,
     /// Held while a first level is decided.
     deciding: tokio::sync::Mutex<()>,
@@ -114,12 +115,12 @@ impl Router {
     /// Starts the task that settles changes of the routes.
     pub fn start(
         core: &Arc<Core>,
-        scanner: Arc<dyn RecordScanner>,
+        drops: Arc<DropMetrics>,
         security: Option<Security>,
     ) -> Arc<Self> {
         let router = Arc::new(Self {
             core: core.clone(),
-            scanner,
+            drops,
             security,
             fence: Arc::new(RouteFence::new(core.clone())),
             followed: watch::channel(0).0,

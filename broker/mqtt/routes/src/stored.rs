@@ -4,9 +4,9 @@ use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use mainstem_broker_mapping::{filter, topic, topics_near};
 use mainstem_broker_mqtt_base::{
-    ScannedPartition,
     limits::{FOLLOW_READ_BYTES, RETRY_PAUSE},
     partitions_of,
+    scan::{Scan, inspect},
 };
 use mainstem_broker_security::AdminError;
 use mainstem_config::MqttAccess;
@@ -148,21 +148,21 @@ impl Search<'_> {
                     continue;
                 }
             };
-            let partition = ScannedPartition {
-                id,
+            let how = Scan {
+                partition: id,
+                core,
+                drops: &self.router.drops,
                 kafka_topic: &topic.name,
                 image: self.image,
             };
             let mut moved = None;
-            self.router
-                .scanner
-                .scan(&partition, &chunk, from, &mut |scanned| {
-                    if !self.would_move(scanned.topic) {
-                        return ControlFlow::Continue(());
-                    }
-                    moved = Some(scanned.topic.to_owned());
-                    ControlFlow::Break(())
-                });
+            inspect(&how, &chunk, from, &mut String::new(), |scanned| {
+                if !self.would_move(scanned.topic) {
+                    return ControlFlow::Continue(());
+                }
+                moved = Some(scanned.topic.to_owned());
+                ControlFlow::Break(())
+            });
             if let Some(moved) = moved {
                 return Err(found(&moved, &format!("in Kafka topic {}", topic.name)));
             }

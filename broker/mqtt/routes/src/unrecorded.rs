@@ -9,9 +9,10 @@ use std::{ops::ControlFlow, sync::Arc};
 use mainstem_broker_core::{ErrorCode, Isolation};
 use mainstem_broker_mapping::topic::split_first_level;
 use mainstem_broker_mqtt_base::{
-    PublishError, ScannedPartition, advanced,
+    PublishError, advanced,
     limits::{FOLLOW_READ_BYTES, RETRY_PAUSE},
     partitions_of,
+    scan::{Scan, inspect},
 };
 use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use mainstem_log::{LabelFilters, Read};
@@ -100,8 +101,10 @@ impl Router {
             return Ok(false);
         };
         for partition in partitions_of(topic) {
-            let how = ScannedPartition {
-                id: partition,
+            let how = Scan {
+                partition,
+                core: &self.core,
+                drops: &self.drops,
                 kafka_topic,
                 image: &image,
             };
@@ -119,13 +122,13 @@ impl Router {
     }
 
     /// Searches one partition. It reads only the records of `level`.
-    async fn search(&self, how: &ScannedPartition<'_>, level: &str) -> Result<bool, ErrorCode> {
-        let ends = self.core.leader_ends(how.id).await?;
+    async fn search(&self, how: &Scan<'_>, level: &str) -> Result<bool, ErrorCode> {
+        let ends = self.core.leader_ends(how.partition).await?;
         let (mut from, end) = (ends.log_start, ends.committed_end);
         let filters = LabelFilters::new([format!("{level}/#").as_str()]);
         let mut is_found = false;
         while from < end && !is_found {
-            let reader = self.core.reader_when_open(how.id).await?;
+            let reader = self.core.reader_when_open(how.partition).await?;
             let read = Read {
                 from,
                 bytes_max: FOLLOW_READ_BYTES,
@@ -138,7 +141,7 @@ impl Router {
                 self.core.env.sleep(RETRY_PAUSE).await;
                 continue;
             };
-            self.scanner.scan(how, &chunk, from, &mut |scanned| {
+            inspect(how, &chunk, from, &mut String::new(), |scanned| {
                 is_found = split_first_level(scanned.topic).0 == level
                     && scanned.view.publisher().is_some()
                     && how.image.mqtt_routes.find(scanned.topic).is_none();

@@ -9,13 +9,17 @@ use std::{ops::ControlFlow, sync::Arc};
 use mainstem_broker_core::{ErrorCode, routing::Reader};
 use mainstem_broker_follower::TailPosition;
 use mainstem_broker_mapping::Message;
+use mainstem_broker_mqtt_base::{
+    drops::Lost,
+    scan::{Scan, Scanned},
+};
 use mainstem_log::{Chunk, Read, ReadError};
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::Offset;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::{Deliverer, Lost, Scan, Scanned, horizon::Horizon};
+use super::{Deliverer, horizon::Horizon};
 use crate::limits::{FOLLOW_READ_BYTES, RETRY_PAUSE, ROUND_DELIVERIES, WAKEUP_WAIT};
 
 /// The subscribers of a node, as its dispatchers see them.

@@ -52,11 +52,6 @@ impl ReadFilters {
 // === impl Deliverer ===
 
 impl Deliverer {
-    /// Whether a filter may match records of a Kafka topic, by its first level.
-    pub(crate) fn is_relevant(&self, image: &Image, filter: &str, kafka_topic: &Topic) -> bool {
-        self.router.is_relevant(image, filter, kafka_topic)
-    }
-
     /// Whether subscribers may see a topic's records.
     pub(crate) fn is_readable(&self, topic: &Topic) -> bool {
         mainstem_broker_mqtt_base::is_readable(&self.core, topic)
@@ -77,8 +72,9 @@ impl Deliverer {
         levels.dedup();
         let mut found = Vec::new();
         for level in levels {
-            let is_wanted =
-                |topic: &&Arc<Topic>| !topic.internal && self.is_relevant(image, level, topic);
+            let is_wanted = |topic: &&Arc<Topic>| {
+                !topic.internal && self.router.is_relevant(image, level, topic)
+            };
             if matches!(level, "+" | "#") {
                 found.extend(image.topics_by_id.values().filter(is_wanted));
                 continue;

@@ -3,9 +3,10 @@
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use mainstem_broker_mapping::Message;
+use mainstem_broker_mqtt_base::{drops::Lost, scan::inspect};
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Deliverer, Lost, Reading, inspect};
+use super::{Deliverer, Reading};
 use crate::limits::CATCH_UP_READ_BYTES;
 
 /// How long a node may take to learn of a record that another node has delivered.

@@ -12,15 +12,13 @@ mod horizon;
 mod in_progress;
 mod messages;
 mod read;
-mod scan;
 mod search;
 mod tails;
-mod token;
 
 use std::sync::Arc;
 
 use mainstem_broker_core::Core;
-pub(crate) use mainstem_broker_mqtt_base::{drops::Lost, partitions_of};
+use mainstem_broker_mqtt_routes::Router;
 
 use self::{closed::ClosedLevels, read::CatchUpTurns, tails::Dispatchers};
 pub(crate) use self::{
@@ -28,11 +26,9 @@ pub(crate) use self::{
     filters::ReadFilters,
     in_progress::{InProgress, OpenTransaction},
     read::Reading,
-    scan::{Payloads, Scan, Scanned, inspect, is_packed, scan, scan_below},
     tails::{OpenTopic, RunningDispatcher},
-    token::{Origin, Token, WalkId},
 };
-use crate::{metrics::MqttMetrics, routes::Router, rules::Rules};
+use crate::{metrics::MqttMetrics, rules::Rules};
 
 /// Reads the log for the subscribers of a node.
 pub(crate) struct Deliverer {
@@ -68,7 +64,7 @@ impl Deliverer {
     }
 
     /// Waits a moment for the subscriptions to follow the present rules, if there is security.
-    async fn until_granted(&self) {
+    pub(crate) async fn until_granted(&self) {
         if let Some(rules) = &self.rules {
             rules.until_granted().await;
         }

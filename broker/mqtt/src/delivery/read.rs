@@ -7,16 +7,19 @@ use std::ops::Range;
 
 use mainstem_broker_core::{ErrorCode, Isolation, routing::Reader};
 use mainstem_broker_follower::ReadRequest;
+use mainstem_broker_mqtt_base::{
+    drops::{Dropped, Lost},
+    scan::Scan,
+};
 use mainstem_log::{Chunk, LabelFilters, Read, ReadError};
 use mainstem_metadata::Image;
 use mainstem_record::{BatchHeader, Batches, Offset, PartitionId};
 use prometheus::IntGauge;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::{Deliverer, ReadFilters, Scan};
-use crate::{
-    drops::{Dropped, Lost},
-    limits::{CATCH_UP_READ_BYTES, INDEXED_READS_AT_ONCE, REPLAY_READS_AT_ONCE, SCANS_AT_ONCE},
+use super::{Deliverer, ReadFilters};
+use crate::limits::{
+    CATCH_UP_READ_BYTES, INDEXED_READS_AT_ONCE, REPLAY_READS_AT_ONCE, SCANS_AT_ONCE,
 };
 
 /// What a read of the log gave.
@@ -78,9 +81,14 @@ impl Deliverer {
     /// The offset below which `filters` match nothing of what `request` asks for, as far as the node knows that
     /// without reading.
     pub(crate) fn skip_unmatched(&self, request: &ReadRequest, filters: &ReadFilters) -> Offset {
-        let (id, range) = (request.partition, request.from..request.end.min(request.tail));
+        let (id, range) = (
+            request.partition,
+            request.from..request.end.min(request.tail),
+        );
         let image = self.core.image();
-        let labels = image.topic_by_id(id.topic).and_then(|topic| filters.labels(topic));
+        let labels = image
+            .topic_by_id(id.topic)
+            .and_then(|topic| filters.labels(topic));
         let skipped = labels.filter(|_| !range.is_empty()).and_then(|labels| {
             let reader = self.core.reader(id).ok()?;
             Some(reader.skip_unmatched(labels, range))
@@ -203,8 +211,7 @@ impl Deliverer {
             kafka_topic,
             partition,
             image,
-            decompressed_bytes_max: self.core.config.storage.decompressed_batch_bytes_max,
-            metrics: &self.metrics,
+            drops: &self.metrics.drops,
             core: &self.core,
         }
     }
@@ -230,7 +237,7 @@ impl Deliverer {
     pub(crate) fn record_drops(&self, why: Dropped, client_id: &str, count: u64, id: PartitionId) {
         if count > 0 {
             let partition = self.core.partition_name(id);
-            self.metrics.record_drop(why, client_id, count, &partition);
+            self.metrics.drops.record(why, client_id, count, &partition);
         }
     }
 }

@@ -2,10 +2,11 @@
 
 use std::ops::ControlFlow;
 
+use mainstem_broker_mqtt_base::scan::inspect;
 use mainstem_log::{Chunk, Qos2Id};
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Deliverer, Reading, inspect};
+use super::{Deliverer, Reading};
 use crate::limits::{CATCH_UP_READ_BYTES, SEARCH_PAUSE, SEARCH_WAIT};
 
 impl Deliverer {

@@ -6,6 +6,7 @@ use std::{
 };
 
 use mainstem_broker_follower::{Begin, StartAt, TailPosition, TopicTails};
+use mainstem_broker_mqtt_base::partitions_of;
 use mainstem_log::Ends;
 use mainstem_metadata::Topic;
 use mainstem_record::{Offset, PartitionId, TopicId};
@@ -13,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::DropGuard;
 
-use super::{Deliverer, dispatcher::Dispatcher, partitions_of};
+use super::{Deliverer, dispatcher::Dispatcher};
 
 /// The dispatchers that run.
 #[derive(Default)]

@@ -9,15 +9,15 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_mapping::topic;
+use mainstem_broker_mqtt_delayed::{Envelope, Id};
 use mainstem_broker_security::MqttRights;
 use mainstem_env::BoxFuture;
-use serde::{Deserialize, Serialize};
 
 use super::{
     MqttAdmin,
     rpc::{Answer, Request},
 };
-use crate::delayed::{Envelope, Id};
+use crate::mqtt_api::{Cancelled, Delayed};
 
 /// How many messages are examined, or cancelled, at once.
 const STEP: usize = 1_000;
@@ -25,36 +25,6 @@ const STEP: usize = 1_000;
 const CANCEL_FOR: std::time::Duration = std::time::Duration::from_secs(5);
 
 const INCOMPLETE: &str = "some delayed messages are not loaded";
-
-/// A delayed message that waits, without its content.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Delayed {
-    /// Names it in a cancellation.
-    pub id: String,
-    /// The topic that it is for.
-    pub topic: String,
-    /// When it is published.
-    pub due_at_ms: i64,
-    /// 0, 1 or 2.
-    pub qos: u8,
-    /// Whether it is to be retained.
-    pub retain: bool,
-    /// The size of its payload.
-    pub payload_bytes: usize,
-    /// Its publisher's; empty for an operator's.
-    pub client_id: String,
-}
-
-/// What a cancellation has done.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Cancelled {
-    /// How many messages will not be published.
-    pub cancelled: usize,
-    /// How many were selected, and are published or being published.
-    pub too_late: usize,
-    /// Whether it has stopped for lack of time, and is to be repeated.
-    pub more: bool,
-}
 
 /// A filter with the prefix would match nothing, and look as if nothing waited.
 fn check_filter(filter: &str) -> Result<(), Error> {

@@ -7,18 +7,17 @@ use mainstem_broker_core::{
 use mainstem_env::BoxFuture;
 
 use super::{
-    MqttAdmin,
-    api::Device,
-    check_client_id,
+    MqttAdmin, check_client_id,
     rpc::{Answer, Request},
+    sessions::{Scope, SessionAdmin},
 };
-use crate::session::{admin::SessionAdmin, describe::Scope};
+use crate::mqtt_api::Device;
 
 /// This node's part; `None` if it knows nothing of the client.
 pub(super) async fn here(sessions: &SessionAdmin, client_id: &str) -> Option<Device> {
     let mut device = Device::default();
     if let Some(view) = sessions.view(client_id, Scope::All) {
-        device.backlog = Some(sessions.backlog(&view).await);
+        device.backlog = Some(sessions.backlog(&view.entry).await);
         (device.session, device.counters) = (Some(view.session()), view.counters());
         let caller = view.entry.state.lock().caller.clone();
         let rights = caller.login_rights.as_deref();

@@ -2,7 +2,7 @@
 
 use mainstem_broker_core::query::page::Item;
 
-use super::api::{Client, Retained, Session, Subscription};
+use crate::mqtt_api::{Client, Retained, Session, Subscription};
 
 /// The key of a subscription. No client id has the separator, and nothing sorts before it.
 pub(super) fn subscription_key(client_id: &str, filter: &str) -> String {

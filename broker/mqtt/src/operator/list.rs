@@ -6,10 +6,10 @@ use mainstem_broker_core::query::page::{Collector, Item, Range, Scan};
 use mainstem_broker_mapping::topic;
 
 use super::{
-    api::{Selection, Session, Subscription},
     keys::{split_subscription_key, subscription_key},
+    sessions::{Scope, SessionAdmin},
 };
-use crate::session::{admin::SessionAdmin, describe::Scope};
+use crate::mqtt_api::{Selection, Session, Subscription};
 
 /// The subscriptions that are read under a lock at once. Other tasks run in between.
 const STEP: usize = 256;

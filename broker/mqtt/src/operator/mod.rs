@@ -5,17 +5,18 @@
 //! Retained messages are known to every node. The caller's right to the cluster is checked by admin
 //! HTTP; its rights to topics are checked here.
 
-pub mod api;
+mod backlog;
+pub(crate) mod backlog_gauge;
 mod delayed;
 mod device;
 mod keys;
 mod lens;
 mod list;
-mod login;
 mod presence;
 mod publish;
 mod retained;
 mod rpc;
+pub(crate) mod sessions;
 mod sight;
 mod trace;
 mod tracer;
@@ -33,26 +34,26 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_mapping::topic;
+use mainstem_broker_mqtt_delayed::Delayed;
+use mainstem_broker_mqtt_retained::{Retained, RetainedEntry};
+use mainstem_broker_mqtt_routes::Router;
 use mainstem_broker_security::Security;
 use mainstem_env::BoxFuture;
 
-pub(crate) use self::tracer::cut;
-use self::{
-    api::{Client, Ended, Selection, Session, Subscription},
-    rpc::{Answer, Request},
-};
 pub use self::{
     lens::Lens,
     tracer::{Traced, Tracer},
 };
+use self::{
+    rpc::{Answer, Request},
+    sessions::{Scope, SessionAdmin},
+};
 use crate::{
-    delayed::Delayed,
+    mqtt_api::{Client, Ended, Selection, Session, Subscription},
     presence::Reporter,
     publish::Publisher,
-    retained::{Retained, RetainedEntry},
-    routes::Router,
     rules::Rules,
-    session::{admin::SessionAdmin, describe::Scope},
+    starts::StartFinder,
 };
 
 /// The longest client identifier or string property: MQTT's strings carry a 16-bit length.
@@ -75,7 +76,8 @@ pub(crate) struct Parts {
     pub(crate) delayed: Arc<Delayed>,
     pub(crate) publisher: Arc<Publisher>,
     pub(crate) presence: Arc<Reporter>,
-    pub(crate) sessions: SessionAdmin,
+    pub(crate) sessions: Arc<SessionAdmin>,
+    pub(crate) starts: Arc<StartFinder>,
     pub(crate) security: Option<Security>,
     pub(crate) tracer: Arc<Tracer>,
 }

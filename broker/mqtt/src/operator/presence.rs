@@ -6,8 +6,8 @@ use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_broker_mapping::presence;
 use mainstem_env::BoxFuture;
 
-use super::{MqttAdmin, api::Presence, check_client_id};
-use crate::limits::APPLY_WAIT;
+use super::{MqttAdmin, check_client_id};
+use crate::{limits::APPLY_WAIT, mqtt_api::Presence};
 
 const MISSING: &str = "this client id has no presence record";
 const BEHIND: &str = "mqtt.presence is behind or unavailable, so this client id may have a record";
@@ -57,7 +57,7 @@ impl MqttAdmin {
         let end = end.ok_or_else(|| Error::Unavailable(BEHIND.to_owned()))?;
         loop {
             let is_complete =
-                parts.presence.has_copied(end) && parts.sessions.join_retained(name).await;
+                parts.presence.has_copied(end) && parts.starts.join_retained(&[name]).await;
             match self.retained_presence(caller, name).await? {
                 Some(record) => return Ok(record),
                 None if is_complete => return Err(Error::NotFound(MISSING.to_owned())),

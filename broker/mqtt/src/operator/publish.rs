@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use mainstem_broker_core::{Caller, query::common::Error};
 use mainstem_broker_mapping::{MessageProperties, QoS, USER_PROPERTIES_MAX, topic};
-use mainstem_broker_mqtt_base::is_reserved_for_presence;
+use mainstem_broker_mqtt_base::{
+    Publish, PublishError, Rejection, is_reserved_for_presence, limits::STORED_PACKET_BYTES_MAX,
+};
 use mainstem_env::BoxFuture;
 
-use super::{
-    MqttAdmin, STRING_BYTES_MAX,
-    api::{Message, Properties, Published},
-    check_topic,
-};
+use super::{MqttAdmin, STRING_BYTES_MAX, check_topic};
 use crate::{
-    Publish, PublishError, Rejection, STORED_PACKET_BYTES_MAX, Sender, limits::RETRY_PAUSE,
+    limits::RETRY_PAUSE,
+    mqtt_api::{Message, Properties, Published},
+    publish::Sender,
 };
 
 /// How long a publish may take, with its retries.

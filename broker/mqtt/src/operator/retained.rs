@@ -12,14 +12,15 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_mapping::{MessageProperties, QoS};
+use mainstem_broker_mqtt_base::{Publish, PublishError};
+use mainstem_broker_mqtt_retained::RetainedEntry;
 use mainstem_env::BoxFuture;
 
-use super::{
-    MqttAdmin, Parts,
-    api::{Message, Properties, Published, Retained},
-    check_filter, check_topic,
+use super::{MqttAdmin, Parts, check_filter, check_topic};
+use crate::{
+    limits::RETAINED_SCAN_STEP,
+    mqtt_api::{Message, Properties, Published, Retained},
 };
-use crate::{Publish, PublishError, limits::RETAINED_SCAN_STEP, retained::RetainedEntry};
 
 const INCOMPLETE: &str = "some retained messages are not loaded";
 
@@ -187,7 +188,7 @@ impl MqttAdmin {
     pub(super) async fn load_retained(&self, filter: &str) -> bool {
         let parts = &self.0;
         let retained = &parts.retained;
-        parts.sessions.join_retained(filter).await;
+        parts.starts.join_retained(&[filter]).await;
         retained.catch_up(&[filter]).await;
         !retained.is_any_silent()
     }

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     MqttAdmin, Parts,
-    api::{Client, Device, Selection, Session, Subscription},
     tracer::{Cursor, Definition, Recorded},
 };
+use crate::mqtt_api::{Client, Device, Selection, Session, Subscription};
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Request {

@@ -7,16 +7,14 @@ use mainstem_broker_mapping::{replay, topic::ParsedFilter};
 use mainstem_broker_security::MqttRights;
 use mainstem_metadata::Image;
 
-use super::{
-    MqttAdmin, Parts,
-    api::{Event, Session},
-};
+use super::{MqttAdmin, Parts};
+use crate::mqtt_api::{Event, Session};
 
 /// What a trace shows in place of a field.
 const HIDDEN: &str = "(hidden)";
 
 /// A caller's rights and the routes at one moment.
-pub(super) struct Sight<'a> {
+pub(super) struct VisibleTopics<'a> {
     parts: &'a Parts,
     image: Arc<Image>,
     /// `None` if nothing is hidden.
@@ -24,10 +22,10 @@ pub(super) struct Sight<'a> {
 }
 
 impl MqttAdmin {
-    pub(super) fn sight(&self, caller: &Caller) -> Sight<'_> {
+    pub(super) fn sight(&self, caller: &Caller) -> VisibleTopics<'_> {
         let parts = &*self.0;
         let rights = parts.rules.as_ref().map(|rules| rules.compile(caller));
-        Sight {
+        VisibleTopics {
             parts,
             image: parts.core.image(),
             rights: rights.filter(|rights| !rights.is_super_user()),
@@ -35,7 +33,7 @@ impl MqttAdmin {
     }
 }
 
-impl Sight<'_> {
+impl VisibleTopics<'_> {
     pub(super) fn is_whole(&self) -> bool {
         self.rights.is_none()
     }

@@ -17,12 +17,11 @@ use mainstem_env::BoxFuture;
 use mainstem_metadata::PRESENCE_TOPIC;
 
 use super::{
-    MqttAdmin,
-    api::{Event, TRACE_SECONDS_MAX, Trace, TracePage},
-    check_client_id,
+    MqttAdmin, check_client_id,
     rpc::{Answer, Request},
     tracer::{Cursor, Definition},
 };
+use crate::mqtt_api::{Event, TRACE_SECONDS_MAX, Trace, TracePage};
 
 const UNKNOWN: &str = "no such trace: it was stopped, or was not read in time";
 

@@ -18,7 +18,7 @@ use mainstem_env::Env;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::api::{Event, EventKind, TracedMessage};
+use crate::mqtt_api::{Event, EventKind, TracedMessage};
 
 /// The traces that a node keeps at a time.
 const TRACES_MAX: usize = 16;

@@ -13,12 +13,11 @@ use mainstem_broker_core::{
 use mainstem_env::BoxFuture;
 
 use super::{
-    MqttAdmin,
-    api::{Branch, Retained},
-    check_topic,
+    MqttAdmin, check_topic,
     retained::{incomplete, unreadable},
-    sight::Sight,
+    sight::VisibleTopics,
 };
+use crate::mqtt_api::{Branch, Retained};
 
 /// The seeks of one page, at least: each examines a bounded number of expired or hidden topics.
 const SEEKS_MIN: usize = 1_000;
@@ -77,7 +76,7 @@ impl MqttAdmin {
     /// The child that `topic` is or lies below, unless it is listed elsewhere, and where to go on.
     async fn branch(
         &self,
-        sight: &Sight<'_>,
+        sight: &VisibleTopics<'_>,
         topic: &Arc<str>,
         parent_bytes: usize,
         after: Option<&str>,

@@ -4,14 +4,12 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use mainstem_broker_core::{Caller, ErrorCode, Principal};
 use mainstem_broker_mapping::{User, UserId};
+use mainstem_broker_mqtt_base::PublishError;
 use mainstem_broker_security::{AdminError, Users};
 use mainstem_env::BoxFuture;
 
-use super::{
-    MqttAdmin,
-    api::{Removal, UserRemoved},
-};
-use crate::PublishError;
+use super::MqttAdmin;
+use crate::mqtt_api::{Removal, UserRemoved};
 
 /// How long the response to a removal waits for the count of what it has withheld.
 const COUNT_WAIT: Duration = Duration::from_secs(5);

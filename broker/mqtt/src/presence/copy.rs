@@ -20,8 +20,8 @@ use super::{
 use crate::{
     limits::{APPLY_WAIT, FOLLOW_READ_BYTES, RETRY_PAUSE},
     session::{
-        is_cared_for,
         records::{Key, claim_of},
+        store::keeping::is_cared_for,
     },
 };
 

@@ -10,7 +10,7 @@
 
 mod copy;
 mod ledger;
-mod records;
+pub(crate) mod records;
 
 use std::{
     collections::BTreeMap,
@@ -33,8 +33,8 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use parking_lot::Mutex;
 use prometheus::IntGauge;
 
-pub(crate) use self::records::{ConnectionId, EVENT, Event, POSITION};
-use crate::session::{Sessions, admin::SessionAdmin};
+use self::records::{EVENT, POSITION};
+use crate::session::{presence::ConnectionEvents, store::Sessions};
 
 /// How often the gauge is refreshed, and a failed creation of the topic is retried.
 const REFRESH: Duration = Duration::from_secs(1);
@@ -89,7 +89,7 @@ impl Reporter {
     /// Creates the topic if it is wanted, and follows the key and the topic from then on.
     pub(crate) async fn start(
         self: &Arc<Self>,
-        connections: SessionAdmin,
+        connections: Arc<ConnectionEvents>,
     ) -> Result<(), BrokerError> {
         let core = &self.core;
         if core.wants_presence() && core.image().has_foreign_presence_topic() {
@@ -188,7 +188,7 @@ impl Reporter {
         core.ensure_topic(new).await.map(drop)
     }
 
-    async fn follow(self: Arc<Self>, connections: SessionAdmin) {
+    async fn follow(self: Arc<Self>, connections: Arc<ConnectionEvents>) {
         let core = &self.core;
         let mut changes = core.metadata.changes();
         let (mut copied_to, mut reported_to) = (None, None);

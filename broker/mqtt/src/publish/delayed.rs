@@ -1,14 +1,12 @@
 //! A publish to `$delayed/SECONDS/TOPIC` passes the checks of TOPIC, and is appended to `__mqtt_delayed`.
 
 use mainstem_broker_core::Caller;
+use mainstem_broker_mqtt_base::{Publish, PublishError};
+use mainstem_broker_mqtt_delayed::{Envelope, Submitter};
 use mainstem_broker_security::{MqttRights, PublishKind};
 use mainstem_log::{Ack, Append, Qos2Id};
 
 use super::{Destination, Publisher};
-use crate::{
-    Publish, PublishError,
-    delayed::{Envelope, Submitter},
-};
 
 impl Publisher {
     /// As [`Publisher::destination`], for `$delayed/SECONDS/TOPIC`: `rights` must allow TOPIC, whose Kafka

@@ -15,40 +15,29 @@ use std::{
 };
 
 use mainstem_broker_core::{Caller, Principal, Protocol};
-use mainstem_broker_mqtt_base::is_reserved_for_presence;
+use mainstem_broker_mqtt_base::{
+    PublishError, Rejection,
+    drops::{DropMetrics, Dropped},
+    is_reserved_for_presence,
+};
+use mainstem_broker_mqtt_delayed::{Envelope, Id, Intent, Lane, PublishDue, Term};
 use mainstem_env::BoxFuture;
-use mainstem_log::{Ack, AppendChain, Doubt, Qos2Id};
+use mainstem_log::{Ack, AppendChain, Doubt};
 use mainstem_record::{Offset, PartitionId, TimestampMs};
 
 use super::{Destination, MessageTicket, Publisher};
-use crate::{
-    PublishError, Rejection,
-    delayed::{Envelope, Id, Intent, Lane, PublishDue, Term},
-    drops::{DropMetrics, Dropped},
-    limits::CLOCK_SKEW_MS_MAX,
-};
-
-/// Reads the identities of the QoS 2 records in a partition.
-pub(crate) trait Qos2Reader: Send + Sync {
-    /// The identities in one read from `from` on, and the offset after that read. `None` if the partition cannot
-    /// be read now.
-    fn read_qos2(
-        &self,
-        id: PartitionId,
-        from: Offset,
-    ) -> BoxFuture<'_, Option<(Vec<Qos2Id>, Offset)>>;
-}
+use crate::{delivery::Deliverer, limits::CLOCK_SKEW_MS_MAX};
 
 /// Publishes delayed messages when they are due.
 pub(crate) struct DuePublisher {
     pub(crate) publisher: Arc<Publisher>,
-    pub(crate) reader: Arc<dyn Qos2Reader>,
+    pub(crate) reader: Arc<Deliverer>,
     pub(crate) drops: Arc<DropMetrics>,
 }
 
 struct Round<'a> {
     publisher: &'a Publisher,
-    reader: &'a dyn Qos2Reader,
+    reader: &'a Deliverer,
     drops: &'a DropMetrics,
     term: &'a Term,
     lane: Lane,

@@ -19,7 +19,12 @@ use mainstem_broker_core::{
     },
 };
 use mainstem_broker_mapping::{Encode, RecordKey, User, UserId, encode, topic};
-use mainstem_broker_mqtt_base::{append_error, is_reserved_for_presence};
+use mainstem_broker_mqtt_base::{
+    Publish, PublishError, Rejection, append_error, is_reserved_for_presence,
+};
+use mainstem_broker_mqtt_delayed::{Delayed, Submitter};
+use mainstem_broker_mqtt_retained::{Candidate, Retained};
+use mainstem_broker_mqtt_routes::{Router, Stamp, Via, check_write};
 use mainstem_broker_security::{Meter, MqttRights, PublishKind, Rate};
 use mainstem_config::{BATCH_BYTES_MAX, TopicConfig};
 use mainstem_env::BoxFuture;
@@ -28,15 +33,8 @@ use mainstem_metadata::{Image, Topic};
 use mainstem_record::{BATCH_HEADER_BYTES, Offset, PartitionId, PartitionIndex, TimestampMs};
 use tokio::sync::oneshot;
 
-use crate::{
-    Publish, PublishError, Rejection,
-    delayed::{Delayed, Submitter},
-    retained::{Candidate, Retained},
-    routes::{Router, Stamp, Via, check_write},
-    rules::Rules,
-};
-
-pub(crate) use self::due::{DuePublisher, Qos2Reader};
+pub(crate) use self::due::DuePublisher;
+use crate::rules::Rules;
 
 /// The most bytes that a record takes besides its encoded part: length, attributes, deltas.
 const RECORD_FRAME_BYTES_MAX: usize = 21;

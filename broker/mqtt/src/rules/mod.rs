@@ -6,10 +6,10 @@
 //! - [`read`]: the check of every delivery; [`author`]: that of a retained message's publisher.
 //!
 //! When rules change, sessions grant their subscriptions again, and the sessions and wills of removed and banned
-//! users end (`session/rule_changes.rs`). Delivery waits for that in [`Rules::until_granted`].
+//! users end (`session/keeper/rule_changes.rs`). Delivery waits for that in [`Rules::until_granted`].
 //!
 //! I-MQTT-6: a message leaves for a client only if the rules allow it at that moment. The trie and
-//! the feeds follow the rules a little later; they only decide what is offered to that check.
+//! the followers apply the rules a little later; they only decide what is offered to that check.
 
 mod author;
 mod read;

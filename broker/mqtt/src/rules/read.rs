@@ -9,13 +9,13 @@ use std::sync::Arc;
 use mainstem_broker_core::{Caller, Core};
 use mainstem_broker_mapping::{self as mapping, Message, QoS, topic};
 use mainstem_broker_mqtt_base::is_readable;
+use mainstem_broker_mqtt_retained::RetainedEntry;
 use mainstem_broker_security::MqttRights;
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{Image, PRESENCE_TOPIC, Topic, mqtt_routes::MqttRoute};
 use mainstem_record::TopicId;
 
 use super::Rules;
-use crate::retained::RetainedEntry;
 
 /// The rules of an online session.
 pub(crate) struct SessionRights {

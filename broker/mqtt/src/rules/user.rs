@@ -6,7 +6,7 @@ use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::{User, UserId};
 
 use super::Rules;
-use crate::ConnectError;
+use crate::types::ConnectError;
 
 /// What a session is to a client that connects with its id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,22 +8,22 @@ use std::{
 
 use bytes::Bytes;
 use mainstem_broker_mapping::{Message, MessageProperties, QoS, topic};
+use mainstem_broker_mqtt_base::drops::Dropped;
 use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use super::{SessionEntry, Subscription};
-use crate::{
-    Delivery,
-    delivery::{Origin, Token},
-    drops::Dropped,
-    hub::Hub,
-    trie::Scratch,
+use super::{
+    inbox::delivery::{Delivery, Origin, Token},
+    plan::SessionTrie,
+    state::{SessionEntry, subscription::Subscription},
 };
+use crate::{metrics::MqttMetrics, trie::Scratch};
 
 /// The latest message of each topic.
-#[derive(Default)]
 pub(crate) struct Broadcasts {
+    trie: Arc<SessionTrie>,
+    metrics: Arc<MqttMetrics>,
     /// Held while messages are queued, so that no session gets an older value after a newer one.
     latest: Mutex<BTreeMap<String, Arc<Message>>>,
 }
@@ -31,8 +31,16 @@ pub(crate) struct Broadcasts {
 // === impl Broadcasts ===
 
 impl Broadcasts {
+    pub(crate) fn new(trie: Arc<SessionTrie>, metrics: Arc<MqttMetrics>) -> Self {
+        Self {
+            trie,
+            metrics,
+            latest: Mutex::default(),
+        }
+    }
+
     /// Queues a message for the present subscribers, and keeps it for later ones.
-    pub(crate) fn publish(&self, hub: &Hub, topic: &str, payload: Bytes) {
+    pub(crate) fn publish(&self, topic: &str, payload: Bytes) {
         let flags = (QoS::AtMostOnce, true);
         let properties = MessageProperties::default();
         let message = Arc::new(Message::new(
@@ -46,7 +54,7 @@ impl Broadcasts {
         latest.insert(topic.to_owned(), message.clone());
         let mut found = Vec::new();
         {
-            let trie = hub.subscribers.sessions.read();
+            let trie = self.trie.read();
             trie.for_each_match(topic, &mut Scratch::default(), |subscriber| {
                 found.push((subscriber.entry.clone(), subscriber.subscription.clone()));
             });
@@ -55,12 +63,12 @@ impl Broadcasts {
         let mut seen = HashSet::new();
         found.retain(|(_, subscription)| seen.insert(Arc::as_ptr(subscription)));
         for (entry, subscription) in found {
-            enqueue(hub, &entry, delivery(&message, &subscription));
+            self.enqueue(&entry, delivery(&message, &subscription));
         }
     }
 
     /// Queues the latest messages that match a new subscription, with the retain flag.
-    pub(crate) fn send_latest(&self, hub: &Hub, entry: &SessionEntry, subscription: &Subscription) {
+    pub(crate) fn send_latest(&self, entry: &SessionEntry, subscription: &Subscription) {
         if !subscription.filter.starts_with("$SYS/") {
             return;
         }
@@ -69,7 +77,20 @@ impl Broadcasts {
             if filters.iter().any(|filter| topic::matches(filter, name)) {
                 let mut delivery = delivery(message, subscription);
                 delivery.retain = true;
-                enqueue(hub, entry, delivery);
+                self.enqueue(entry, delivery);
+            }
+        }
+    }
+
+    fn enqueue(&self, entry: &SessionEntry, delivery: Delivery) {
+        let message = delivery.message.clone();
+        let is_queued = entry.state.lock().inbox.push_broadcast(delivery);
+        match is_queued {
+            true => entry.notify.notify_one(),
+            false => {
+                self.metrics
+                    .drops
+                    .record(Dropped::Behind, &entry.client_id, 1, &message.topic)
             }
         }
     }
@@ -86,15 +107,4 @@ fn delivery(message: &Arc<Message>, subscription: &Subscription) -> Delivery {
         offset: Offset::ZERO,
     };
     Delivery::new(message.clone(), &subscription.options, token)
-}
-
-fn enqueue(hub: &Hub, entry: &SessionEntry, delivery: Delivery) {
-    let message = delivery.message.clone();
-    let is_queued = entry.state.lock().inbox.push_broadcast(delivery);
-    match is_queued {
-        true => entry.notify.notify_one(),
-        false => hub
-            .metrics
-            .record_drop(Dropped::Behind, &entry.client_id, 1, &message.topic),
-    }
 }

@@ -8,9 +8,11 @@ use mainstem_record::PartitionId;
 use parking_lot::RwLock;
 use rustc_hash::FxHashMap;
 
-use super::{SessionEntry, Subscription};
+use super::{
+    inbox::delivery::Delivery,
+    state::{SessionEntry, subscription::Subscription},
+};
 use crate::{
-    Delivery,
     delivery::{MatchedRecord, Wakeup},
     limits::ROUND_DELIVERIES,
     trie::Trie,
@@ -25,8 +27,8 @@ pub(crate) type SessionTrie = RwLock<Trie<Subscriber>>;
 /// A subscription and its session.
 #[derive(Debug)]
 pub(crate) struct Subscriber {
-    pub(super) entry: Arc<SessionEntry>,
-    pub(super) subscription: Arc<Subscription>,
+    pub(crate) entry: Arc<SessionEntry>,
+    pub(crate) subscription: Arc<Subscription>,
 }
 
 /// The deliveries of one round, by stream.

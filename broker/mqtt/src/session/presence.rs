@@ -5,84 +5,42 @@
 
 use std::sync::Arc;
 
-use mainstem_broker_core::routing::{
-    AccessTicket,
-    wire::{Claim, Guard, GuardKind},
+use mainstem_broker_core::{
+    Core,
+    routing::{
+        AccessTicket,
+        wire::{Claim, Guard, GuardKind},
+    },
 };
 use mainstem_log::AppendError;
 
-use super::{Session, SessionEntry, State, subscribe::pace};
-use crate::{
-    ConnectError,
-    hub::Hub,
-    limits::{APPLY_WAIT, RETRY_PAUSE},
-    mqtt_api::{Presence, PresenceEvent},
-    presence::{ConnectionId, Event},
+use super::{
+    pace::pace,
+    state::{SessionEntry, SessionState},
+    store::{Sessions, writer::SessionWriter},
 };
-
-/// What presence reports of a CONNECT and its CONNACK.
-#[derive(Debug, Clone, Copy)]
-pub struct Arrival {
-    /// The protocol level: 3, 4 or 5.
-    pub protocol_level: u8,
-    /// Clean Start, or Clean Session of MQTT 3.
-    pub clean_start: bool,
-    /// Session Present.
-    pub session_present: bool,
-}
+use crate::{
+    limits::RETRY_PAUSE,
+    mqtt_api::{Presence, PresenceEvent},
+    presence::records::{ConnectionId, Event},
+};
 
 /// One append of an event, and the claim under which it was made.
 type Attempt = (Result<AccessTicket, AppendError>, Option<Claim>);
 
-// === impl Session ===
-
-impl Session {
-    /// After [`Session::set_connection_info`], for a client that has chosen its id: reports this connection
-    /// to presence, now or when that is switched on. CONNACK may be sent when it returns.
-    ///
-    /// # Errors
-    /// The event is not known to be stored. The caller rejects the CONNECT, and disconnects the session.
-    pub async fn note_arrival(&self, arrival: Arrival) -> Result<(), ConnectError> {
-        let (hub, entry) = (&self.hub, &self.entry);
-        let event = {
-            let mut state = entry.state.lock();
-            let is_own = state.epoch == self.epoch;
-            if let Some(link) = state.link.as_mut().filter(|_| is_own) {
-                link.arrival = Some(arrival);
-            }
-            if !hub.presence.is_on() {
-                return Ok(());
-            }
-            is_own.then(|| hub.open_event(entry, &mut state)).flatten()
-        };
-        let event = event.ok_or(ConnectError::Unavailable)?;
-        let storing = async {
-            let Some((ticket, claim)) = hub.append_event(entry, &event).await else {
-                return false;
-            };
-            match async { ticket?.await }.await {
-                Ok(_) => true,
-                // A lone node has stored nothing, so no end has to wait in memory until there is space.
-                Err(AppendError::NoSpace) if claim.is_none() => {
-                    entry.state.lock().presence.take_if(|it| it.id == event.id);
-                    false
-                }
-                Err(_) => hub.store_event(entry, &event, None).await,
-            }
-        };
-        match Box::pin(hub.core.env.timeout(APPLY_WAIT, storing)).await {
-            Ok(true) => Ok(()),
-            Ok(false) | Err(_) => Err(ConnectError::Unavailable),
-        }
-    }
+/// Stores the beginning and the end of each connection for presence.
+pub(crate) struct ConnectionEvents {
+    pub(crate) core: Arc<Core>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) writer: Arc<SessionWriter>,
 }
 
-// === impl State ===
+// === impl SessionState ===
 
-impl State {
+impl SessionState {
     /// Notes why the present connection ends, if it is reported and nothing else has ended it.
     #[inline]
-    pub(super) fn note_end(&mut self, reason: &str, now_ms: impl FnOnce() -> i64) {
+    pub(crate) fn note_end(&mut self, reason: &str, now_ms: impl FnOnce() -> i64) {
         if let Some(event) = &mut self.presence {
             event.record.end(reason, now_ms());
         }
@@ -98,9 +56,9 @@ impl State {
     }
 }
 
-// === impl Hub ===
+// === impl ConnectionEvents ===
 
-impl Hub {
+impl ConnectionEvents {
     /// Reports the connections that this node has now.
     pub(crate) async fn report_connected(self: &Arc<Self>) {
         for (at, entry) in self.sessions.all_online().iter().enumerate() {
@@ -113,17 +71,21 @@ impl Hub {
     }
 
     /// The beginning of a session's connection, which is reported from now on; `None` if it has none to report.
-    fn open_event(&self, entry: &SessionEntry, state: &mut State) -> Option<Box<Event>> {
+    pub(crate) fn open_event(
+        &self,
+        entry: &SessionEntry,
+        state: &mut SessionState,
+    ) -> Option<Box<Event>> {
         if state.presence.is_none() {
             state.presence = self.beginning(entry, state).map(Box::new);
         }
         state.presence.clone().filter(|event| !event.has_ended())
     }
 
-    fn beginning(&self, entry: &SessionEntry, state: &State) -> Option<Event> {
+    fn beginning(&self, entry: &SessionEntry, state: &SessionState) -> Option<Event> {
         let link = state.link.as_ref()?;
         let (arrival, principal) = (link.arrival?, &state.caller.principal);
-        let (owner, number) = (self.core.me(), self.next_number());
+        let (owner, number) = (self.core.me(), self.sessions.next_number());
         let record = Presence {
             event: PresenceEvent::Connected,
             node: owner.broker.0,
@@ -146,7 +108,7 @@ impl Hub {
     }
 
     /// Enqueues the end of the connection that was detached, if it was reported. The caller holds `control`.
-    pub(super) async fn report_end(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+    pub(crate) async fn report_end(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         let Some(event) = entry.state.lock().presence.take() else {
             return;
         };
@@ -155,7 +117,11 @@ impl Hub {
         }
     }
 
-    async fn append_event(&self, entry: &SessionEntry, event: &Event) -> Option<Attempt> {
+    pub(crate) async fn append_event(
+        &self,
+        entry: &SessionEntry,
+        event: &Event,
+    ) -> Option<Attempt> {
         let _order = entry.writes.lock().await;
         let claim = {
             let state = entry.state.lock();
@@ -166,26 +132,29 @@ impl Hub {
             claim,
             kind: GuardKind::Present,
         };
-        Some((self.append_owned(guard, &[event.encode()]).await, claim))
+        Some((
+            self.writer.append_owned(guard, &[event.encode()]).await,
+            claim,
+        ))
     }
 
-    /// As [`Hub::store_event`], in the background.
+    /// As [`ConnectionEvents::store_event`], in the background.
     fn keep_reporting(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
         event: Box<Event>,
         first: Option<Attempt>,
     ) {
-        let (hub, entry) = (self.clone(), entry.clone());
+        let (events, entry) = (self.clone(), entry.clone());
         self.sessions.spawn_ending("mqtt presence", async move {
-            let storing = hub.store_event(&entry, &event, first);
-            hub.core.stop.run_until_cancelled(storing).await;
+            let storing = events.store_event(&entry, &event, first);
+            events.core.stop.run_until_cancelled(storing).await;
         });
     }
 
     /// Appends an event until it is stored, or until a later claim or connection has taken its place. Returns
     /// whether it is stored.
-    async fn store_event(
+    pub(crate) async fn store_event(
         &self,
         entry: &SessionEntry,
         event: &Event,

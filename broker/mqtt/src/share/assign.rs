@@ -5,6 +5,7 @@ use std::sync::Arc;
 use mainstem_broker_core::share::{Ledger, MemberId};
 use mainstem_broker_follower::Record;
 use mainstem_broker_mapping::Message;
+use mainstem_broker_mqtt_base::scan::Scanned;
 use mainstem_config::ShareStrategy;
 use mainstem_record::{Offset, PartitionId, ProducerId, murmur2};
 
@@ -12,7 +13,6 @@ use super::{
     coordinator::Peer,
     protocol::{Amount, Assigned, Event, JoinId},
 };
-use crate::delivery::Scanned;
 
 /// A record for one member.
 #[derive(Clone)]

@@ -8,27 +8,48 @@ use std::{
     },
 };
 
-use mainstem_broker_core::{coordinator::StateLog, share::MemberId};
+use mainstem_broker_core::{
+    Core,
+    coordinator::{ReplayRecord, StateLog},
+    share::MemberId,
+};
 use mainstem_broker_follower::StartAt;
 use mainstem_metadata::{Image, Topic};
 use mainstem_record::{LeaderEpoch, Member as Node, PartitionIndex, TopicId};
 use parking_lot::Mutex;
 
 use super::{
-    Group,
     assign::Consumer,
-    is_cluster_wide,
-    protocol::{Event, JoinId, Request},
+    following::GroupTrie,
+    group::Group,
+    metrics::ShareMetrics,
+    name::ShareGroup,
+    outbox::Outbox,
+    protocol::{Event, JoinId, Request, is_cluster_wide},
+    registry::Registry,
     takes::Question,
-    transport::Outbox,
 };
 use crate::{
-    hub::Hub,
-    limits::{SHARE_PEER_BYTES_MAX, SHARE_SWEEP_INTERVAL},
+    delivery::Deliverer,
+    limits::{SHARE_GROUPS_MAX, SHARE_PEER_BYTES_MAX, SHARE_SWEEP_INTERVAL},
+    rules::Rules,
+    session::store::Sessions,
+    starts::StartFinder,
 };
 
 /// The groups that this node coordinates.
 pub(crate) struct Coordinator {
+    pub(super) core: Arc<Core>,
+    pub(super) sessions: Arc<Sessions>,
+    pub(super) delivery: Arc<Deliverer>,
+    pub(super) starts: Arc<StartFinder>,
+    /// `None` without security.
+    pub(super) rules: Option<Arc<Rules>>,
+    /// The filters of the groups that follow the log.
+    pub(super) trie: Arc<GroupTrie>,
+    /// What `__mqtt_sessions` says of all groups.
+    pub(super) registry: Registry,
+    pub(super) metrics: ShareMetrics,
     /// Those that are loaded, by name. None of them has ended.
     pub(super) groups: Mutex<BTreeMap<Arc<str>, Arc<Group>>>,
     /// This node's own members.
@@ -56,11 +77,24 @@ pub(super) struct Peer {
 // === impl Coordinator ===
 
 impl Coordinator {
-    pub(super) fn new(me: Node) -> Self {
-        Self {
+    pub(super) fn new(
+        sessions: &Arc<Sessions>,
+        starts: &Arc<StartFinder>,
+        trie: Arc<GroupTrie>,
+    ) -> Result<Self, prometheus::Error> {
+        let core = &sessions.core;
+        Ok(Self {
+            core: core.clone(),
+            sessions: sessions.clone(),
+            delivery: starts.delivery.clone(),
+            starts: starts.clone(),
+            rules: sessions.rules.clone(),
+            trie,
+            registry: Registry::new(sessions.store.clone()),
+            metrics: ShareMetrics::new(&core.registry)?,
             groups: Mutex::default(),
-            local: Arc::new(Peer::new(me)),
-        }
+            local: Arc::new(Peer::new(core.me())),
+        })
     }
 
     pub(super) fn len(&self) -> usize {
@@ -95,7 +129,7 @@ impl Coordinator {
     }
 
     /// Applies the requests that have come from a node.
-    pub(super) fn handle(&self, hub: &Arc<Hub>, peer: &Arc<Peer>, all: Vec<(JoinId, Request)>) {
+    pub(super) fn handle(self: &Arc<Self>, peer: &Arc<Peer>, all: Vec<(JoinId, Request)>) {
         for (id, request) in all {
             let known = match &request {
                 Request::Join {
@@ -103,9 +137,9 @@ impl Coordinator {
                     client_id,
                     room,
                 } => {
-                    let member = MemberId(hub.next_number());
+                    let member = MemberId(self.sessions.next_number());
                     let consumer = Consumer::new(member, (peer.clone(), id), client_id, *room);
-                    match self.join(hub, group, consumer) {
+                    match self.join(group, consumer) {
                         Some(group) => _ = peer.members.lock().insert(id, (group, member)),
                         None => peer.outbox.push(id, Event::Ended),
                     }
@@ -134,89 +168,90 @@ impl Coordinator {
                         held: taking,
                         answer: None,
                     };
-                    self.ask(hub, &take.group, question);
+                    self.ask(&take.group, question);
                     continue;
                 }
                 Request::Close => peer.members.lock().remove(&id),
                 _ => peer.members.lock().get(&id).cloned(),
             };
             if let Some((group, member)) = known {
-                group.handle(hub, member, request);
+                group.handle(self, member, request);
             }
         }
     }
 
     /// Adds a member to its group, if this node is the one to coordinate it.
-    fn join(&self, hub: &Arc<Hub>, name: &Arc<str>, consumer: Consumer) -> Option<Arc<Group>> {
-        let term = Term::of(hub, name)?;
+    fn join(self: &Arc<Self>, name: &Arc<str>, consumer: Consumer) -> Option<Arc<Group>> {
+        let term = Term::of(self, name)?;
         let is_local = Arc::ptr_eq(&consumer.peer, &self.local);
-        if hub.is_closing() || (term == Term::Node && !is_local) {
+        if self.sessions.is_closing() || (term == Term::Node && !is_local) {
             return None;
         }
         let mut groups = self.groups.lock();
-        let start = || Group::start(hub, name.clone(), term);
+        let start = || Group::start(self, name.clone(), term);
         let group = groups.entry(name.clone()).or_insert_with(start);
         // One of an earlier term is about to end.
-        group.term.holds(hub).then(|| {
+        group.term.holds(self).then(|| {
             group.add_member(consumer);
             group.clone()
         })
     }
 
     /// Passes a take to its group, if this node is the one to coordinate it.
-    fn ask(&self, hub: &Arc<Hub>, name: &Arc<str>, question: Question) {
-        let Some(term @ Term::Leader(..)) = Term::of(hub, name) else {
+    fn ask(self: &Arc<Self>, name: &Arc<str>, question: Question) {
+        let Some(term @ Term::Leader(..)) = Term::of(self, name) else {
             return;
         };
         let mut groups = self.groups.lock();
-        let start = || Group::start(hub, name.clone(), term);
+        let start = || Group::start(self, name.clone(), term);
         let group = groups.entry(name.clone()).or_insert_with(start);
-        if group.term.holds(hub) {
+        if group.term.holds(self) {
             group.state.lock().takes.asked.push(question);
             group.changed.notify_one();
         }
     }
 
     /// Ends groups with their terms, removes those without members, and updates the metrics. Never
-    /// returns.
-    pub(super) async fn run(&self, hub: &Arc<Hub>) {
+    /// returns. `joining` counts the members of this node that no coordinator has admitted.
+    pub(super) async fn run(self: &Arc<Self>, joining: impl Fn() -> usize) {
         let sweeping = async {
             loop {
-                hub.core.env.sleep(SHARE_SWEEP_INTERVAL).await;
-                self.load_abandoned(hub);
-                self.measure(hub);
+                self.core.env.sleep(SHARE_SWEEP_INTERVAL).await;
+                self.load_abandoned();
+                self.measure();
+                self.metrics.joining.set(joining() as i64);
             }
         };
-        tokio::join!(sweeping, self.follow_terms(hub));
+        tokio::join!(sweeping, self.follow_terms());
     }
 
-    async fn follow_terms(&self, hub: &Hub) {
-        let mut changes = hub.core.metadata.changes();
+    async fn follow_terms(&self) {
+        let mut changes = self.core.metadata.changes();
         let mut seen = None;
         while changes.changed().await.is_ok() {
-            let present = Some((is_cluster_wide(hub), hub.shares.registry.store.led()));
+            let present = Some((is_cluster_wide(&self.core), self.registry.store.led()));
             if present == seen {
                 continue;
             }
             seen = present;
             for group in self.all() {
-                group.check_term(hub);
+                group.check_term(self);
             }
         }
     }
 
     /// Loads the stored groups that have no persistent member; each ends unless it has other members.
-    fn load_abandoned(&self, hub: &Arc<Hub>) {
-        for name in hub.shares.registry.without_subscribers() {
+    fn load_abandoned(self: &Arc<Self>) {
+        for name in self.registry.without_subscribers() {
             let is_loaded = self.groups.lock().contains_key(&name);
-            if !is_loaded && let Some(term @ Term::Leader(..)) = Term::of(hub, &name) {
-                let start = || Group::start(hub, name.clone(), term);
+            if !is_loaded && let Some(term @ Term::Leader(..)) = Term::of(self, &name) {
+                let start = || Group::start(self, name.clone(), term);
                 self.groups.lock().entry(name.clone()).or_insert_with(start);
             }
         }
     }
 
-    fn measure(&self, hub: &Hub) {
+    fn measure(&self) {
         let (mut groups, mut members, mut unacknowledged, mut lag) = (0, 0, 0, 0);
         for group in self.all() {
             let state = group.state.lock();
@@ -225,12 +260,24 @@ impl Coordinator {
             unacknowledged += state.ledger.in_flight();
             lag += state.lag();
         }
-        let metrics = &hub.shares.metrics;
+        let metrics = &self.metrics;
         metrics.groups.set(groups);
         metrics.members.set(members as i64);
         metrics.unacknowledged.set(unacknowledged as i64);
         metrics.lag.set(lag);
-        metrics.joining.set(hub.shares.members.joining() as i64);
+    }
+
+    /// Applies a committed record of `__mqtt_sessions`.
+    pub(crate) fn apply(&self, record: &ReplayRecord<'_>) {
+        if let Some(name) = self.registry.apply(record) {
+            self.wake(name);
+        }
+    }
+
+    /// Whether a client may subscribe to a group: it exists, or there is room for another.
+    pub(crate) fn has_room_for(&self, group: &ShareGroup) -> bool {
+        self.registry.len().max(self.len()) < SHARE_GROUPS_MAX
+            || self.registry.contains(&group.name)
     }
 }
 
@@ -238,24 +285,24 @@ impl Coordinator {
 
 impl Term {
     /// The term in which this node would coordinate a group from here on.
-    fn of(hub: &Hub, name: &str) -> Option<Self> {
-        if !is_cluster_wide(hub) {
+    fn of(coordinator: &Coordinator, name: &str) -> Option<Self> {
+        if !is_cluster_wide(&coordinator.core) {
             return Some(Self::Node);
         }
-        let store = &hub.shares.registry.store;
+        let store = &coordinator.registry.store;
         let index = store.partition_of(name.as_bytes());
-        let epoch = hub
+        let epoch = coordinator
             .core
             .image()
             .partition(store.partition_id(index))?
             .epoch();
-        Some(Self::Leader(index, epoch)).filter(|term| term.holds(hub))
+        Some(Self::Leader(index, epoch)).filter(|term| term.holds(coordinator))
     }
 
-    pub(super) fn holds(self, hub: &Hub) -> bool {
+    pub(super) fn holds(self, coordinator: &Coordinator) -> bool {
         match self {
-            Self::Node => !is_cluster_wide(hub),
-            Self::Leader(index, since) => hub.shares.registry.store.leads_since(index, since),
+            Self::Node => !is_cluster_wide(&coordinator.core),
+            Self::Leader(index, since) => coordinator.registry.store.leads_since(index, since),
         }
     }
 }
@@ -293,10 +340,10 @@ impl Peer {
     }
 
     /// Its link has ended.
-    pub(super) fn lose(&self, hub: &Hub) {
+    pub(super) fn lose(&self, coordinator: &Coordinator) {
         let members = std::mem::take(&mut *self.members.lock());
         for (group, member) in members.into_values() {
-            group.handle(hub, member, Request::Close);
+            group.handle(coordinator, member, Request::Close);
         }
     }
 }

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     assign::{Assignor, Consumer},
-    coordinator::Term,
+    coordinator::{Coordinator, Term},
     lifecycle,
     prefetch::Prefetched,
     protocol::{Event, Request},
@@ -24,7 +24,6 @@ use super::{
 };
 use crate::{
     delivery::{Deliverer, InProgress},
-    hub::Hub,
     limits::{SHARE_OUTSTANDING_MAX, SHARE_REJOIN_WAIT},
 };
 
@@ -37,7 +36,7 @@ pub(crate) struct Group {
     pub(crate) strategy: ShareStrategy,
     pub(super) term: Term,
     pub(super) deliverer: Arc<Deliverer>,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<GroupState>,
     /// Wakes the loop that admits members and writes checkpoints.
     pub(super) changed: Notify,
     /// Wakes the loop that reads the log.
@@ -48,7 +47,7 @@ pub(crate) struct Group {
     pub(super) ended: CancellationToken,
 }
 
-pub(super) struct State {
+pub(super) struct GroupState {
     pub(super) ledger: Ledger,
     /// The transactions for whose sake the ledger has started earlier.
     pub(super) in_progress: InProgress,
@@ -77,15 +76,15 @@ pub(super) struct State {
 
 impl Group {
     /// Creates it and starts its task, which loads it.
-    pub(super) fn start(hub: &Arc<Hub>, name: Arc<str>, term: Term) -> Arc<Self> {
-        let strategy = hub.core.config.mqtt.share_strategy;
+    pub(super) fn start(coordinator: &Arc<Coordinator>, name: Arc<str>, term: Term) -> Arc<Self> {
+        let strategy = coordinator.core.config.mqtt.share_strategy;
         let group = Arc::new(Self {
-            number: hub.next_number(),
+            number: coordinator.sessions.next_number(),
             name,
             strategy,
             term,
-            deliverer: hub.delivery.clone(),
-            state: Mutex::new(State {
+            deliverer: coordinator.delivery.clone(),
+            state: Mutex::new(GroupState {
                 ledger: Ledger::new(&[], SHARE_OUTSTANDING_MAX),
                 in_progress: InProgress::default(),
                 exists: false,
@@ -95,7 +94,7 @@ impl Group {
                 takes: Takes::default(),
                 expected: BTreeMap::new(),
                 is_following: false,
-                follower: LogFollower::new(hub.core.config.mqtt.subscriber_lag_max),
+                follower: LogFollower::new(coordinator.core.config.mqtt.subscriber_lag_max),
                 rewound: BTreeSet::new(),
                 prefetched: None,
                 is_dirty: false,
@@ -103,10 +102,10 @@ impl Group {
             changed: Notify::new(),
             readable: Notify::new(),
             writing: tokio::sync::Mutex::default(),
-            ended: hub.core.stop.child_token(),
+            ended: coordinator.core.stop.child_token(),
         });
-        let running = lifecycle::run(hub.clone(), group.clone());
-        hub.core.spawn("mqtt share group", running);
+        let running = lifecycle::run(coordinator.clone(), group.clone());
+        coordinator.core.spawn("mqtt share group", running);
         group
     }
 
@@ -116,7 +115,7 @@ impl Group {
     }
 
     /// Applies a request of a member.
-    pub(super) fn handle(&self, hub: &Hub, member: MemberId, request: Request) {
+    pub(super) fn handle(&self, coordinator: &Coordinator, member: MemberId, request: Request) {
         let state = &mut *self.state.lock();
         match request {
             Request::Join { .. } | Request::Take { .. } => {}
@@ -130,18 +129,18 @@ impl Group {
                     consumer.rewind(received);
                 }
                 let discarded = state.ledger.held_by(member, received.messages);
-                self.settle(hub, state, (member, Outcome::Released), &discarded);
+                self.settle(coordinator, state, (member, Outcome::Released), &discarded);
             }
             Request::Settle(outcome, records) => {
-                self.settle(hub, state, (member, outcome), &records);
+                self.settle(coordinator, state, (member, outcome), &records);
             }
             Request::Leave => _ = self.remove_member(state, member),
             Request::Close => {
                 let held = state.ledger.held_by(member, 0);
-                self.settle(hub, state, (member, Outcome::Released), &held);
+                self.settle(coordinator, state, (member, Outcome::Released), &held);
                 // One that has not left is still connected at its node, and looks for the group again.
                 if let Some(lost) = self.remove_member(state, member) {
-                    state.expect(hub, lost.peer.node);
+                    state.expect(coordinator, lost.peer.node);
                 }
             }
         }
@@ -149,7 +148,7 @@ impl Group {
     }
 
     /// Returns it, if it was taking records.
-    fn remove_member(&self, state: &mut State, member: MemberId) -> Option<Consumer> {
+    fn remove_member(&self, state: &mut GroupState, member: MemberId) -> Option<Consumer> {
         state.joining.retain(|joining| joining.id != member);
         state.is_dirty = true;
         self.changed.notify_one();
@@ -158,8 +157,8 @@ impl Group {
 
     fn settle(
         &self,
-        hub: &Hub,
-        state: &mut State,
+        coordinator: &Coordinator,
+        state: &mut GroupState,
         (member, outcome): (MemberId, Outcome),
         records: &[(PartitionId, Offset)],
     ) {
@@ -172,19 +171,19 @@ impl Group {
             settled += u64::from(state.ledger.settle(*record, member, outcome));
         }
         if is_released {
-            hub.shares.metrics.released.inc_by(settled);
+            coordinator.metrics.released.inc_by(settled);
         }
         self.mark_dirty(state);
     }
 
-    pub(super) fn mark_dirty(&self, state: &mut State) {
+    pub(super) fn mark_dirty(&self, state: &mut GroupState) {
         if !std::mem::replace(&mut state.is_dirty, true) {
             self.changed.notify_one();
         }
     }
 
     /// Credit or members have changed: a follower that is behind may get further.
-    pub(super) fn resume(&self, state: &mut State) {
+    pub(super) fn resume(&self, state: &mut GroupState) {
         state.follower.resume();
         if !state.follower.is_caught_up() {
             self.readable.notify_one();
@@ -193,8 +192,8 @@ impl Group {
 
     /// Skips the records that every connected member has declined, unless another member may come back.
     /// Only the task that admits members may call it.
-    pub(super) async fn skip_unwanted(&self, hub: &Hub) {
-        let registry = &hub.shares.registry;
+    pub(super) async fn skip_unwanted(&self, coordinator: &Coordinator) {
+        let registry = &coordinator.registry;
         let (count, present): (usize, BTreeSet<Arc<str>>) = {
             let state = self.state.lock();
             if state.ledger.keeping().is_empty() {
@@ -205,7 +204,13 @@ impl Group {
         };
         let is_awaited = || registry.has_subscriber_beyond(&self.name, &present);
         // The last subscription may not be applied here yet.
-        if is_awaited() || registry.catch_up(&hub.sessions.owners).await.is_err() || is_awaited() {
+        if is_awaited()
+            || registry
+                .catch_up(&coordinator.sessions.owners)
+                .await
+                .is_err()
+            || is_awaited()
+        {
             return;
         }
         let state = &mut *self.state.lock();
@@ -214,7 +219,7 @@ impl Group {
             return;
         }
         let skipped = state.ledger.skip_kept();
-        if let Some(rules) = &hub.rules {
+        if let Some(rules) = &coordinator.rules {
             rules.count_skipped(skipped);
         }
         self.mark_dirty(state);
@@ -222,17 +227,21 @@ impl Group {
     }
 
     /// Ends it if its term is over. A node's own group hands its position over first.
-    pub(super) fn check_term(&self, hub: &Hub) {
+    pub(super) fn check_term(&self, coordinator: &Coordinator) {
         match self.term {
-            term if term.holds(hub) => {}
+            term if term.holds(coordinator) => {}
             Term::Node => self.changed.notify_one(),
-            Term::Leader(..) => _ = self.end_if(hub, |_| true),
+            Term::Leader(..) => _ = self.end_if(coordinator, |_| true),
         }
     }
 
     /// Ends it, if `is_due` says so, and tells its members to join again. Returns whether it has ended.
-    pub(super) fn end_if(&self, hub: &Hub, is_due: impl FnOnce(&State) -> bool) -> bool {
-        let mut groups = hub.shares.coordinator.groups.lock();
+    pub(super) fn end_if(
+        &self,
+        coordinator: &Coordinator,
+        is_due: impl FnOnce(&GroupState) -> bool,
+    ) -> bool {
+        let mut groups = coordinator.groups.lock();
         let state = &mut *self.state.lock();
         if !is_due(state) {
             return false;
@@ -257,12 +266,12 @@ impl std::fmt::Debug for Group {
     }
 }
 
-// === impl State ===
+// === impl GroupState ===
 
-impl State {
+impl GroupState {
     /// Keeps the group for the members that a node may have.
-    pub(super) fn expect(&mut self, hub: &Hub, node: Node) {
-        let deadline = hub.core.env.now() + SHARE_REJOIN_WAIT;
+    pub(super) fn expect(&mut self, coordinator: &Coordinator, node: Node) {
+        let deadline = coordinator.core.env.now() + SHARE_REJOIN_WAIT;
         self.expected.insert(node, deadline);
     }
 }

@@ -20,23 +20,19 @@ use mainstem_broker_core::{
 use mainstem_record::{Member as Node, Offset};
 
 use super::{
-    Group,
-    coordinator::Term,
-    filter_of,
-    group::State,
+    coordinator::{Coordinator, Term},
+    group::{Group, GroupState},
+    name::filter_of,
     protocol::Event,
     records::{Checkpoint, Kind},
     registry::{Record, Registry},
     takes,
 };
-use crate::{
-    hub::Hub,
-    limits::{RETRY_PAUSE, SHARE_OPEN_WAIT, SHARE_OUTSTANDING_MAX, SHARE_SWEEP_INTERVAL},
-};
+use crate::limits::{RETRY_PAUSE, SHARE_OPEN_WAIT, SHARE_OUTSTANDING_MAX, SHARE_SWEEP_INTERVAL};
 
 /// The loop of one group, and what it knows of the group's records.
 struct Lifecycle<'a> {
-    hub: &'a Arc<Hub>,
+    coordinator: &'a Arc<Coordinator>,
     group: &'a Arc<Group>,
     registry: &'a Registry,
     is_loaded: bool,
@@ -51,11 +47,11 @@ struct Lifecycle<'a> {
 }
 
 /// Runs a group until it ends.
-pub(super) async fn run(hub: Arc<Hub>, group: Arc<Group>) {
+pub(super) async fn run(coordinator: Arc<Coordinator>, group: Arc<Group>) {
     let lifecycle = Lifecycle {
-        hub: &hub,
+        coordinator: &coordinator,
         group: &group,
-        registry: &hub.shares.registry,
+        registry: &coordinator.registry,
         is_loaded: false,
         stored: BTreeSet::new(),
         stored_nodes: BTreeSet::new(),
@@ -68,15 +64,15 @@ pub(super) async fn run(hub: Arc<Hub>, group: Arc<Group>) {
         () = lifecycle.run() => {}
         () = group.catch_up() => {}
     }
-    group.end_if(&hub, |_| true);
-    group.unfollow(&hub.subscribers.groups);
+    group.end_if(&coordinator, |_| true);
+    group.unfollow(&coordinator.trie);
 }
 
 // === impl Lifecycle ===
 
 impl Lifecycle<'_> {
     async fn run(mut self) {
-        let (env, group) = (&self.hub.core.env, self.group);
+        let (env, group) = (&self.coordinator.core.env, self.group);
         loop {
             match Box::pin(self.step()).await {
                 Ok(ControlFlow::Break(())) => return,
@@ -95,8 +91,8 @@ impl Lifecycle<'_> {
 
     /// Does what is due. Continues with how long it may wait for a change.
     async fn step(&mut self) -> Result<ControlFlow<(), Option<Duration>>, ErrorCode> {
-        let (hub, group) = (self.hub, self.group);
-        if !group.term.holds(hub) {
+        let (coordinator, group) = (self.coordinator, self.group);
+        if !group.term.holds(coordinator) {
             return self.hand_over().await.map(ControlFlow::Break);
         }
         if !self.is_loaded {
@@ -108,7 +104,7 @@ impl Lifecycle<'_> {
         self.answer_takes().await?;
         let mut is_settled = self.forget_gone_nodes();
         if group.state.lock().members.is_empty() {
-            group.unfollow(&hub.subscribers.groups);
+            group.unfollow(&coordinator.trie);
             is_settled &= self.remove_if_vacant().await;
         }
         let (exists, has_joining) = {
@@ -119,12 +115,13 @@ impl Lifecycle<'_> {
             self.admit(exists).await?;
         } else if !exists {
             self.delete_records().await?;
-            let is_idle = |state: &State| state.joining.is_empty() && state.takes.asked.is_empty();
-            if group.end_if(hub, is_idle) {
+            let is_idle =
+                |state: &GroupState| state.joining.is_empty() && state.takes.asked.is_empty();
+            if group.end_if(coordinator, is_idle) {
                 return Ok(ControlFlow::Break(()));
             }
         }
-        group.skip_unwanted(hub).await;
+        group.skip_unwanted(coordinator).await;
         let wait = self.checkpoint_when_due().await?;
         is_settled &= group.state.lock().ledger.keeping().is_empty();
         let look_again = (!is_settled).then_some(SHARE_SWEEP_INTERVAL);
@@ -139,10 +136,10 @@ impl Lifecycle<'_> {
         if let Term::Leader(index, _) = self.group.term {
             // What earlier leaders have written and is not committed yet will be, and counts.
             let partition = self
-                .hub
+                .coordinator
                 .core
                 .partition(registry.store.partition_id(index))?;
-            self.hub
+            self.coordinator
                 .sessions
                 .owners
                 .wait_applied(index, partition.ends().log_end)
@@ -152,7 +149,7 @@ impl Lifecycle<'_> {
         }
         if !is_complete {
             // A partition without a leader must not keep all groups from starting.
-            let _ = registry.catch_up(&self.hub.sessions.owners).await;
+            let _ = registry.catch_up(&self.coordinator.sessions.owners).await;
         }
         // This node may not know yet that the level has risen, and must not replace the coordinator's.
         let is_own = |kind, _| self.group.term != Term::Node || kind == Kind::Positions;
@@ -167,19 +164,19 @@ impl Lifecycle<'_> {
         if let Some(value) = registry.takes(name)
             && state
                 .takes
-                .restore(&value, self.hub.core.env.now())
+                .restore(&value, self.coordinator.core.env.now())
                 .is_none()
         {
             tracing::error!(group = %name, "failed to decode the takes of a share group");
         }
         if !state.expected.is_empty() {
-            self.hub.shares.metrics.failovers.inc();
+            self.coordinator.metrics.failovers.inc();
             tracing::warn!(
                 group = %name,
                 "resumed share group from its checkpoint; QoS 1 messages may repeat"
             );
         }
-        let image = self.hub.core.image();
+        let image = self.coordinator.core.image();
         let exists = |partition| image.partition(partition).is_some();
         state.ledger.retain_partitions(exists);
         self.is_loaded = true;
@@ -198,7 +195,7 @@ impl Lifecycle<'_> {
             self.stored.insert(kind);
             self.merged_to = self.merged_to.max(offset.next());
             for node in value.nodes {
-                state.expect(self.hub, node);
+                state.expect(self.coordinator, node);
             }
             state.is_dirty |= kind != Kind::Checkpoint;
             if !std::mem::replace(&mut state.exists, true) {
@@ -222,7 +219,7 @@ impl Lifecycle<'_> {
     /// Answers the takes that wait, all with one write. That also proves that no other node coordinates the
     /// group by now.
     async fn answer_takes(&mut self) -> Result<(), ErrorCode> {
-        let (group, registry, now) = (self.group, self.registry, self.hub.core.env.now());
+        let (group, registry, now) = (self.group, self.registry, self.coordinator.core.env.now());
         if group.state.lock().takes.asked.is_empty() {
             return Ok(());
         }
@@ -251,7 +248,10 @@ impl Lifecycle<'_> {
 
     /// Stops waiting for nodes that have restarted or stayed away. Returns whether none is left.
     fn forget_gone_nodes(&self) -> bool {
-        let (image, now) = (self.hub.core.image(), self.hub.core.env.now());
+        let (image, now) = (
+            self.coordinator.core.image(),
+            self.coordinator.core.env.now(),
+        );
         let state = &mut *self.group.state.lock();
         let before = state.expected.len();
         state.expected.retain(|node, deadline| {
@@ -279,7 +279,11 @@ impl Lifecycle<'_> {
             return true;
         }
         // The last change of a subscription may not be applied here yet.
-        if registry.catch_up(&self.hub.sessions.owners).await.is_err() {
+        if registry
+            .catch_up(&self.coordinator.sessions.owners)
+            .await
+            .is_err()
+        {
             return false;
         }
         if !registry.has_subscribers(name) {
@@ -293,11 +297,16 @@ impl Lifecycle<'_> {
 
     /// Admits the members that are waiting. A group that does not exist begins at the present ends.
     async fn admit(&mut self, exists: bool) -> Result<(), ErrorCode> {
-        let (hub, group) = (self.hub, self.group);
+        let (coordinator, group) = (self.coordinator, self.group);
         if exists {
             self.open_partitions().await;
         } else {
-            let new = Box::pin(hub.starts(&hub.core.image(), filter_of(&group.name))).await;
+            let new = Box::pin(
+                coordinator
+                    .starts
+                    .find(&coordinator.core.image(), filter_of(&group.name)),
+            )
+            .await;
             let new = new.map_err(|_| ErrorCode::LeaderNotAvailable)?;
             let starts: Vec<_> = new
                 .offsets
@@ -320,7 +329,7 @@ impl Lifecycle<'_> {
         if !is_stored {
             self.checkpoint().await?;
         }
-        group.follow(&hub.subscribers.groups);
+        group.follow(&coordinator.trie);
         let state = &mut *group.state.lock();
         for member in std::mem::take(&mut state.joining) {
             if group.term == Term::Node || self.stored_nodes.contains(&member.peer.node) {
@@ -343,7 +352,7 @@ impl Lifecycle<'_> {
             state if state.is_following => return,
             state => state.ledger.partitions().collect(),
         };
-        let core = &self.hub.core;
+        let core = &self.coordinator.core;
         let opening = async {
             for partition in partitions {
                 let _ = core.reader_when_open(partition).await;
@@ -361,8 +370,9 @@ impl Lifecycle<'_> {
         if !is_due(self.group) {
             return Ok(None);
         }
-        let now = self.hub.core.env.now();
-        let interval = Duration::from_millis(self.hub.core.config.mqtt.cursor_checkpoint_ms);
+        let now = self.coordinator.core.env.now();
+        let interval =
+            Duration::from_millis(self.coordinator.core.config.mqtt.cursor_checkpoint_ms);
         let at = *self.checkpoint_at.get_or_insert(now + interval);
         if now < at {
             return Ok(Some(at - now));
@@ -372,10 +382,10 @@ impl Lifecycle<'_> {
 
     /// Writes a checkpoint, which replaces the group's other records, and waits until it is durable.
     async fn checkpoint(&mut self) -> Result<(), ErrorCode> {
-        let (hub, group) = (self.hub, self.group);
+        let (coordinator, group) = (self.coordinator, self.group);
         let order = group.writing.lock().await;
         let checkpoint = group.snapshot();
-        let Some(kind) = group.checkpoint_kind(hub) else {
+        let Some(kind) = group.checkpoint_kind(coordinator) else {
             self.checkpoint_at = None;
             return Ok(());
         };
@@ -384,7 +394,7 @@ impl Lifecycle<'_> {
         let value = |of: Kind| (of == kind).then(|| checkpoint.encode(kind));
         let records = self.stored.iter().map(|of| group.record(*of, value(*of)));
         let records = records.chain(group.state.lock().takes.record(&group.name));
-        let appended = group.append(hub, records.collect()).await;
+        let appended = group.append(coordinator, records.collect()).await;
         drop(order);
         if let Err(code) = async { appended?.await }.await {
             group.state.lock().is_dirty = true;
@@ -409,7 +419,7 @@ impl Lifecycle<'_> {
                 let key = takes::key(&group.name);
                 records.push(KeyValue { key, value: None });
             }
-            group.append(self.hub, records).await?.await?;
+            group.append(self.coordinator, records).await?.await?;
             self.stored.clear();
         }
         Ok(())
@@ -421,10 +431,10 @@ impl Lifecycle<'_> {
         if group.term != Term::Node || !group.state.lock().exists {
             return Ok(());
         }
-        group.unfollow(&self.hub.subscribers.groups);
-        let kind = Kind::Handover(self.hub.core.node_id());
+        group.unfollow(&self.coordinator.trie);
+        let kind = Kind::Handover(self.coordinator.core.node_id());
         let record = group.record(kind, Some(group.snapshot().encode(kind)));
-        group.append(self.hub, vec![record]).await?.await
+        group.append(self.coordinator, vec![record]).await?.await
     }
 }
 
@@ -452,8 +462,8 @@ impl Group {
     }
 
     /// `None`: a node's own group without persistent members does not outlive the node.
-    fn checkpoint_kind(&self, hub: &Hub) -> Option<Kind> {
-        let has_subscribers = || hub.shares.registry.has_subscribers(&self.name);
+    fn checkpoint_kind(&self, coordinator: &Coordinator) -> Option<Kind> {
+        let has_subscribers = || coordinator.registry.has_subscribers(&self.name);
         match self.term {
             Term::Node => has_subscribers().then_some(Kind::Positions),
             Term::Leader(..) => Some(Kind::Checkpoint),
@@ -469,17 +479,17 @@ impl Group {
     /// they are durable.
     async fn append(
         &self,
-        hub: &Hub,
+        coordinator: &Coordinator,
         records: Vec<KeyValue>,
     ) -> Result<mainstem_env::BoxFuture<'static, Result<(), ErrorCode>>, ErrorCode> {
-        let store = &hub.shares.registry.store;
+        let store = &coordinator.registry.store;
         let index = store.partition_of(self.name.as_bytes());
         if self.term == Term::Node {
             let ticket = store.append_anywhere(index, records).await?;
             let durable = async { ticket.await.map(drop).map_err(|error| code_of(&error)) };
             return Ok(Box::pin(durable));
         }
-        if !self.term.holds(hub) {
+        if !self.term.holds(coordinator) {
             return Err(ErrorCode::NotCoordinator);
         }
         let enqueued = store.enqueue(index, Batch::Plain(records)).await?;
@@ -487,17 +497,17 @@ impl Group {
     }
 
     /// Enqueues a last checkpoint. Without it the next coordinator repeats more.
-    pub(super) async fn checkpoint_at_close(&self, hub: &Hub) {
+    pub(super) async fn checkpoint_at_close(&self, coordinator: &Coordinator) {
         let _order = self.writing.lock().await;
         let has_changed = {
             let state = self.state.lock();
             state.exists && state.is_dirty
         };
-        if has_changed && let Some(kind) = self.checkpoint_kind(hub) {
+        if has_changed && let Some(kind) = self.checkpoint_kind(coordinator) {
             let record = self.record(kind, Some(self.snapshot().encode(kind)));
             let takes = self.state.lock().takes.record(&self.name);
             let records = [record].into_iter().chain(takes).collect();
-            let _ = self.append(hub, records).await;
+            let _ = self.append(coordinator, records).await;
         }
     }
 }

@@ -1,27 +1,40 @@
 //! One connected session in one group, at the session's node.
 
-use std::sync::{Arc, Weak};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+};
 
-use mainstem_broker_core::share::Outcome;
+use mainstem_broker_core::{Core, share::Outcome};
 use mainstem_broker_mapping::QoS;
 use mainstem_broker_security::MqttRights;
 use mainstem_config::ShareStrategy;
 use mainstem_record::{BrokerId, Offset, PartitionId};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::{
-    ShareGroup,
-    members::Link,
+    name::ShareGroup,
+    outbox::Outbox,
     protocol::{Amount, Assigned, JoinId, Request},
 };
-use crate::{
-    Delivery,
-    delivery::{Origin, Token},
-    hub::Hub,
-    rules::Offer,
-    session::{SessionEntry, inbox::Inbox, records::Options},
-};
+use crate::{rules::Rules, session::records::Options};
+
+/// The session of a member. The session's queue refers to its members, so they know it only by this trait.
+pub(super) trait MemberSession: Send + Sync {
+    /// Queues the records that the session may read, as far as they fit. `place` is the member's route, and the
+    /// number of the records that it has received before.
+    fn receive(
+        &self,
+        member: &Arc<Member>,
+        rules: Option<&Rules>,
+        place: (JoinId, u64),
+        records: Vec<Assigned>,
+    );
+
+    /// Does [`Member::close_route`] under the session's lock.
+    fn close_route(&self, member: &Member, id: JoinId) -> bool;
+}
 
 /// A membership. Its queued and in-flight deliveries keep it alive after it has left; when it is
 /// dropped, the coordinator releases whatever it still holds.
@@ -29,70 +42,59 @@ pub(crate) struct Member {
     /// Unique in this process.
     pub(crate) number: u64,
     pub(super) group: Arc<ShareGroup>,
-    entry: Weak<SessionEntry>,
+    pub(super) session: Weak<dyn MemberSession>,
     client_id: Arc<str>,
     /// The largest credit that its session's queue allows.
     queue: Amount,
     /// The window of its connection, if the strategy can give a record to another member instead.
     window: Option<u64>,
-    state: Mutex<State>,
+    pub(super) state: Mutex<MemberState>,
     /// Whether a coordinator has confirmed its present route.
     pub(super) is_joined: watch::Sender<bool>,
 }
 
-struct State {
-    options: Options,
-    has_left: bool,
-    route: Option<Route>,
+pub(super) struct MemberState {
+    pub(super) options: Options,
+    pub(super) has_left: bool,
+    pub(super) route: Option<Route>,
 }
 
 /// The way to its coordinator.
-struct Route {
-    link: Arc<Link>,
-    id: JoinId,
-    received: Amount,
-    /// It is listed in its session's [`Inbox::uncredited`].
-    is_uncredited: bool,
+pub(super) struct Route {
+    pub(super) link: Arc<Link>,
+    pub(super) id: JoinId,
+    pub(super) received: Amount,
+    /// It is listed in its session's `Inbox::uncredited`.
+    pub(super) is_uncredited: bool,
     /// The messages of the credit that it has given since it last received any.
-    credit: u64,
-}
-
-/// Gives new credit to the members of a session that have used some. The inbox has room, and the
-/// connection has `free` places in its window.
-pub(crate) fn renew_credit(inbox: &mut Inbox, free: usize) {
-    if inbox.uncredited.is_empty() {
-        return;
-    }
-    let (room, free) = (inbox.room() as u64, inbox.left_for_groups(free) as u64);
-    inbox.uncredited.retain(|member| {
-        let member = member.upgrade();
-        member.is_some_and(|member| member.renew(room, free))
-    });
+    pub(super) credit: u64,
 }
 
 // === impl Member ===
 
 impl Member {
     pub(super) fn new(
-        hub: &Hub,
-        entry: &Arc<SessionEntry>,
+        core: &Core,
+        number: u64,
+        session: Weak<dyn MemberSession>,
+        client_id: Arc<str>,
         group: Arc<ShareGroup>,
         options: Options,
         window: usize,
     ) -> Self {
-        let config = &hub.core.config.mqtt;
+        let config = &core.config.mqtt;
         Self {
-            number: hub.next_number(),
+            number,
             group,
-            entry: Arc::downgrade(entry),
-            client_id: entry.client_id.clone(),
+            session,
+            client_id,
             window: (config.share_strategy == ShareStrategy::RoundRobin).then_some(window as u64),
             queue: Amount {
                 messages: config.queue_messages_max.max(1) as u64,
                 // An inbox has room when half of it is free.
                 bytes: config.queue_bytes_max as u64 / 2,
             },
-            state: Mutex::new(State {
+            state: Mutex::new(MemberState {
                 options,
                 has_left: false,
                 route: None,
@@ -108,7 +110,7 @@ impl Member {
 
     /// Gives credit for `room` messages, within the `free` part of its window. Returns whether it has to
     /// give more when the window opens further.
-    fn renew(&self, room: u64, free: u64) -> bool {
+    pub(super) fn renew(&self, room: u64, free: u64) -> bool {
         let mut state = self.state.lock();
         let window = self.window(state.options);
         let Some(route) = &mut state.route else {
@@ -188,23 +190,6 @@ impl Member {
         }
     }
 
-    /// Gives up the route `id` and what is queued from it, which the group assigns again. Returns
-    /// whether it has to join again.
-    pub(super) fn close_route(&self, id: JoinId) -> bool {
-        let entry = self.entry.upgrade();
-        let mut session = entry.as_ref().map(|entry| entry.state.lock());
-        let mut state = self.state.lock();
-        if state.route.take_if(|route| route.id == id).is_none() {
-            return false;
-        }
-        self.is_joined.send_replace(false);
-        if let Some((entry, session)) = entry.as_ref().zip(session.as_mut()) {
-            session.inbox.discard_shared(self);
-            entry.notify.notify_one();
-        }
-        !state.has_left
-    }
-
     /// The node that it has asked to coordinate it.
     pub(super) fn coordinator(&self) -> Option<(BrokerId, JoinId)> {
         let state = self.state.lock();
@@ -232,63 +217,24 @@ impl Member {
         }
     }
 
-    /// Queues the records that its session may read, as far as they fit.
-    pub(super) fn receive(
-        self: &Arc<Self>,
-        hub: &Hub,
-        (id, sequence): (JoinId, u64),
-        records: Vec<Assigned>,
-    ) {
-        let Some(entry) = self.entry.upgrade() else {
-            // A delivery may outlive the session, and the group must not wait until that is dropped.
-            self.close_route(id);
-            return;
-        };
-        let mut session = entry.state.lock();
+    /// Gives up the route `id` and what is queued from it, which the group assigns again. Returns
+    /// whether the member has to join again.
+    pub(super) fn close_route(&self, id: JoinId) -> bool {
+        match self.session.upgrade() {
+            Some(session) => session.close_route(self, id),
+            None => self.drop_route(id, || {}),
+        }
+    }
+
+    /// As [`Member::close_route`]. `discard` runs under the member's lock, if the member had that route.
+    pub(super) fn drop_route(&self, id: JoinId, discard: impl FnOnce()) -> bool {
         let mut state = self.state.lock();
-        let (options, is_member) = (state.options, session.online && !state.has_left);
-        let is_next = |route: &&mut Route| route.id == id && route.received.messages == sequence;
-        let Some(route) = state.route.as_mut().filter(is_next) else {
-            return;
-        };
-        let mut wakes = false;
-        for record in records {
-            let (place, amount) = (
-                (record.partition, record.offset),
-                Amount::of(&record.message),
-            );
-            let token = Token {
-                origin: Origin::Shared(self.clone()),
-                partition: record.partition,
-                offset: record.offset,
-            };
-            let delivery = Delivery::new(record.message, &options, token);
-            let qos = delivery.qos;
-            let offer = match is_member {
-                true => hub.offer(&mut session, &delivery),
-                false => Offer::NotMember,
-            };
-            // A session that has lost its right is woken when its subscriptions follow the rules.
-            wakes |= offer != Offer::NotMember;
-            if offer == Offer::Denied {
-                route.link.settle(id, Outcome::Declined, place);
-            } else if offer == Offer::NotMember || session.inbox.push(delivery).is_err() {
-                let received = route.received;
-                route.send(Request::Rewind { received });
-                break;
-            } else if qos == QoS::AtMostOnce {
-                route.link.settle(id, Outcome::Acknowledged, place);
-            }
-            route.received += amount;
+        if state.route.take_if(|route| route.id == id).is_none() {
+            return false;
         }
-        route.credit = 0;
-        if is_member && !std::mem::replace(&mut route.is_uncredited, true) {
-            session.inbox.uncredited.push(Arc::downgrade(self));
-        }
-        drop((state, session));
-        if wakes {
-            entry.notify.notify_one();
-        }
+        self.is_joined.send_replace(false);
+        discard();
+        !state.has_left
     }
 }
 
@@ -301,7 +247,7 @@ impl std::fmt::Debug for Member {
 // === impl Route ===
 
 impl Route {
-    fn send(&self, request: Request) {
+    pub(super) fn send(&self, request: Request) {
         self.link.outbox.push(self.id, request);
     }
 }
@@ -310,5 +256,37 @@ impl Drop for Route {
     fn drop(&mut self) {
         self.link.members.lock().remove(&self.id);
         self.send(Request::Close);
+    }
+}
+
+/// The way to the groups that one node coordinates.
+pub(super) struct Link {
+    pub(super) node: BrokerId,
+    pub(super) outbox: Outbox<Request>,
+    pub(super) members: Mutex<BTreeMap<JoinId, Weak<Member>>>,
+    /// The takes that wait for their answers.
+    pub(super) takes: Mutex<BTreeMap<JoinId, oneshot::Sender<bool>>>,
+}
+
+// === impl Link ===
+
+impl Link {
+    pub(super) fn new(node: BrokerId) -> Self {
+        Self {
+            node,
+            outbox: Outbox::new(),
+            members: Mutex::default(),
+            takes: Mutex::default(),
+        }
+    }
+
+    /// Reports on a record, in the same request as the report before it if that still waits.
+    pub(super) fn settle(&self, id: JoinId, outcome: Outcome, record: (PartitionId, Offset)) {
+        if let Some((last, Request::Settle(same, records))) = self.outbox.waiting.lock().last_mut()
+            && (*last, *same) == (id, outcome)
+        {
+            return records.push(record);
+        }
+        self.outbox.push(id, Request::Settle(outcome, vec![record]));
     }
 }

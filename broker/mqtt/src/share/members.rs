@@ -6,25 +6,31 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker_core::{coordinator::StateLog, share::Outcome};
+use mainstem_broker_core::{Core, coordinator::StateLog};
+use mainstem_broker_mqtt_base::PublishError;
 use mainstem_record::{BrokerId, Offset, PartitionId, PartitionIndex};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 
 use super::{
-    Member, ShareGroup, is_cluster_wide,
-    protocol::{Event, JoinId, Request},
-    transport::{self, Outbox},
+    member::{Link, Member},
+    name::ShareGroup,
+    protocol::{Event, JoinId, Request, is_cluster_wide},
+    transport,
 };
 use crate::{
-    PublishError,
-    hub::Hub,
     limits::{SHARE_ANSWER_WAIT, SHARE_JOIN_WAIT, SHARE_REJOIN_PAUSE, SHARE_RESUME_WAIT},
-    session::{SessionEntry, Subscription, records::Take},
+    session::{
+        records::Take,
+        state::{SessionEntry, subscription::Subscription},
+        store::Sessions,
+    },
 };
 
 /// The members at this node.
 pub(crate) struct Members {
+    pub(super) core: Arc<Core>,
+    sessions: Arc<Sessions>,
     table: Mutex<Table>,
     /// Wakes the task that routes waiting members.
     rejoin: Notify,
@@ -44,26 +50,17 @@ struct Table {
     links: BTreeMap<BrokerId, Arc<Link>>,
 }
 
-/// The way to the groups that one node coordinates.
-pub(super) struct Link {
-    pub(super) node: BrokerId,
-    pub(super) outbox: Outbox<Request>,
-    pub(super) members: Mutex<BTreeMap<JoinId, Weak<Member>>>,
-    /// The takes that wait for their answers.
-    takes: Mutex<BTreeMap<JoinId, oneshot::Sender<bool>>>,
-}
-
 /// The node that coordinates a group for this node's members, if one does.
-fn coordinator_of(hub: &Hub, name: &str) -> Option<BrokerId> {
-    let store = &hub.shares.registry.store;
-    match is_cluster_wide(hub) {
+fn coordinator_of(sessions: &Sessions, name: &str) -> Option<BrokerId> {
+    let store = &sessions.store;
+    match is_cluster_wide(&sessions.core) {
         true => store.coordinator(store.partition_of(name.as_bytes())),
-        false => Some(hub.core.node_id()),
+        false => Some(sessions.core.node_id()),
     }
 }
 
 /// Whether all members have joined within `limit`.
-async fn all_joined(hub: &Hub, members: Vec<watch::Receiver<bool>>, limit: Duration) -> bool {
+async fn all_joined(core: &Core, members: Vec<watch::Receiver<bool>>, limit: Duration) -> bool {
     if members.is_empty() {
         return true;
     }
@@ -73,23 +70,25 @@ async fn all_joined(hub: &Hub, members: Vec<watch::Receiver<bool>>, limit: Durat
             let _ = is_joined.wait_for(|is_joined| *is_joined).await;
         }
     };
-    Box::pin(hub.core.env.timeout(limit, waiting)).await.is_ok()
+    Box::pin(core.env.timeout(limit, waiting)).await.is_ok()
 }
 
 // === impl Members ===
 
 impl Members {
-    pub(super) fn new(me: BrokerId) -> Self {
+    pub(super) fn new(sessions: &Arc<Sessions>) -> Self {
         Self {
+            core: sessions.core.clone(),
+            sessions: sessions.clone(),
             table: Mutex::default(),
             rejoin: Notify::new(),
-            local: Arc::new(Link::new(me)),
+            local: Arc::new(Link::new(sessions.core.node_id())),
             local_order: Mutex::default(),
         }
     }
 
     /// Adds a connected session to the group of a subscription, or updates its options there.
-    pub(crate) fn join(&self, hub: &Arc<Hub>, entry: &Arc<SessionEntry>, asked: &Subscription) {
+    pub(crate) fn join(self: &Arc<Self>, entry: &Arc<SessionEntry>, asked: &Subscription) {
         let Some(group) = &asked.group else { return };
         let key = (entry.number, group.name.clone());
         let window = entry.state.lock().inbox.window();
@@ -98,20 +97,21 @@ impl Members {
             return member.set_options(asked.options);
         }
         let member = Arc::new(Member::new(
-            hub,
-            entry,
+            &self.core,
+            self.sessions.next_number(),
+            Arc::<SessionEntry>::downgrade(entry),
+            entry.client_id.clone(),
             group.clone(),
             asked.options,
             window,
         ));
-        self.route(hub, &mut table, &member);
+        self.route(&mut table, &member);
         table.active.insert(key, member);
     }
 
     /// Waits until a session that subscribes has joined the groups among `added`.
     pub(crate) async fn subscribed(
         &self,
-        hub: &Hub,
         entry: &SessionEntry,
         added: &[Arc<Subscription>],
     ) -> Result<(), PublishError> {
@@ -123,13 +123,13 @@ impl Members {
         };
         let watches = groups.filter_map(watch).collect();
         let unavailable = || PublishError::Transient("the share group has no coordinator".into());
-        let is_joined = all_joined(hub, watches, SHARE_JOIN_WAIT).await;
+        let is_joined = all_joined(&self.core, watches, SHARE_JOIN_WAIT).await;
         is_joined.then_some(()).ok_or_else(unavailable)
     }
 
     /// Gives a session that reconnects a moment to join its groups, so that it gets the QoS 0 messages
     /// that follow its CONNACK.
-    pub(crate) async fn resumed(&self, hub: &Hub, entry: &SessionEntry) {
+    pub(crate) async fn resumed(&self, entry: &SessionEntry) {
         let watches = {
             let table = self.table.lock();
             let from = table.active.range((entry.number, Arc::default())..);
@@ -137,7 +137,7 @@ impl Members {
             own.map(|(_, member)| member.is_joined.subscribe())
                 .collect()
         };
-        all_joined(hub, watches, SHARE_RESUME_WAIT).await;
+        all_joined(&self.core, watches, SHARE_RESUME_WAIT).await;
     }
 
     /// A session gets no new records of a group. It still settles those that it has.
@@ -158,7 +158,7 @@ impl Members {
     }
 
     /// Applies the events that have come by a link.
-    pub(super) fn handle(&self, hub: &Hub, link: &Link, events: Vec<(JoinId, Event)>) {
+    pub(super) fn handle(&self, link: &Link, events: Vec<(JoinId, Event)>) {
         for (id, event) in events {
             let member = link.members.lock().get(&id).and_then(Weak::upgrade);
             let Some(member) = member else {
@@ -173,9 +173,16 @@ impl Members {
                 Event::Taken(_) => {}
                 Event::Joined => member.confirm(id),
                 Event::Ended => self.rejoin(&member, id),
-                Event::Deliver { sequence, records } => {
-                    member.receive(hub, (id, sequence), records)
-                }
+                Event::Deliver { sequence, records } => match member.session.upgrade() {
+                    Some(session) => session.receive(
+                        &member,
+                        self.sessions.rules.as_deref(),
+                        (id, sequence),
+                        records,
+                    ),
+                    // A delivery may outlive the session, and the group must not wait until that is dropped.
+                    None => _ = member.close_route(id),
+                },
             }
         }
     }
@@ -189,20 +196,20 @@ impl Members {
         }
     }
 
-    fn route(&self, hub: &Arc<Hub>, table: &mut Table, member: &Arc<Member>) {
-        let Some(link) = self.link_for(hub, table, &member.group.name) else {
+    fn route(self: &Arc<Self>, table: &mut Table, member: &Arc<Member>) {
+        let Some(link) = self.link_for(table, &member.group.name) else {
             table.waiting.insert(member.number, Arc::downgrade(member));
             return self.rejoin.notify_one();
         };
-        member.join(link, JoinId(hub.next_number()));
+        member.join(link, JoinId(self.sessions.next_number()));
     }
 
     /// The link to the coordinator of a group, if it has one.
-    fn link_for(&self, hub: &Arc<Hub>, table: &mut Table, name: &str) -> Option<Arc<Link>> {
-        Some(match coordinator_of(hub, name)? {
+    fn link_for(self: &Arc<Self>, table: &mut Table, name: &str) -> Option<Arc<Link>> {
+        Some(match coordinator_of(&self.sessions, name)? {
             node if node == self.local.node => self.local.clone(),
             node => {
-                let open = || Link::open(hub, node);
+                let open = || Link::open(self, node);
                 table.links.entry(node).or_insert_with(open).clone()
             }
         })
@@ -211,17 +218,16 @@ impl Members {
     /// Takes `records` from the group of `member` for its session (`takes.rs`). Returns whether they are
     /// the session's, or `None` if no coordinator says.
     pub(crate) async fn take(
-        &self,
-        hub: &Arc<Hub>,
+        self: &Arc<Self>,
         (take, client_id): (&Take, &Arc<str>),
         (member, records): (&Arc<Member>, Vec<(PartitionId, Offset)>),
     ) -> Option<bool> {
         let Some((link, id)) = member.link() else {
             return Some(false);
         };
-        let is_taken = match link.ask(hub, (take, client_id), Some((id, records))).await {
+        let is_taken = match link.ask(self, (take, client_id), Some((id, records))).await {
             Some(is_taken) => is_taken,
-            None => self.resolve(hub, (take, client_id)).await?,
+            None => self.resolve((take, client_id)).await?,
         };
         if !is_taken {
             // The group assigns all that the member holds again, in order.
@@ -232,13 +238,14 @@ impl Members {
 
     /// Whether a take has succeeded whose answer has not come; if not, it never will. `None` if no
     /// coordinator says.
-    pub(crate) async fn resolve(&self, hub: &Arc<Hub>, take: (&Take, &Arc<str>)) -> Option<bool> {
-        let env = &hub.core.env;
+    pub(crate) async fn resolve(self: &Arc<Self>, take: (&Take, &Arc<str>)) -> Option<bool> {
+        let env = &self.core.env;
         let deadline = env.now() + SHARE_JOIN_WAIT;
-        while env.now() < deadline && !hub.is_closing() && !hub.core.stop.is_cancelled() {
-            let link = self.link_for(hub, &mut self.table.lock(), &take.0.group);
+        while env.now() < deadline && !self.sessions.is_closing() && !self.core.stop.is_cancelled()
+        {
+            let link = self.link_for(&mut self.table.lock(), &take.0.group);
             if let Some(link) = link
-                && let Some(is_taken) = link.ask(hub, take, None).await
+                && let Some(is_taken) = link.ask(self, take, None).await
             {
                 return Some(is_taken);
             }
@@ -248,25 +255,25 @@ impl Members {
     }
 
     /// Routes the members that have lost their coordinator. Never returns.
-    pub(super) async fn run(&self, hub: &Arc<Hub>) {
+    pub(super) async fn run(self: &Arc<Self>) {
         let retrying = async {
             loop {
                 self.rejoin.notified().await;
-                hub.core.env.sleep(SHARE_REJOIN_PAUSE).await;
+                self.core.env.sleep(SHARE_REJOIN_PAUSE).await;
                 let mut table = self.table.lock();
                 let waiting = std::mem::take(&mut table.waiting);
                 for member in waiting.values().filter_map(Weak::upgrade) {
-                    self.route(hub, &mut table, &member);
+                    self.route(&mut table, &member);
                 }
             }
         };
-        tokio::join!(retrying, self.follow_coordinators(hub));
+        tokio::join!(retrying, self.follow_coordinators());
     }
 
     /// Moves members away from a node that was replaced as their coordinator and may not know it.
-    async fn follow_coordinators(&self, hub: &Hub) {
-        let store = &hub.shares.registry.store;
-        let mut changes = hub.core.metadata.changes();
+    async fn follow_coordinators(&self) {
+        let store = &self.sessions.store;
+        let mut changes = self.core.metadata.changes();
         let mut seen = Vec::new();
         while changes.changed().await.is_ok() {
             let indexes = (0..store.partition_count()).map(PartitionIndex);
@@ -280,7 +287,7 @@ impl Members {
                 // This node's own groups end their memberships themselves, after any handover.
                 if let Some((node, id)) = member.coordinator()
                     && node != self.local.node
-                    && coordinator_of(hub, &member.group.name)
+                    && coordinator_of(&self.sessions, &member.group.name)
                         .is_some_and(|present| present != node)
                 {
                     self.rejoin(&member, id);
@@ -304,27 +311,18 @@ impl Members {
 // === impl Link ===
 
 impl Link {
-    fn new(node: BrokerId) -> Self {
-        Self {
-            node,
-            outbox: Outbox::new(),
-            members: Mutex::default(),
-            takes: Mutex::default(),
-        }
-    }
-
     /// A link to another node. Requests wait in it until its stream is open.
-    fn open(hub: &Arc<Hub>, node: BrokerId) -> Arc<Self> {
+    fn open(members: &Arc<Members>, node: BrokerId) -> Arc<Self> {
         let link = Arc::new(Self::new(node));
-        let (owner, running) = (hub.clone(), link.clone());
-        hub.core.spawn("mqtt share link", async move {
+        let (owner, running) = (members.clone(), link.clone());
+        members.core.spawn("mqtt share link", async move {
             tokio::select! {
                 biased;
                 () = owner.core.stop.cancelled() => return,
                 _ = transport::run_link(&owner, &running) => {}
             }
             tracing::debug!(%node, "lost the stream to a share group coordinator");
-            owner.shares.members.lose(&running);
+            owner.lose(&running);
         });
         link
     }
@@ -332,11 +330,11 @@ impl Link {
     /// Sends one [`Request::Take`]. `None` if it gets no answer.
     async fn ask(
         &self,
-        hub: &Hub,
+        members: &Members,
         (take, client_id): (&Take, &Arc<str>),
         held: Option<(JoinId, Vec<(PartitionId, Offset)>)>,
     ) -> Option<bool> {
-        let (id, (asker, answer)) = (JoinId(hub.next_number()), oneshot::channel());
+        let (id, (asker, answer)) = (JoinId(members.sessions.next_number()), oneshot::channel());
         self.takes.lock().insert(id, asker);
         let request = Request::Take {
             take: take.clone(),
@@ -344,17 +342,7 @@ impl Link {
             held,
         };
         self.outbox.push(id, request);
-        let answer = hub.core.env.timeout(SHARE_ANSWER_WAIT, answer).await;
+        let answer = members.core.env.timeout(SHARE_ANSWER_WAIT, answer).await;
         answer.ok()?.ok()
-    }
-
-    /// Reports on a record, in the same request as the report before it if that still waits.
-    pub(super) fn settle(&self, id: JoinId, outcome: Outcome, record: (PartitionId, Offset)) {
-        if let Some((last, Request::Settle(same, records))) = self.outbox.waiting.lock().last_mut()
-            && (*last, *same) == (id, outcome)
-        {
-            return records.push(record);
-        }
-        self.outbox.push(id, Request::Settle(outcome, vec![record]));
     }
 }

@@ -9,8 +9,8 @@
 //!   a member's node          between them           the coordinator's node
 //!   members.rs  routing      protocol.rs  messages  coordinator.rs  groups and connected nodes
 //!   member.rs   one member   transport.rs streams   group.rs        members and their reports
-//!                                                   assign.rs       strategies and credit
-//!                                                   feeds.rs        reading the log
+//!   inbox.rs    its queue    outbox.rs    queues    assign.rs       strategies and credit
+//!                                                   following.rs    reading the log
 //!                                                   takes.rs        QoS 2 for one session only
 //!   every node                                      prefetch.rs     what a read leaves for later
 //!   records.rs, registry.rs  what is stored         lifecycle.rs    loading, checkpoints, removal
@@ -21,13 +21,16 @@
 //! comes before a group's state. Outboxes and the maps of links and peers come last.
 
 mod assign;
-mod coordinator;
-mod feeds;
+pub(crate) mod coordinator;
+pub(crate) mod following;
 mod group;
+pub(crate) mod inbox;
 mod lifecycle;
-mod member;
-mod members;
+pub(crate) mod member;
+pub(crate) mod members;
 mod metrics;
+pub(crate) mod name;
+mod outbox;
 mod prefetch;
 mod protocol;
 mod records;
@@ -37,56 +40,31 @@ mod transport;
 
 use std::sync::Arc;
 
-use mainstem_broker_core::coordinator::{InternalTopic, ReplayRecord};
-use mainstem_broker_mapping::topic;
-use mainstem_broker_security::MqttRights;
-use mainstem_metadata::FeatureLevel;
-
-pub(crate) use self::feeds::{GroupPlan, GroupTrie};
-pub(crate) use self::{
-    assign::Candidate,
-    group::Group,
-    member::{Member, renew_credit},
-};
-use self::{coordinator::Coordinator, members::Members, metrics::ShareMetrics, registry::Registry};
-use crate::{hub::Hub, limits::SHARE_GROUPS_MAX};
+use self::{coordinator::Coordinator, following::GroupTrie, members::Members};
+use crate::{session::store::Sessions, starts::StartFinder};
 
 /// The shared subscriptions of one node.
 pub(crate) struct Shares {
     /// The connected sessions of this node that are in groups.
-    pub(crate) members: Members,
+    pub(crate) members: Arc<Members>,
     /// The groups that this node coordinates.
-    pub(crate) coordinator: Coordinator,
-    /// What `__mqtt_sessions` says of all groups.
-    registry: Registry,
-    metrics: ShareMetrics,
+    pub(crate) coordinator: Arc<Coordinator>,
     /// While a test holds it, nothing passes between this node's members and its groups.
     #[cfg(test)]
     pub(crate) transit: tokio::sync::Mutex<()>,
 }
 
-/// The identity of a group: its name and its filter.
-#[derive(Debug)]
-pub(crate) struct ShareGroup {
-    /// `{group}/{filter}`.
-    name: Arc<str>,
-}
-
-/// Whether groups span the cluster.
-fn is_cluster_wide(hub: &Hub) -> bool {
-    hub.core.image().feature_level >= FeatureLevel::V2
-}
-
 // === impl Shares ===
 
 impl Shares {
-    /// `store` is `__mqtt_sessions`.
-    pub(crate) fn new(store: &InternalTopic) -> Result<Self, prometheus::Error> {
+    pub(crate) fn new(
+        sessions: &Arc<Sessions>,
+        starts: &Arc<StartFinder>,
+        trie: Arc<GroupTrie>,
+    ) -> Result<Self, prometheus::Error> {
         Ok(Self {
-            members: Members::new(store.core.node_id()),
-            coordinator: Coordinator::new(store.core.me()),
-            registry: Registry::new(store.clone()),
-            metrics: ShareMetrics::new(&store.core.registry)?,
+            members: Arc::new(Members::new(sessions)),
+            coordinator: Arc::new(Coordinator::new(sessions, starts, trie)?),
             #[cfg(test)]
             transit: tokio::sync::Mutex::default(),
         })
@@ -99,62 +77,54 @@ impl Shares {
     }
 
     /// Starts the background work.
-    pub(crate) fn start(hub: &Arc<Hub>) {
-        transport::serve(hub);
-        let hub = hub.clone();
-        hub.core.clone().spawn("mqtt shares", async move {
+    pub(crate) fn start(self: &Arc<Self>) {
+        transport::serve(&self.coordinator);
+        let shares = self.clone();
+        self.coordinator.core.spawn("mqtt shares", async move {
+            let (members, coordinator) = (&shares.members, &shares.coordinator);
             tokio::select! {
                 biased;
-                () = hub.core.stop.cancelled() => {}
-                () = hub.shares.coordinator.run(&hub) => {}
-                () = hub.shares.members.run(&hub) => {}
-                () = transport::run_local(&hub) => {}
+                () = coordinator.core.stop.cancelled() => {}
+                () = coordinator.run(|| members.joining()) => {}
+                () = members.run() => {}
+                () = shares.run_local() => {}
             }
         });
     }
 
-    /// Applies a committed record of `__mqtt_sessions`.
-    pub(crate) fn apply(&self, record: &ReplayRecord<'_>) {
-        if let Some(name) = self.registry.apply(record) {
-            self.coordinator.wake(name);
-        }
-    }
-
-    /// Whether a client may subscribe to a group: it exists, or there is room for another.
-    pub(crate) fn has_room_for(&self, group: &ShareGroup) -> bool {
-        self.registry.len().max(self.coordinator.len()) < SHARE_GROUPS_MAX
-            || self.registry.contains(&group.name)
-    }
-
     /// Applies what the members of this node have reported, and enqueues the last checkpoints.
-    pub(crate) async fn close(&self, hub: &Arc<Hub>) {
-        transport::flush_local(hub);
+    pub(crate) async fn close(&self) {
+        self.flush_local();
         for group in self.coordinator.all() {
-            group.checkpoint_at_close(hub).await;
+            group.checkpoint_at_close(&self.coordinator).await;
         }
     }
-}
 
-// === impl ShareGroup ===
-
-impl ShareGroup {
-    pub(crate) fn new(group: &str, filter: &str) -> Arc<Self> {
-        let name = Arc::from(format!("{group}/{filter}"));
-        Arc::new(Self { name })
+    /// Carries the messages between this node's members and its own groups.
+    async fn run_local(&self) {
+        let (link, peer) = (&self.members.local, &self.coordinator.local);
+        loop {
+            tokio::select! {
+                biased;
+                () = link.outbox.filled.notified() => {}
+                () = peer.outbox.filled.notified() => {}
+            }
+            #[cfg(test)]
+            let _transit = self.transit.lock().await;
+            self.flush_local();
+            let events = peer.outbox.take();
+            let bytes = events.iter().map(|(_, event)| event.bytes()).sum();
+            self.members.handle(link, events);
+            peer.sent(bytes);
+            tokio::task::yield_now().await;
+        }
     }
 
-    /// Its name without the filter.
-    pub(crate) fn group_name(&self) -> &str {
-        topic::split_first_level(&self.name).0
+    /// Gives the waiting requests of this node's members to its own groups.
+    fn flush_local(&self) {
+        let (members, coordinator) = (&self.members, &self.coordinator);
+        // Two callers must not reorder the requests.
+        let _order = members.local_order.lock();
+        coordinator.handle(&coordinator.local, members.local.outbox.take());
     }
-
-    /// Whether a session with these rights may be a member.
-    fn admits(&self, rights: &MqttRights) -> bool {
-        rights.may_share(self.group_name(), filter_of(&self.name))
-    }
-}
-
-/// The filter in `{group}/{filter}`.
-fn filter_of(name: &str) -> &str {
-    name.split_once('/').map_or(name, |(_, filter)| filter)
 }

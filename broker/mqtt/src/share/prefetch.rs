@@ -5,7 +5,7 @@ use std::{collections::VecDeque, ops::ControlFlow};
 
 use mainstem_record::{Offset, PartitionId};
 
-use super::Candidate;
+use super::assign::Candidate;
 use crate::limits::SHARE_PREFETCH_BYTES;
 
 /// All records of a partition that match, from the first of them up to `end`. Those that members hold are

@@ -11,10 +11,12 @@ use std::{ops::AddAssign, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_broker_core::{
+    Core,
     codec::{Reader, Writer},
     share::Outcome,
 };
 use mainstem_broker_mapping::{Message, MessageProperties, QoS};
+use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
 
 use crate::session::records::Take;
@@ -295,6 +297,11 @@ impl Assigned {
             message: Arc::new(message),
         })
     }
+}
+
+/// Whether groups span the cluster.
+pub(super) fn is_cluster_wide(core: &Core) -> bool {
+    core.image().feature_level >= FeatureLevel::V2
 }
 
 #[cfg(test)]

@@ -24,8 +24,8 @@ use super::{
     takes,
 };
 use crate::session::{
-    Owners,
     records::{Key, SubscriptionRecord},
+    store::owners::Owners,
 };
 
 /// The stored state of all groups.

@@ -8,7 +8,7 @@ const PARTITIONS: i32 = 4;
 
 /// The clients whose sessions lie in the same partition as that of `a0`, and the others.
 fn split(node: &Node, clients: &[String]) -> (Vec<String>, Vec<String>) {
-    let store = &node.mqtt().hub.sessions.store;
+    let store = &node.mqtt().connections.sessions.store;
     let at = store.partition_of(b"a0");
     let with_a0 = |client: &&String| store.partition_of(client.as_bytes()) == at;
     let (same, others): (Vec<&String>, Vec<&String>) = clients.iter().partition(with_a0);
@@ -34,7 +34,7 @@ async fn stop(node: &mut Node) -> PathBuf {
     let running = node.running.take().expect("the node runs");
     let image = running.core.image();
     let topic = image.topic("__mqtt_sessions").expect("the topic");
-    let index = running.mqtt.hub.sessions.store.partition_of(b"a0");
+    let index = running.mqtt.connections.sessions.store.partition_of(b"a0");
     running.core.close().await;
     running.log.close().await.expect("the log closes");
     let dir = node.dir.path().join("log").join("partitions");

@@ -32,7 +32,7 @@ async fn a_burst_ends_at_another_partition_and_at_its_size_limit() {
         configs: std::collections::BTreeMap::new(),
     };
     node.mqtt()
-        .hub
+        .connections
         .core
         .ensure_topic(topic)
         .await

@@ -91,8 +91,8 @@ impl Cluster {
         &self.nodes[&node].core
     }
 
-    pub(crate) fn hub(&self, node: i32) -> &Arc<Hub> {
-        &self.nodes[&node].mqtt.hub
+    pub(crate) fn connections(&self, node: i32) -> &Arc<Connections> {
+        &self.nodes[&node].mqtt.connections
     }
 
     /// A topic with one partition that `node` leads.
@@ -319,7 +319,7 @@ async fn replaced_message_is_acknowledged_when_its_successor_is_stored() {
         };
         tickets.push(publisher.publish(retained).await.expect("taken"));
     }
-    let retained = &cluster.nodes[&3].mqtt.hub.retained;
+    let retained = &cluster.nodes[&3].mqtt.connections.retained;
     for (number, ticket) in (0..).zip(tickets) {
         ticket.await.expect("stored");
         retained.catch_up(&["t/a"]).await;

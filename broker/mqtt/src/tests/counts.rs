@@ -14,7 +14,11 @@ pub(super) async fn put_expired(publisher: &Session, topic: &str) {
 }
 
 fn expired(node: &Node) -> u64 {
-    node.mqtt().hub.metrics.drops.count(drops::Dropped::Expired)
+    node.mqtt()
+        .connections
+        .metrics
+        .drops
+        .count(Dropped::Expired)
 }
 
 async fn leave(session: Session) {
@@ -62,7 +66,7 @@ async fn first_level_that_cannot_have_a_kafka_topic_is_warned_of() {
     let publisher = node.connect("p", 0).await.session;
     put(&publisher, "plain/a", "x", QoS::AtLeastOnce).await;
     let later = Duration::from_secs(1_000_000);
-    let notices = &node.mqtt().hub.router;
+    let notices = &node.mqtt().connections.router;
     assert!(!notices.has_warned_of("plain") && !notices.has_warned_of(""));
     put(&publisher, "/no/level", "x", QoS::AtLeastOnce).await;
     assert!(notices.has_warned_of("") && !notices.warn_of("", later));
@@ -102,7 +106,7 @@ async fn level_decided_after_the_topic_limit_is_still_read_from_the_overflow_top
     for topic in ["early/a", "over/a"] {
         put(&publisher, topic, "x", QoS::AtLeastOnce).await;
     }
-    let hub = &node.mqtt().hub;
+    let connections = &node.mqtt().connections;
     let late = mainstem_broker_core::topics::NewTopic {
         name: "late".to_owned(),
         partitions: 1,
@@ -110,11 +114,11 @@ async fn level_decided_after_the_topic_limit_is_still_read_from_the_overflow_top
         origin: mainstem_metadata::TopicOrigin::Mqtt,
         configs: std::collections::BTreeMap::new(),
     };
-    hub.core.ensure_topic(late).await.expect("created");
+    connections.core.ensure_topic(late).await.expect("created");
     put(&publisher, "late/a", "x", QoS::AtLeastOnce).await;
-    assert_eq!(hub.metrics.overflow.get(), 1);
-    let image = hub.core.image();
+    assert_eq!(connections.metrics.overflow.get(), 1);
+    let image = connections.core.image();
     let overflow = image.topic("mqtt.messages").expect("it exists");
-    assert!(hub.delivery.is_relevant(&image, "late/#", overflow));
-    assert!(!hub.delivery.is_relevant(&image, "early/#", overflow));
+    assert!(connections.router.is_relevant(&image, "late/#", overflow));
+    assert!(!connections.router.is_relevant(&image, "early/#", overflow));
 }

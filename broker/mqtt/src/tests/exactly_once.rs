@@ -22,9 +22,11 @@ pub(crate) async fn start() -> Node {
 }
 
 fn partition(node: &Node, topic: &str) -> Partition {
-    let core = &node.mqtt().hub.core;
+    let core = &node.mqtt().connections.core;
     let topic = core.image().topic(topic).cloned().expect("the topic");
-    let id = delivery::partitions_of(&topic).next().expect("a partition");
+    let id = mainstem_broker_mqtt_base::partitions_of(&topic)
+        .next()
+        .expect("a partition");
     core.partition(id).expect("open")
 }
 
@@ -105,11 +107,11 @@ async fn search_for_a_resend_counts_no_drops() {
     let partition = partition(&node, "t");
     evict(&partition).await;
     let end = partition.ends().committed_end;
-    let dropped = &node.mqtt().hub.metrics.drops;
-    let counted = dropped.count(drops::Dropped::RoutedElsewhere);
+    let dropped = &node.mqtt().connections.metrics.drops;
+    let counted = dropped.count(Dropped::RoutedElsewhere);
     send(&node.connect("q", 1000).await.session, 2).await;
     assert_eq!(partition.ends().committed_end, end);
-    assert_eq!(dropped.count(drops::Dropped::RoutedElsewhere), counted);
+    assert_eq!(dropped.count(Dropped::RoutedElsewhere), counted);
 }
 
 pub(crate) fn will(qos: QoS) -> Will {
@@ -134,9 +136,14 @@ async fn store_will(node: &Node) -> Session {
         let will = state.will.take().expect("a will");
         state.make_due(will)
     };
-    let hub = &node.mqtt().hub;
-    let now = hub.core.env.now();
-    assert!(hub.publish_will(&device.entry, &due, now).await);
+    let connections = &node.mqtt().connections;
+    let now = connections.core.env.now();
+    assert!(
+        connections
+            .wills
+            .publish_will(&device.entry, &due, now)
+            .await
+    );
     assert_eq!(texts(&take(&watcher, 1).await), ["off"]);
     device
 }
@@ -150,10 +157,10 @@ async fn crash_and_return(node: &mut Node) {
 
 /// The records in all partitions of a topic.
 async fn count(node: &Node, topic: &str) -> i64 {
-    let core = &node.mqtt().hub.core;
+    let core = &node.mqtt().connections.core;
     let topic = core.image().topic(topic).cloned().expect("the topic");
     let mut count = 0;
-    for id in delivery::partitions_of(&topic) {
+    for id in mainstem_broker_mqtt_base::partitions_of(&topic) {
         let reader = core.reader_when_open(id).await.expect("open");
         count += reader.ends().committed_end.0;
     }
@@ -179,7 +186,7 @@ async fn will_is_stored_once_though_its_route_has_changed() {
 
 /// Gives the topic `t` more partitions.
 async fn add_partitions(node: &Node) {
-    let core = &node.mqtt().hub.core;
+    let core = &node.mqtt().connections.core;
     let new = || NewTopic {
         name: "t".to_owned(),
         partitions: 1,
@@ -232,11 +239,11 @@ async fn will_that_waits_while_its_client_is_back_survives_a_crash() {
     let with_will = |request: &mut ConnectRequest| request.will = Some(will(QoS::AtLeastOnce));
     let _first = node.connect_with("d", 1000, with_will).await;
     // Without a turn, no attempt begins.
-    let hub = node.mqtt().hub.clone();
-    let turns = &hub.sessions.will_turns;
+    let connections = node.mqtt().connections.clone();
+    let turns = &connections.wills.will_turns;
     turns.forget_permits(usize::MAX);
     let _second = node.connect("d", 1000).await;
-    hub.core.stop.cancel();
+    connections.core.stop.cancel();
     turns.add_permits(1);
     node.crash().await;
     let back = node.connect("d", 1000).await.session;
@@ -280,7 +287,12 @@ async fn shared_qos_2_that_was_stored_and_not_taken_goes_only_to_another_member(
         state.inbox.begin_takes([1].into_iter(), || 7);
         state.epoch
     };
-    let written = node.mqtt().hub.write_outbound(&member.entry, epoch).await;
+    let written = node
+        .mqtt()
+        .connections
+        .writer
+        .write_outbound(&member.entry, epoch)
+        .await;
     written.expect("stored");
     node.crash().await;
     let other = node.connect("b", 0).await.session;

@@ -9,7 +9,7 @@ use mainstem_record::{EncodedRecord, TimestampMs};
 use super::{cluster::Cluster, exactly_once::evict, routes::until, *};
 
 /// Gives one forwarded batch a malformed response, and has its node serve the later ones.
-struct MalformedOnce(Arc<Hub>);
+struct MalformedOnce(Arc<Connections>);
 
 impl Handler for MalformedOnce {
     fn call<'a>(
@@ -18,7 +18,7 @@ impl Handler for MalformedOnce {
         _body: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, mainstem_peers::Rejection>> {
         Box::pin(async move {
-            let appender = Arc::downgrade(&self.0.leader);
+            let appender = Arc::downgrade(&self.0.writer.leader);
             self.0.core.serve_appends(appender);
             Ok(Bytes::new())
         })
@@ -54,7 +54,7 @@ async fn forwarded_retry_is_stored_once_though_its_session_was_evicted() {
     first.await.expect("stored");
     evict(&partition).await;
 
-    let handler = Arc::new(MalformedOnce(cluster.hub(2).clone()));
+    let handler = Arc::new(MalformedOnce(cluster.connections(2).clone()));
     let peers = leader.access().expect("a cluster").peers();
     peers.serve(Service::PRODUCE, handler);
     let writer = sender.queued_writer(id).expect("a queue");

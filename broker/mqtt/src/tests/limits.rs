@@ -44,7 +44,7 @@ async fn qos_0_is_shed_only_beyond_the_lag_limit() {
         let expected: Vec<String> = (first..30).map(|number| number.to_string()).collect();
         assert_eq!(texts(&take(&session, expected.len()).await), expected);
         assert_eq!(
-            node.mqtt().hub.metrics.drops.count(drops::Dropped::Behind),
+            node.mqtt().connections.metrics.drops.count(Dropped::Behind),
             first
         );
     }
@@ -110,7 +110,7 @@ async fn takeover_waits_for_the_old_connection_but_not_for_ever() {
 async fn append_without_a_session_is_checked_and_waits_for_its_quota() {
     use mainstem_broker_security::{EntityName, QuotaChange, QuotaEntity, QuotaKey, Quotas};
     let node = Node::start().await;
-    let core = &node.mqtt().hub.core;
+    let core = &node.mqtt().connections.core;
     let session = node.connect("s", 0).await.session;
     subscribe(&session, "t/a", QoS::AtLeastOnce).await;
     let address = SocketAddr::from(([127, 0, 0, 1], 1));

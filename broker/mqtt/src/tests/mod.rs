@@ -18,6 +18,7 @@ use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_broker_core::BrokerDeps;
+use mainstem_broker_mqtt_base::drops::Dropped;
 use mainstem_config::Config;
 use mainstem_env::Env;
 use mainstem_log::{Log, LogOptions};

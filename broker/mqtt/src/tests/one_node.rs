@@ -174,7 +174,9 @@ async fn inbound_qos_2_is_stored_once_over_repeat_takeover_and_crash() {
     let partition = {
         let core = &node.running.as_ref().expect("the node runs").core;
         let topic = core.image().topic("t").cloned().expect("the topic");
-        let id = delivery::partitions_of(&topic).next().expect("a partition");
+        let id = mainstem_broker_mqtt_base::partitions_of(&topic)
+            .next()
+            .expect("a partition");
         core.partition(id).expect("open")
     };
     assert_eq!(partition.ends().committed_end.0, 2);
@@ -228,7 +230,7 @@ async fn retained_message_is_delivered_replaced_deleted_and_survives() {
         .await
         .expect("stored");
     assert_eq!(texts(&take(&subscriber, 1).await), [""]);
-    node.mqtt().hub.retained.catch_up(&["#"]).await;
+    node.mqtt().connections.retained.catch_up(&["#"]).await;
     assert_eq!(node.mqtt().stats().retained, 0);
 }
 
@@ -243,14 +245,14 @@ async fn retained_messages_and_their_marks_go_with_their_topic() {
     let stored = publisher.publish(retained).await.expect("published");
     stored.await.expect("stored");
     // The entry is durable now, but a sweep removes only what the index has.
-    node.mqtt().hub.retained.catch_up(&["#"]).await;
+    node.mqtt().connections.retained.catch_up(&["#"]).await;
     node.mqtt()
-        .hub
+        .connections
         .retained
         .sweep_once(false)
         .await
         .expect("swept");
-    assert_eq!(node.mqtt().hub.retained.source_count(), 1);
+    assert_eq!(node.mqtt().connections.retained.source_count(), 1);
     assert_eq!(node.mqtt().stats().retained, 1);
     let image = node.metadata.image();
     let mut topics = image.topics_by_id.values();
@@ -258,14 +260,14 @@ async fn retained_messages_and_their_marks_go_with_their_topic() {
     let deleted = Command::DeleteTopic { id: topic.id };
     node.metadata.propose(deleted).await.expect("deleted");
     node.mqtt()
-        .hub
+        .connections
         .retained
         .sweep_once(false)
         .await
         .expect("swept");
-    assert_eq!(node.mqtt().hub.retained.source_count(), 0);
+    assert_eq!(node.mqtt().connections.retained.source_count(), 0);
     node.crash().await;
-    assert_eq!(node.mqtt().hub.retained.source_count(), 0);
+    assert_eq!(node.mqtt().connections.retained.source_count(), 0);
     assert_eq!(node.mqtt().stats().retained, 0);
 }
 
@@ -351,7 +353,7 @@ async fn shared_message_that_arrives_after_its_session_has_ended_goes_to_another
     let held = next(&first).await;
     assert_eq!(texts(&take(&second, 1).await), ["2"]);
 
-    let shares = &node.mqtt().hub.shares;
+    let shares = &node.mqtt().shares;
     let transit = shares.transit.lock().await;
     put(&publisher, "t/a", "3", QoS::AtLeastOnce).await;
     until(|| shares.has_event_in_transit()).await;

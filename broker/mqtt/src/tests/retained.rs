@@ -35,7 +35,7 @@ async fn store(publisher: &Session, publish: Publish) -> Result<(), PublishError
 }
 
 fn log_of(node: &Node) -> InternalTopic {
-    InternalTopic::find(&node.mqtt().hub.core, "__mqtt_retained").expect("created")
+    InternalTopic::find(&node.mqtt().connections.core, "__mqtt_retained").expect("created")
 }
 
 async fn records(log: &InternalTopic, index: PartitionIndex) -> Vec<KeyValue> {
@@ -60,7 +60,7 @@ async fn last_record(log: &InternalTopic, topic: &str) -> KeyValue {
 
 /// Sweeps, and returns the payloads of all retained messages.
 async fn sweep(node: &Node) -> Vec<Bytes> {
-    let retained = &node.mqtt().hub.retained;
+    let retained = &node.mqtt().connections.retained;
     retained.catch_up(&["#"]).await;
     retained.sweep_once(true).await.expect("swept");
     let page = retained.page("#", None, 100).await.expect("read");
@@ -100,7 +100,7 @@ async fn expired_message_is_deleted_from_the_log_and_a_crash_does_not_bring_it_b
     assert_eq!(sweep(&node).await, ["t/kept"]);
     assert_eq!(last_record(&log_of(&node), "t/expired").await.value, None);
     node.crash().await;
-    node.mqtt().hub.retained.catch_up(&["#"]).await;
+    node.mqtt().connections.retained.catch_up(&["#"]).await;
     assert_eq!(node.mqtt().stats().retained, 1);
 }
 
@@ -152,7 +152,7 @@ async fn subscription_whose_join_timed_out_gets_what_it_missed_once() {
     for _ in 0..2 {
         put(&publisher, "t/other", "x", QoS::AtLeastOnce).await;
     }
-    let hub = &node.mqtt().hub;
+    let connections = &node.mqtt().connections;
     let id = lose_leader(&node, "t", 0);
     let subscriber = node.connect("s", 0).await.session;
     subscribe(&subscriber, "t/#", QoS::AtLeastOnce).await;
@@ -162,7 +162,8 @@ async fn subscription_whose_join_timed_out_gets_what_it_missed_once() {
     assert_eq!(texts(&take(&subscriber, 1).await), ["live"]);
 
     let missed = [(3, "t/cleared", ""), (4, "t/replaced", "new")];
-    hub.retained
+    connections
+        .retained
         .regain_leader(id, &missed)
         .await
         .expect("stored");
@@ -174,20 +175,28 @@ async fn subscription_whose_join_timed_out_gets_what_it_missed_once() {
 
 /// A partition of a Kafka topic, whose leader answers no join from now on.
 fn lose_leader(node: &Node, topic: &str, index: i32) -> PartitionId {
-    let hub = &node.mqtt().hub;
+    let connections = &node.mqtt().connections;
     let id = PartitionId {
-        topic: hub.core.image().topic(topic).expect("created").id,
+        topic: connections.core.image().topic(topic).expect("created").id,
         index: PartitionIndex(index),
     };
-    hub.retained.lose_leader(id);
+    connections.retained.lose_leader(id);
     id
 }
 
 /// Asserts whether a subscription waits for a partition without a leader: for its start, and for its join.
 async fn assert_waits(node: &Node, filter: &str, id: PartitionId, waits: bool) {
-    let hub = &node.mqtt().hub;
-    let depends = hub.depends_on(&hub.core.image(), filter, id);
-    let is_joined = hub.join_retained(&[filter]).await;
+    let connections = &node.mqtt().connections;
+    let depends =
+        connections
+            .subscriptions
+            .starts
+            .depends_on(&connections.core.image(), filter, id);
+    let is_joined = connections
+        .subscriptions
+        .starts
+        .join_retained(&[filter])
+        .await;
     assert_eq!((depends, !is_joined), (waits, waits), "{filter}");
 }
 
@@ -227,7 +236,7 @@ async fn topic_of_an_undecided_level_waits_for_no_other_key_and_no_other_route()
         origin: TopicOrigin::Admin,
         configs: BTreeMap::new(),
     };
-    let core = &node.mqtt().hub.core;
+    let core = &node.mqtt().connections.core;
     core.ensure_topic(new).await.expect("created");
     // By the murmur2 hash, the key `f` belongs to partition 0, and `a` to partition 1.
     let id = lose_leader(&node, "t", 0);

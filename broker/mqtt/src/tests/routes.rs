@@ -80,7 +80,7 @@ async fn publish_waits_for_the_outcomes_of_those_from_before_a_change() {
 
 /// Whether the log rejects a publish to `topic` that was routed to `former`, as one to be routed again.
 async fn is_rejected(node: &Node, former: &crate::publish::Destination, topic: &str) -> bool {
-    let publisher = &node.mqtt().hub.publisher;
+    let publisher = &node.mqtt().connections.publisher;
     let late = publish(topic, "late", QoS::AtLeastOnce, 1);
     let ack = mainstem_log::Ack::Durable;
     let append = publisher.append_of(&late, former, ("p", None, None), None, ack);
@@ -256,7 +256,7 @@ async fn node_that_has_missed_a_change_learns_so_from_the_leader() {
     proposal.await.expect("altered");
     let has_route = || !leader.image().mqtt_routes.is_empty();
     until("the leader has the route", has_route).await;
-    let router = &cluster.hub(1).router;
+    let router = &cluster.connections(1).router;
     assert!(router.leader_confirms(id, leader.image().version).await);
     assert!(!router.leader_confirms(id, before).await);
 }

@@ -34,7 +34,7 @@ async fn retained_message_that_is_replaced_while_it_waits_comes_once_as_the_new_
     subscribe(&subscriber, "t/#", QoS::AtLeastOnce).await;
     let mut all = take(&subscriber, 4).await;
     retain(&publisher, "t/9", "new").await;
-    node.mqtt().hub.retained.catch_up(&["t/9"]).await;
+    node.mqtt().connections.retained.catch_up(&["t/9"]).await;
     all.extend(take(&subscriber, 6).await);
     let mut expected = vec!["old"; 9];
     expected.push("new");

@@ -22,17 +22,21 @@ use std::{
     time::Duration,
 };
 
-use mainstem_broker_core::{coordinator::KeyValue, routing::AccessTicket};
+use mainstem_broker_core::{Core, coordinator::KeyValue, routing::AccessTicket};
+use mainstem_broker_mqtt_base::PublishError;
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
 
 use super::{
-    SessionEntry, State,
+    pace::pace,
     records::progress::{ProgressRecord, ProgressReference},
-    store,
-    subscribe::pace,
+    state::{SessionEntry, SessionState, encode},
+    store::{Sessions, writer::SessionWriter},
 };
-use crate::{PublishError, delivery::RunningDispatcher, hub::Hub};
+use crate::{
+    delivery::{Deliverer, RunningDispatcher},
+    metrics::MqttMetrics,
+};
 
 /// The shortest time between two progress records.
 const PROGRESS_PAUSE: Duration = Duration::from_secs(5);
@@ -50,7 +54,11 @@ const DURABLE_WAIT: Duration = Duration::from_secs(2);
 
 /// The task that writes checkpoints.
 struct Checkpoints {
-    hub: Arc<Hub>,
+    core: Arc<Core>,
+    metrics: Arc<MqttMetrics>,
+    sessions: Arc<Sessions>,
+    writer: Arc<SessionWriter>,
+    delivery: Arc<Deliverer>,
     /// By the index of a partition of `__mqtt_sessions`.
     generations: Vec<u64>,
     /// By number, the sessions whose stored record may refer to the progress.
@@ -88,29 +96,30 @@ struct Written {
 }
 
 /// Runs until the node ends.
-pub(super) async fn run(hub: Arc<Hub>) {
-    let core = hub.core.clone();
-    let mut checkpoints = Checkpoints::new(hub.clone());
+pub(crate) async fn run(writer: Arc<SessionWriter>, delivery: Arc<Deliverer>) {
+    let core = writer.core.clone();
+    let mut checkpoints = Checkpoints::new(writer, delivery);
     let interval = Duration::from_millis(core.config.mqtt.cursor_checkpoint_ms);
     let running = async {
         loop {
             core.env.sleep(interval).await;
             Box::pin(checkpoints.round()).await;
-            hub.sessions.update_gauges(&hub.metrics);
+            checkpoints.sessions.update_gauges();
         }
     };
     core.stop.run_until_cancelled(running).await;
 }
 
 /// Enqueues the positions of all online sessions, as the node stops.
-pub(super) async fn write_all(hub: &Hub) {
-    for entry in hub.sessions.all_online() {
+pub(crate) async fn write_all(writer: &SessionWriter) {
+    for entry in writer.sessions.all_online() {
         let epoch = entry.state.lock().epoch;
-        let outbound = |state: &mut State| {
+        let outbound = |state: &mut SessionState| {
             let is_needed = state.online && state.is_persistent();
-            Vec::from_iter(is_needed.then(|| store::outbound(&entry.client_id, state)))
+            Vec::from_iter(is_needed.then(|| encode::outbound(&entry.client_id, state)))
         };
-        if let Err(error @ PublishError::Transient(_)) = hub.write(&entry, epoch, outbound).await {
+        if let Err(error @ PublishError::Transient(_)) = writer.write(&entry, epoch, outbound).await
+        {
             tracing::debug!(%error, "failed to checkpoint session offsets");
         }
     }
@@ -120,7 +129,7 @@ pub(super) async fn write_all(hub: &Hub) {
 
 impl Summary {
     /// `None` if the session has no position that the progress could move.
-    fn of(state: &State, generation: u64) -> Option<Self> {
+    fn of(state: &SessionState, generation: u64) -> Option<Self> {
         let is_following = state.online && state.is_persistent() && !state.subscriptions.is_empty();
         is_following.then(|| Self {
             reference: ProgressReference {
@@ -137,9 +146,9 @@ impl Summary {
 // === impl Checkpoints ===
 
 impl Checkpoints {
-    fn new(hub: Arc<Hub>) -> Self {
-        let env = &hub.core.env;
-        let parts = hub.sessions.owners.parts().iter();
+    fn new(writer: Arc<SessionWriter>, delivery: Arc<Deliverer>) -> Self {
+        let env = &writer.core.env;
+        let parts = writer.sessions.owners.parts().iter();
         Self {
             generations: parts.map(|_| env.random_u64()).collect(),
             referrers: BTreeMap::new(),
@@ -147,18 +156,22 @@ impl Checkpoints {
             unwritten: 0,
             written_at: env.now(),
             next_look: Duration::ZERO,
-            hub,
+            core: writer.core.clone(),
+            metrics: delivery.metrics.clone(),
+            sessions: writer.sessions.clone(),
+            writer,
+            delivery,
         }
     }
 
     async fn round(&mut self) {
-        let mut entries = self.hub.sessions.take_dirty();
-        let may_refer = self.hub.core.image().feature_level >= FeatureLevel::V4;
+        let mut entries = self.sessions.take_dirty();
+        let may_refer = self.core.image().feature_level >= FeatureLevel::V4;
         // The dispatchers are held throughout, so that no session meets a successor that starts lower.
         let dispatchers = may_refer.then(|| self.due_dispatchers()).flatten();
         let passed = dispatchers.iter().flatten().map(|one| one.tail.partition());
         let passed: Vec<_> = passed.map(|id| (id, self.highest[&id])).collect();
-        let online = self.hub.sessions.online.len();
+        let online = self.sessions.online.len();
         if dispatchers.is_some() || self.referrers.len() > online + online / 8 {
             self.forget_departed();
         }
@@ -175,13 +188,13 @@ impl Checkpoints {
 
     /// Notes how far the tails are. Returns their dispatchers if that progress is worth a record.
     fn due_dispatchers(&mut self) -> Option<Vec<Arc<RunningDispatcher>>> {
-        let (core, now) = (&self.hub.core, self.hub.core.env.now());
+        let (core, now) = (&self.core, self.core.env.now());
         if now < self.next_look {
             return None;
         }
-        let online = u32::try_from(self.hub.sessions.online.len()).unwrap_or(u32::MAX);
+        let online = u32::try_from(self.sessions.online.len()).unwrap_or(u32::MAX);
         self.next_look = now + PROGRESS_PAUSE + PROGRESS_PAUSE_PER_SESSION * online;
-        let mut dispatchers = self.hub.delivery.dispatchers.all();
+        let mut dispatchers = self.delivery.dispatchers.all();
         dispatchers.retain(|dispatcher| {
             let done = dispatcher.tail.done();
             let highest = self.highest.entry(dispatcher.tail.partition());
@@ -210,7 +223,7 @@ impl Checkpoints {
             let state = referrer.entry.state.lock();
             let is_stored = !state.online && state.is_offline_stored;
             if state.gone && !is_stored && state.is_persistent() {
-                self.generations[place(referrer.index)] = self.hub.core.env.random_u64();
+                self.generations[place(referrer.index)] = self.core.env.random_u64();
             }
             !state.gone && !is_stored
         });
@@ -218,7 +231,7 @@ impl Checkpoints {
 
     /// The sessions that must be written before the progress is, and those that could refer to it.
     async fn outdated(&self) -> Vec<Arc<SessionEntry>> {
-        let online = self.hub.sessions.online.iter();
+        let online = self.sessions.online.iter();
         let unlisted = online.filter(|entry| !self.referrers.contains_key(entry.key()));
         let mut found: Vec<_> = unlisted.map(|entry| entry.value().clone()).collect();
         found.retain(|entry| Summary::of(&entry.state.lock(), 0).is_some());
@@ -248,7 +261,7 @@ impl Checkpoints {
         if !may_refer {
             return failed;
         }
-        let env = &self.hub.core.env;
+        let env = &self.core.env;
         let deadline = env.now() + DURABLE_WAIT;
         for Written {
             entry,
@@ -256,7 +269,7 @@ impl Checkpoints {
             ticket,
         } in writes
         {
-            let index = self.hub.sessions.owners.part_of(&entry.client_id).index;
+            let index = self.sessions.owners.part_of(&entry.client_id).index;
             let left = deadline.saturating_sub(env.now());
             let is_durable = match ticket {
                 Some(ticket) => matches!(env.timeout(left, ticket).await, Ok(Ok(_))),
@@ -282,7 +295,7 @@ impl Checkpoints {
     }
 
     async fn write_session(&self, entry: Arc<SessionEntry>, may_refer: bool) -> Written {
-        let index = self.hub.sessions.owners.part_of(&entry.client_id).index;
+        let index = self.sessions.owners.part_of(&entry.client_id).index;
         let generation = self.generations[place(index)];
         let (epoch, is_online) = {
             let state = entry.state.lock();
@@ -291,7 +304,7 @@ impl Checkpoints {
         // A session without a connection may be in the midst of a clean start, which deletes its records.
         let control = (!is_online).then(|| entry.control.try_lock());
         let mut summary = None;
-        let outbound = |state: &mut State| {
+        let outbound = |state: &mut SessionState| {
             if !state.online && !matches!(control, Some(Ok(_))) {
                 return Vec::new();
             }
@@ -305,9 +318,9 @@ impl Checkpoints {
                 excepted.dedup();
                 record.progress = (excepted.len() <= EXCEPTED_MAX).then(|| reference.clone());
             }
-            vec![store::outbound_of(&entry.client_id, &record)]
+            vec![encode::outbound_of(&entry.client_id, &record)]
         };
-        let written = self.hub.write(&entry, epoch, outbound).await;
+        let written = self.writer.write(&entry, epoch, outbound).await;
         drop(control);
         if let Err(error @ PublishError::Transient(_)) = &written {
             tracing::debug!(%error, "failed to checkpoint session offsets");
@@ -325,7 +338,7 @@ impl Checkpoints {
         passed: Vec<(PartitionId, Offset)>,
         failed: &BTreeSet<PartitionIndex>,
     ) {
-        let (core, store) = (&self.hub.core, &self.hub.sessions.store);
+        let (core, store) = (&self.core, &self.sessions.store);
         let mut indexes = BTreeSet::new();
         for referrer in self.referrers.values() {
             if !failed.contains(&referrer.index) {
@@ -362,7 +375,7 @@ impl Checkpoints {
                     Some(ticket) => ticket.await.is_ok(),
                     None => false,
                 };
-                self.hub.metrics.progress_records.inc_by(is_durable.into());
+                self.metrics.progress_records.inc_by(is_durable.into());
                 is_complete &= is_durable;
             }
             is_complete

@@ -29,7 +29,10 @@ impl Rig {
         let device = node.connect("device", 1000).await.session;
         subscribe(&device, "cmd/device", QoS::AtLeastOnce).await;
         let mut rig = Self {
-            checkpoints: Checkpoints::new(device.hub.clone()),
+            checkpoints: Checkpoints::new(
+                device.connections.writer.clone(),
+                device.connections.delivery.clone(),
+            ),
             node,
             sender,
             device: Some(device),
@@ -51,7 +54,7 @@ impl Rig {
             put(&self.sender, "cmd/other", "", QoS::AtLeastOnce).await;
             take(&other, 1).await;
         }
-        let written = self.checkpoints.hub.metrics.progress_records.clone();
+        let written = self.checkpoints.metrics.progress_records.clone();
         let before = written.get();
         self.checkpoints.next_look = Duration::ZERO;
         self.checkpoints.unwritten = PROGRESS_RECORDS_MIN;
@@ -62,9 +65,9 @@ impl Rig {
 
     /// The device's position, as the next owner of its session would read it.
     async fn stored_position(&self) -> Offset {
-        let hub = &self.checkpoints.hub;
-        hub.sessions.owners.apply_all_committed().await.unwrap();
-        let state = hub.rebuild("device", hub.sessions.owners.session("device").unwrap());
+        let sessions = &self.checkpoints.sessions;
+        sessions.owners.apply_all_committed().await.unwrap();
+        let state = sessions.rebuild("device", sessions.owners.session("device").unwrap());
         state.inbox.positions()[0].1
     }
 
@@ -113,7 +116,7 @@ async fn a_message_that_is_queued_handed_out_or_in_flight_is_not_passed() {
             if steps > 1 {
                 rig.device().sent(vec![(1, delivery)]).await.unwrap();
                 // The round must not rely on that mark.
-                rig.checkpoints.hub.sessions.take_dirty();
+                rig.checkpoints.sessions.take_dirty();
             }
         }
         rig.pass_others().await;
@@ -126,7 +129,7 @@ async fn a_session_that_has_left_is_not_moved() {
     let mut rig = Rig::start().await;
     let entry = rig.device().entry.clone();
     // Its connection has ended, and the record of that is not written.
-    rig.checkpoints.hub.detach(&entry);
+    rig.device().connections.subscriptions.detach(&entry);
     put(&rig.sender, "cmd/device", "own", QoS::AtLeastOnce).await;
     rig.pass_others().await;
     assert_eq!(rig.after_crash(1).await, ["own"]);
@@ -135,12 +138,14 @@ async fn a_session_that_has_left_is_not_moved() {
 #[tokio::test]
 async fn a_session_that_another_node_has_claimed_is_not_moved() {
     let mut rig = Rig::start().await;
-    let (hub, entry) = (rig.checkpoints.hub.clone(), rig.device().entry.clone());
+    let (connections, entry) = (rig.device().connections.clone(), rig.device().entry.clone());
     let owner = Member {
         broker: BrokerId(9),
-        ..hub.core.me()
+        ..connections.core.me()
     };
-    hub.learned_claim("device", Claim { term: 1, owner });
+    connections
+        .claims
+        .learned_claim("device", Claim { term: 1, owner });
     while entry.state.lock().online {
         tokio::task::yield_now().await;
     }
@@ -154,8 +159,8 @@ async fn an_idle_node_writes_nothing() {
     let mut rig = Rig::start().await;
     rig.pass_others().await;
     let checkpoints = &mut rig.checkpoints;
-    let before = checkpoints.hub.metrics.progress_records.get();
+    let before = checkpoints.metrics.progress_records.get();
     checkpoints.next_look = Duration::ZERO;
     checkpoints.round().await;
-    assert_eq!(checkpoints.hub.metrics.progress_records.get(), before);
+    assert_eq!(checkpoints.metrics.progress_records.get(), before);
 }

@@ -13,8 +13,7 @@ use std::{
 
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Inbox, MatchedRange, stream::DeliveryStream};
-use crate::Delivery;
+use super::{Inbox, MatchedRange, delivery::Delivery, stream::DeliveryStream};
 
 /// How much may wait for one session; `None` is no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -134,7 +133,7 @@ impl Backlog {
             stream
                 .queue
                 .iter()
-                .filter(|(_, delivery)| delivery.token.is_fed())
+                .filter(|(_, delivery)| delivery.token.is_from_own_follower())
         };
         let mut size = self.size;
         queued().for_each(|(_, delivery)| size.add(delivery.message.payload.len()));
@@ -244,7 +243,8 @@ impl Inbox {
         if let Some(age_ms) = backlog.limits.age_ms {
             let oldest_ms = now_ms.saturating_sub(age_ms);
             self.own.queue.remove(|_, delivery| {
-                let is_old = delivery.token.is_fed() && delivery.message.timestamp_ms < oldest_ms;
+                let is_old = delivery.token.is_from_own_follower()
+                    && delivery.message.timestamp_ms < oldest_ms;
                 skipped += u64::from(is_old);
                 is_old
             });

@@ -9,10 +9,8 @@ use std::{collections::VecDeque, sync::Arc};
 use mainstem_broker_mapping::{Message, QoS};
 use mainstem_record::{Offset, PartitionId};
 
-use crate::{
-    Delivery, SubscriptionIds,
-    delivery::{Origin, Token},
-};
+use super::delivery::{Delivery, Origin, Token};
+use crate::types::SubscriptionIds;
 
 /// The evicted entries of one queue, in order.
 #[derive(Debug, Default)]
@@ -81,7 +79,7 @@ impl EvictedMessages {
             retain: grant.retain,
             subscription_ids: grant.subscription_ids,
             token: Token {
-                origin: grant.replay.map_or(Origin::Feed, Origin::Replay),
+                origin: grant.replay.map_or(Origin::OwnFollower, Origin::Replay),
                 partition: grant.partition,
                 offset,
             },

@@ -11,9 +11,9 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-use super::Inbox;
+use super::{Inbox, delivery::Origin};
 use crate::{
-    delivery::{Origin, Wakeup},
+    delivery::Wakeup,
     limits::{FIRST_BATCH_BYTES, FLIGHT_BYTES, UNACKNOWLEDGED_WINDOW_MIN},
 };
 

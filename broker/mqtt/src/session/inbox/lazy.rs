@@ -11,7 +11,7 @@ use std::{
 
 use mainstem_record::{Offset, PartitionId};
 
-use super::{BacklogLimits, Flight, Inbox, QueueLimits, StallBudget};
+use super::{BacklogLimits, Inbox, QueueLimits, StallBudget, inflight::InflightMessage};
 
 #[derive(Debug)]
 pub(crate) struct LazyInbox {
@@ -75,7 +75,7 @@ impl LazyInbox {
             .collect()
     }
 
-    pub(crate) fn inflight(&self) -> Vec<(u16, &Flight)> {
+    pub(crate) fn inflight(&self) -> Vec<(u16, &InflightMessage)> {
         let inbox = self.inbox.get();
         inbox.map(|inbox| inbox.inflight()).unwrap_or_default()
     }

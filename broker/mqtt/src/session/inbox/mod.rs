@@ -14,14 +14,18 @@
 //! - [`backlog`]: the optional limits on what waits.
 
 mod backlog;
+pub(crate) mod delivery;
 mod evicted;
 mod flow;
+pub(crate) mod inflight;
 mod lazy;
+pub(crate) mod matcher;
 mod queue;
 mod reads;
 mod replays;
 mod stream;
-mod topics;
+pub(super) mod topics;
+pub(crate) mod unread;
 mod withdraw;
 
 use std::{
@@ -35,23 +39,24 @@ use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, TopicId};
 use rustc_hash::FxHashMap;
 
-use self::{backlog::Backlog, flow::Flow, queue::Batch, replays::Replay, stream::DeliveryStream};
+use self::{
+    backlog::Backlog,
+    delivery::{Delivery, Origin, Token},
+    flow::Flow,
+    inflight::{InflightMessage, InflightSource},
+    queue::Batch,
+    replays::Replay,
+    stream::DeliveryStream,
+};
 pub(crate) use self::{
     backlog::BacklogLimits,
     flow::StallBudget,
     lazy::LazyInbox,
     replays::{ReplayGate, ReplaySlot},
     stream::{MatchedRange, ReadJob, ReadPurpose, StreamId},
-    topics::hash as topic_hash,
 };
-pub(crate) use super::flight::{Flight, FlightSource};
 use super::retained::PendingRetained;
-use crate::{
-    Delivery,
-    delivery::{Origin, Token},
-    limits::BROADCAST_RESERVE,
-    share::Member,
-};
+use crate::{limits::BROADCAST_RESERVE, share::member::Member};
 
 /// How much may wait.
 #[derive(Debug, Clone, Copy)]
@@ -75,7 +80,7 @@ pub(crate) struct Inbox {
     backlog: Option<Box<Backlog>>,
     /// QoS 1 and 2, given out and not yet in flight.
     pub(super) handed: VecDeque<Token>,
-    pub(super) inflight: FxHashMap<u16, Flight>,
+    pub(super) inflight: FxHashMap<u16, InflightMessage>,
     pub(super) flights: u64,
     /// `None` unless a subscription has retained messages to come.
     pub(super) retained: Option<Box<PendingRetained>>,
@@ -328,7 +333,7 @@ impl Inbox {
                     let token = &delivery.token;
                     returned.push((group.clone(), token.partition, token.offset));
                 }
-                Origin::Feed | Origin::Replay(_) => {}
+                Origin::OwnFollower | Origin::Replay(_) => {}
             }
         }
         for token in std::mem::take(&mut self.handed) {
@@ -338,7 +343,7 @@ impl Inbox {
         }
         // What a group still waits for goes to another member: QoS 1, and QoS 2 that was not sent.
         self.inflight.retain(|_, flight| {
-            let FlightSource::Shared(group) = &mut flight.source else {
+            let InflightSource::Shared(group) = &mut flight.source else {
                 return true;
             };
             let Some(group) = group.take() else {

@@ -11,13 +11,13 @@ use std::{collections::VecDeque, sync::Arc};
 use mainstem_broker_mapping::{Message, QoS};
 use mainstem_record::{Offset, PartitionId};
 
-use super::{QueueLimits, evicted::EvictedMessages, topics::WaitingTopics};
-use crate::{
-    Delivery,
-    delivery::{Origin, Token},
-    limits::DELIVERIES_PER_CALL_MAX,
-    session::retained::PendingRetained,
+use super::{
+    QueueLimits,
+    delivery::{Delivery, Origin, Token},
+    evicted::EvictedMessages,
+    topics::WaitingTopics,
 };
+use crate::{limits::DELIVERIES_PER_CALL_MAX, session::retained::PendingRetained};
 
 /// The queue of a session's plain subscriptions, or of one replay.
 #[derive(Debug)]
@@ -184,7 +184,7 @@ impl DeliveryQueue {
     fn withdraw_replaced(&mut self, new: &Delivery) {
         self.may_hold_retained =
             new.token.is_retained() || (self.may_hold_retained && !self.windowed.is_empty());
-        let is_live = matches!(new.token.origin, Origin::Feed);
+        let is_live = matches!(new.token.origin, Origin::OwnFollower);
         if self.may_hold_retained && is_live && new.qos == QoS::AtMostOnce && new.message.retain {
             self.windowed.retain(|(_, old)| {
                 let is_replaced = old.token.is_retained()
@@ -205,8 +205,9 @@ impl DeliveryQueue {
         // Retained messages stay, and must not get ahead of older ones.
         let retained = self.iter().filter(|(_, entry)| entry.token.is_retained());
         let kept_to = retained.map(|(sequence, _)| *sequence).max();
-        let is_evicted =
-            |sequence: u64, entry: &Delivery| Some(sequence) > kept_to && entry.token.is_fed();
+        let is_evicted = |sequence: u64, entry: &Delivery| {
+            Some(sequence) > kept_to && entry.token.is_from_own_follower()
+        };
         let mut evicted = self.evicted.take().unwrap_or_default();
         let mut entries: Vec<_> = self.iter().filter(|(at, e)| is_evicted(*at, e)).collect();
         entries.sort_unstable_by_key(|(sequence, _)| *sequence);
@@ -323,7 +324,7 @@ impl DeliveryQueue {
     /// The records of the log that have not been sent, and that a stored position must not pass.
     pub(super) fn unsent(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
         let pinned = self.windowed().map(|delivery| &delivery.token);
-        let pinned = pinned.filter(|token| token.is_fed());
+        let pinned = pinned.filter(|token| token.is_from_own_follower());
         let evicted = self.evicted.iter().flat_map(|evicted| evicted.records());
         let evicted = evicted.filter(|(_, qos)| self.is_ordered || *qos > QoS::AtMostOnce);
         let pinned = pinned.map(|token| (token.partition, token.offset));

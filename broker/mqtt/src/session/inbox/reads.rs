@@ -9,7 +9,7 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{
     Inbox, MatchedRange, ReadJob, ReadPurpose, ReplayGate, StreamId,
-    stream::{DeliveryStream, ReadTally},
+    stream::{DeliveryStream, ReadCounts},
 };
 
 /// A read to start. Without one, the time of the node's clock at which to ask again, if nothing else will
@@ -79,12 +79,12 @@ impl Inbox {
         id: StreamId,
         read: MatchedRange,
         now_ms: i64,
-    ) -> Option<ReadTally> {
+    ) -> Option<ReadCounts> {
         let spare = self.flow.spare();
         let (stream, retained) = self.stream_and_retained(id)?;
-        let tally = stream.push_read(image, read, now_ms, spare, retained);
+        let counts = stream.push_read(image, read, now_ms, spare, retained);
         self.settle();
-        tally
+        counts
     }
 
     /// Gives the first evicted entry of a stream its message, or drops it if there is none. Returns false if

@@ -7,12 +7,13 @@ use mainstem_broker_follower::{Fate, LogFollower, NextRead, ReadRequest, TailPos
 use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, TopicId};
 
-use super::{QueueLimits, queue::DeliveryQueue};
-use crate::{
-    Delivery,
-    delivery::Token,
-    session::{matcher::Matcher, retained::PendingRetained},
+use super::{
+    QueueLimits,
+    delivery::{Delivery, Token},
+    matcher::Matcher,
+    queue::DeliveryQueue,
 };
+use crate::session::retained::PendingRetained;
 
 /// Names a stream within its session: the number of its replay, or `None` for the plain subscriptions.
 pub(crate) type StreamId = Option<u64>;
@@ -60,7 +61,7 @@ pub(crate) struct MatchedRange {
 
 /// What has become of the messages of a read.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct ReadTally {
+pub(crate) struct ReadCounts {
     /// The follower's new position. The messages from there on are not counted.
     pub(crate) reached: Offset,
     pub(crate) queued: u64,
@@ -115,8 +116,8 @@ impl DeliveryStream {
         now_ms: i64,
         mut spare: usize,
         mut retained: Option<&mut PendingRetained>,
-    ) -> Option<ReadTally> {
-        let mut tally = ReadTally {
+    ) -> Option<ReadCounts> {
+        let mut counts = ReadCounts {
             reached: read.range.start,
             queued: 0,
             shed: 0,
@@ -124,15 +125,15 @@ impl DeliveryStream {
         };
         let enqueue = |delivery: Delivery, fate| {
             if delivery.message.is_expired(now_ms) {
-                tally.expired += 1;
+                counts.expired += 1;
             } else if fate == Fate::Shed {
-                tally.shed += 1;
+                counts.shed += 1;
             } else if self
                 .queue
                 .push(delivery, &mut spare, retained.as_deref_mut())
                 .is_ok()
             {
-                tally.queued += 1;
+                counts.queued += 1;
             } else {
                 return false;
             }
@@ -140,8 +141,8 @@ impl DeliveryStream {
         };
         let follower = &mut self.follower;
         let advance = follower.read(image, read.partition, read.range, read.deliveries, enqueue)?;
-        tally.reached = advance.reached;
-        Some(tally)
+        counts.reached = advance.reached;
+        Some(counts)
     }
 
     /// The next read that fills the queue. Without one, the time at which to ask again, if nothing else
@@ -225,7 +226,7 @@ impl DeliveryStream {
     ) -> impl Iterator<Item = (PartitionId, Offset)> {
         let own = handed
             .iter()
-            .filter(|token| token.is_fed() && token.replay() == self.id);
+            .filter(|token| token.is_from_own_follower() && token.replay() == self.id);
         let own = own.map(|token| (token.partition, token.offset));
         self.queue.unsent().chain(own)
     }

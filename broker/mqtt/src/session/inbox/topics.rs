@@ -7,7 +7,7 @@ use std::{
     hash::{DefaultHasher, Hash, Hasher},
 };
 
-use crate::Delivery;
+use super::delivery::Delivery;
 
 /// An index of a queue whose messages are numbered in ascending order.
 #[derive(Debug, Default)]

@@ -2,12 +2,11 @@
 
 use mainstem_broker_mapping::QoS;
 
-use super::{Inbox, Returned};
-use crate::{
-    Delivery,
-    delivery::{Origin, Token},
-    share::Member,
+use super::{
+    Inbox, Returned,
+    delivery::{Delivery, Origin, Token},
 };
+use crate::share::member::Member;
 
 impl Inbox {
     /// What was just handed out is not sent. The position moves past it; its share group, if it has one,

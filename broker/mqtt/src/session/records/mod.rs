@@ -53,7 +53,7 @@ pub(crate) use self::outbound::{
     FlightOrigin, FlightRecord, OutboundRecord, ReplayRecord, Take, WalkRecord,
 };
 use self::vector::VectorId;
-use crate::{Will, delivery::InProgress};
+use crate::{delivery::InProgress, types::Will};
 
 /// The format of all values that are not [`packed`].
 const FORMAT: u8 = 1;

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A vector is a record of the same partition. It is in every batch that refers to it, unless the
-//! writer sees other records refer to it; the leader admits no other reference (`admission.rs`).
+//! writer sees other records refer to it; the leader admits no other reference (`../store/admission.rs`).
 
 use std::collections::VecDeque;
 

@@ -7,20 +7,26 @@
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
+use mainstem_broker_core::Core;
 use mainstem_broker_follower::LogFollower;
 use mainstem_broker_mapping::QoS;
+use mainstem_broker_mqtt_retained::Retained;
 use mainstem_record::{Offset, PartitionId};
 
 use super::{
-    Pass, PendingRetained, Phase, Stage, Stored,
-    phase::{JoinTimeout, Offsets, ResumePoint},
-    settle,
+    PendingRetained,
+    phase::{JoinTimeout, Offsets, Pass, Phase, ResumePoint, Stage, Stored},
+    stored::settle_retained,
 };
 use crate::{
-    hub::Hub,
     limits::RETRY_PAUSE,
-    retained::Retained,
-    session::{SessionEntry, State, Subscription, subscribe::pace},
+    session::{
+        broadcast::Broadcasts,
+        pace::pace,
+        state::{SessionEntry, SessionState, subscription::Subscription},
+        store::{Sessions, writer::SessionWriter},
+    },
+    starts::StartFinder,
 };
 
 /// The pause between two late joins doubles up to this: a whole fleet may wait for one partition.
@@ -41,6 +47,16 @@ pub(crate) struct Subscribing<'a> {
 /// The positions of a session with interrupted phases, as it gets a connection.
 pub(crate) struct Interrupted(Offsets);
 
+/// Runs the joins of retained phases, at a SUBSCRIBE and late.
+pub(crate) struct RetainedJoins {
+    pub(crate) core: Arc<Core>,
+    pub(crate) retained: Arc<Retained>,
+    pub(crate) broadcasts: Arc<Broadcasts>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) writer: Arc<SessionWriter>,
+    pub(crate) starts: Arc<StartFinder>,
+}
+
 // === impl Subscribing ===
 
 impl<'a> Subscribing<'a> {
@@ -50,7 +66,7 @@ impl<'a> Subscribing<'a> {
     pub(crate) fn begin(entry: &'a Arc<SessionEntry>, may_store: bool) -> Self {
         let mut state = entry.state.lock();
         let is_stored = may_store && state.is_persistent();
-        settle(&mut state.inbox);
+        settle_retained(&mut state.inbox);
         let pending = state.inbox.retained.get_or_insert_default();
         pending.is_subscribing = true;
         Self {
@@ -117,12 +133,12 @@ impl<'a> Subscribing<'a> {
 
     /// Joins, and lets the phases walk. `is_loaded` says that the node knew all acknowledged retained messages
     /// before the subscriptions were made.
-    pub(crate) async fn join(self, hub: &Arc<Hub>, is_loaded: bool) {
+    pub(crate) async fn join(self, joins: &Arc<RetainedJoins>, is_loaded: bool) {
         if self.wanted.is_empty() {
             return;
         }
         let filters: Vec<&str> = self.wanted.iter().map(|(one, _)| &*one.filter).collect();
-        let is_joined = hub.join_retained(&filters).await && is_loaded;
+        let is_joined = joins.starts.join_retained(&filters).await && is_loaded;
         let mut are_empty = Vec::with_capacity(self.wanted.len());
         for (subscription, _) in &self.wanted {
             pace(are_empty.len()).await;
@@ -130,12 +146,12 @@ impl<'a> Subscribing<'a> {
             if !are_empty.is_empty() && subscription.filter.contains(['+', '#']) {
                 tokio::task::yield_now().await;
             }
-            hub.broadcasts.send_latest(hub, self.entry, subscription);
-            are_empty.push(is_joined && has_none(&hub.retained, subscription));
+            joins.broadcasts.send_latest(self.entry, subscription);
+            are_empty.push(is_joined && has_none(&joins.retained, subscription));
         }
         let mut state = self.entry.state.lock();
         let timeouts = (!is_joined).then(|| {
-            let cut = hub.retained.cut();
+            let cut = joins.retained.cut();
             [None, Some(state.inbox.live_starts())].map(|live_starts| {
                 let cut = cut.clone();
                 Arc::new(JoinTimeout { cut, live_starts })
@@ -163,7 +179,7 @@ impl<'a> Subscribing<'a> {
         }
         pending.is_joining = false;
         drop(state);
-        start_late_join(hub, self.entry);
+        joins.start_late_join(self.entry);
     }
 }
 
@@ -183,14 +199,14 @@ impl Drop for Subscribing<'_> {
 
 impl Interrupted {
     /// Call it before the session follows the log.
-    pub(crate) fn take(state: &mut State) -> Option<Self> {
+    pub(crate) fn take(state: &mut SessionState) -> Option<Self> {
         let inbox = state.inbox.used()?;
         let is_interrupted = inbox.retained.as_ref()?.is_interrupted;
         is_interrupted.then(|| Self(inbox.positions().into_iter().collect()))
     }
 
     /// Restarts the phases with the session's present subscriptions, which it follows by now.
-    pub(crate) fn restart(self, hub: &Arc<Hub>, entry: &Arc<SessionEntry>) {
+    pub(crate) fn restart(self, joins: &Arc<RetainedJoins>, entry: &Arc<SessionEntry>) {
         let mut guard = entry.state.lock();
         let state = &mut *guard;
         let point = Arc::new(ResumePoint {
@@ -222,7 +238,7 @@ impl Interrupted {
             pending.insert(phase, Stage::JoiningLate);
         }
         drop(guard);
-        start_late_join(hub, entry);
+        joins.start_late_join(entry);
     }
 }
 
@@ -242,21 +258,6 @@ fn has_none(index: &Retained, subscription: &Subscription) -> bool {
     filters.all(|filter| index.has_none(filter))
 }
 
-/// Ends the passes of an offline session that would deliver nothing, and would keep it from being parked.
-/// The caller holds `control`.
-pub(crate) fn drop_empty(hub: &Arc<Hub>, entry: &Arc<SessionEntry>) {
-    for _ in 0..PHASES_EXAMINED_MAX {
-        let first = with_pending(entry, |all| Some(all.first()?.subscription.clone()));
-        if !first.is_some_and(|first| has_none(&hub.retained, &first)) {
-            break;
-        }
-        if let Some(pending) = &mut entry.state.lock().inbox.retained {
-            pending.end_pass();
-        }
-    }
-    start_late_join(hub, entry);
-}
-
 /// Calls `change` with the phases of a session, if it exists and has any.
 fn with_pending<T>(
     entry: &SessionEntry,
@@ -267,83 +268,104 @@ fn with_pending<T>(
     change(state.inbox.used()?.retained.as_mut().filter(|_| !is_gone)?)
 }
 
-/// Starts the task for the late join, if a phase waits for one and the session has none.
-pub(crate) fn start_late_join(hub: &Arc<Hub>, entry: &Arc<SessionEntry>) {
-    let task = with_pending(entry, |pending| {
-        let is_needed = pending.late_task.is_none() && !pending.late.is_empty();
-        is_needed.then(|| *pending.late_task.insert(hub.next_number()))
-    });
-    if let Some(task) = task {
-        let joining = Box::pin(keep_joining(hub.clone(), entry.clone(), task));
-        let joining = hub.core.stop.clone().run_until_cancelled_owned(joining);
-        hub.core.spawn("mqtt retained", async {
-            joining.await;
-        });
-    }
-}
+// === impl RetainedJoins ===
 
-async fn keep_joining(hub: Arc<Hub>, entry: Arc<SessionEntry>, task: u64) {
-    let mut pause = RETRY_PAUSE;
-    loop {
-        hub.core.env.sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
-        match join_late(&hub, &entry, task).await {
-            Some(true) => break,
-            Some(false) => {}
-            None => return,
-        }
-    }
-    // The late phases have kept an offline session from being parked.
-    let _control = entry.control.lock().await;
-    let epoch = {
-        let state = entry.state.lock();
-        if state.online || state.gone || !state.is_persistent() {
-            return;
-        }
-        state.epoch
-    };
-    drop_empty(&hub, &entry);
-    if let Err(error) = hub.store_offline(&entry, epoch).await {
-        tracing::debug!(%error, "failed to park an offline session");
-    }
-}
-
-/// One attempt. Returns whether no phase waits any more; `None` if the session no longer needs `task`.
-async fn join_late(hub: &Hub, entry: &SessionEntry, task: u64) -> Option<bool> {
-    let is_own = |pending: &PendingRetained| (pending.late_task == Some(task)).then_some(());
-    let asked: Vec<Arc<Subscription>> = with_pending(entry, |pending| {
-        is_own(pending)?;
-        let phases = pending.late.iter().map(|filter| &pending.phases[filter]);
-        Some(phases.map(|phase| phase.subscription.clone()).collect())
-    })?;
-    let filters: Vec<&str> = asked.iter().map(|one| &*one.filter).collect();
-    // Live messages are not noted for as long as a partition is down, but only from here on. The second
-    // join brings the entries of all earlier ones, so no retained message follows what has replaced it.
-    if !(hub.retained.catch_up_again(&filters).await && hub.join_retained(&filters).await) {
-        return Some(false);
-    }
-    with_pending(entry, |pending| {
-        is_own(pending)?;
-        pending.drop_unneeded_notes();
-        pending.is_joining_late = true;
-        Some(())
-    })?;
-    let is_joined = hub.join_retained(&filters).await;
-    let is_done = with_pending(entry, |pending| {
-        is_own(pending)?;
-        let was_noting = std::mem::take(&mut pending.is_joining_late);
-        for subscription in asked.iter().filter(|_| is_joined && was_noting) {
-            if let Some(phase) = pending.take_at(subscription, Stage::JoiningLate) {
-                pending.start_pass(phase);
+impl RetainedJoins {
+    /// Ends the passes of an offline session that would deliver nothing, and would keep it from being parked.
+    /// The caller holds `control`.
+    pub(crate) fn drop_empty(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        for _ in 0..PHASES_EXAMINED_MAX {
+            let first = with_pending(entry, |all| Some(all.first()?.subscription.clone()));
+            if !first.is_some_and(|first| has_none(&self.retained, &first)) {
+                break;
+            }
+            if let Some(pending) = &mut entry.state.lock().inbox.retained {
+                pending.end_pass();
             }
         }
-        Some(
-            pending
-                .late_task
-                .take_if(|_| pending.late.is_empty())
-                .is_some(),
-        )
-    });
-    entry.notify.notify_one();
-    is_done
+        self.start_late_join(entry);
+    }
+
+    /// Starts the task for the late join, if a phase waits for one and the session has none.
+    pub(crate) fn start_late_join(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        let task = with_pending(entry, |pending| {
+            let is_needed = pending.late_task.is_none() && !pending.late.is_empty();
+            is_needed.then(|| *pending.late_task.insert(self.sessions.next_number()))
+        });
+        if let Some(task) = task {
+            let joining = Box::pin(self.clone().keep_joining(entry.clone(), task));
+            let joining = self.core.stop.clone().run_until_cancelled_owned(joining);
+            self.core.spawn("mqtt retained", async {
+                joining.await;
+            });
+        }
+    }
+
+    async fn keep_joining(self: Arc<Self>, entry: Arc<SessionEntry>, task: u64) {
+        let mut pause = RETRY_PAUSE;
+        loop {
+            self.core.env.sleep(pause).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+            match self.join_late(&entry, task).await {
+                Some(true) => break,
+                Some(false) => {}
+                None => return,
+            }
+        }
+        // The late phases have kept an offline session from being parked.
+        let _control = entry.control.lock().await;
+        let epoch = {
+            let state = entry.state.lock();
+            if state.online || state.gone || !state.is_persistent() {
+                return;
+            }
+            state.epoch
+        };
+        self.drop_empty(&entry);
+        if let Err(error) = self.writer.store_offline(&entry, epoch).await {
+            tracing::debug!(%error, "failed to park an offline session");
+        }
+    }
+
+    /// One attempt. Returns whether no phase waits any more; `None` if the session no longer needs `task`.
+    async fn join_late(&self, entry: &SessionEntry, task: u64) -> Option<bool> {
+        let is_own = |pending: &PendingRetained| (pending.late_task == Some(task)).then_some(());
+        let asked: Vec<Arc<Subscription>> = with_pending(entry, |pending| {
+            is_own(pending)?;
+            let phases = pending.late.iter().map(|filter| &pending.phases[filter]);
+            Some(phases.map(|phase| phase.subscription.clone()).collect())
+        })?;
+        let filters: Vec<&str> = asked.iter().map(|one| &*one.filter).collect();
+        // Live messages are not noted for as long as a partition is down, but only from here on. The second
+        // join brings the entries of all earlier ones, so no retained message follows what has replaced it.
+        if !(self.retained.catch_up_again(&filters).await
+            && self.starts.join_retained(&filters).await)
+        {
+            return Some(false);
+        }
+        with_pending(entry, |pending| {
+            is_own(pending)?;
+            pending.drop_unneeded_notes();
+            pending.is_joining_late = true;
+            Some(())
+        })?;
+        let is_joined = self.starts.join_retained(&filters).await;
+        let is_done = with_pending(entry, |pending| {
+            is_own(pending)?;
+            let was_noting = std::mem::take(&mut pending.is_joining_late);
+            for subscription in asked.iter().filter(|_| is_joined && was_noting) {
+                if let Some(phase) = pending.take_at(subscription, Stage::JoiningLate) {
+                    pending.start_pass(phase);
+                }
+            }
+            Some(
+                pending
+                    .late_task
+                    .take_if(|_| pending.late.is_empty())
+                    .is_some(),
+            )
+        });
+        entry.notify.notify_one();
+        is_done
+    }
 }

@@ -18,11 +18,11 @@
 //! - [`replacements`]: the live messages that were queued meanwhile.
 //! - [`stored`]: what the session's next owner learns of it.
 
-mod join;
-mod phase;
+pub(crate) mod join;
+pub(super) mod phase;
 mod replacements;
-mod stored;
-mod walk;
+pub(super) mod stored;
+pub(super) mod walk;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,18 +32,11 @@ use std::{
 use mainstem_broker_follower::LogFollower;
 use mainstem_record::PartitionId;
 
-pub(super) use self::{
-    join::{Interrupted, Subscribing, drop_empty, start_late_join},
-    phase::Phase,
-    stored::{record, restore},
-    walk::Walker,
-};
 use self::{
-    phase::{Pass, Stage, Stored},
+    phase::{Pass, Phase, Stage, Stored},
     replacements::Replacements,
 };
-use super::inbox::Inbox;
-use crate::{Delivery, delivery::WalkId};
+use super::inbox::delivery::{Delivery, WalkId};
 
 /// The retained phases of one session. Filters are in their full form.
 #[derive(Debug, Default)]
@@ -72,25 +65,6 @@ pub(crate) struct PendingRetained {
     /// The number of the task that repeats the late join. A clean start can leave an older task.
     late_task: Option<u64>,
     replacements: Replacements,
-}
-
-/// Whether a subscription still has retained messages to come, or queued.
-pub(super) fn has_unsent(inbox: &Inbox) -> bool {
-    inbox.retained.as_ref().is_some_and(|all| all.has_work()) || inbox.holds_retained()
-}
-
-/// Frees what is no longer needed. Returns whether the stored record has to change, because all is sent.
-pub(super) fn settle(inbox: &mut Inbox) -> bool {
-    let Some(pending) = inbox.retained.as_deref_mut() else {
-        return false;
-    };
-    pending.drop_unneeded_notes();
-    let is_stored = pending.is_stored;
-    if pending.has_work() || (is_stored && inbox.holds_retained()) {
-        return false;
-    }
-    inbox.retained = None;
-    is_stored
 }
 
 impl PendingRetained {

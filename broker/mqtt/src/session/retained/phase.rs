@@ -4,14 +4,14 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_broker_follower::LogFollower;
 use mainstem_broker_mapping::{QoS, topic};
+use mainstem_broker_mqtt_retained::{Cut, Retained, RetainedEntry, Walk};
 use mainstem_record::{Offset, PartitionId};
 
 use super::replacements::Replacements;
-use crate::{
-    Delivery,
-    delivery::{Origin, Token, WalkId},
-    retained::{Cut, Retained, RetainedEntry, Walk},
-    session::{Subscription, records::WalkRecord},
+use crate::session::{
+    inbox::delivery::{Delivery, Origin, Token, WalkId},
+    records::WalkRecord,
+    state::subscription::Subscription,
 };
 
 /// After so many pauses in a row for the log, a phase goes on: an open transaction may hold the log for long.

@@ -7,7 +7,11 @@ use mainstem_broker_follower::LogFollower;
 use mainstem_record::{Offset, PartitionId};
 
 use crate::{
-    Delivery, delivery::Origin, limits::RETAINED_OVERTAKERS_MAX, session::inbox::topic_hash,
+    limits::RETAINED_OVERTAKERS_MAX,
+    session::inbox::{
+        delivery::{Delivery, Origin},
+        topics::hash as topic_hash,
+    },
 };
 
 #[derive(Debug, Default)]
@@ -28,7 +32,7 @@ struct Latest {
 impl Replacements {
     pub(super) fn note(&mut self, delivery: &Delivery) {
         let (message, token) = (&delivery.message, &delivery.token);
-        if matches!(token.origin, Origin::Feed) {
+        if matches!(token.origin, Origin::OwnFollower) {
             let latest = self.topics.entry(topic_hash(&message.topic)).or_default();
             latest.any = Some((token.partition, token.offset));
             if message.retain {

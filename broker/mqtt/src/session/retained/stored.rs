@@ -6,14 +6,14 @@ use std::{collections::BTreeSet, num::NonZeroU64, sync::Arc};
 use mainstem_broker_mapping::QoS;
 use mainstem_record::{Offset, PartitionId};
 
-use super::{PendingRetained, Phase, Stage, Stored, has_unsent};
-use crate::{
-    delivery::WalkId,
-    session::{
-        State, Subscription,
-        inbox::Inbox,
-        records::{OutboundRecord, WalkRecord},
-    },
+use super::{
+    PendingRetained,
+    phase::{Phase, Stage, Stored},
+};
+use crate::session::{
+    inbox::{Inbox, delivery::WalkId},
+    records::{OutboundRecord, WalkRecord},
+    state::{SessionState, subscription::Subscription},
 };
 
 /// Bytes of filters without a walk that are stored. Beyond that, [`ALL_FILTERS`] is stored instead.
@@ -24,8 +24,12 @@ const ALL_FILTERS: &str = "";
 const WALK_BYTES_MAX: usize = 4 << 20;
 
 /// The filters without a walk, and the walks, to store.
-pub(crate) fn record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
-    let Some(pending) = inbox.retained.as_ref().filter(|_| has_unsent(inbox)) else {
+pub(crate) fn retained_record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
+    let Some(pending) = inbox
+        .retained
+        .as_ref()
+        .filter(|_| has_unsent_retained(inbox))
+    else {
         return (Vec::new(), Vec::new());
     };
     let phases = pending.phases.iter();
@@ -39,7 +43,7 @@ pub(crate) fn record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
 }
 
 /// Puts back what [`record`] has stored. The session has its subscriptions already.
-pub(crate) fn restore(state: &mut State, stored: &OutboundRecord) {
+pub(crate) fn restore_retained(state: &mut SessionState, stored: &OutboundRecord) {
     if stored.retained.is_empty() && stored.walks.is_empty() {
         return;
     }
@@ -111,4 +115,23 @@ impl PendingRetained {
         }
         WALK_BYTES_MAX.saturating_sub(bytes)
     }
+}
+
+/// Whether a subscription still has retained messages to come, or queued.
+pub(crate) fn has_unsent_retained(inbox: &Inbox) -> bool {
+    inbox.retained.as_ref().is_some_and(|all| all.has_work()) || inbox.holds_retained()
+}
+
+/// Frees what is no longer needed. Returns whether the stored record has to change, because all is sent.
+pub(crate) fn settle_retained(inbox: &mut Inbox) -> bool {
+    let Some(pending) = inbox.retained.as_deref_mut() else {
+        return false;
+    };
+    pending.drop_unneeded_notes();
+    let is_stored = pending.is_stored;
+    if pending.has_work() || (is_stored && inbox.holds_retained()) {
+        return false;
+    }
+    inbox.retained = None;
+    is_stored
 }

@@ -3,16 +3,19 @@
 use std::{sync::Arc, time::Duration};
 
 use mainstem_broker_core::Core;
+use mainstem_broker_mqtt_retained::{Retained, RetainedEntry};
 
 use super::{
-    PendingRetained, Phase, Stage,
-    phase::{LOG_WAITS_MAX, Verdict},
+    PendingRetained,
+    phase::{LOG_WAITS_MAX, Phase, Stage, Verdict},
 };
 use crate::{
     limits::RETRY_PAUSE,
-    retained::{Retained, RetainedEntry},
     rules::{Rules, withhold_retained},
-    session::{SessionEntry, State, inbox::Inbox},
+    session::{
+        inbox::Inbox,
+        state::{SessionEntry, SessionState},
+    },
 };
 
 /// How long a phase pauses for a follower that has not reached a retained message.
@@ -80,7 +83,7 @@ impl Walker<'_> {
     }
 
     /// The phase of which `copy` was made, unless it or the connection has ended during the read.
-    fn original<'s>(&self, state: &'s mut State, copy: &Phase) -> Option<&'s mut Phase> {
+    fn original<'s>(&self, state: &'s mut SessionState, copy: &Phase) -> Option<&'s mut Phase> {
         let is_connected = state.epoch == self.epoch && state.online;
         let first = state.inbox.retained.as_mut()?.first_mut()?;
         (is_connected && first.is_for(&copy.subscription)).then_some(first)

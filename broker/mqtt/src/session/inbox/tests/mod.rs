@@ -52,7 +52,7 @@ fn delivery(offset: i64) -> Delivery {
         subscription_id: None,
     };
     let token = Token {
-        origin: Origin::Feed,
+        origin: Origin::OwnFollower,
         partition: partition(),
         offset: Offset(offset),
     };
@@ -185,7 +185,7 @@ impl World {
             .retain(|_, offset| qos_of(*offset) == QoS::ExactlyOnce);
         for flight in &outbound.inflight {
             self.inbox
-                .restore_flight(flight.packet_id, Flight::from_record(flight));
+                .restore_flight(flight.packet_id, InflightMessage::from_record(flight));
             match flight.released {
                 // PUBREL again, and PUBCOMP.
                 true => {
@@ -490,7 +490,7 @@ fn live_messages_wait_instead_of_replacing_retained_ones_unnoticed() {
         assert_eq!(last, retain.then_some((partition(), Offset(count - 1))));
 
         pending.set_joining(false);
-        crate::session::retained::settle(&mut inbox);
+        crate::session::retained::stored::settle_retained(&mut inbox);
         assert!(!is_held(&mut inbox));
         assert!(inbox.retained.is_none());
     }

@@ -1,0 +1,288 @@
+//! Records of a chunk of the log as MQTT messages.
+
+use std::ops::ControlFlow;
+
+use bytes::{Bytes, BytesMut};
+use mainstem_broker_core::Core;
+use mainstem_broker_mapping::{Message, SHARED_BATCH_BYTES_MAX, Source, TopicOf, View, presence};
+use mainstem_log::Chunk;
+use mainstem_metadata::Image;
+use mainstem_record::{
+    BatchHeader, Batches, Codec, Offset, PartitionId, ProducerId, RecordView, TimestampMs, records,
+};
+
+use crate::{
+    drops::{DropMetrics, Dropped},
+    is_reserved_for_presence,
+};
+
+/// Payloads up to this size share blocks of memory, and so many at most.
+const SMALL_PAYLOAD_BYTES: usize = 256;
+const PAYLOADS_PER_BLOCK_MAX: usize = 32;
+
+/// How to read a partition's records.
+pub struct Scan<'a> {
+    /// The Kafka topic.
+    pub kafka_topic: &'a str,
+    /// The partition.
+    pub partition: PartitionId,
+    /// The routes.
+    pub image: &'a Image,
+    /// Where to count what cannot be read.
+    pub drops: &'a DropMetrics,
+    /// The node, whose configuration bounds unpacked batches and switches presence on.
+    pub core: &'a Core,
+}
+
+/// One record.
+pub struct Scanned<'a> {
+    /// Its MQTT topic.
+    pub topic: &'a str,
+    /// Its offset.
+    pub offset: Offset,
+    /// Its timestamp.
+    pub timestamp: TimestampMs,
+    /// The producer of its transaction, if it has one.
+    pub transaction: Option<ProducerId>,
+    /// Bytes that the scan has unpacked of earlier MQTT batches.
+    pub unpacked: usize,
+    /// Its marks.
+    pub view: View<'a>,
+    /// Its value, if it is a record of `mqtt.presence`.
+    presence: Option<&'a [u8]>,
+    payload: &'a [u8],
+    batch: &'a Bytes,
+    drops: &'a DropMetrics,
+}
+
+/// Memory for the small payloads of messages that are queued together. Each block has room for as many
+/// as came before it, so that little is wasted.
+#[derive(Default)]
+pub struct Payloads {
+    block: BytesMut,
+    count: usize,
+}
+
+/// What a scan has passed.
+#[derive(Default)]
+struct ScanCounts {
+    /// Records without an MQTT topic.
+    skipped: u64,
+    /// As [`Scanned::unpacked`].
+    unpacked: usize,
+}
+
+// === impl Scanned ===
+
+impl Scanned<'_> {
+    /// The second MQTT topic of a presence record, which is EMQX's.
+    #[inline]
+    pub fn alias(&self) -> Option<String> {
+        presence::alias(self.topic, self.presence?)
+    }
+
+    /// The same record under its `alias`.
+    #[inline]
+    pub fn named<'b>(&'b self, alias: &'b str) -> Scanned<'b> {
+        Scanned {
+            topic: alias,
+            presence: None,
+            ..*self
+        }
+    }
+
+    /// The message; what has no place in one is counted, in the name of the first `subscriber`.
+    #[inline]
+    pub fn message(&self, subscriber: &str) -> Message {
+        self.counted(
+            self.view.message(self.topic, &Source { batch: self.batch }),
+            subscriber,
+        )
+    }
+
+    /// As [`Scanned::message`], with a small payload in `payloads`.
+    #[inline]
+    pub fn message_in(&self, payloads: &mut Payloads, subscriber: &str) -> Message {
+        if !(1..=SMALL_PAYLOAD_BYTES).contains(&self.payload.len()) {
+            return self.message(subscriber);
+        }
+        let (source, payload) = (Source { batch: self.batch }, payloads.copy(self.payload));
+        self.counted(
+            self.view.message_with(self.topic, &source, payload),
+            subscriber,
+        )
+    }
+
+    #[inline]
+    fn counted(&self, (message, dropped): (Message, usize), subscriber: &str) -> Message {
+        if dropped > 0 {
+            self.drops
+                .record(Dropped::Header, subscriber, dropped as u64, &self.topic);
+        }
+        message
+    }
+}
+
+// === impl Payloads ===
+
+impl Payloads {
+    #[inline]
+    fn copy(&mut self, payload: &[u8]) -> Bytes {
+        if self.block.capacity() < payload.len() {
+            let count = self.count.clamp(1, PAYLOADS_PER_BLOCK_MAX);
+            self.block = BytesMut::with_capacity(count * payload.len());
+        }
+        self.count += 1;
+        self.block.extend_from_slice(payload);
+        self.block.split().freeze()
+    }
+}
+
+/// Gives each data record of `chunk` at or above `from` to `visit`, in order, until it breaks. Those
+/// of the chunk's aborted transactions are skipped. Those without an MQTT topic are counted and skipped,
+/// and so is a batch that cannot be read: it would be unreadable for ever. `topic` is working memory.
+pub fn scan(
+    scan: &Scan<'_>,
+    chunk: &Chunk,
+    from: Offset,
+    topic: &mut String,
+    visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
+) {
+    scan_below(scan, chunk, (from, ""), topic, visit);
+}
+
+/// As [`scan`], but it may leave out records whose MQTT topic does not begin with `prefix`. It visits the first of
+/// each batch.
+pub fn scan_below(
+    scan: &Scan<'_>,
+    chunk: &Chunk,
+    (from, prefix): (Offset, &str),
+    topic: &mut String,
+    visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
+) {
+    let skipped = walk(scan, chunk, (from, prefix), topic, visit);
+    if skipped > 0 {
+        scan.drops
+            .record(Dropped::RoutedElsewhere, "", skipped, &scan.kafka_topic);
+    }
+}
+
+/// As [`scan`], for a reader that delivers nothing: it only returns how many records have no MQTT topic.
+pub fn inspect(
+    scan: &Scan<'_>,
+    chunk: &Chunk,
+    from: Offset,
+    topic: &mut String,
+    visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
+) -> u64 {
+    walk(scan, chunk, (from, ""), topic, visit)
+}
+
+fn walk(
+    scan: &Scan<'_>,
+    chunk: &Chunk,
+    (from, prefix): (Offset, &str),
+    topic: &mut String,
+    mut visit: impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
+) -> u64 {
+    let mut counts = ScanCounts::default();
+    let unreadable = || {
+        scan.drops
+            .record(Dropped::Unreadable, "", 1, &scan.kafka_topic)
+    };
+    for run in &chunk.batches {
+        // A payload that is shared keeps all of its read in memory, not just its batch. A short run
+        // from the disk may be what is left of a long read.
+        let is_whole = chunk.from_cache || run.len() > SHARED_BATCH_BYTES_MAX;
+        let shared = if is_whole { run } else { &Bytes::new() };
+        for batch in Batches::new(run.clone()) {
+            let Ok((header, bytes)) = batch else {
+                unreadable();
+                break;
+            };
+            if header.attributes.is_control()
+                || header.next_offset() <= from
+                || chunk.is_aborted(&header)
+            {
+                continue;
+            }
+            let batch = (&header, &bytes);
+            match scan_batch(
+                scan,
+                batch,
+                shared,
+                (from, prefix),
+                topic,
+                &mut counts,
+                &mut visit,
+            ) {
+                Some(ControlFlow::Continue(())) => {}
+                Some(ControlFlow::Break(())) => return counts.skipped,
+                None => unreadable(),
+            }
+        }
+    }
+    counts.skipped
+}
+
+/// Whether a batch is a compressed one of MQTT publishes.
+#[inline]
+pub fn is_packed(header: &BatchHeader) -> bool {
+    header.attributes.is_mqtt() && header.attributes.codec() != Ok(Codec::None)
+}
+
+/// `None` if the batch cannot be read to its end. Payloads may share the memory of `shared`.
+fn scan_batch(
+    scan: &Scan<'_>,
+    (header, bytes): (&BatchHeader, &Bytes),
+    shared: &Bytes,
+    (from, prefix): (Offset, &str),
+    topic: &mut String,
+    counts: &mut ScanCounts,
+    visit: &mut impl FnMut(&Scanned<'_>) -> ControlFlow<()>,
+) -> Option<ControlFlow<()>> {
+    let is_mqtt = header.attributes.is_mqtt();
+    let transaction = (header.attributes.is_transactional()).then_some(header.producer_id);
+    let topic_of = TopicOf {
+        kafka_topic: scan.kafka_topic,
+        partition: scan.partition,
+        image: scan.image,
+        is_mqtt,
+    };
+    let is_presence = topic_of.is_presence();
+    let bytes_max = scan.core.config.storage.decompressed_batch_bytes_max;
+    let opened = records(bytes, bytes_max).ok()?;
+    let key_prefix = topic_of.key_prefix(prefix);
+    for (index, record) in opened.iter().enumerate() {
+        let record: RecordView<'_> = record.ok()?;
+        if record.offset < from || (index > 0 && key_prefix.rules_out(&record)) {
+            continue;
+        }
+        // A client may have published under `$presence` while presence was off.
+        if !topic_of.write(&record, topic)
+            || (is_mqtt && is_reserved_for_presence(scan.core, topic))
+        {
+            counts.skipped += 1;
+            continue;
+        }
+        let scanned = Scanned {
+            topic,
+            offset: record.offset,
+            timestamp: record.timestamp,
+            transaction,
+            unpacked: counts.unpacked,
+            view: View::new(&record, is_mqtt),
+            presence: record.value.filter(|_| is_presence),
+            payload: record.value.unwrap_or_default(),
+            batch: shared,
+            drops: scan.drops,
+        };
+        if visit(&scanned).is_break() {
+            return Some(ControlFlow::Break(()));
+        }
+    }
+    if is_packed(header) {
+        counts.unpacked += opened.body_bytes();
+    }
+    Some(ControlFlow::Continue(()))
+}

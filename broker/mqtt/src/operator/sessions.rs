@@ -1,0 +1,244 @@
+//! What operators see of this node's sessions, and how they end a connection or a session.
+
+use std::{ops::Bound, sync::Arc, time::Duration};
+
+use mainstem_broker_core::Core;
+use mainstem_broker_mqtt_base::PublishError;
+
+use crate::{
+    delivery::Deliverer,
+    mqtt_api::{self as api},
+    rules::Rules,
+    session::{
+        keeper::Keeper,
+        lifecycle::SessionLifecycle,
+        presence::ConnectionEvents,
+        state::{SessionEntry, SessionState, encode},
+        store::{Sessions, writer::SessionWriter},
+        subscriptions::Subscriptions,
+    },
+    types::Disconnect,
+};
+
+/// How long a kicked connection may take to close before it is fenced.
+const KICK_WAIT: Duration = Duration::from_secs(3);
+
+/// The client ids that are read from one shard or partition under its lock.
+const RUN_MAX: usize = 32;
+
+/// Which sessions are looked for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// Those with an entry, as every online one has.
+    Unparked,
+    All,
+}
+
+/// A session to be described: its entry, or of a parked one a copy that nothing else sees.
+pub(crate) struct View {
+    pub(crate) entry: Arc<SessionEntry>,
+    node: i32,
+}
+
+/// Describes this node's sessions to operators, and ends them on request.
+pub(crate) struct SessionAdmin {
+    pub(crate) core: Arc<Core>,
+    /// `None` without security.
+    pub(crate) rules: Option<Arc<Rules>>,
+    pub(crate) delivery: Arc<Deliverer>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) writer: Arc<SessionWriter>,
+    pub(crate) subscriptions: Arc<Subscriptions>,
+    pub(crate) events: Arc<ConnectionEvents>,
+    pub(crate) lifecycle: Arc<SessionLifecycle>,
+    pub(crate) keeper: Arc<Keeper>,
+}
+
+// === impl View ===
+
+impl View {
+    pub(crate) fn session(&self) -> api::Session {
+        let (client_id, node) = (&self.entry.client_id, self.node);
+        let state = self.entry.state.lock();
+        let user = state.user.as_ref();
+        let user = user.map(|user| user.principal.name().to_owned());
+        let in_flight = state.inbox.inflight_count();
+        let offline_since_ms = (!state.online).then_some(state.offline_since_ms);
+        let expiry_ms = (state.expiry_s != u32::MAX).then(|| i64::from(state.expiry_s) * 1000);
+        let client = state.link.as_ref().map(|link| api::Client {
+            client_id: client_id.to_string(),
+            node,
+            address: state.caller.address,
+            user: user.clone(),
+            protocol: link.info.protocol.to_owned(),
+            transport: link.info.transport.to_owned(),
+            keep_alive_seconds: link.info.keep_alive_s,
+            connected_at_ms: link.connected_at_ms,
+            in_flight,
+            queued: state.inbox.queued(),
+        });
+        api::Session {
+            client_id: client_id.to_string(),
+            node,
+            user,
+            online: state.online,
+            expiry_seconds: state.expiry_s,
+            offline_since_ms,
+            expires_at_ms: offline_since_ms.and_then(|since| Some(since + expiry_ms?)),
+            subscriptions: state.subscriptions.len(),
+            in_flight,
+            awaiting_release: state.inbound.len(),
+            will: state.will.as_ref().map(|will| api::Will {
+                topic: will.topic.clone(),
+                qos: will.qos as u8,
+                retain: will.retain,
+                delay_seconds: will.delay_s,
+                payload_bytes: will.payload.len(),
+            }),
+            client,
+        }
+    }
+
+    /// Those of its connection.
+    pub(crate) fn counters(&self) -> Option<api::Counters> {
+        let state = self.entry.state.lock();
+        state.link.as_ref().map(|link| link.counters.read())
+    }
+
+    /// The first `count` subscriptions whose filters come after `after`, in order. Each has the filter
+    /// that topics are matched with, which lacks a prefix such as `$share/GROUP/`.
+    pub(crate) fn subscriptions(
+        &self,
+        after: &str,
+        count: usize,
+    ) -> Vec<(api::Subscription, Arc<str>)> {
+        let state = self.entry.state.lock();
+        let range = (Bound::Excluded(after), Bound::Unbounded);
+        let found = state.subscriptions.range::<str, _>(range).take(count);
+        let described = found.map(|(full, subscription)| {
+            let options = &subscription.options;
+            let described = api::Subscription {
+                client_id: self.entry.client_id.to_string(),
+                filter: full.to_string(),
+                node: self.node,
+                online: state.online,
+                qos: options.qos as u8,
+                no_local: options.no_local,
+                retain_as_published: options.retain_as_published,
+                subscription_id: options.subscription_id,
+            };
+            (described, subscription.filter.clone())
+        });
+        described.collect()
+    }
+}
+
+// === impl SessionAdmin ===
+
+impl SessionAdmin {
+    /// A session that this node owns.
+    pub(crate) fn view(&self, client_id: &str, scope: Scope) -> Option<View> {
+        let entry = self.sessions.entries.get(client_id).or_else(|| {
+            let parked = (scope == Scope::All).then(|| self.sessions.parked(client_id))??;
+            let state = self.sessions.rebuild(client_id, parked);
+            Some(Arc::new(SessionEntry::new(0, client_id.into(), state)))
+        })?;
+        let (is_over, node) = (entry.state.lock().is_over(), self.core.node_id().0);
+        (!is_over).then_some(View { entry, node })
+    }
+
+    /// The next client ids from `from` on, in order; none at the end. No session of this node within `scope`
+    /// is skipped, but those of other nodes may be among them.
+    pub(crate) fn client_ids(&self, from: Bound<&str>, scope: Scope) -> Vec<Arc<str>> {
+        // In this order, a session that is being parked is seen at least once.
+        let mut runs = self.sessions.entries.client_ids(from, RUN_MAX);
+        if scope == Scope::All {
+            runs.extend(self.sessions.stored_ids(from, RUN_MAX));
+        }
+        // Behind the end of a full run, its next ids are missing.
+        let full = runs.iter().filter(|run| run.len() == RUN_MAX);
+        let end = full.filter_map(|run| run.last()).min().cloned();
+        let mut ids: Vec<_> = runs.into_iter().flatten().collect();
+        ids.retain(|id| end.as_ref().is_none_or(|end| id <= end));
+        ids.sort_unstable();
+        ids.dedup();
+        ids
+    }
+
+    /// Closes a client's connection to this node; whether it had one. The session goes on as after any
+    /// lost connection.
+    pub(crate) async fn kick(&self, client_id: &str) -> bool {
+        let Some(entry) = self.sessions.entries.get(client_id) else {
+            return false;
+        };
+        let epoch = {
+            let mut state = entry.state.lock();
+            let Some(link) = &mut state.link else {
+                return false;
+            };
+            link.is_kicked = true;
+            state.epoch
+        };
+        entry.handover.notify_waiters();
+        let is_closed = |state: &SessionState| state.epoch != epoch || !state.online;
+        let closed = self.core.env.timeout(KICK_WAIT, entry.until(is_closed));
+        if closed.await.is_err() {
+            let _control = entry.control.lock().await;
+            let is_closed = is_closed(&entry.state.lock());
+            if !is_closed && self.lifecycle.fence(&entry) {
+                self.lifecycle.leave(&entry, &Disconnect::LOST).await;
+            }
+        }
+        true
+    }
+
+    /// Ends a session of this node as its expiry would, after a [`Self::kick`]; whether there was one.
+    ///
+    /// # Errors
+    /// The end is not durable: the session may come back after a restart, or is at another node.
+    pub(crate) async fn delete(&self, client_id: &str) -> Result<bool, PublishError> {
+        let was_connected = self.kick(client_id).await;
+        let mut entry;
+        let control = loop {
+            let woken = self.keeper.wake(client_id).await;
+            woken.map_err(|code| PublishError::Transient(code.to_string()))?;
+            entry = match self.sessions.entries.get(client_id) {
+                Some(entry) => entry,
+                None if self.sessions.parked(client_id).is_some() => continue,
+                None => return Ok(was_connected),
+            };
+            let control = entry.control.lock().await;
+            // If it is gone, it may have been parked.
+            match &*entry.state.lock() {
+                state if state.gone => {}
+                state if state.is_over() => return Ok(was_connected),
+                _ => break control,
+            }
+        };
+        // The client may have connected again.
+        let now_ms = || self.core.env.wall_ms();
+        entry.state.lock().note_end("kicked", now_ms);
+        self.lifecycle.fence(&entry);
+        self.events.report_end(&entry).await;
+        let epoch = {
+            let mut state = entry.state.lock();
+            state.expiry_s = 0;
+            state.epoch
+        };
+        // The tombstones wait for the will, so a record says first that the session is over.
+        let over = |state: &mut SessionState| match state.is_stored() {
+            true => vec![encode::session(client_id, state)],
+            false => Vec::new(),
+        };
+        let written = self.writer.write_durable(&entry, epoch, over).await;
+        self.lifecycle.end_session(&entry).await;
+        drop(control);
+        written.map(|()| true)
+    }
+
+    /// The end of a client's last connection to this node, if the node remembers it.
+    pub(crate) fn last_disconnect(&self, client_id: &str) -> Option<api::LastDisconnect> {
+        let node = self.core.node_id().0;
+        self.sessions.devices.last_disconnect(client_id, node)
+    }
+}

@@ -1,0 +1,228 @@
+//! Writes the claims by which this node owns sessions, and gives a session up when another node has claimed it.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{
+    Core, ErrorCode,
+    coordinator::KeyValue,
+    routing::{
+        AccessTicket,
+        wire::{Claim, Guard, GuardKind},
+    },
+};
+use mainstem_broker_mapping::User;
+use mainstem_broker_mqtt_base::{PublishError, append_error};
+use mainstem_log::AppendError;
+use mainstem_record::Offset;
+
+use super::{
+    records::{Key, encode_claim},
+    state::{SessionEntry, SessionState},
+    store::{Sessions, writer::SessionWriter},
+    subscriptions::Subscriptions,
+};
+
+/// Claims sessions for this node.
+pub(crate) struct Claims {
+    pub(crate) core: Arc<Core>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) writer: Arc<SessionWriter>,
+    pub(crate) subscriptions: Arc<Subscriptions>,
+}
+
+// === impl SessionState ===
+
+impl SessionState {
+    fn claim_and_user(&self) -> (Option<Claim>, Option<Arc<User>>) {
+        (self.claim, self.claimed_for.clone())
+    }
+}
+
+// === impl Claims ===
+
+impl Claims {
+    /// Claims a session; returns the offset of the claim's record.
+    pub(crate) async fn claim(
+        &self,
+        client: &str,
+        claim: Claim,
+        user: Option<&User>,
+    ) -> Result<Offset, ErrorCode> {
+        let appended = match self
+            .append_claim(client, (claim, user), GuardKind::New)
+            .await
+        {
+            Ok(ticket) => ticket.await,
+            Err(error) => Err(error),
+        };
+        match appended {
+            Ok(appended) => Ok(appended.base_offset),
+            // Somebody has claimed it whose claim is not applied here yet.
+            Err(AppendError::InvalidProducerEpoch) => Err(ErrorCode::NotCoordinator),
+            Err(_) => Err(ErrorCode::CoordinatorNotAvailable),
+        }
+    }
+
+    async fn append_claim(
+        &self,
+        client: &str,
+        (claim, user): (Claim, Option<&User>),
+        kind: GuardKind,
+    ) -> Result<AccessTicket, AppendError> {
+        let record = KeyValue {
+            key: Key::Claim { client }.encode(),
+            value: Some(encode_claim(claim, user)),
+        };
+        let guard = Guard {
+            client: Arc::from(client),
+            claim: Some(claim),
+            kind,
+        };
+        self.writer.append_owned(guard, &[record]).await
+    }
+
+    /// Proves that this node still owns a session, by writing its claim again: the partition's leader
+    /// admits that only from the owner. What is applied here may be out of date.
+    pub(crate) async fn confirm_claim(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+    ) -> Result<(), PublishError> {
+        if entry.state.lock().claim.is_none() {
+            return Ok(());
+        }
+        let order = entry.writes.lock().await;
+        let (Some(claim), user) = entry.state.lock().claim_and_user() else {
+            return Ok(());
+        };
+        let named = (claim, user.as_deref());
+        let appended = self
+            .append_claim(&entry.client_id, named, GuardKind::Present)
+            .await;
+        drop(order);
+        let confirmed = async { appended?.await }.await;
+        if confirmed == Err(AppendError::InvalidProducerEpoch) {
+            self.lose(entry);
+        }
+        confirmed.map(drop).map_err(|error| append_error(&error))
+    }
+
+    /// Makes the claim on a session name `user`, before that connects to it. The caller holds
+    /// `control`. [`PublishError::Fenced`]: another node was first, and the entry is gone.
+    pub(crate) async fn claim_for(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        user: Option<&Arc<User>>,
+    ) -> Result<(), PublishError> {
+        let _order = entry.writes.lock().await;
+        let (claim, former) = entry.state.lock().claim_and_user();
+        if let Some(claim) = claim.filter(|_| former.as_ref() != user) {
+            let named = (claim, user.map(Arc::as_ref));
+            let appended = self.append_claim(&entry.client_id, named, GuardKind::New);
+            let claimed = async { appended.await?.await }.await;
+            if claimed == Err(AppendError::InvalidProducerEpoch) {
+                self.lose(entry);
+            }
+            claimed.map_err(|error| append_error(&error))?;
+        }
+        entry.state.lock().claimed_for = user.cloned();
+        Ok(())
+    }
+
+    /// Claims a session that has an entry and no claim, unless its partition is private.
+    pub(crate) async fn register(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        let is_claimed = entry.state.lock().claim.is_some();
+        if !is_claimed
+            && !self
+                .sessions
+                .owners
+                .is_private(self.sessions.owners.part_of(&entry.client_id))
+        {
+            Box::pin(self.claim_entry(entry)).await;
+        }
+    }
+
+    /// Claims a session that this node owns without a claim. Whether nothing is left to do.
+    pub(crate) async fn claim_entry(self: &Arc<Self>, entry: &Arc<SessionEntry>) -> bool {
+        // No record may be enqueued between the claim and the knowledge of it.
+        let _order = entry.writes.lock().await;
+        let user = match &*entry.state.lock() {
+            state if state.gone || state.claim.is_some() => return true,
+            state => state.claimed_for.clone(),
+        };
+        let claim = Claim {
+            term: 1,
+            owner: self.core.me(),
+        };
+        let claimed = async {
+            let named = (claim, user.as_deref());
+            let appended = self.append_claim(&entry.client_id, named, GuardKind::New);
+            let ticket = appended.await?;
+            {
+                let mut state = entry.state.lock();
+                state.claim = Some(claim);
+                state.is_claim_in_flight = true;
+                state.durable = true;
+            }
+            ticket.await
+        };
+        match claimed.await {
+            Ok(_) => entry.state.lock().is_claim_in_flight = false,
+            Err(AppendError::InvalidProducerEpoch) => self.lose(entry),
+            Err(error) => {
+                tracing::warn!(%error, "failed to claim session ownership");
+                return false;
+            }
+        }
+        true
+    }
+
+    /// A claim is committed. If it is another node's, this one is not the owner any more.
+    pub(crate) fn learned_claim(self: &Arc<Self>, client: &str, claim: Claim) {
+        if claim.owner == self.core.me() {
+            return;
+        }
+        let Some(entry) = self.sessions.entries.get(client) else {
+            return;
+        };
+        let is_newer = {
+            let state = entry.state.lock();
+            state.claim.is_none_or(|mine| claim.term > mine.term)
+        };
+        if is_newer {
+            self.lose(&entry);
+        }
+    }
+
+    /// The session has gone to another node: its connection here is told so, and nothing is kept or
+    /// written of it.
+    fn lose(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        {
+            let mut state = entry.state.lock();
+            if state.gone {
+                return;
+            }
+            state.gone = true;
+            if let Some(claim) = state.claim
+                && (state.online || state.pending().is_some())
+            {
+                self.sessions.remember_lost(&entry.client_id, claim.term);
+            }
+            // Refuses what the connection still tries, and lets it see that it was taken over.
+            state.raise_epoch();
+            state.will = None;
+            state.order.appends = None;
+            self.sessions.timers.cancel(&mut state.timers);
+        }
+        self.sessions.entries.remove(entry);
+        entry.notify.notify_one();
+        entry.handover.notify_waiters();
+        let (claims, entry) = (self.clone(), entry.clone());
+        self.core.spawn("mqtt session lost", async move {
+            let _control = entry.control.lock().await;
+            if entry.state.lock().online {
+                claims.subscriptions.detach(&entry);
+            }
+            entry.notify.notify_one();
+        });
+    }
+}

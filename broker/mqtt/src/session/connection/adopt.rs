@@ -1,0 +1,62 @@
+//! A queue that another broker kept for a session.
+//!
+//! A cursor cannot say which of the records behind it were queued for one client. So each message of
+//! such a queue becomes a flight, which names its record and is sent before anything new.
+
+use mainstem_broker_mapping::QoS;
+use mainstem_broker_mqtt_base::PublishError;
+
+use super::handle::Session;
+use crate::{
+    publish::Location,
+    session::{
+        inbox::inflight::InflightMessage,
+        records::{FlightOrigin, FlightRecord},
+    },
+};
+
+/// A message that waits for a client.
+#[derive(Debug, Clone, Copy)]
+pub struct Queued {
+    /// Its record.
+    pub location: Location,
+    /// Its packet id, which is not 0 and not in use.
+    pub packet_id: u16,
+    /// The quality of service to send it with: 1 or 2.
+    pub qos: QoS,
+    /// The RETAIN flag to send.
+    pub retain: bool,
+    /// Whether the client's PUBREC has come, so that only PUBREL is sent.
+    pub is_released: bool,
+    /// The identifier of the subscription that matched.
+    pub subscription_id: Option<u32>,
+}
+
+impl Session {
+    /// Makes the next connection of this session begin with `queue`. Durable when it returns.
+    ///
+    /// # Errors
+    /// [`PublishError::Transient`] or [`PublishError::Fenced`].
+    pub async fn adopt(&self, queue: &[Queued]) -> Result<(), PublishError> {
+        self.check_owner()?;
+        for queued in queue {
+            let flight = InflightMessage::from_record(&FlightRecord {
+                packet_id: queued.packet_id,
+                qos: queued.qos,
+                released: queued.is_released,
+                retain: queued.retain,
+                origin: FlightOrigin::Feed,
+                partition: queued.location.partition,
+                offset: queued.location.offset,
+                subscription_ids: queued.subscription_id.into_iter().collect(),
+            });
+            let mut state = self.entry.state.lock();
+            state.inbox.restore_flight(queued.packet_id, flight);
+        }
+        self.connections.metrics.inflight.add(queue.len() as i64);
+        self.connections
+            .writer
+            .write_outbound(&self.entry, self.epoch)
+            .await
+    }
+}

@@ -1,0 +1,305 @@
+//! CONNECT: a connection gets a session, a new one or the one that is there.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::Caller;
+use mainstem_broker_mapping::{User, UserId};
+use mainstem_broker_mqtt_base::PublishError;
+use mainstem_log::Qos2Id;
+
+use super::{Connections, events::Resume, handle::Session};
+use crate::{
+    limits::DUE_WILLS_MAX,
+    links::LINK_CLIENT_PREFIX,
+    rules::Standing,
+    session::{
+        inbox::LazyInbox,
+        retained::join::Interrupted,
+        state::{SessionEntry, SessionState, connection::Handover, encode},
+        subscriptions::grants::PresentEnds,
+    },
+    types::{ConnectError, ConnectRequest, Disconnect},
+};
+
+/// The longest client identifier: MQTT's strings carry a 16-bit length.
+const CLIENT_ID_BYTES_MAX: usize = 65_535;
+
+impl Connections {
+    /// Gives a connection its session.
+    pub(crate) async fn connect(
+        self: &Arc<Self>,
+        caller: &Caller,
+        user_id: Option<UserId>,
+        mut request: ConnectRequest,
+    ) -> Result<Connected, ConnectError> {
+        if self.sessions.is_closing() {
+            return Err(ConnectError::ShuttingDown);
+        }
+        self.check_connect(&request)?;
+        if request.client_id.is_empty() {
+            request.client_id = format!(
+                "auto-{}",
+                uuid::Uuid::from_bytes(self.core.env.random_uuid())
+            );
+        }
+        let caller = Caller {
+            client_id: match *caller.client_id == *request.client_id {
+                true => caller.client_id.clone(),
+                false => Arc::from(request.client_id.as_str()),
+            },
+            ..caller.clone()
+        };
+        let user = match &self.rules {
+            Some(rules) => rules.user_of(&caller, user_id)?,
+            None => None,
+        };
+        self.wills.authorize_will(&caller, &mut request.will)?;
+        loop {
+            let entry = Box::pin(self.lifecycle.acquire(&caller, user.as_ref())).await?;
+            self.lifecycle
+                .drain_connection(&entry, user.as_deref())
+                .await;
+            let control = entry.control.lock().await;
+            let (standing, is_claimed_for_user) = {
+                let state = entry.state.lock();
+                // It may have ended while we waited for it.
+                if state.gone {
+                    continue;
+                }
+                (
+                    self.sessions.standing(&state, user.as_deref()),
+                    state.claimed_for == user,
+                )
+            };
+            if standing == Standing::Foreign {
+                return Err(self.sessions.reject_foreign(&caller));
+            }
+            if !is_claimed_for_user {
+                match Box::pin(self.claims.claim_for(&entry, user.as_ref())).await {
+                    Ok(()) => {}
+                    Err(PublishError::Fenced) => continue,
+                    Err(_) => return Err(ConnectError::Unavailable),
+                }
+            }
+            request.clean_start |= standing == Standing::Over;
+            let connected = self.connect_entry(&entry, (&caller, user), &request).await;
+            if connected.is_err() {
+                self.discard_unused(&entry);
+            }
+            drop(control);
+            return connected;
+        }
+    }
+
+    fn check_connect(&self, request: &ConnectRequest) -> Result<(), ConnectError> {
+        if request.client_id.len() > CLIENT_ID_BYTES_MAX || request.client_id.contains('\0') {
+            return Err(ConnectError::ClientIdentifier);
+        }
+        // A link would take its messages for its own, and not send them.
+        if request.client_id.starts_with(LINK_CLIENT_PREFIX) {
+            return Err(ConnectError::ClientIdentifier);
+        }
+        // What was kept of the session is not known: it must not begin as a new one.
+        if !request.client_id.is_empty()
+            && !self.sessions.store.serves(request.client_id.as_bytes())
+        {
+            return Err(ConnectError::Unavailable);
+        }
+        match &request.will {
+            Some(will) => self.wills.check_will(will),
+            None => Ok(()),
+        }
+    }
+
+    /// A connect that failed must not leave an empty session behind.
+    fn discard_unused(&self, entry: &Arc<SessionEntry>) {
+        let mut state = entry.state.lock();
+        if state.online || state.is_persistent() || state.is_stored() {
+            return;
+        }
+        state.gone = true;
+        drop(state);
+        self.sessions.entries.remove(entry);
+    }
+
+    async fn connect_entry(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        (caller, user): (&Caller, Option<Arc<User>>),
+        request: &ConnectRequest,
+    ) -> Result<Connected, ConnectError> {
+        let expiry_s = request
+            .session_expiry_s
+            .min(self.core.config.mqtt.session_expiry_s_max);
+        if request.will.is_some() && entry.state.lock().order.due_wills.len() >= DUE_WILLS_MAX {
+            return Err(ConnectError::Unavailable);
+        }
+        let session_present = self.lifecycle.take_over(entry, request.clean_start).await;
+        let session_present = session_present.ok_or(ConnectError::Unavailable)?;
+        if !session_present && !self.start_anew(entry, expiry_s > 0).await {
+            self.lifecycle.end_session(entry).await;
+            return Err(ConnectError::Unavailable);
+        }
+        let epoch = {
+            let mut state = entry.state.lock();
+            self.sessions.timers.cancel(&mut state.timers);
+            state.raise_epoch();
+            state.connection_epoch = state.epoch;
+            if !session_present && expiry_s == 0 {
+                state.id = Qos2Id::transient_session(state.id);
+            }
+            state.publishes = 0;
+            state.expiry_s = expiry_s;
+            state.was_persistent |= expiry_s > 0;
+            state.caller = caller.clone();
+            state.user = user;
+            self.subscriptions.grant_stored(&mut state);
+            state.will = request.will.clone().map(Box::new);
+            state.is_released = false;
+            state.handover = match request.hands_over {
+                true => Handover::NotAsked,
+                false => Handover::Ready,
+            };
+            state.is_offline_stored = false;
+            state.online = true;
+            state.epoch
+        };
+        self.sessions.online.insert(entry.number, entry.clone());
+        let outbound = match self.record_owner(entry, epoch, expiry_s).await {
+            Ok(()) => self.resume(entry).await.ok_or(ConnectError::Unavailable),
+            Err(error) => Err(error),
+        };
+        let outbound = match outbound {
+            Ok(outbound) => outbound,
+            Err(error) => {
+                let quietly = Disconnect {
+                    publish_will: false,
+                    // The next attempt must not be told of a session that this one has made.
+                    session_expiry_s: (!session_present).then_some(0),
+                };
+                self.lifecycle.go_offline(entry, &quietly).await;
+                return Err(error);
+            }
+        };
+        let mut inbound_qos2: Vec<u16> = entry.state.lock().inbound.keys().copied().collect();
+        inbound_qos2.sort_unstable();
+        entry.state.lock().inbox.set_window(request.receive_maximum);
+        let interrupted = Interrupted::take(&mut entry.state.lock());
+        self.subscriptions.resume_subscriptions(entry);
+        if let Some(interrupted) = interrupted {
+            interrupted.restart(&self.joins, entry);
+        }
+        let deferred = entry.state.lock().inbox.deferred();
+        if !deferred.is_empty() {
+            Box::pin(self.subscriptions.follow_deferred(entry, deferred)).await;
+        }
+        // The rules may have changed before the session was listed as online.
+        if self.rules.is_some() {
+            Box::pin(
+                self.subscriptions
+                    .regrant(entry, &mut PresentEnds::default()),
+            )
+            .await;
+        }
+        self.members.resumed(entry).await;
+        self.metrics.inflight.add(outbound.len() as i64);
+        Ok(Connected {
+            session: Session::new(self.clone(), entry.clone(), epoch, request.v5),
+            session_present,
+            client_id: entry.client_id.to_string(),
+            session_expiry_s: expiry_s,
+            inbound_qos2,
+            outbound,
+        })
+    }
+
+    /// Forgets all that is known of an earlier session; `false` if that has failed. A new session that
+    /// `is_persistent` will be read from its records, so none of the earlier one's may remain.
+    async fn start_anew(&self, entry: &SessionEntry, is_persistent: bool) -> bool {
+        let (keys, claim, must_wait) = {
+            let mut state = entry.state.lock();
+            let keys = match state.durable {
+                true => encode::all_keys(&entry.client_id, &state),
+                false => Vec::new(),
+            };
+            if state.was_persistent {
+                state.undeleted.clone_from(&keys);
+            }
+            self.reset(&mut state);
+            let must_wait = is_persistent && !state.undeleted.is_empty();
+            (keys, state.claim, must_wait)
+        };
+        let tombstones = self
+            .writer
+            .delete_records(entry, keys, (claim, false))
+            .await;
+        if !must_wait {
+            return true;
+        }
+        let Some(tombstones) = tombstones else {
+            return false;
+        };
+        let is_deleted = tombstones.await.is_ok();
+        if is_deleted {
+            entry.state.lock().undeleted = Vec::new();
+        }
+        is_deleted
+    }
+
+    fn reset(&self, state: &mut SessionState) {
+        state.id = self.core.env.random_uuid();
+        (state.expiry_s, state.was_persistent) = (0, false);
+        state.subscriptions.clear();
+        state.notes.changes.clear();
+        state.subscriptions_version += 1;
+        state.inbound.clear();
+        state.inbox = LazyInbox::new(self.sessions.queue_limits());
+    }
+
+    /// The new owner epoch is durable before the client hears of it, if the session is to outlive
+    /// the process.
+    async fn record_owner(
+        &self,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
+        expiry_s: u32,
+    ) -> Result<(), ConnectError> {
+        let client = entry.client_id.clone();
+        let build = move |state: &mut SessionState| {
+            // Of a clean session only the will must outlive a crash, and nobody waits for that.
+            let needed = state.is_persistent() || state.will.is_some() || state.durable;
+            if needed {
+                vec![encode::session(&client, state)]
+            } else {
+                Vec::new()
+            }
+        };
+        match self.writer.write(entry, epoch, build).await {
+            Ok(Some(ticket)) if expiry_s > 0 => ticket
+                .await
+                .map(|_| ())
+                .map_err(|_| ConnectError::Unavailable),
+            // It has gone to another node meanwhile.
+            Err(PublishError::Fenced) => Err(ConnectError::Unavailable),
+            Err(_) if expiry_s > 0 => Err(ConnectError::Unavailable),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// What CONNACK says, and what a session that goes on must send again.
+#[derive(Debug)]
+pub struct Connected {
+    /// The connection's handle on the session.
+    pub session: Session,
+    /// Whether there was a session (Session Present).
+    pub session_present: bool,
+    /// The client identifier, the assigned one if the client gave none.
+    pub client_id: String,
+    /// Seconds that the session outlives the connection, as granted.
+    pub session_expiry_s: u32,
+    /// Packet ids of QoS 2 publishes that were received and not yet released.
+    pub inbound_qos2: Vec<u16>,
+    /// What must be sent again, in this order, before anything new.
+    pub outbound: Vec<Resume>,
+}

@@ -1,0 +1,127 @@
+//! Publishes that a client sent together become one append.
+//!
+//! The first one takes the general path. Those behind it join its append for as long as they pass the same
+//! checks and go to the same partition. One that does not is left to the connection, which then publishes it
+//! as the first of the next burst: only the general path rejects, waits or retries.
+
+use std::sync::atomic::Ordering;
+
+use mainstem_broker_mapping::{Encode, QoS, encode_into};
+use mainstem_broker_mqtt_base::Publish;
+use mainstem_broker_security::PublishKind;
+use mainstem_log::{Ack, Append, BURST_BYTES_MAX};
+use mainstem_record::{EncodedRecords, PartitionIndex};
+
+use super::handle::Session;
+use crate::{publish::Destination, types::Follower};
+
+/// A client that pauses this long between publishes loses little of its rate to a millisecond's wait.
+const UNHURRIED_GAP_MS: i64 = 100;
+
+// === impl Session ===
+
+impl Session {
+    /// Adds the leading `followers` to `append`, which is that of `first`. Returns how many publishes it holds.
+    pub(crate) fn extend<'a>(
+        &self,
+        append: &mut Append,
+        (first, destination): (&Publish, &Destination),
+        followers: impl ExactSizeIterator<Item = Follower<'a>>,
+    ) -> usize {
+        let count_max = followers.len() + 1;
+        let Append::Record {
+            ref record,
+            attributes,
+            timestamp,
+            qos2: None,
+            ack,
+        } = *append
+        else {
+            return 1;
+        };
+        if count_max == 1 || first.retain || record.size_bytes() >= BURST_BYTES_MAX {
+            return 1;
+        }
+        let partition = destination.partition_index(&first.topic);
+        let mut records = None;
+        // The topic that was checked last, and where it goes.
+        let mut last: Option<(&str, Destination)> = None;
+        for follower in followers {
+            if last.as_ref().is_none_or(|last| last.0 != follower.topic) {
+                let joined = self.joins((follower.topic, first.qos), destination, partition);
+                last = joined.map(|destination| (follower.topic, destination));
+            }
+            let Some((_, own)) = &last else { break };
+            if follower.payload.len() > BURST_BYTES_MAX
+                || !follower.properties.describe(follower.payload)
+            {
+                break;
+            }
+            let records = records.get_or_insert_with(|| {
+                EncodedRecords::starting_with(record, count_max, BURST_BYTES_MAX)
+            });
+            let message = Encode {
+                key: own.key(follower.topic),
+                payload: follower.payload,
+                qos: first.qos,
+                retain: false,
+                properties: &follower.properties,
+                client_id: self.client_id(),
+                user: None,
+                login_rights: None,
+                qos2: None,
+            };
+            if !own.takes(encode_into(&message, records)) || records.size_bytes() > BURST_BYTES_MAX
+            {
+                records.pop();
+                break;
+            }
+        }
+        let Some(mut records) = records else { return 1 };
+        records.trim();
+        let count = records.len();
+        *append = Append::Burst {
+            records,
+            attributes,
+            timestamp,
+            ack,
+        };
+        count
+    }
+
+    /// Lets `append` wait for those of other clients, if this one has not published for a while.
+    pub(crate) fn mark_unhurried(&self, append: &mut Append) {
+        if let Append::Record { timestamp, ack, .. } = append {
+            let last_ms = self.published_at_ms.swap(timestamp.0, Ordering::Relaxed);
+            if *ack == Ack::Durable && timestamp.0.saturating_sub(last_ms) >= UNHURRIED_GAP_MS {
+                *ack = Ack::Unhurried;
+            }
+        }
+    }
+
+    /// Counts a burst that has its place. Its first publish was counted as received when it came.
+    pub(crate) fn count_taken(&self, qos: QoS, destination: &Destination, count: usize) {
+        let metrics = &self.connections.metrics;
+        if count > 1 {
+            metrics.received[qos as usize].inc_by(count as u64 - 1);
+        }
+        if destination.is_overflow() {
+            metrics.overflow.inc_by(count as u64);
+        }
+    }
+
+    /// The destination of `topic`, if the client may publish there and it is `partition` of `first`.
+    fn joins(
+        &self,
+        (topic, qos): (&str, QoS),
+        first: &Destination,
+        partition: PartitionIndex,
+    ) -> Option<Destination> {
+        self.connections.publisher.check_topic(topic).ok()?;
+        let own = self
+            .known_destination(topic, PublishKind::new(qos, false))
+            .ok()?
+            .ok()?;
+        (own.is_like(first) && own.partition_index(topic) == partition).then_some(own)
+    }
+}

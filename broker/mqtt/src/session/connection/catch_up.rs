@@ -1,0 +1,256 @@
+//! Carries out the reads that a session's inbox asks for.
+//!
+//! A read runs in a task of its own, so that the connection goes on with its packets and its queued
+//! messages while the read waits for its turn. The task ends with its one read, and wakes the session.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use mainstem_broker_follower::ReadRequest;
+use mainstem_broker_mapping::Message;
+use mainstem_broker_mqtt_base::drops::{Dropped, Lost};
+use mainstem_record::{Offset, PartitionId, TimestampMs};
+
+use super::resume::as_subscribed;
+use crate::{
+    delivery::{Deliverer, Reading},
+    limits::{CATCH_UP_READ_BYTES, RETRY_PAUSE},
+    session::{
+        inbox::{MatchedRange, ReadJob, ReadPurpose, matcher::Matcher},
+        state::{SessionEntry, SessionState},
+    },
+};
+
+/// The connection for which a read is made.
+pub(crate) struct CatchUp<'a> {
+    pub(crate) deliverer: &'a Arc<Deliverer>,
+    pub(crate) entry: &'a Arc<SessionEntry>,
+    /// The owner epoch of the connection.
+    pub(crate) epoch: u32,
+}
+
+/// A record, and its message or why the log no longer has it.
+type Reloaded = ((PartitionId, Offset), Result<Arc<Message>, Lost>);
+
+/// The result of a read.
+enum Found {
+    /// The messages in a range, or why the log no longer has that range.
+    Matched(MatchedRange, Option<Lost>),
+    Reloaded(Vec<Reloaded>),
+    /// The read is to be repeated after a pause.
+    Failed,
+}
+
+impl Found {
+    /// Nothing of `request` below `end` is for the session.
+    fn nothing(request: &ReadRequest, end: Offset, lost: Option<Lost>) -> Self {
+        let empty = MatchedRange {
+            partition: request.partition,
+            range: request.from..end,
+            deliveries: Vec::new(),
+        };
+        Self::Matched(empty, lost)
+    }
+}
+
+impl CatchUp<'_> {
+    /// Starts `job`, whose matcher is current. It is over at once if the index in memory answers it.
+    pub(crate) fn start(&self, mut job: ReadJob) {
+        if let Some(found) = self.skip(&job) {
+            return self.finish(job, found);
+        }
+        let (deliverer, entry, epoch) = (self.deliverer.clone(), self.entry.clone(), self.epoch);
+        self.deliverer.core.spawn("mqtt catch-up", async move {
+            let catch_up = CatchUp {
+                deliverer: &deliverer,
+                entry: &entry,
+                epoch,
+            };
+            let reading = deliverer
+                .core
+                .stop
+                .run_until_cancelled(catch_up.read(&mut job));
+            let found = reading.await.flatten();
+            catch_up.finish(job, found.unwrap_or(Found::Failed));
+            entry.notify.notify_one();
+        });
+    }
+
+    fn skip(&self, job: &ReadJob) -> Option<Found> {
+        let ReadPurpose::CatchUp(request, _) = &job.purpose else {
+            return None;
+        };
+        let end = self.deliverer.skip_unmatched(request, &job.matcher.filters);
+        (end > request.from).then(|| Found::nothing(request, end, None))
+    }
+
+    /// The result is `None` if the read has failed.
+    async fn read(&self, job: &mut ReadJob) -> Option<Found> {
+        let (request, room) = match &job.purpose {
+            ReadPurpose::CatchUp(request, room) => (*request, *room),
+            ReadPurpose::Count(request) => (*request, usize::MAX),
+            ReadPurpose::Reload(records) => return Box::pin(self.reload(job, records)).await,
+        };
+        let deliverer = self.deliverer;
+        let is_replay = job.stream.is_some();
+        let _turn = deliverer
+            .turn(&request, &job.matcher.filters, is_replay)
+            .await;
+        if !self.is_connected(&self.entry.state.lock()) {
+            return None;
+        }
+        // The reads that had their turns earlier may have built the index.
+        if let Some(found) = self.skip(job) {
+            return Some(found);
+        }
+        let matcher = &mut *job.matcher;
+        if is_replay && let Some(first) = Box::pin(self.seek(matcher, &request)).await {
+            return Some(Found::nothing(&request, first, None));
+        }
+        let id = request.partition;
+        let log_start = || Some(deliverer.core.reader(id).ok()?.ends().log_start);
+        let unread = matcher.unread.take(id, request.from);
+        let chunk = match unread.filter(|_| log_start().is_some_and(|at| at <= request.from)) {
+            Some(chunk) => chunk,
+            None => match deliverer.read_behind(&request, &matcher.filters).await {
+                Reading::Chunk(chunk) => chunk,
+                Reading::Gap(end, why) => return Some(Found::nothing(&request, end, Some(why))),
+                // The session stops following a deleted topic when the node has seen the deletion.
+                Reading::Gone | Reading::Retry => return None,
+            },
+        };
+        let matched =
+            matcher.match_chunk(deliverer, &self.entry.client_id, &request, &chunk, room)?;
+        if matched.range.end < chunk.next && !self.is_compacted(id) {
+            matcher.unread.keep(id, request.from, chunk);
+        }
+        Some(Found::Matched(matched, None))
+    }
+
+    /// The first offset that may belong to a replay, if the time index says that it is above the start of
+    /// `request`. This only saves reading: each record's timestamp is checked anyway.
+    async fn seek(&self, matcher: &mut Matcher, request: &ReadRequest) -> Option<Offset> {
+        let (id, from) = (request.partition, request.from);
+        let subscription = matcher.replay.as_ref()?;
+        let from_ms = subscription.replay.as_ref()?.from_ms;
+        if from_ms == i64::MIN || matcher.sought.contains(&id) {
+            return None;
+        }
+        let live_from = subscription.start(id).filter(|live| from < *live)?;
+        let first = self
+            .deliverer
+            .core
+            .offset_at(id, TimestampMs(from_ms))
+            .await?;
+        matcher.sought.insert(id);
+        Some(first.min(live_from)).filter(|first| *first > from)
+    }
+
+    /// Whether a read of the partition may hold records that compaction has removed since.
+    fn is_compacted(&self, id: PartitionId) -> bool {
+        let core = &self.deliverer.core;
+        let image = core.image();
+        let topic = image.topic_by_id(id.topic);
+        topic.is_none_or(|topic| core.topic_config(topic).cleanup.compact)
+    }
+
+    /// Reads the messages of the first one or more of `records`, up to about the size of one read.
+    async fn reload(&self, job: &ReadJob, records: &[(PartitionId, Offset)]) -> Option<Found> {
+        let (deliverer, entry) = (self.deliverer, self.entry);
+        let (partition, from) = *records.first()?;
+        let request = ReadRequest::unbounded(partition, from);
+        let filters = &job.matcher.filters;
+        let _turn = deliverer
+            .turn(&request, filters, job.stream.is_some())
+            .await;
+        let mut known = BTreeMap::new();
+        let mut reloaded = Vec::new();
+        let mut bytes = 0;
+        for (place, record) in records.iter().enumerate() {
+            let id = record.0;
+            if !known.contains_key(record) && bytes < CATCH_UP_READ_BYTES {
+                let later = records[place..].iter().filter(|later| later.0 == id);
+                let mut offsets: Vec<Offset> = later.map(|later| later.1).collect();
+                offsets.retain(|offset| *offset >= record.1);
+                offsets.sort_unstable();
+                offsets.dedup();
+                let messages = deliverer
+                    .read_messages(&entry.client_id, id, &offsets)
+                    .await?;
+                for (offset, message) in offsets.into_iter().zip(messages) {
+                    bytes += message.as_ref().map_or(0, |message| message.queued_bytes());
+                    known.insert((id, offset), message);
+                }
+            }
+            let Some(message) = known.get(record).cloned() else {
+                break;
+            };
+            let message = message.map(|message| as_subscribed(deliverer, entry, id, message));
+            reloaded.push((*record, message));
+        }
+        Some(Found::Reloaded(reloaded))
+    }
+
+    fn is_connected(&self, state: &SessionState) -> bool {
+        state.epoch == self.epoch && state.online
+    }
+
+    /// Gives the result of a read to the inbox, and counts what the session does not get.
+    fn finish(&self, job: ReadJob, found: Found) {
+        let (deliverer, core) = (self.deliverer, &self.deliverer.core);
+        let mut state = self.entry.state.lock();
+        if !self.is_connected(&state) {
+            return;
+        }
+        let mut drops = Vec::new();
+        let mut retry_at = None;
+        match (found, &job.purpose) {
+            (Found::Failed, _) => retry_at = Some(core.env.now() + RETRY_PAUSE),
+            // The subscriptions have changed meanwhile, and the read is repeated with them.
+            (Found::Matched(..), _) if !job.matcher.is_current(&state) => {}
+            // The follower reports a loss when it gets there.
+            (Found::Matched(read, _), ReadPurpose::Count(_)) => {
+                state.inbox.push_counted(&read, core.env.wall_ms());
+            }
+            (Found::Matched(read, lost), _) => {
+                let (id, from) = (read.partition, read.range.start);
+                let image = core.image();
+                let now_ms = core.env.wall_ms();
+                if let Some(counts) = state.inbox.push_read(&image, job.stream, read, now_ms) {
+                    deliverer.metrics.catch_up_delivered.inc_by(counts.queued);
+                    let skipped = lost.map(|why| {
+                        let count = image.count_offsets(id, from..counts.reached);
+                        (Dropped::Lost(why), u64::try_from(count).unwrap_or(0))
+                    });
+                    let unsent = [
+                        (Dropped::Expired, counts.expired),
+                        (Dropped::Behind, counts.shed),
+                    ];
+                    let all = unsent.into_iter().chain(skipped);
+                    drops.extend(
+                        all.filter(|(_, count)| *count > 0)
+                            .map(|(why, count)| (why, count, id)),
+                    );
+                }
+            }
+            (Found::Reloaded(messages), _) => {
+                for (record, message) in messages {
+                    let lost = message.as_ref().err().copied();
+                    if !state.inbox.reload(job.stream, record, message.ok()) {
+                        break;
+                    }
+                    match (lost.map(Dropped::Lost), drops.last_mut()) {
+                        (Some(why), Some((last, count, id))) if (why, record.0) == (*last, *id) => {
+                            *count += 1
+                        }
+                        (why, _) => drops.extend(why.map(|why| (why, 1, record.0))),
+                    }
+                }
+            }
+        }
+        state.inbox.end_read(job, retry_at);
+        drop(state);
+        for (why, count, id) in drops {
+            deliverer.record_drops(why, &self.entry.client_id, count, id);
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! One connection's handle on its session.
+
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicI64, AtomicU64},
+};
+
+use mainstem_broker_core::Caller;
+use mainstem_broker_mapping::{QoS, User};
+use mainstem_broker_mqtt_base::{Publish, PublishError, SubscribeFilter};
+use mainstem_broker_security::MqttRights;
+use mainstem_env::BoxFuture;
+use mainstem_metadata::FeatureLevel;
+use parking_lot::Mutex;
+use tokio::sync::{RwLock, mpsc};
+
+use super::{Connections, events::SessionEvent, inbound::QueuedQos2, route_memo::RouteMemo};
+use crate::{
+    limits::APPLY_WAIT,
+    session::{
+        inbox::{
+            BacklogLimits,
+            delivery::{Delivery, Origin},
+        },
+        state::{
+            SessionEntry,
+            connection::ConnectionCounters,
+            order::{Appends, Pending},
+            ticket::PublishTicket,
+        },
+    },
+    types::{Disconnect, Follower},
+};
+
+/// One connection's handle on its session. Dropped without [`Session::disconnect`], the connection
+/// counts as lost, and the will is published.
+pub struct Session {
+    pub(crate) connections: Arc<Connections>,
+    pub(crate) entry: Arc<SessionEntry>,
+    /// The owner epoch of this connection.
+    pub(crate) epoch: u32,
+    /// Its user; `None` if it is anonymous.
+    pub(crate) user: Option<Arc<User>>,
+    /// Whether its caller has [`Caller::login_rights`].
+    pub(crate) has_login_rights: bool,
+    /// Whether its client can be told of a rejection.
+    pub(crate) is_v5: bool,
+    pub(crate) appends: Arc<Appends>,
+    /// What earlier connections had left when this one began; stored before any of its publishes.
+    pub(crate) earlier: Option<Pending>,
+    /// Shared by its retained publishes until they are in the view.
+    pub(crate) retaining: OnceLock<Arc<RwLock<()>>>,
+    /// The last stall of the node after which this connection is known to have its session.
+    pub(crate) confirmed_stall: AtomicU64,
+    /// The timestamp of its last publish; before the first one, the largest there is.
+    pub(crate) published_at_ms: AtomicI64,
+    pub(crate) qos2_queue: OnceLock<mpsc::Sender<QueuedQos2>>,
+    /// Where the last topic went: a device publishes to few.
+    pub(crate) route: Mutex<Option<Box<RouteMemo>>>,
+    pub(crate) counters: Arc<ConnectionCounters>,
+    is_ended: bool,
+}
+
+/// Whether no other member of its share group may get it once it is sent.
+fn is_pinned(delivery: &Delivery) -> bool {
+    delivery.qos == QoS::ExactlyOnce && matches!(delivery.token.origin, Origin::Shared(_))
+}
+
+// === impl Session ===
+
+impl Session {
+    pub(crate) fn new(
+        connections: Arc<Connections>,
+        entry: Arc<SessionEntry>,
+        epoch: u32,
+        is_v5: bool,
+    ) -> Self {
+        let appends = Arc::<Appends>::default();
+        let (earlier, user, has_login_rights) = {
+            let mut state = entry.state.lock();
+            state.order.appends = Some(appends.clone());
+            state.inbox.set_budget(connections.sessions.stalled.clone());
+            state
+                .inbox
+                .limit_backlog(BacklogLimits::of(&connections.core.config.mqtt));
+            let has_login_rights = state.caller.login_rights.is_some();
+            (state.pending(), state.user.clone(), has_login_rights)
+        };
+        Self {
+            user,
+            has_login_rights,
+            is_v5,
+            appends,
+            earlier,
+            confirmed_stall: AtomicU64::new(connections.sessions.last_stall()),
+            connections,
+            entry,
+            epoch,
+            retaining: OnceLock::new(),
+            published_at_ms: AtomicI64::new(i64::MAX),
+            qos2_queue: OnceLock::new(),
+            route: Mutex::new(None),
+            counters: Arc::default(),
+            is_ended: false,
+        }
+    }
+
+    /// The client identifier.
+    pub fn client_id(&self) -> &str {
+        &self.entry.client_id
+    }
+
+    pub(crate) fn check_owner(&self) -> Result<(), PublishError> {
+        match self.entry.state.lock().epoch == self.epoch {
+            true => Ok(()),
+            false => Err(PublishError::Fenced),
+        }
+    }
+
+    /// Who is connected and, with security, its present rights.
+    pub(crate) fn caller_and_rights(
+        &self,
+    ) -> Result<(Caller, Option<Arc<MqttRights>>), PublishError> {
+        let mut state = self.entry.state.lock();
+        // After a takeover they may be another user's.
+        if state.epoch != self.epoch {
+            return Err(PublishError::Fenced);
+        }
+        let rules = self.connections.rules.as_ref();
+        let rights = rules.map(|rules| rules.of_session(&mut state).rights().clone());
+        Ok((state.caller.clone(), rights))
+    }
+
+    /// Takes a PUBLISH. The await is back-pressure and takes the publish's place in the order; the
+    /// ticket completes when PUBACK or PUBREC may be sent. A repeated QoS 2 packet id that is not
+    /// released is not stored again. The ticket of QoS 0 only reports a loss.
+    ///
+    /// # Errors
+    /// Here and from the ticket: see [`PublishError`].
+    pub fn publish(
+        &self,
+        publish: Publish,
+    ) -> impl Future<Output = Result<PublishTicket, PublishError>> {
+        self.publish_inner(publish, std::iter::empty())
+    }
+
+    /// As [`Session::publish`], and takes the leading `followers` that can be stored in the same append.
+    /// [`PublishTicket::count`] tells how many publishes that makes.
+    ///
+    /// # Errors
+    /// Those of `first`. No follower is taken then.
+    pub fn publish_burst<'a>(
+        &self,
+        first: Publish,
+        followers: impl ExactSizeIterator<Item = Follower<'a>>,
+    ) -> impl Future<Output = Result<PublishTicket, PublishError>> {
+        self.publish_inner(first, followers)
+    }
+
+    /// PUBREL: the packet id is free, durably, when it returns, and PUBCOMP may be sent. Whether it
+    /// was known.
+    ///
+    /// # Errors
+    /// [`PublishError::Transient`]: send no PUBCOMP. [`PublishError::Fenced`].
+    pub async fn release(&self, packet_id: u16) -> Result<bool, PublishError> {
+        self.release_inner(packet_id).await
+    }
+
+    /// SUBSCRIBE: for each filter the granted QoS, or the v5 reason why not. Every record that is
+    /// committed after it returns is seen, and none that was committed before the call; durable, if
+    /// the session is, when it returns. Retained messages follow by [`Session::next`].
+    ///
+    /// # Errors
+    /// [`PublishError::Transient`]: send no SUBACK. [`PublishError::Fenced`].
+    pub fn subscribe(
+        &self,
+        filters: Vec<SubscribeFilter>,
+    ) -> BoxFuture<'_, Result<Vec<Result<QoS, u8>>, PublishError>> {
+        Box::pin(async move {
+            if let Some(retaining) = self.retaining.get() {
+                // What this connection has published before is among the retained messages.
+                drop(
+                    self.connections
+                        .core
+                        .env
+                        .timeout(APPLY_WAIT, retaining.write())
+                        .await,
+                );
+            }
+            self.connections
+                .subscriptions
+                .subscribe(&self.entry, self.epoch, filters)
+                .await
+        })
+    }
+
+    /// UNSUBSCRIBE: whether each filter was there. What is queued may still come.
+    ///
+    /// # Errors
+    /// [`PublishError::Transient`]: send no UNSUBACK. [`PublishError::Fenced`].
+    pub fn unsubscribe(
+        &self,
+        filters: Vec<String>,
+    ) -> BoxFuture<'_, Result<Vec<bool>, PublishError>> {
+        Box::pin(async move {
+            self.connections
+                .subscriptions
+                .unsubscribe(&self.entry, self.epoch, filters)
+                .await
+        })
+    }
+
+    /// What to do next: at most `window` messages of QoS 1 and 2, and QoS 0; waits until there is
+    /// something. One caller at a time. Cancelling it loses nothing.
+    ///
+    /// Calling it again says that messages of QoS 1 and 2 that an earlier call gave out and that
+    /// have not been passed to [`Session::sent`] are let go (expired, larger than the client
+    /// takes): they do not come again.
+    pub async fn next(&self, window: usize) -> SessionEvent {
+        self.next_within(window, usize::MAX).await
+    }
+
+    /// The connection cannot pass messages on, and will not call [`Session::next`] until it can. What
+    /// is queued may be dropped from memory meanwhile, and read from the log later.
+    pub fn stalled(&self) {
+        let mut state = self.entry.state.lock();
+        if state.epoch == self.epoch && state.online {
+            state.inbox.stall();
+        }
+    }
+
+    /// Before QoS 1 and 2 PUBLISHes go out: they are in flight under these packet ids from now on.
+    /// With QoS 2 among them that is durable when it returns. In the order in which
+    /// [`Session::next`] gave them. Returns the packet ids that are free again and must not be sent:
+    /// their share group has taken the messages back.
+    ///
+    /// # Errors
+    /// [`PublishError::Transient`]: do not send them. [`PublishError::Fenced`].
+    pub async fn sent(&self, sent: Vec<(u16, Delivery)>) -> Result<Vec<u16>, PublishError> {
+        let has_pinned = sent.iter().any(|(_, delivery)| is_pinned(delivery));
+        let (is_exact, takes) = {
+            let mut state = self.entry.state.lock();
+            // A takeover detaches before it raises the epoch, and the cursors then include these.
+            if state.epoch != self.epoch || !state.online {
+                return Err(PublishError::Fenced);
+            }
+            state.inbox.reserve_flights(sent.len());
+            for (packet_id, delivery) in &sent {
+                state.inbox.sent(*packet_id, delivery);
+            }
+            self.connections.metrics.inflight.add(sent.len() as i64);
+            let is_exact = sent
+                .iter()
+                .any(|(_, delivery)| delivery.qos == QoS::ExactlyOnce);
+            let core = &self.connections.core;
+            let takes = match has_pinned && core.image().feature_level >= FeatureLevel::V3 {
+                true => {
+                    let packet_ids = sent.iter().map(|(packet_id, _)| *packet_id);
+                    state
+                        .inbox
+                        .begin_takes(packet_ids, || core.env.random_u64())
+                }
+                false => Vec::new(),
+            };
+            (is_exact && state.is_persistent(), takes)
+        };
+        if !takes.is_empty() {
+            return Box::pin(self.take_from_groups(takes, is_exact)).await;
+        }
+        match is_exact {
+            true => {
+                self.connections
+                    .writer
+                    .write_outbound(&self.entry, self.epoch)
+                    .await?
+            }
+            false => self.connections.sessions.mark_dirty(&self.entry),
+        }
+        if has_pinned {
+            let mut state = self.entry.state.lock();
+            // The connection was detached during the write, and other members get them.
+            if state.epoch != self.epoch || !state.online {
+                return Err(PublishError::Fenced);
+            }
+            for (packet_id, _) in sent.iter().filter(|(_, it)| is_pinned(it)) {
+                state.inbox.take_from_group(*packet_id);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// PUBREC for these came: durable when it returns, and PUBREL may be sent.
+    ///
+    /// # Errors
+    /// [`PublishError::Transient`]: send no PUBREL. [`PublishError::Fenced`].
+    pub async fn received(&self, packet_ids: Vec<u16>) -> Result<(), PublishError> {
+        let is_persistent = {
+            let mut state = self.entry.state.lock();
+            if state.epoch != self.epoch {
+                return Err(PublishError::Fenced);
+            }
+            for packet_id in packet_ids {
+                state.inbox.received(packet_id);
+            }
+            state.is_persistent()
+        };
+        match is_persistent {
+            true => {
+                self.connections
+                    .writer
+                    .write_outbound(&self.entry, self.epoch)
+                    .await
+            }
+            false => Ok(()),
+        }
+    }
+
+    /// PUBACK, PUBCOMP, or a PUBREC that refuses: the client is done with these.
+    ///
+    /// # Errors
+    /// [`PublishError::Fenced`].
+    pub async fn completed(&self, packet_ids: Vec<u16>) -> Result<(), PublishError> {
+        let mut state = self.entry.state.lock();
+        if state.epoch != self.epoch {
+            return Err(PublishError::Fenced);
+        }
+        let known = packet_ids
+            .iter()
+            .filter(|packet_id| state.inbox.completed(**packet_id));
+        let known = known.count();
+        if known > 0 {
+            state.inbox.shrink_flights();
+        }
+        // The window may have been held below what the connection has asked for.
+        if known > 0 && state.inbox.acknowledge() {
+            self.entry.notify.notify_one();
+        }
+        drop(state);
+        self.connections.metrics.inflight.sub(known as i64);
+        self.connections.sessions.mark_dirty(&self.entry);
+        Ok(())
+    }
+
+    /// The connection ends in an orderly way, or is closed by the node.
+    pub async fn disconnect(mut self, end: Disconnect) {
+        self.is_ended = true;
+        self.connections
+            .lifecycle
+            .end_connection(&self.entry, self.epoch, end)
+            .await;
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        if self.is_ended {
+            return;
+        }
+        let (connections, entry, epoch) =
+            (self.connections.clone(), self.entry.clone(), self.epoch);
+        self.connections
+            .core
+            .spawn("mqtt connection lost", async move {
+                connections
+                    .lifecycle
+                    .end_connection(&entry, epoch, Disconnect::LOST)
+                    .await;
+            });
+    }
+}
+
+impl std::fmt::Debug for Session {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Session")
+            .field("client_id", &self.entry.client_id)
+            .field("epoch", &self.epoch)
+            .finish_non_exhaustive()
+    }
+}

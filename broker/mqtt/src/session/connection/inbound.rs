@@ -1,0 +1,533 @@
+//! PUBLISH and PUBREL of a client.
+//!
+//! QoS 2 comes in exactly once: of a session that outlives its connection, an intent (packet id and
+//! sequence) is durable before the record is appended under the identity (session, owner epoch,
+//! sequence), which the partition appends only once. Whatever ends in between, the client's resend
+//! finds the intent and appends under the same sequence, to the same partition. Intents are not waited
+//! for one by one: the QoS 2 queue of a connection appends in the order in which the intents were written.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{
+    coordinator::KeyValue,
+    routing::{AccessTicket, PartitionAccess},
+};
+use mainstem_broker_mapping::QoS;
+use mainstem_broker_mqtt_base::{Publish, PublishError, Rejection, append_error};
+use mainstem_broker_mqtt_delayed::Submitter;
+use mainstem_broker_mqtt_retained::Candidate;
+use mainstem_broker_security::PublishKind;
+use mainstem_log::{Ack, Append, AppendError, Qos2Id};
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::{Offset, PartitionId};
+use tokio::sync::{mpsc, oneshot};
+
+use super::handle::Session;
+use crate::{
+    limits::QOS2_UNANSWERED_MAX,
+    publish::{Destination, Enqueued, Publisher, RoutedAccess},
+    session::{
+        records::{Intent, Key},
+        state::{
+            SessionState,
+            intents::{Inbound, Mark},
+            order,
+            ticket::{PublishTicket, Stored, Ticket},
+        },
+    },
+    types::Follower,
+};
+
+/// One QoS 2 publish on its way through the QoS 2 queue.
+pub(crate) struct QueuedQos2 {
+    intent: Option<AccessTicket>,
+    stored: Stored,
+    partition: RoutedAccess,
+    append: Append,
+    retained: Option<Candidate>,
+    /// Held until it is enqueued.
+    _order: order::Turn,
+    reply: oneshot::Sender<Result<Enqueued, PublishError>>,
+}
+
+/// What is to be done for a QoS 2 publish.
+enum Qos2Action {
+    /// The record is stored already.
+    Stored,
+    /// Append under this sequence.
+    Append(Turn),
+}
+
+/// How to append a QoS 2 publish.
+#[derive(Clone, Copy)]
+struct Turn {
+    sequence: u64,
+    /// The intent must be written first.
+    needs_intent: bool,
+    /// It is the first time that it comes.
+    is_first: bool,
+}
+
+// === impl Session ===
+
+impl Session {
+    /// This future is allocated and copied for every PUBLISH, so all but the common path is boxed.
+    pub(crate) async fn publish_inner<'a>(
+        &self,
+        mut publish: Publish,
+        followers: impl ExactSizeIterator<Item = Follower<'a>>,
+    ) -> Result<PublishTicket, PublishError> {
+        let qos = publish.qos;
+        self.connections.metrics.received[qos as usize].inc();
+        self.check_owner()?;
+        // Taken before the first wait, during which an earlier publish may fail.
+        let chain = self.appends.chain(qos);
+        let is_alone = chain.as_ref().map(order::is_alone);
+        let routed = async {
+            self.connections.publisher.check_publish(&publish)?;
+            let kind = PublishKind::new(qos, publish.retain);
+            self.destination(&publish.topic, kind).await
+        };
+        let destination = match routed.await {
+            Err(PublishError::Rejected(Rejection::NotAuthorized)) => {
+                return Box::pin(self.deny(&publish)).await;
+            }
+            Ok(present) if qos == QoS::ExactlyOnce => self.resend_destination(&publish, present)?,
+            routed => routed?,
+        };
+        if let Some(is_alone) = is_alone {
+            self.appends.check_routes(is_alone, &destination.stamp)?;
+        }
+        if let Some(earlier) = &self.earlier {
+            let partition = destination.partition_id(&publish.topic);
+            Box::pin(self.follow(earlier, &publish.topic, partition)).await;
+        }
+        if qos == QoS::ExactlyOnce && self.is_in_doubt(publish.packet_id) {
+            let partition = destination.partition_id(&publish.topic);
+            Box::pin(self.await_former(publish.packet_id, partition)).await?;
+            Box::pin(self.search_log(publish.packet_id, partition)).await?;
+        }
+        self.confirm_after_stall().await?;
+        let order = self.appends.turn(qos).await;
+        // A takeover from here on waits for this publish.
+        self.check_owner()?;
+        let mut partition = self
+            .connections
+            .publisher
+            .partition(&destination, &publish.topic)?;
+        partition.access = partition.access.in_chain(chain.clone());
+        let forwarded = match &partition.access {
+            PartitionAccess::Remote(forwarder, _) => Some(forwarder.id()),
+            PartitionAccess::Local(..) => None,
+        };
+        // The queue may have been drained for a change meanwhile, and its leader would drop this.
+        if qos == QoS::AtMostOnce && forwarded.is_some() && self.is_outdated(&destination) {
+            return Err(append_error(&AppendError::Rerouted));
+        }
+        let begun = match qos {
+            QoS::ExactlyOnce => match self.begin(&publish, &destination)? {
+                Qos2Action::Stored => return Ok(self.nothing_appended(qos)),
+                Qos2Action::Append(turn) => Some(turn),
+            },
+            _ => None,
+        };
+        let prepared = self.prepare(&mut publish, &destination, begun).await;
+        let (mut append, candidate) = prepared.inspect_err(|_| {
+            // Refused for good: it must not keep its packet id.
+            if let Some(turn) = begun.filter(|turn| turn.is_first) {
+                self.forget(publish.packet_id, turn.sequence);
+            }
+        })?;
+        self.mark_unhurried(&mut append);
+        let count = match forwarded {
+            Some(_) if followers.len() == 0 || !self.connections.core.forwards_bursts() => 1,
+            _ => self.extend(&mut append, (&publish, &destination), followers),
+        };
+        let ticket = match begun {
+            Some(turn) => {
+                let stored = Stored {
+                    entry: self.entry.clone(),
+                    packet_id: publish.packet_id,
+                    sequence: turn.sequence,
+                };
+                let what = (partition, append, candidate);
+                Box::pin(self.append_once(stored, turn, what, order)).await?
+            }
+            None => match self
+                .connections
+                .publisher
+                .enqueue(&partition, append, candidate, Some(&self.entry))
+                .await
+            {
+                Ok(Enqueued::Append(ticket)) if qos == QoS::AtMostOnce => Ticket::Unacked(ticket),
+                Ok(enqueued) => enqueued.into_ticket(None),
+                // A full queue is waited for, so the partition is down.
+                Err(error) if qos == QoS::AtMostOnce && !self.is_outdated(&destination) => {
+                    self.connections
+                        .metrics
+                        .report_shed(self.client_id(), count, &error);
+                    Ticket::Nothing
+                }
+                Err(error) => return Err(error),
+            },
+        };
+        self.count_taken(qos, &destination, count);
+        Ok(PublishTicket::new(ticket, count, qos, forwarded, &self.appends).holding(chain))
+    }
+
+    /// Whether the routes have changed since `destination` was chosen, so that a retry may succeed at once.
+    fn is_outdated(&self, destination: &Destination) -> bool {
+        let image = self.connections.core.image();
+        destination.stamp.routed.as_ref().is_some_and(|routed| {
+            let level = routed.undecided_level.as_deref();
+            routed.version < image.mqtt_routes.version()
+                || level.is_some_and(|level| image.topic(level).is_some())
+        })
+    }
+
+    fn nothing_appended(&self, qos: QoS) -> PublishTicket {
+        PublishTicket::new(Ticket::Nothing, 1, qos, None, &self.appends)
+    }
+
+    /// Rejects a publish that is not authorized. A repeat of QoS 2 may be of one that was: if that is
+    /// stored it is acknowledged, and else its packet id is freed, as the client takes it to be.
+    async fn deny(&self, publish: &Publish) -> Result<PublishTicket, PublishError> {
+        let Some(rules) = &self.connections.rules else {
+            return Err(Rejection::NotAuthorized.into());
+        };
+        let (caller, known) = {
+            let state = self.entry.state.lock();
+            let known = state.inbound.get(&publish.packet_id).copied();
+            (state.caller.clone(), known)
+        };
+        match known.filter(|_| publish.qos == QoS::ExactlyOnce) {
+            Some(known) if known.is_stored => return Ok(self.nothing_appended(publish.qos)),
+            Some(_) => _ = self.release_inner(publish.packet_id).await?,
+            None => {}
+        }
+        rules.audit_denial(&caller, "write", &publish.topic);
+        Err(Rejection::NotAuthorized.into())
+    }
+
+    /// The append of a publish, and what is retained of it.
+    async fn prepare(
+        &self,
+        publish: &mut Publish,
+        destination: &Destination,
+        begun: Option<Turn>,
+    ) -> Result<(Append, Option<Candidate>), PublishError> {
+        if destination.is_delayed() {
+            return Ok((self.delayed_append(publish, begun)?, None));
+        }
+        let candidate = match publish.retain {
+            true => Box::pin(self.admit_retained(publish, begun)).await?,
+            false => None,
+        };
+        let identity = begun.map(|turn| self.identity(turn.sequence));
+        // What is retained must be committed before its entry is derived.
+        let ack = match publish.qos {
+            QoS::AtMostOnce if !publish.retain => Ack::None,
+            _ => Ack::Durable,
+        };
+        let note = match self.has_login_rights && publish.retain {
+            true => self.retained_note(publish),
+            false => None,
+        };
+        let publisher = &self.connections.publisher;
+        let author = (self.client_id(), self.user.as_deref(), note.as_ref());
+        let append = publisher.append_of(publish, destination, author, identity, ack)?;
+        Ok((append, candidate))
+    }
+
+    #[cold]
+    fn delayed_append(
+        &self,
+        publish: &Publish,
+        begun: Option<Turn>,
+    ) -> Result<Append, PublishError> {
+        let (caller, rights) = self.caller_and_rights()?;
+        let from = Submitter {
+            client_id: self.client_id(),
+            address: caller.address.ip(),
+            rights: rights.as_deref(),
+            user: self.user.as_deref(),
+            identity: begun.map(|turn| self.identity(turn.sequence)),
+            is_repeat: begun.is_some_and(|turn| !turn.is_first),
+        };
+        self.connections.publisher.delayed_append(publish, &from)
+    }
+
+    /// The place of a retained publish within the limits, if it gets one.
+    async fn admit_retained(
+        &self,
+        publish: &mut Publish,
+        begun: Option<Turn>,
+    ) -> Result<Option<Candidate>, PublishError> {
+        // A repeat of QoS 2 may be stored already.
+        let may_be_rejected =
+            self.is_v5 && publish.qos > QoS::AtMostOnce && begun.is_none_or(|turn| turn.is_first);
+        let admitted = self
+            .connections
+            .retained
+            .admit(publish, self.client_id(), may_be_rejected);
+        let mut candidate = admitted.await?;
+        if let Some(candidate) = &mut candidate {
+            let retaining = self.retaining.get_or_init(Arc::default);
+            candidate.turn = Some(retaining.clone().read_owned().await);
+        }
+        Ok(candidate)
+    }
+
+    fn identity(&self, sequence: u64) -> Qos2Id {
+        Qos2Id {
+            session: self.entry.state.lock().id,
+            epoch: self.epoch,
+            sequence,
+        }
+    }
+
+    /// Where a QoS 2 publish goes: a resend to the partition that may have it already, else to `present`.
+    /// If it would be stored behind a boundary there, that partition is searched instead.
+    fn resend_destination(
+        &self,
+        publish: &Publish,
+        present: Destination,
+    ) -> Result<Destination, PublishError> {
+        let known = self
+            .entry
+            .state
+            .lock()
+            .inbound
+            .get(&publish.packet_id)
+            .copied();
+        let former = known
+            .filter(|known| !known.is_stored)
+            .and_then(|known| known.partition);
+        let Some(former) = former.filter(|id| *id != present.partition_id(&publish.topic)) else {
+            return Ok(present);
+        };
+        let (_, rights) = self.caller_and_rights()?;
+        let kind = PublishKind::new(publish.qos, publish.retain);
+        let rights = rights.as_deref().map(|rights| rights.for_publish(kind));
+        let publisher = &self.connections.publisher;
+        let former = publisher.former_destination(former, &publish.topic, rights.as_deref());
+        Ok(former.unwrap_or(present))
+    }
+
+    /// If a resend leaves its former partition, waits for an earlier attempt that is not committed there yet.
+    async fn await_former(&self, packet_id: u16, present: PartitionId) -> Result<(), PublishError> {
+        let known = self.entry.state.lock().inbound.get(&packet_id).copied();
+        match known.and_then(|known| known.partition) {
+            Some(former) if former != present => {
+                self.connections.router.until_committed(former).await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn begin(
+        &self,
+        publish: &Publish,
+        destination: &Destination,
+    ) -> Result<Qos2Action, PublishError> {
+        let (packet_id, partition) = (publish.packet_id, destination.partition_id(&publish.topic));
+        let config = &self.connections.core.config.mqtt;
+        let limit = config.awaiting_rel_max.max(config.receive_maximum);
+        let limit = usize::from(limit.min(self.connections.sessions.unreleased_max()));
+        let mut state = self.entry.state.lock();
+        if state.epoch != self.epoch {
+            return Err(PublishError::Fenced);
+        }
+        let is_persistent = state.is_persistent();
+        if let Some(known) = state.inbound.get_mut(&packet_id) {
+            // If its former partition takes it no longer, the intent has to name the new one.
+            let former = known.partition.replace(partition);
+            if former.is_some_and(|former| former != partition) {
+                (known.is_intended, known.searched_to) = (false, Offset::ZERO);
+            }
+            return Ok(match known.is_stored {
+                true => Qos2Action::Stored,
+                false => Qos2Action::Append(Turn {
+                    sequence: known.sequence,
+                    needs_intent: is_persistent && !known.is_intended,
+                    is_first: false,
+                }),
+            });
+        }
+        if state.inbound.len() >= limit {
+            return Err(Rejection::Quota.into());
+        }
+        // Never used before: the owner epoch is durable and has risen at this connect.
+        let sequence = u64::from(self.epoch) << 32 | u64::from(state.publishes);
+        state.publishes = state.publishes.checked_add(1).ok_or(Rejection::Quota)?;
+        let fresh = Inbound {
+            sequence,
+            partition: Some(partition),
+            since_ms: Some(self.connections.core.env.wall_ms()),
+            searched_to: Offset::ZERO,
+            is_intended: false,
+            is_stored: false,
+            mark: Mark::Unwritten,
+        };
+        state.inbound.insert(packet_id, fresh);
+        Ok(Qos2Action::Append(Turn {
+            sequence,
+            needs_intent: is_persistent,
+            is_first: true,
+        }))
+    }
+
+    fn forget(&self, packet_id: u16, sequence: u64) {
+        let mut state = self.entry.state.lock();
+        if state
+            .inbound
+            .get(&packet_id)
+            .is_some_and(|known| known.sequence == sequence)
+        {
+            state.inbound.remove(&packet_id);
+        }
+    }
+
+    async fn append_once(
+        &self,
+        stored: Stored,
+        turn: Turn,
+        (partition, append, retained): (RoutedAccess, Append, Option<Candidate>),
+        order: order::Turn,
+    ) -> Result<Ticket, PublishError> {
+        let append = match turn.is_first {
+            true => append,
+            false => append.with_doubt(self.doubt(stored.packet_id)),
+        };
+        if !self.entry.state.lock().is_persistent() {
+            let enqueued = self
+                .connections
+                .publisher
+                .enqueue(&partition, append, retained, Some(&self.entry))
+                .await?;
+            return Ok(enqueued.into_ticket(Some(stored)));
+        }
+        let intent = match turn.needs_intent {
+            true => self.write_intent(&stored).await?,
+            false => None,
+        };
+        let (reply, receiver) = oneshot::channel();
+        let item = QueuedQos2 {
+            intent,
+            stored: stored.clone(),
+            partition,
+            append,
+            retained,
+            _order: order,
+            reply,
+        };
+        let gone = |_| PublishError::Transient("the connection is closing".to_owned());
+        self.qos2_queue().send(item).await.map_err(gone)?;
+        Ok(Ticket::Queued(receiver, Some(stored)))
+    }
+
+    async fn write_intent(&self, stored: &Stored) -> Result<Option<AccessTicket>, PublishError> {
+        let has_marks = self.connections.sessions.has_intent_marks();
+        let names_partition = self.connections.core.image().feature_level >= FeatureLevel::V3;
+        let build = |state: &mut SessionState| {
+            let known = state
+                .inbound
+                .get(&stored.packet_id)
+                .filter(|_| names_partition);
+            let intent = Intent {
+                sequence: stored.sequence,
+                is_stored: false,
+                partition: known.and_then(|known| known.partition),
+                since_ms: known.and_then(|known| known.since_ms),
+            };
+            let mut records = Vec::new();
+            if has_marks && state.inbound.len() > QOS2_UNANSWERED_MAX {
+                records = self.entry.marks(state);
+            }
+            records.push(self.entry.intent(stored.packet_id, intent));
+            records
+        };
+        let written = self
+            .connections
+            .writer
+            .write(&self.entry, self.epoch, build)
+            .await;
+        written.inspect_err(|_| self.entry.forget_marks())
+    }
+
+    fn qos2_queue(&self) -> &mpsc::Sender<QueuedQos2> {
+        self.qos2_queue.get_or_init(|| {
+            let (sender, receiver) = mpsc::channel(2 * QOS2_UNANSWERED_MAX);
+            self.connections.core.spawn(
+                "mqtt qos 2 lane",
+                run_qos2_queue(self.connections.publisher.clone(), receiver),
+            );
+            sender
+        })
+    }
+
+    pub(crate) async fn release_inner(&self, packet_id: u16) -> Result<bool, PublishError> {
+        self.check_owner()?;
+        let client = &self.entry.client_id;
+        // Written even if it is not known here: an intent that outlived a failed write would make
+        // the next message under this packet id look like a repeat.
+        self.connections
+            .writer
+            .write_durable(&self.entry, self.epoch, move |state| {
+                if let Some(known) = state.inbound.get_mut(&packet_id) {
+                    known.mark = Mark::Released;
+                }
+                if !state.is_persistent() {
+                    return Vec::new();
+                }
+                let key = Key::Intent { client, packet_id }.encode();
+                vec![KeyValue { key, value: None }]
+            })
+            .await?;
+        Ok(self.entry.state.lock().inbound.remove(&packet_id).is_some())
+    }
+}
+
+/// Appends QoS 2 publishes in the order in which their intents were written; behind one that fails in a way that
+/// may pass, none until that one has come again. Ends with the connection's handle.
+async fn run_qos2_queue(publisher: Arc<Publisher>, mut items: mpsc::Receiver<QueuedQos2>) {
+    let (mut failed, mut newest): (Option<u64>, Option<u64>) = (None, None);
+    while let Some(item) = items.recv().await {
+        let sequence = item.stored.sequence;
+        // Its client sends again in order, and what it does not send again was refused.
+        let is_again = newest.is_some_and(|newest| sequence <= newest);
+        newest = newest.max(Some(sequence));
+        let enqueued = match durable_intent(item.intent, &item.stored).await {
+            Ok(()) if !is_again && failed.is_some_and(|failed| failed < sequence) => {
+                let reason = "an earlier QoS 2 message of this client was not stored".to_owned();
+                Err(PublishError::Transient(reason))
+            }
+            Ok(()) => {
+                publisher
+                    .enqueue(
+                        &item.partition,
+                        item.append,
+                        item.retained,
+                        Some(&item.stored.entry),
+                    )
+                    .await
+            }
+            Err(error) => Err(error),
+        };
+        failed = match &enqueued {
+            Err(PublishError::Transient(_)) => Some(failed.unwrap_or(sequence).min(sequence)),
+            _ if is_again => None,
+            _ => failed,
+        };
+        // Nobody waits any more if the connection has ended; the client will send it again.
+        let _ = item.reply.send(enqueued);
+    }
+}
+
+async fn durable_intent(intent: Option<AccessTicket>, stored: &Stored) -> Result<(), PublishError> {
+    let Some(ticket) = intent else { return Ok(()) };
+    let written = ticket.await.inspect_err(|_| stored.entry.forget_marks());
+    written.map_err(|error| append_error(&error))?;
+    stored.update(|known| known.is_intended = true);
+    Ok(())
+}

@@ -1,0 +1,60 @@
+//! A connection's side of its session: CONNECT, and then the handle `Session`, through which the connection
+//! publishes, subscribes and gets its messages.
+
+pub(crate) mod adopt;
+pub(crate) mod attach;
+mod burst;
+mod catch_up;
+pub(crate) mod events;
+pub(crate) mod handle;
+mod inbound;
+mod order;
+mod reports;
+mod resume;
+mod route_memo;
+mod search;
+mod step;
+mod takeover;
+mod takes;
+
+use std::sync::Arc;
+
+use mainstem_broker_core::Core;
+use mainstem_broker_mqtt_retained::Retained;
+use mainstem_broker_mqtt_routes::Router;
+
+use super::{
+    claims::Claims,
+    lifecycle::SessionLifecycle,
+    presence::ConnectionEvents,
+    retained::join::RetainedJoins,
+    store::{Sessions, writer::SessionWriter},
+    subscriptions::Subscriptions,
+    wills::Wills,
+};
+use crate::{
+    delivery::Deliverer, metrics::MqttMetrics, presence::Reporter, publish::Publisher,
+    rules::Rules, share::members::Members,
+};
+
+/// Gives connections their sessions. Each `Session` reaches the services that it calls through this one.
+pub(crate) struct Connections {
+    pub(crate) core: Arc<Core>,
+    pub(crate) metrics: Arc<MqttMetrics>,
+    /// `None` without security.
+    pub(crate) rules: Option<Arc<Rules>>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) retained: Arc<Retained>,
+    pub(crate) publisher: Arc<Publisher>,
+    pub(crate) delivery: Arc<Deliverer>,
+    pub(crate) members: Arc<Members>,
+    pub(crate) presence: Arc<Reporter>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) writer: Arc<SessionWriter>,
+    pub(crate) joins: Arc<RetainedJoins>,
+    pub(crate) subscriptions: Arc<Subscriptions>,
+    pub(crate) claims: Arc<Claims>,
+    pub(crate) wills: Arc<Wills>,
+    pub(crate) events: Arc<ConnectionEvents>,
+    pub(crate) lifecycle: Arc<SessionLifecycle>,
+}

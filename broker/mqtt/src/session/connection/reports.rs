@@ -1,0 +1,95 @@
+//! What a connection reports to operators and to presence.
+
+use mainstem_log::AppendError;
+
+use super::handle::Session;
+use crate::{
+    limits::APPLY_WAIT,
+    session::{
+        state::connection::{Arrival, ConnectionInfo, OnlineConnection},
+        store::devices::Departure,
+    },
+    types::ConnectError,
+};
+
+// === impl Session ===
+
+impl Session {
+    /// Lists this connection among the clients.
+    pub fn set_connection_info(&self, info: ConnectionInfo) {
+        let link = Box::new(OnlineConnection {
+            info,
+            connected_at_ms: self.connections.core.env.wall_ms(),
+            arrival: None,
+            is_kicked: false,
+            counters: self.counters.clone(),
+        });
+        let mut state = self.entry.state.lock();
+        if state.epoch == self.epoch && state.online {
+            state.link = Some(link);
+        }
+    }
+
+    /// After [`Session::set_connection_info`], for a client that has chosen its id: reports this connection
+    /// to presence, now or when that is switched on. CONNACK may be sent when it returns.
+    ///
+    /// # Errors
+    /// The event is not known to be stored. The caller rejects the CONNECT, and disconnects the session.
+    pub async fn note_arrival(&self, arrival: Arrival) -> Result<(), ConnectError> {
+        let (connections, entry) = (&self.connections, &self.entry);
+        let event = {
+            let mut state = entry.state.lock();
+            let is_own = state.epoch == self.epoch;
+            if let Some(link) = state.link.as_mut().filter(|_| is_own) {
+                link.arrival = Some(arrival);
+            }
+            if !connections.presence.is_on() {
+                return Ok(());
+            }
+            is_own
+                .then(|| connections.events.open_event(entry, &mut state))
+                .flatten()
+        };
+        let event = event.ok_or(ConnectError::Unavailable)?;
+        let storing = async {
+            let Some((ticket, claim)) = connections.events.append_event(entry, &event).await else {
+                return false;
+            };
+            match async { ticket?.await }.await {
+                Ok(_) => true,
+                // A lone node has stored nothing, so no end has to wait in memory until there is space.
+                Err(AppendError::NoSpace) if claim.is_none() => {
+                    entry.state.lock().presence.take_if(|it| it.id == event.id);
+                    false
+                }
+                Err(_) => connections.events.store_event(entry, &event, None).await,
+            }
+        };
+        match Box::pin(connections.core.env.timeout(APPLY_WAIT, storing)).await {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(_) => Err(ConnectError::Unavailable),
+        }
+    }
+
+    /// Counts a publish of this connection that was accepted.
+    pub fn count_published(&self, payload_bytes: usize) {
+        self.counters.received(payload_bytes as u64);
+    }
+
+    /// Records why this connection ends. `reason` is the label of the metric of disconnects.
+    pub fn note_end(&self, reason: &'static str) {
+        let departure = Departure {
+            at_ms: self.connections.core.env.wall_ms(),
+            reason,
+            counters: self.counters.read(),
+        };
+        {
+            let mut state = self.entry.state.lock();
+            if state.epoch == self.epoch {
+                state.note_end(reason, || departure.at_ms);
+            }
+        }
+        let devices = &self.connections.sessions.devices;
+        devices.remember(self.client_id(), departure);
+    }
+}

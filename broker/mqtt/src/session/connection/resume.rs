@@ -1,0 +1,174 @@
+//! Messages that were in flight when a connection ended, read again for the next one.
+
+use std::sync::Arc;
+
+use mainstem_broker_mapping::{Message, QoS, presence, topic};
+use mainstem_broker_mqtt_base::drops::{Dropped, Lost};
+use mainstem_record::PartitionId;
+
+use super::{
+    Connections,
+    events::{OutboundPhase, Resume},
+};
+use crate::{
+    delivery::Deliverer,
+    rules::Offer,
+    session::{
+        inbox::{
+            delivery::{Delivery, Origin, Token},
+            inflight::{InflightMessage, InflightSource},
+        },
+        state::SessionEntry,
+    },
+};
+
+// === impl Connections ===
+
+impl Connections {
+    /// What a connection must send again, in the order in which it was sent. `None` if it cannot be
+    /// read now.
+    pub(crate) async fn resume(self: &Arc<Self>, entry: &SessionEntry) -> Option<Vec<Resume>> {
+        self.resolve_takes(entry).await?;
+        let flights: Vec<(u16, InflightMessage)> = {
+            let state = entry.state.lock();
+            state
+                .inbox
+                .inflight()
+                .into_iter()
+                .map(|(id, flight)| (id, flight.clone()))
+                .collect()
+        };
+        let mut resumed = Vec::with_capacity(flights.len());
+        for (packet_id, flight) in flights {
+            if flight.released {
+                resumed.push(Resume {
+                    packet_id,
+                    phase: OutboundPhase::Released,
+                });
+                continue;
+            }
+            let message = self.message_of(entry, &flight).await.ok()?;
+            if message.is_none() {
+                let why = Dropped::Lost(Lost::Retention);
+                self.delivery
+                    .record_drops(why, &entry.client_id, 1, flight.partition);
+            }
+            let (qos, is_shared) = (
+                flight.qos,
+                matches!(flight.source, InflightSource::Shared(_)),
+            );
+            let delivery = message.map(|message| redelivery(flight, message));
+            let phase = match delivery.filter(|again| self.may_resend(entry, again, is_shared)) {
+                Some(delivery) => OutboundPhase::Published(delivery),
+                None if qos == QoS::ExactlyOnce => {
+                    // The message is gone or denied, but the client may have it and wait under this
+                    // packet id. PUBREL frees it at the client whether it came or not; reusing the id
+                    // without that would lose the next message.
+                    entry.state.lock().inbox.received(packet_id);
+                    OutboundPhase::Released
+                }
+                None => {
+                    entry.state.lock().inbox.drop_flight(packet_id);
+                    continue;
+                }
+            };
+            resumed.push(Resume { packet_id, phase });
+        }
+        Some(resumed)
+    }
+
+    /// The read check of a message that was in flight; counts it if it fails.
+    fn may_resend(&self, entry: &SessionEntry, delivery: &Delivery, is_shared: bool) -> bool {
+        let Some(rules) = &self.rules else {
+            return true;
+        };
+        let mut state = entry.state.lock();
+        // A flight does not remember its share group: any one that matches and is granted will do.
+        let is_member = !is_shared || {
+            let mut matching = state.subscriptions.values().filter(|sub| {
+                sub.group.is_some() && topic::matches(&sub.filter, &delivery.message.topic)
+            });
+            let first = matching.next();
+            first.is_none_or(|first| first.is_granted() || matching.any(|sub| sub.is_granted()))
+        };
+        let is_allowed = is_member && rules.offer(&mut state, delivery) == Offer::Allowed;
+        rules.count_skipped(usize::from(!is_allowed));
+        is_allowed
+    }
+
+    async fn message_of(
+        &self,
+        entry: &SessionEntry,
+        flight: &InflightMessage,
+    ) -> Result<Option<Arc<Message>>, ()> {
+        let client_id = &*entry.client_id;
+        match &flight.source {
+            // A retained message that was replaced since has come as an ordinary one.
+            InflightSource::Retained(topic) => {
+                let message = self
+                    .retained
+                    .message(topic, flight.partition, flight.offset);
+                Box::pin(message).await.map_err(drop)
+            }
+            InflightSource::OwnFollower | InflightSource::Shared(_) => {
+                let (delivery, id) = (&self.delivery, flight.partition);
+                let offsets = [flight.offset];
+                let found = delivery.read_messages(client_id, id, &offsets).await;
+                let message = found.ok_or(())?.pop().and_then(Result::ok);
+                Ok(message.map(|message| as_subscribed(delivery, entry, id, message)))
+            }
+        }
+    }
+}
+
+/// A presence record was sent under its alias if the session subscribes only to that.
+pub(crate) fn as_subscribed(
+    deliverer: &Deliverer,
+    entry: &SessionEntry,
+    id: PartitionId,
+    message: Arc<Message>,
+) -> Arc<Message> {
+    let is_presence = |_: &String| {
+        let image = deliverer.core.image();
+        image.presence_topic().is_some_and(|it| it.id == id.topic)
+    };
+    let alias = presence::alias(&message.topic, &message.payload);
+    let Some(alias) = alias.filter(is_presence) else {
+        return message;
+    };
+    let state = entry.state.lock();
+    let is_subscribed = |name: &str| {
+        let mut filters = state.subscriptions.values().flat_map(|it| it.filters());
+        filters.any(|filter| topic::matches(filter, name))
+    };
+    if is_subscribed(&message.topic) || !is_subscribed(&alias) {
+        return message;
+    }
+    Arc::new(Message::new(
+        alias,
+        message.payload.clone(),
+        (message.qos, message.retain),
+        message.properties.clone(),
+        message.timestamp_ms,
+    ))
+}
+
+fn redelivery(flight: InflightMessage, message: Arc<Message>) -> Delivery {
+    let origin = match flight.source {
+        InflightSource::Retained(_) => Origin::Retained(None),
+        InflightSource::Shared(Some(group)) => Origin::Shared(group),
+        InflightSource::OwnFollower | InflightSource::Shared(None) => Origin::OwnFollower,
+    };
+    Delivery {
+        message,
+        qos: flight.qos,
+        retain: flight.retain,
+        subscription_ids: flight.subscription_ids,
+        token: Token {
+            origin,
+            partition: flight.partition,
+            offset: flight.offset,
+        },
+        duplicate: true,
+    }
+}

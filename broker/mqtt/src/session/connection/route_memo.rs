@@ -1,0 +1,112 @@
+//! Most clients publish below one first level, so a connection remembers its last destination until the metadata
+//! or the rules change.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::LoginRights;
+use mainstem_broker_mapping::topic;
+use mainstem_broker_mqtt_base::{Publish, PublishError, Rejection};
+use mainstem_broker_mqtt_routes::{Via, is_moving};
+use mainstem_broker_security::{MqttRights, PublishKind};
+
+use super::handle::Session;
+use crate::publish::Destination;
+
+/// The last destination of a connection.
+#[derive(Debug)]
+pub(crate) struct RouteMemo {
+    version: u64,
+    level: String,
+    destination: Destination,
+    /// The rights that check each topic of the level or the route. `None` without security.
+    rights: Option<Arc<MqttRights>>,
+}
+
+/// A destination has to be resolved, for this version of the image.
+pub(crate) struct Unresolved {
+    version: u64,
+}
+
+// === impl Session ===
+
+impl Session {
+    /// The destination of a publish, if the session's user may write it there.
+    pub(crate) async fn destination(
+        &self,
+        mqtt_topic: &str,
+        kind: PublishKind,
+    ) -> Result<Destination, PublishError> {
+        match self.known_destination(mqtt_topic, kind) {
+            Ok(known) => known,
+            Err(Unresolved { version }) => Box::pin(self.resolve(mqtt_topic, kind, version)).await,
+        }
+    }
+
+    /// As [`Session::destination`], if the last one that was resolved holds for `mqtt_topic`.
+    pub(crate) fn known_destination(
+        &self,
+        mqtt_topic: &str,
+        kind: PublishKind,
+    ) -> Result<Result<Destination, PublishError>, Unresolved> {
+        let (level, _) = topic::split_first_level(mqtt_topic);
+        let image = self.connections.core.image();
+        let version = image.version;
+        let route = image.mqtt_routes.find(mqtt_topic);
+        let memo = self.route.lock();
+        let known = memo.as_ref().filter(|memo| {
+            let mut rights = self.connections.rules.iter().zip(&memo.rights);
+            let is_same = match (memo.destination.via(), route) {
+                (Via::Route(known), Some(route)) => Arc::ptr_eq(known, route),
+                (Via::FirstLevel | Via::Overflow, None) => memo.level == level,
+                _ => false,
+            };
+            memo.version == version
+                && is_same
+                && !is_moving(&image, mqtt_topic)
+                && rights.all(|(rules, rights)| rules.is_current(rights))
+        });
+        let known = known.ok_or(Unresolved { version })?;
+        let stored_in = known.destination.kafka_topic();
+        let rights = known.rights.as_deref();
+        Ok(
+            match rights.is_none_or(|it| it.may_publish(mqtt_topic, stored_in, kind)) {
+                true => Ok(known.destination.clone()),
+                false => Err(Rejection::NotAuthorized.into()),
+            },
+        )
+    }
+
+    /// The rights of the connection's login that a retained publish keeps. Its destination must be known.
+    pub(crate) fn retained_note(&self, publish: &Publish) -> Option<LoginRights> {
+        let kind = PublishKind::new(publish.qos, true);
+        let rights = self.route.lock().as_ref()?.rights.clone()?;
+        rights.retained_note(&publish.topic, kind)
+    }
+
+    /// Finds the destination, and remembers it for the image's `version`.
+    async fn resolve(
+        &self,
+        mqtt_topic: &str,
+        kind: PublishKind,
+        version: u64,
+    ) -> Result<Destination, PublishError> {
+        let (level, _) = topic::split_first_level(mqtt_topic);
+        self.connections.delivery.until_granted().await;
+        let (caller, rights) = self.caller_and_rights()?;
+        let destination = {
+            let (publisher, rights) = (&self.connections.publisher, rights.as_deref());
+            let rights = rights.map(|rights| rights.for_publish(kind));
+            publisher
+                .destination(&caller, mqtt_topic, rights.as_deref())
+                .await?
+        };
+        let memo = RouteMemo {
+            version,
+            level: level.to_owned(),
+            destination: destination.clone(),
+            rights,
+        };
+        *self.route.lock() = Some(Box::new(memo));
+        Ok(destination)
+    }
+}

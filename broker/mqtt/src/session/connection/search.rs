@@ -1,0 +1,108 @@
+//! The search for a QoS 2 publish that is resent, in a partition that may have evicted its session.
+//!
+//! Such a partition would store the publish again. But its record has the identity in a header, and its
+//! intent says from when on to look. A partition that has evicted nothing is only asked, and not read.
+//! The append carries how far the search has got, and fails for the moment if an eviction has overtaken it.
+
+use std::ops::Range;
+
+use mainstem_broker_mqtt_base::PublishError;
+use mainstem_log::{Doubt, Qos2Id};
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::{Offset, PartitionId, TimestampMs};
+
+use super::handle::Session;
+use crate::limits::{CLOCK_SKEW_MS_MAX, SEARCH_PAUSE, SEARCH_WAIT};
+
+impl Session {
+    /// Whether a QoS 2 publish has come before under this packet id, and is not known to be stored.
+    pub(crate) fn is_in_doubt(&self, packet_id: u16) -> bool {
+        let state = self.entry.state.lock();
+        let known = state.inbound.get(&packet_id);
+        known.is_some_and(|known| !known.is_stored)
+    }
+
+    /// Where a publish that has come before may be stored. `None` below feature level 3.
+    pub(crate) fn doubt(&self, packet_id: u16) -> Option<Doubt> {
+        let known = self.entry.state.lock().inbound.get(&packet_id).copied()?;
+        let doubt = Doubt {
+            since: TimestampMs(known.since_ms?),
+            searched_to: known.searched_to,
+        };
+        (self.connections.core.image().feature_level >= FeatureLevel::V3).then_some(doubt)
+    }
+
+    /// Notes that the publish is stored, if the log has it and its partition may not recognise it. The
+    /// session's later publishes share the search, and one that is interrupted continues where it was.
+    /// A partition other than the `present` one is always searched.
+    pub(crate) async fn search_log(
+        &self,
+        packet_id: u16,
+        present: PartitionId,
+    ) -> Result<(), PublishError> {
+        let known = self.entry.state.lock().inbound.get(&packet_id).copied();
+        let Some((id, since_ms, searched_to)) =
+            known.and_then(|it| Some((it.partition?, it.since_ms?, it.searched_to)))
+        else {
+            return Ok(());
+        };
+        let image = self.connections.core.image();
+        if image.feature_level < FeatureLevel::V3 || image.partition(id).is_none() {
+            return Ok(());
+        }
+        drop(image);
+        let unavailable = || {
+            let reason = "failed to search for a resent QoS 2 publish";
+            self.connections.publisher.unavailable(id, &reason)
+        };
+        let evicted = match id == present {
+            true => self.evicted(id, since_ms).await,
+            false => self.written_since(id, since_ms).await,
+        };
+        let evicted = evicted.ok_or_else(unavailable)?;
+        self.note_stored((id, since_ms), &[], evicted.start);
+        let mut from = evicted.start.max(searched_to);
+        while from < evicted.end && self.is_in_doubt(packet_id) {
+            self.check_owner()?;
+            let reading = self.connections.delivery.read_qos2(id, from).await;
+            let (found, next) = reading.ok_or_else(unavailable)?;
+            self.note_stored((id, since_ms), &found, next);
+            from = next;
+        }
+        Ok(())
+    }
+
+    /// The offsets that may have a publish from `since_ms` on. `None` if the leader does not answer.
+    async fn written_since(&self, id: PartitionId, since_ms: i64) -> Option<Range<Offset>> {
+        let since = TimestampMs(since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
+        let start = self.connections.core.leader_offset_at(id, since).await?;
+        Some(start..self.connections.core.leader_end(id).await.ok()?)
+    }
+
+    /// The offsets to search. `None` if the partition has no leader that answers.
+    async fn evicted(&self, id: PartitionId, since_ms: i64) -> Option<Range<Offset>> {
+        let core = &self.connections.core;
+        let since = TimestampMs(since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
+        let deadline = core.env.now() + SEARCH_WAIT;
+        loop {
+            let evicted = core.evicted_qos2(id, since).await;
+            if evicted.is_some() || core.env.now() >= deadline {
+                return evicted;
+            }
+            core.env.sleep(SEARCH_PAUSE).await;
+        }
+    }
+
+    /// Applies one read of a search that began at `since_ms` to the session's unreleased publishes.
+    fn note_stored(&self, (id, since_ms): (PartitionId, i64), found: &[Qos2Id], next: Offset) {
+        let mut state = self.entry.state.lock();
+        let own = found.iter().filter(|it| it.session == state.id);
+        let own: Vec<u64> = own.map(|it| it.sequence).collect();
+        for known in state.inbound.values_mut() {
+            known.is_stored |= own.contains(&known.sequence);
+            if known.partition == Some(id) && known.since_ms >= Some(since_ms) {
+                known.searched_to = known.searched_to.max(next);
+            }
+        }
+    }
+}

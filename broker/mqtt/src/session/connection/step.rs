@@ -1,0 +1,261 @@
+//! What [`Session::next`] does until it has something for the connection.
+
+use std::time::Duration;
+
+use mainstem_broker_mqtt_base::drops::Dropped;
+
+use super::{catch_up::CatchUp, events::SessionEvent, handle::Session};
+use crate::{
+    session::{
+        inbox::{ReadJob, delivery::Delivery},
+        retained::{phase::Phase, stored::settle_retained, walk::Walker},
+        state::{SessionEntry, SessionState},
+    },
+    share::inbox::renew_credit,
+};
+
+/// After so many steps in a row, other tasks run.
+const STEPS_PER_TURN: u32 = 256;
+
+/// One thing to do.
+enum Step {
+    /// Tell the connection.
+    Event(SessionEvent),
+    /// Start a read of the log.
+    Read(ReadJob),
+    /// So many messages were beyond the limits on the backlog.
+    Skipped(u64),
+    /// Queue retained messages.
+    Retained(Box<Phase>),
+    /// All retained messages are sent, which the next checkpoint is to say.
+    RetainedSent,
+    /// New subscriptions are at the tails, and no longer need their starts.
+    DropStarts,
+    /// All that waited has expired or is denied: there is room for more.
+    Again,
+    /// Wait to be woken, at most until this time of the node's clock.
+    Wait(Option<Duration>),
+}
+
+/// Tells the inbox when the connection stops waiting, also if its call is cancelled.
+struct Waiting<'a>(&'a SessionEntry);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        if let Some(inbox) = self.0.state.lock().inbox.used() {
+            inbox.set_waiting(false);
+        }
+    }
+}
+
+// === impl Session ===
+
+impl Session {
+    /// As [`Session::next`], but no message follows the one that exceeds `bytes_max`. What a quota
+    /// holds back thus waits here, where changes of the ACLs still apply to it.
+    ///
+    /// Rare steps are boxed: most connections wait most of the time, and those steps would make the
+    /// task of each of them larger for good.
+    pub async fn next_within(&self, window: usize, bytes_max: usize) -> SessionEvent {
+        {
+            let mut state = self.entry.state.lock();
+            // After a takeover, what was handed out is the next connection's.
+            if state.epoch == self.epoch
+                && let Some(inbox) = state.inbox.used()
+            {
+                inbox.forget_handed();
+            }
+        }
+        loop {
+            for _ in 0..STEPS_PER_TURN {
+                match self.step(window, bytes_max) {
+                    Step::Event(event) => return event,
+                    Step::Read(job) => self.start_read(job),
+                    Step::Skipped(count) => {
+                        let metrics = &self.connections.metrics;
+                        metrics
+                            .drops
+                            .record(Dropped::Backlog, self.client_id(), count, &"oldest");
+                        self.connections.sessions.mark_dirty(&self.entry);
+                    }
+                    Step::Retained(phase) => {
+                        Box::pin(self.queue_retained(&phase)).await;
+                        tokio::task::yield_now().await;
+                    }
+                    Step::RetainedSent => self.connections.sessions.mark_dirty(&self.entry),
+                    Step::DropStarts => self
+                        .connections
+                        .subscriptions
+                        .drop_passed_starts(&self.entry),
+                    Step::Again => {}
+                    Step::Wait(until) => {
+                        let _waiting = Waiting(&self.entry);
+                        match until {
+                            None => self.entry.notify.notified().await,
+                            Some(until) => Box::pin(self.wait_until(until)).await,
+                        }
+                    }
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn start_read(&self, job: ReadJob) {
+        // A replay may pass much history without a message, which nothing else would store.
+        if job.stream.is_some() {
+            self.connections.sessions.mark_dirty(&self.entry);
+        }
+        let catch_up = CatchUp {
+            deliverer: &self.connections.delivery,
+            entry: &self.entry,
+            epoch: self.epoch,
+        };
+        catch_up.start(job);
+    }
+
+    async fn queue_retained(&self, phase: &Phase) {
+        let walker = Walker {
+            core: &self.connections.core,
+            index: &self.connections.retained,
+            rules: self.connections.rules.as_deref(),
+            entry: &self.entry,
+            epoch: self.epoch,
+        };
+        walker.advance(phase).await;
+        self.connections.joins.start_late_join(&self.entry);
+    }
+
+    async fn wait_until(&self, until: Duration) {
+        let env = &self.connections.core.env;
+        let limit = until.saturating_sub(env.now());
+        // Either way the session looks again.
+        let _ = env.timeout(limit, self.entry.notify.notified()).await;
+    }
+
+    fn step(&self, window: usize, bytes_max: usize) -> Step {
+        let env = &self.connections.core.env;
+        let now_ms = env.wall_ms();
+        let mut guard = self.entry.state.lock();
+        let state = &mut *guard;
+        if state.epoch != self.epoch || !state.online {
+            return Step::Event(SessionEvent::TakenOver);
+        }
+        if self.connections.sessions.is_closing() {
+            return Step::Event(SessionEvent::Shutdown);
+        }
+        if state.inbox.used().is_none() {
+            return Step::Wait(None);
+        }
+        let window = state.inbox.ask(window);
+        let skipped = state
+            .inbox
+            .trim_backlog(state.subscriptions_version, now_ms);
+        if skipped > 0 {
+            return Step::Skipped(skipped);
+        }
+        if let Some(next) = state.inbox.read_for_backlog(|| env.now()) {
+            return next.map_or_else(Step::Wait, |job| read_step(state, job));
+        }
+        if !state.is_persistent() && state.inbox.is_too_slow() {
+            self.connections.metrics.drops.slow_consumers.inc();
+            return Step::Event(SessionEvent::SlowConsumer);
+        }
+        let until = match self.filling_step(state, window) {
+            Step::Wait(until) => until,
+            step => return step,
+        };
+        if !state.inbox.has_deliverable(window) {
+            if state.may_drop_starts() && self.entry.control.try_lock().is_ok() {
+                return Step::DropStarts;
+            }
+            if !state.inbox.is_reading() {
+                state.inbox.pause_backlog(false);
+            }
+            state.inbox.set_waiting(true);
+            return Step::Wait(until);
+        }
+        let (mut deliveries, expired) = state.inbox.take(window, bytes_max, now_ms);
+        let taken = deliveries.len();
+        let has_replays = state.inbox.replay_filters().len() > 0;
+        let rules = self.connections.rules.as_ref();
+        let returned = rules.map(|rules| rules.withhold(state, &mut deliveries));
+        drop(guard);
+        for (group, partition, offset) in returned.unwrap_or_default() {
+            group.give_back(partition, offset);
+        }
+        // Nothing else reports the progress of a replay at QoS 0.
+        if deliveries.len() < taken || has_replays {
+            self.connections.sessions.mark_dirty(&self.entry);
+        }
+        if expired > 0 {
+            let metrics = &self.connections.metrics;
+            metrics
+                .drops
+                .record(Dropped::Expired, self.client_id(), expired, &"queued");
+        }
+        if deliveries.is_empty() {
+            return Step::Again;
+        }
+        self.count_sent(&deliveries);
+        Step::Event(SessionEvent::Deliveries(deliveries))
+    }
+
+    /// The next step that adds to the queues, or else [`Step::Wait`]. It comes before they are handed out,
+    /// because a queue that never runs empty would otherwise never catch up.
+    fn filling_step(&self, state: &mut SessionState, window: usize) -> Step {
+        let inbox = &mut *state.inbox;
+        if settle_retained(inbox) {
+            return Step::RetainedSent;
+        }
+        let (pending, follower) = inbox.retained_and_follower();
+        let is_last_value = |id| self.connections.retained.is_last_value(id);
+        let is_held = pending.is_some_and(|pending| pending.hold(follower, is_last_value));
+        let has_room = inbox.room() > 0;
+        if has_room {
+            renew_credit(inbox, window);
+            // A new subscription gets its retained messages before what was published later, unless too much was.
+            if let Some(phase) = inbox.retained.as_ref().and_then(|all| all.ready())
+                && phase.is_new
+                && inbox.is_near_tails()
+            {
+                return Step::Retained(Box::new(phase.clone()));
+            }
+        }
+        let mut until = None;
+        if !inbox.is_caught_up() {
+            let core = &self.connections.core;
+            let gate = &self.connections.sessions.replays;
+            match inbox.next_read(&core.image(), core.env.now(), gate, !is_held) {
+                Ok(job) => return read_step(state, job),
+                Err(at) => until = at,
+            }
+        }
+        let may_add = has_room && !inbox.is_reading() && !inbox.has_first_batch();
+        match inbox.retained.as_ref().and_then(|all| all.ready()) {
+            Some(phase) if may_add => Step::Retained(Box::new(phase.clone())),
+            _ => Step::Wait(until),
+        }
+    }
+
+    fn count_sent(&self, deliveries: &[Delivery]) {
+        let topic_of = |delivery: &Delivery| delivery.token.partition.topic;
+        for run in deliveries.chunk_by(|one, next| topic_of(one) == topic_of(next)) {
+            let (count, mut bytes) = (run.len() as u64, 0);
+            for delivery in run {
+                self.connections.metrics.sent[delivery.qos as usize].inc();
+                bytes += delivery.message.payload.len() as u64;
+            }
+            self.connections
+                .core
+                .traffic
+                .sent(topic_of(&run[0]), count, bytes);
+            self.counters.sent(count, bytes);
+        }
+    }
+}
+
+fn read_step(state: &SessionState, mut job: ReadJob) -> Step {
+    job.matcher.refresh(state, job.stream);
+    Step::Read(job)
+}

@@ -1,0 +1,109 @@
+//! One message for one session, with the record and the subscription that it comes from.
+
+use std::{num::NonZeroU64, sync::Arc};
+
+use mainstem_broker_follower::Record;
+use mainstem_broker_mapping::{Message, QoS};
+use mainstem_record::{Offset, PartitionId};
+
+use crate::{session::records::Options, share::member::Member, types::SubscriptionIds};
+
+/// The record of a delivery, and the way by which it came.
+#[derive(Debug, Clone)]
+pub(crate) struct Token {
+    pub(crate) origin: Origin,
+    pub(crate) partition: PartitionId,
+    pub(crate) offset: Offset,
+}
+
+/// The way by which a delivery came.
+#[derive(Debug, Clone)]
+pub(crate) enum Origin {
+    /// The follower of the session's plain subscriptions.
+    OwnFollower,
+    /// The follower of the replay with this number.
+    Replay(u64),
+    /// The retained view, with the stored walk that the message advances, if there is one.
+    Retained(Option<WalkId>),
+    /// A shared subscription.
+    Shared(Arc<Member>),
+}
+
+/// Names a stored walk over retained messages within its session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct WalkId(pub(crate) NonZeroU64);
+
+// === impl Token ===
+
+impl Token {
+    /// Whether one of the session's own followers has found it, so that it can be read again by offset.
+    pub(crate) fn is_from_own_follower(&self) -> bool {
+        matches!(self.origin, Origin::OwnFollower | Origin::Replay(_))
+    }
+
+    pub(crate) fn is_retained(&self) -> bool {
+        matches!(self.origin, Origin::Retained(_))
+    }
+
+    /// The number of its replay.
+    pub(crate) fn replay(&self) -> Option<u64> {
+        match self.origin {
+            Origin::Replay(number) => Some(number),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        self.offset == other.offset
+            && self.partition == other.partition
+            && std::mem::discriminant(&self.origin) == std::mem::discriminant(&other.origin)
+            && self.replay() == other.replay()
+    }
+}
+
+// === impl Delivery ===
+
+impl Delivery {
+    /// A message for a subscription.
+    pub(crate) fn new(message: Arc<Message>, options: &Options, token: Token) -> Self {
+        let mut delivery = Self {
+            qos: options.qos.min(message.qos),
+            retain: options.retain_as_published && message.retain,
+            subscription_ids: SubscriptionIds::None,
+            duplicate: false,
+            message,
+            token,
+        };
+        delivery.subscription_ids.add(options.subscription_id);
+        delivery
+    }
+}
+
+impl Record for Delivery {
+    #[inline]
+    fn offset(&self) -> Offset {
+        self.token.offset
+    }
+
+    #[inline]
+    fn is_at_most_once(&self) -> bool {
+        self.qos == QoS::AtMostOnce
+    }
+}
+
+/// One message for one session.
+#[derive(Debug, Clone)]
+pub struct Delivery {
+    /// The message, shared with all who get it.
+    pub message: Arc<Message>,
+    /// The quality of service to send it with.
+    pub qos: QoS,
+    /// The RETAIN flag to send.
+    pub retain: bool,
+    /// The identifiers of the subscriptions that matched.
+    pub subscription_ids: SubscriptionIds,
+    /// Where it comes from.
+    pub(crate) token: Token,
+    /// It may have been sent before: set DUP.
+    pub duplicate: bool,
+}

@@ -1,0 +1,257 @@
+//! What is in flight to a client. Pure.
+
+use std::sync::Arc;
+
+use mainstem_broker_mapping::QoS;
+use mainstem_record::{Offset, PartitionId};
+
+use super::{
+    Inbox,
+    delivery::{Delivery, Origin, Token},
+};
+use crate::{
+    session::records::{FlightOrigin, FlightRecord, Take},
+    share::member::Member,
+    types::SubscriptionIds,
+};
+
+/// A message in flight.
+#[derive(Debug, Clone)]
+pub(crate) struct InflightMessage {
+    pub(crate) order: u64,
+    pub(crate) qos: QoS,
+    pub(crate) released: bool,
+    pub(crate) retain: bool,
+    pub(crate) subscription_ids: SubscriptionIds,
+    pub(crate) source: InflightSource,
+    /// It must not be sent before its share group has answered this.
+    pub(crate) take: Option<Arc<Take>>,
+    pub(crate) partition: PartitionId,
+    pub(crate) offset: Offset,
+}
+
+/// Where a flight's message can be read again.
+#[derive(Debug, Clone)]
+pub(crate) enum InflightSource {
+    /// In the partition.
+    OwnFollower,
+    /// In the retained view.
+    Retained(String),
+    /// In the partition; the group waits for it.
+    Shared(Option<Arc<Member>>),
+}
+
+// === impl InflightMessage ===
+
+impl InflightMessage {
+    pub(crate) fn record(&self, packet_id: u16) -> FlightRecord {
+        let origin = match &self.source {
+            InflightSource::OwnFollower => FlightOrigin::Feed,
+            InflightSource::Retained(topic) => FlightOrigin::Retained(topic.clone()),
+            InflightSource::Shared(_) => match &self.take {
+                Some(take) => FlightOrigin::Taking(Take::clone(take)),
+                None => FlightOrigin::Shared,
+            },
+        };
+        FlightRecord {
+            packet_id,
+            qos: self.qos,
+            released: self.released,
+            retain: self.retain,
+            origin,
+            partition: self.partition,
+            offset: self.offset,
+            subscription_ids: self.subscription_ids.as_slice().to_vec(),
+        }
+    }
+
+    pub(crate) fn from_record(record: &FlightRecord) -> Self {
+        let source = match &record.origin {
+            FlightOrigin::Feed => InflightSource::OwnFollower,
+            FlightOrigin::Retained(topic) => InflightSource::Retained(topic.clone()),
+            FlightOrigin::Shared | FlightOrigin::Taking(_) => InflightSource::Shared(None),
+        };
+        let take = match &record.origin {
+            FlightOrigin::Taking(take) => Some(Arc::new(take.clone())),
+            _ => None,
+        };
+        Self {
+            order: 0,
+            qos: record.qos,
+            released: record.released,
+            retain: record.retain,
+            subscription_ids: SubscriptionIds::from_slice(&record.subscription_ids),
+            source,
+            take,
+            partition: record.partition,
+            offset: record.offset,
+        }
+    }
+}
+
+// === impl Inbox ===
+
+impl Inbox {
+    /// A message goes out under a packet id.
+    pub(crate) fn sent(&mut self, packet_id: u16, delivery: &Delivery) {
+        let token = &delivery.token;
+        // In order: what was handed out before it and is still here was let go.
+        if let Some(at) = self.handed.iter().position(|other| other.is_same(token)) {
+            let passed: Vec<Token> = self.handed.drain(..=at).collect();
+            for passed in &passed[..at] {
+                self.acknowledge_shared(passed);
+            }
+        }
+        let source = match &token.origin {
+            Origin::OwnFollower | Origin::Replay(_) => InflightSource::OwnFollower,
+            Origin::Retained(walk) => {
+                if let Some((pending, walk)) = self.retained.as_mut().zip(*walk) {
+                    pending.on_sent(walk, &delivery.message.topic);
+                }
+                InflightSource::Retained(delivery.message.topic.clone())
+            }
+            Origin::Shared(group) => InflightSource::Shared(Some(group.clone())),
+        };
+        self.flights += 1;
+        let flight = InflightMessage {
+            order: self.flights,
+            qos: delivery.qos,
+            released: false,
+            retain: delivery.retain,
+            subscription_ids: delivery.subscription_ids.clone(),
+            source,
+            take: None,
+            partition: token.partition,
+            offset: token.offset,
+        };
+        self.inflight.insert(packet_id, flight);
+    }
+
+    /// Makes room for `count` more flights at once.
+    pub(crate) fn reserve_flights(&mut self, count: usize) {
+        self.inflight.reserve(count);
+    }
+
+    /// Gives back the memory of a burst of flights that are over.
+    pub(crate) fn shrink_flights(&mut self) {
+        if self.inflight.capacity() > 4 * self.inflight.len().max(4) {
+            self.inflight.shrink_to_fit();
+        }
+    }
+
+    /// PUBREC came. Whether the packet id is in flight.
+    pub(crate) fn received(&mut self, packet_id: u16) -> bool {
+        let Some(flight) = self.inflight.get_mut(&packet_id) else {
+            return false;
+        };
+        flight.released = true;
+        true
+    }
+
+    /// Gives a take to the QoS 2 flights among `packet_ids` for which a share group waits, one for each
+    /// membership.
+    pub(crate) fn begin_takes(
+        &mut self,
+        packet_ids: impl Iterator<Item = u16>,
+        token: impl Fn() -> u64,
+    ) -> Vec<(Arc<Member>, Arc<Take>)> {
+        let mut takes: Vec<(Arc<Member>, Arc<Take>)> = Vec::new();
+        for packet_id in packet_ids {
+            if let Some(flight) = self.inflight.get_mut(&packet_id)
+                && flight.qos == QoS::ExactlyOnce
+                && let InflightSource::Shared(Some(member)) = &flight.source
+            {
+                let known = takes.iter().find(|(other, _)| Arc::ptr_eq(other, member));
+                let take = known.map(|(_, take)| take.clone()).unwrap_or_else(|| {
+                    let (group, token) = (member.group_name().clone(), token());
+                    let take = Arc::new(Take { group, token });
+                    takes.push((member.clone(), take.clone()));
+                    take
+                });
+                flight.take = Some(take);
+            }
+        }
+        takes
+    }
+
+    fn flights_of(&mut self, take: &Take) -> impl Iterator<Item = (&u16, &mut InflightMessage)> {
+        let flights = self.inflight.iter_mut();
+        flights.filter(move |(_, flight)| flight.take.as_deref() == Some(take))
+    }
+
+    /// A take is about to be sent: from here on its flights are not given back when the connection ends.
+    /// Returns their records.
+    pub(crate) fn commit_to(&mut self, take: &Take) -> Vec<(PartitionId, Offset)> {
+        let commit = |(_, flight): (&u16, &mut InflightMessage)| {
+            flight.source = InflightSource::Shared(None);
+            (flight.partition, flight.offset)
+        };
+        let mut records: Vec<_> = self.flights_of(take).map(commit).collect();
+        records.sort_unstable();
+        records
+    }
+
+    /// A take has its answer. Returns the packet ids of its flights.
+    pub(crate) fn end_take(&mut self, take: &Take) -> Vec<u16> {
+        let end = |(packet_id, flight): (&u16, &mut InflightMessage)| {
+            flight.take = None;
+            *packet_id
+        };
+        self.flights_of(take).map(end).collect()
+    }
+
+    /// A take that has no answer.
+    pub(crate) fn open_take(&self) -> Option<Arc<Take>> {
+        let mut flights = self.inflight.values();
+        flights.find_map(|flight| flight.take.clone())
+    }
+
+    /// Below feature level 3: a QoS 2 flight is stored and about to be sent, and its share group is done
+    /// with it.
+    pub(crate) fn take_from_group(&mut self, packet_id: u16) {
+        if let Some(flight) = self.inflight.get_mut(&packet_id)
+            && let InflightSource::Shared(member) = &mut flight.source
+            && let Some(member) = member.take()
+        {
+            member.acknowledge(flight.partition, flight.offset);
+        }
+    }
+
+    /// The client is done with it. Whether it was in flight.
+    pub(crate) fn completed(&mut self, packet_id: u16) -> bool {
+        let Some(flight) = self.inflight.remove(&packet_id) else {
+            return false;
+        };
+        if let InflightSource::Shared(Some(group)) = &flight.source {
+            group.acknowledge(flight.partition, flight.offset);
+        }
+        true
+    }
+
+    /// What is in flight, in the order in which it was sent.
+    pub(crate) fn inflight(&self) -> Vec<(u16, &InflightMessage)> {
+        let mut flights: Vec<(u16, &InflightMessage)> = self
+            .inflight
+            .iter()
+            .map(|(id, flight)| (*id, flight))
+            .collect();
+        flights.sort_by_key(|(_, flight)| flight.order);
+        flights
+    }
+
+    pub(crate) fn inflight_count(&self) -> usize {
+        self.inflight.len()
+    }
+
+    /// Puts back what is known of an earlier connection's flights.
+    pub(crate) fn restore_flight(&mut self, packet_id: u16, mut flight: InflightMessage) {
+        self.flights += 1;
+        flight.order = self.flights;
+        self.inflight.insert(packet_id, flight);
+    }
+
+    /// Takes a flight out that cannot be resumed.
+    pub(crate) fn drop_flight(&mut self, packet_id: u16) {
+        self.inflight.remove(&packet_id);
+    }
+}

@@ -1,0 +1,113 @@
+//! Matches records against the subscriptions of one stream, for a session that reads the log itself.
+
+use std::{collections::HashSet, ops::ControlFlow, sync::Arc};
+
+use mainstem_broker_follower::ReadRequest;
+use mainstem_broker_mqtt_base::scan::{Payloads, Scanned, scan_below};
+use mainstem_log::Chunk;
+use mainstem_record::PartitionId;
+
+use super::{MatchedRange, delivery::Delivery, unread::Unread};
+use crate::{
+    delivery::{Deliverer, ReadFilters},
+    limits::CATCH_UP_READ_BYTES,
+    session::state::subscription::Subscription,
+    trie::{Scratch, Trie},
+};
+
+/// With fewer subscriptions a rebuild is cheap, and no change is kept.
+pub(crate) const SUBSCRIPTIONS_MIN: usize = 64;
+
+/// A copy of the plain subscriptions of a session, or of one of its replays.
+#[derive(Debug, Default)]
+pub(crate) struct Matcher {
+    /// The version of the session's subscriptions that it has.
+    pub(crate) version: Option<u64>,
+    pub(crate) trie: Trie<Arc<Subscription>>,
+    pub(crate) filters: ReadFilters,
+    pub(crate) unread: Unread,
+    /// The subscription of its stream, if that is a replay.
+    pub(crate) replay: Option<Arc<Subscription>>,
+    /// The partitions in which the start time of that replay has been looked up.
+    pub(crate) sought: HashSet<PartitionId>,
+}
+
+impl Matcher {
+    /// Whether it has so few filters that it need not be kept between two times of being behind.
+    pub(crate) fn is_cheap_to_rebuild(&self) -> bool {
+        self.trie.len() < SUBSCRIPTIONS_MIN
+    }
+
+    /// The messages of `chunk` for a client, up to `room` that have not expired. `None` if the topic is deleted.
+    pub(crate) fn match_chunk(
+        &self,
+        deliverer: &Deliverer,
+        client_id: &str,
+        request: &ReadRequest,
+        chunk: &Chunk,
+        mut room: usize,
+    ) -> Option<MatchedRange> {
+        let partition = request.partition;
+        let image = deliverer.core.image();
+        let how = deliverer.scan_in(&image, partition)?;
+        let now_ms = deliverer.core.env.wall_ms();
+        let mut scratch = Scratch::default();
+        let mut payloads = Payloads::default();
+        let mut deliver = |scanned: &Scanned<'_>| {
+            let mut found: Option<Delivery> = None;
+            self.for_each(
+                client_id,
+                partition,
+                scanned,
+                &mut scratch,
+                |subscription| {
+                    if let Some(delivery) = &mut found {
+                        return subscription.merge_into(delivery);
+                    }
+                    let message = Arc::new(scanned.message_in(&mut payloads, client_id));
+                    found = Some(subscription.delivery(message, partition, scanned.offset));
+                },
+            );
+            found
+        };
+        let mut deliveries = Vec::new();
+        let mut end = chunk.next;
+        let prefix = self.trie.common_prefix();
+        let start = (request.from, prefix.as_str());
+        scan_below(&how, chunk, start, &mut String::new(), |scanned| {
+            if room == 0 || scanned.unpacked >= CATCH_UP_READ_BYTES {
+                end = scanned.offset;
+                return ControlFlow::Break(());
+            }
+            let found = deliver(scanned).or_else(|| deliver(&scanned.named(&scanned.alias()?)));
+            if let Some(delivery) = found {
+                room -= usize::from(!delivery.message.is_expired(now_ms));
+                deliveries.push(delivery);
+            }
+            ControlFlow::Continue(())
+        });
+        Some(MatchedRange {
+            partition,
+            range: request.from..end,
+            deliveries,
+        })
+    }
+
+    /// Gives `visit` each subscription by which a client gets a record.
+    #[inline]
+    pub(crate) fn for_each(
+        &self,
+        client_id: &str,
+        partition: PartitionId,
+        scanned: &Scanned<'_>,
+        scratch: &mut Scratch,
+        mut visit: impl FnMut(&Subscription),
+    ) {
+        self.trie
+            .for_each_match(scanned.topic, scratch, |subscription| {
+                if subscription.includes(client_id, partition, scanned) {
+                    visit(subscription);
+                }
+            });
+    }
+}

@@ -1,0 +1,274 @@
+//! The care of sessions that have no entry.
+//!
+//! The *keeper* of a session is its owner or, if that is gone or it has no claim, the leader of its
+//! partition. It gives the session an entry when that is due: at once if it was online or has a
+//! will, and else when it expires. So a restart or a failover claims and writes
+//! nothing for a parked session.
+
+mod revoke;
+mod rule_changes;
+
+use std::{ops::Bound, sync::Arc, time::Duration};
+
+use mainstem_broker_core::{Core, ErrorCode, coordinator::ReplayRecord};
+use mainstem_record::PartitionIndex;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    claims::Claims,
+    lifecycle::SessionLifecycle,
+    state::SessionEntry,
+    store::{
+        Sessions,
+        keeping::{KeeperRule, SCAN_STEP},
+        owners::SessionsPartition,
+        table::{ALWAYS, Due, Stored},
+        writer::SessionWriter,
+    },
+    subscriptions::Subscriptions,
+};
+use crate::{
+    limits::{ADOPT_INTERVAL, ADOPTIONS_AT_ONCE, SWEEP_INTERVAL},
+    rules::Rules,
+};
+
+/// Loads sessions, and acts for them when they expire or the rules change.
+pub(crate) struct Keeper {
+    pub(crate) core: Arc<Core>,
+    /// `None` without security.
+    pub(crate) rules: Option<Arc<Rules>>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) writer: Arc<SessionWriter>,
+    pub(crate) subscriptions: Arc<Subscriptions>,
+    pub(crate) claims: Arc<Claims>,
+    pub(crate) lifecycle: Arc<SessionLifecycle>,
+}
+
+// === impl Keeper ===
+
+impl Keeper {
+    /// Starts to apply `__mqtt_sessions`. The partitions that only this node has are read, and their
+    /// sessions that are due have their entries, when it returns. `observer` gets the records for the other parts.
+    pub(crate) async fn load_sessions(
+        self: &Arc<Self>,
+        observer: impl Fn(PartitionIndex, &ReplayRecord<'_>) + Clone + Send + Sync + 'static,
+    ) {
+        let mut loads = Vec::new();
+        for at in 0..self.sessions.owners.parts().len() {
+            let (keeper, loaded) = (self.clone(), CancellationToken::new());
+            let loading = loaded.clone().drop_guard();
+            let observer = observer.clone();
+            self.core.spawn("mqtt sessions", async move {
+                let learned = |client: &str, claim| keeper.claims.learned_claim(client, claim);
+                let part = &keeper.sessions.owners.parts()[at];
+                let others = |record: &ReplayRecord<'_>| observer(part.index, record);
+                let owners = &keeper.sessions.owners;
+                owners.apply(part, loading, learned, others).await;
+            });
+            loads.push(loaded);
+        }
+        for loaded in loads {
+            loaded.cancelled().await;
+        }
+        let parts = self.sessions.owners.parts();
+        let private = parts
+            .iter()
+            .filter(|part| self.sessions.owners.is_private(part));
+        for part in private.collect::<Vec<_>>() {
+            self.attend(part, ALWAYS..=ALWAYS).await;
+        }
+    }
+
+    /// Runs until the node ends.
+    pub(crate) async fn keep_sessions(self: Arc<Self>) {
+        tokio::select! {
+            biased;
+            () = self.core.stop.cancelled() => {}
+            () = self.answer_contests() => {}
+            () = self.attend_all() => {}
+            () = self.sessions.collect_vectors() => {}
+        }
+    }
+
+    async fn answer_contests(self: &Arc<Self>) {
+        loop {
+            let clients = self.sessions.owners.contested().await;
+            let entries = clients
+                .iter()
+                .filter_map(|client| self.sessions.entries.get(client));
+            self.register_all(entries.collect()).await;
+        }
+    }
+
+    async fn register_all(self: &Arc<Self>, entries: Vec<Arc<SessionEntry>>) -> bool {
+        let register = |entry| {
+            let keeper = self.clone();
+            async move { keeper.claims.claim_entry(&entry).await }
+        };
+        self.run_all(entries, register).await
+    }
+
+    async fn attend_all(self: &Arc<Self>) {
+        let mut changes = self.core.metadata.changes();
+        let (mut seen, mut swept) = (None, Duration::ZERO);
+        loop {
+            changes.borrow_and_update();
+            let (situation, now) = (Some(self.sessions.situation()), self.core.env.now());
+            let has_changed = situation != seen;
+            // The last records of an owner may come after it was found to be gone.
+            let sweeps = has_changed || now >= swept + SWEEP_INTERVAL;
+            let earliest = if sweeps { ALWAYS } else { ALWAYS + 1 };
+            if sweeps {
+                let is_done = self.register_all(self.sessions.unclaimed()).await;
+                (seen, swept) = (situation.filter(|_| is_done), now);
+            }
+            for part in self.sessions.owners.parts() {
+                if !self.attend(part, earliest..=self.core.env.wall_ms()).await {
+                    seen = None;
+                }
+            }
+            // A user may have been removed while its sessions had no keeper.
+            if has_changed && self.rules.is_some() && !self.end_removed().await {
+                seen = None;
+            }
+            tokio::select! {
+                biased;
+                changed = changes.changed() => if changed.is_err() { return },
+                () = self.core.env.sleep(ADOPT_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Gives an entry to each session that this node keeps and that is due within `times`. Whether all
+    /// have got one.
+    async fn attend(
+        self: &Arc<Self>,
+        part: &SessionsPartition,
+        times: std::ops::RangeInclusive<i64>,
+    ) -> bool {
+        if self
+            .core
+            .is_broken(self.sessions.store.partition_id(part.index))
+        {
+            return true;
+        }
+        let keeping = KeeperRule::of(&self.sessions, part);
+        let is_sweep = *times.start() == ALWAYS && keeping.leads;
+        if is_sweep && self.sessions.owners.apply_committed(part).await.is_err() {
+            return false;
+        }
+        let mut from: Bound<Due> = Bound::Included((*times.start(), Arc::from("")));
+        let mut is_done = true;
+        loop {
+            let mut wanted = Vec::new();
+            {
+                let known = part.known.lock();
+                let step = known.table.due_after(from.as_ref()).take(SCAN_STEP);
+                let step: Vec<&Due> = step.take_while(|(due, _)| due <= times.end()).collect();
+                let Some(&last) = step.last() else {
+                    return is_done;
+                };
+                from = Bound::Excluded(last.clone());
+                for (_, client) in step {
+                    let is_kept = known.session(client).is_some_and(|it| keeping.keeps(it));
+                    if is_kept && self.sessions.entries.get(client).is_none() {
+                        wanted.push(client.clone());
+                    }
+                }
+            }
+            let adopt = |client: Arc<str>| {
+                let keeper = self.clone();
+                async move { keeper.adopt_due(&client).await }
+            };
+            is_done &= self.run_all(wanted, adopt).await;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn adopt_due(self: &Arc<Self>, client: &Arc<str>) -> bool {
+        let now_ms = self.core.env.wall_ms();
+        let is_due = |stored: &Stored| stored.due().is_some_and(|due| due <= now_ms);
+        match self.adopt(client, is_due).await {
+            Ok(Some(entry)) => self.record_offline(&entry).await,
+            Ok(None) => {}
+            Err(code) => {
+                tracing::debug!(%code, "failed to adopt session; will retry");
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Records that an adopted session has no connection, so that it can be parked.
+    async fn record_offline(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        let _control = entry.control.lock().await;
+        let epoch = match &mut *entry.state.lock() {
+            // A will that is being published must stay in the record until it is stored.
+            state if state.is_persistent() => state.pending().is_none().then_some(state.epoch),
+            _ => None,
+        };
+        if let Some(epoch) = epoch
+            && let Err(error) = self.writer.store_offline(entry, epoch).await
+        {
+            tracing::debug!(%error, "failed to persist the state of an adopted session");
+        }
+    }
+
+    /// Gives a session that this node keeps its entry, if it has none.
+    pub(crate) async fn wake(self: &Arc<Self>, client: &str) -> Result<(), ErrorCode> {
+        self.adopt(&Arc::from(client), |_| true).await.map(drop)
+    }
+
+    async fn adopt(
+        self: &Arc<Self>,
+        client: &Arc<str>,
+        is_wanted: impl Fn(&Stored) -> bool,
+    ) -> Result<Option<Arc<SessionEntry>>, ErrorCode> {
+        let _turn = self.sessions.owners.acquiring(client).lock().await;
+        let part = self.sessions.owners.part_of(client);
+        let keeping = KeeperRule::of(&self.sessions, part);
+        // In this order: what an entry has written is in the table before the entry goes.
+        let is_adoptable = self.sessions.entries.get(client).is_none() && {
+            let known = part.known.lock();
+            let stored = known.session(client);
+            stored.is_some_and(|stored| keeping.keeps(stored) && is_wanted(stored))
+        };
+        if !is_adoptable {
+            return Ok(None);
+        }
+        let term = self
+            .sessions
+            .owners
+            .claim(client)
+            .map_or(0, |claim| claim.term)
+            + 1;
+        let user = self.sessions.owners.user(client);
+        self.lifecycle
+            .take_session(client, term, None, user)
+            .await
+            .map(Some)
+    }
+
+    /// Runs a task for each item, a bounded number at once. Whether all have succeeded.
+    async fn run_all<T, F>(&self, items: Vec<T>, start: impl Fn(T) -> F) -> bool
+    where
+        F: Future<Output = bool> + Send + 'static,
+    {
+        let turns = Arc::new(Semaphore::new(ADOPTIONS_AT_ONCE as usize));
+        let failed = CancellationToken::new();
+        for item in items {
+            // It is never closed.
+            let turn = turns.clone().acquire_owned().await;
+            let (task, failed) = (Box::pin(start(item)), failed.clone());
+            self.core.spawn("mqtt session care", async move {
+                if !task.await {
+                    failed.cancel();
+                }
+                drop(turn);
+            });
+        }
+        drop(turns.acquire_many(ADOPTIONS_AT_ONCE).await);
+        !failed.is_cancelled()
+    }
+}

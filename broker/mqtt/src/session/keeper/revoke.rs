@@ -1,0 +1,58 @@
+//! What a removal or a ban does to sessions: both drop the will, and a removal ends the session.
+//!
+//! The protocol crate closes the connection, with the right reason code. So an online session is
+//! seen to when its connection has ended, and only offline ones are looked for.
+
+use std::sync::Arc;
+
+use super::Keeper;
+use crate::session::{pace::pace, state::SessionEntry};
+
+impl Keeper {
+    /// Applies removals and bans to all offline sessions of this node.
+    pub(crate) async fn revoke_offline(self: &Arc<Self>) {
+        let revoked = self
+            .sessions
+            .entries
+            .find(|entry| self.sessions.is_revoked(entry));
+        for (at, entry) in revoked.into_iter().enumerate() {
+            pace(at).await;
+            self.revoke_session(&entry).await;
+        }
+        self.end_removed().await;
+    }
+
+    /// Ends the parked sessions of removed users that this node keeps; whether all have ended. They
+    /// have no will, and end as they get their entry.
+    pub(crate) async fn end_removed(self: &Arc<Self>) -> bool {
+        let mut is_done = true;
+        let removed = self
+            .sessions
+            .find_offline(|stored| self.sessions.is_removed(stored.user().as_ref()));
+        for client in removed.await {
+            if let Err(code) = self.wake(&client).await {
+                tracing::warn!(client_id = %client, %code, "failed to end a removed user's session");
+                is_done = false;
+            }
+        }
+        is_done
+    }
+
+    async fn revoke_session(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        let _control = entry.control.lock().await;
+        let (epoch, goes_on) = {
+            let mut state = entry.state.lock();
+            if !self.sessions.revoke(&mut state) {
+                return;
+            }
+            (state.epoch, state.is_persistent())
+        };
+        if !goes_on {
+            return self.lifecycle.end_session(entry).await;
+        }
+        // The will must not come back at a restart after the ban.
+        if let Err(error) = self.writer.store_offline(entry, epoch).await {
+            tracing::warn!(%error, "failed to persist that a banned client's will is dropped");
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! How a node becomes the owner of a session.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{Caller, ErrorCode, routing::wire::Claim};
+use mainstem_broker_mapping::User;
+
+use super::SessionLifecycle;
+use crate::{
+    limits::{CLAIM_ATTEMPTS_MAX, CLAIM_PAUSE, SESSIONS_MAX},
+    rules::Standing,
+    session::{
+        state::{SessionEntry, SessionState},
+        store::restore::ReplayedSession,
+    },
+    types::ConnectError,
+};
+
+// === impl SessionLifecycle ===
+
+impl SessionLifecycle {
+    /// Makes this node the owner of a client's session, if it is not. Returns its entry, with the
+    /// state that the last owner has left. Another user's session stays where it is.
+    pub(crate) async fn acquire(
+        self: &Arc<Self>,
+        caller: &Caller,
+        user: Option<&Arc<User>>,
+    ) -> Result<Arc<SessionEntry>, ConnectError> {
+        let client = &caller.client_id;
+        let mut term = 0;
+        for attempt in 0..CLAIM_ATTEMPTS_MAX {
+            // Outside the lock, which the other node's request would wait for in turn.
+            let released = self.request_release(client, user.map(Arc::as_ref)).await;
+            let _turn = self.sessions.owners.acquiring(client).lock().await;
+            if let Some(entry) = self.sessions.entries.get(client) {
+                self.claims.register(&entry).await;
+                return Ok(entry);
+            }
+            if self.is_foreign(client, user.map(Arc::as_ref)).await? {
+                return Err(self.sessions.reject_foreign(caller));
+            }
+            let offline = usize::try_from(self.metrics.sessions_offline.get()).unwrap_or(0);
+            if self.sessions.entries.len() + offline >= SESSIONS_MAX
+                && !self.sessions.owners.has(client)
+            {
+                return Err(ConnectError::TooManySessions);
+            }
+            let known = self.sessions.owners.claim(client);
+            // Only the claim that was released is replaced, unless the client keeps connecting to
+            // several nodes at once.
+            if attempt < CLAIM_ATTEMPTS_MAX / 2 {
+                if known.is_some() && known != released {
+                    continue;
+                }
+                term = 0;
+            }
+            term = known.map_or(0, |claim| claim.term).max(term) + 1;
+            let taken = self.take_session(client, term, Some(caller), user.cloned());
+            match taken.await {
+                Ok(entry) => return Ok(entry),
+                // Another node has claimed it.
+                Err(ErrorCode::NotCoordinator) => {
+                    let applied = self
+                        .sessions
+                        .owners
+                        .apply_committed(self.sessions.owners.part_of(client));
+                    applied.await.map_err(|_| ConnectError::Unavailable)?;
+                    if self.sessions.owners.claim(client) == known {
+                        self.core.env.sleep(CLAIM_PAUSE).await;
+                    }
+                }
+                Err(_) => return Err(ConnectError::Unavailable),
+            }
+        }
+        Err(ConnectError::Unavailable)
+    }
+
+    /// Whether the log says that a session is another user's than `claimant`'s.
+    async fn is_foreign(
+        &self,
+        client: &str,
+        claimant: Option<&User>,
+    ) -> Result<bool, ConnectError> {
+        let seems_foreign = || {
+            let user = self.sessions.owners.user(client);
+            Standing::of(self.rules.as_deref(), user.as_deref(), claimant) == Standing::Foreign
+        };
+        if self.rules.is_none() || !seems_foreign() {
+            return Ok(false);
+        }
+        // It may just have ended.
+        let applied = self
+            .sessions
+            .owners
+            .apply_committed(self.sessions.owners.part_of(client));
+        applied.await.map_err(|_| ConnectError::Unavailable)?;
+        Ok(seems_foreign())
+    }
+
+    /// Gives a session that has no entry one, after a claim of `term` for `user` if it needs one. A new
+    /// session is begun for a `caller` that connects. The caller holds the turn to acquire it.
+    pub(crate) async fn take_session(
+        self: &Arc<Self>,
+        client: &Arc<str>,
+        term: u32,
+        caller: Option<&Caller>,
+        user: Option<Arc<User>>,
+    ) -> Result<Arc<SessionEntry>, ErrorCode> {
+        let (part, owner) = (self.sessions.owners.part_of(client), self.core.me());
+        let mut claim = self
+            .sessions
+            .owners
+            .claim(client)
+            .filter(|it| it.owner == owner);
+        // Under an older claim of this node, records may be in flight that are not applied yet.
+        let mut may_have_records = claim.is_some();
+        if claim.is_none() && !self.sessions.owners.needs_no_claim(client) {
+            let term = term.max(self.sessions.lowest_term(client));
+            let new = Claim { term, owner };
+            let at = Box::pin(self.claims.claim(client, new, user.as_deref())).await?;
+            // Nobody else has written after the claim: what is applied then is what its owner left.
+            self.sessions.owners.applied_to(part, at.next()).await?;
+            claim = Some(new);
+            may_have_records = !self.sessions.owners.has_only_claim(client);
+        }
+        let session = self.sessions.owners.session(client).unwrap_or_default();
+        if session.claim != claim {
+            return Err(ErrorCode::NotCoordinator);
+        }
+        let entry = match caller.filter(|_| session.is_fresh()) {
+            Some(caller) => {
+                let id = self.core.env.random_uuid();
+                let mut state =
+                    SessionState::new(id, caller.clone(), user, self.sessions.queue_limits());
+                state.claim = claim;
+                state.undeleted = self.sessions.owners.undeleted(client);
+                state.durable = may_have_records || !state.undeleted.is_empty();
+                if claim.is_some() {
+                    state.claimed_for = session.claimed_for;
+                }
+                let entry = Arc::new(SessionEntry::new(
+                    self.sessions.next_number(),
+                    client.clone(),
+                    state,
+                ));
+                self.sessions.entries.insert(entry.clone());
+                entry
+            }
+            None => Box::pin(self.restore(client, session)).await,
+        };
+        // A later claim may have been admitted or applied before there was an entry to be lost.
+        let newer = {
+            let known = part.known.lock();
+            let admitted = known.admitted.claim(client).filter(|_| claim.is_none());
+            admitted.or_else(|| known.claim(client))
+        };
+        if let Some(newer) = newer {
+            self.claims.learned_claim(client, newer);
+        }
+        // The partition may have got another replica meanwhile.
+        self.claims.register(&entry).await;
+        Ok(entry)
+    }
+
+    /// Gives a session its entry, and starts its timers. One that is over ends.
+    pub(crate) async fn restore(
+        self: &Arc<Self>,
+        client: &Arc<str>,
+        session: ReplayedSession,
+    ) -> Arc<SessionEntry> {
+        let mut state = self.sessions.rebuild(client, session);
+        self.sessions.revoke(&mut state);
+        let (epoch, expiry_s) = (state.epoch, state.expiry_s);
+        let delay_s = state.will.as_ref().map(|will| will.delay_s);
+        let elapsed_ms = self
+            .core
+            .env
+            .wall_ms()
+            .saturating_sub(state.offline_since_ms);
+        let elapsed_s = u32::try_from(elapsed_ms.max(0) / 1000).unwrap_or(u32::MAX);
+        let due_wills = state.order.due_wills.clone();
+        let entry = Arc::new(SessionEntry::new(
+            self.sessions.next_number(),
+            client.clone(),
+            state,
+        ));
+        // Before a connection can find it.
+        let control = entry.control.lock().await;
+        self.sessions.entries.insert(entry.clone());
+        for due in due_wills {
+            self.wills.wind_up_due(&entry, Some(due));
+        }
+        if expiry_s != u32::MAX && elapsed_s >= expiry_s {
+            self.metrics.sessions_expired.inc_by((expiry_s > 0).into());
+            self.end_session(&entry).await;
+        } else {
+            self.start_timers(&entry, epoch, (expiry_s, delay_s), elapsed_s);
+        }
+        drop(control);
+        entry
+    }
+}

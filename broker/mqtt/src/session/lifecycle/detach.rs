@@ -1,0 +1,316 @@
+//! The end of a connection, and the end of a session.
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_broker_core::routing::AccessTicket;
+use mainstem_env::BoxFuture;
+
+use super::SessionLifecycle;
+use crate::{
+    session::{
+        records::Key,
+        state::{SessionEntry, encode},
+        store::{
+            Sessions,
+            timers::{Timer, TimerKind},
+        },
+    },
+    types::Disconnect,
+};
+
+impl SessionLifecycle {
+    /// A connection has ended. Does nothing if another one has taken over.
+    pub(crate) fn end_connection<'a>(
+        self: &'a Arc<Self>,
+        entry: &'a Arc<SessionEntry>,
+        epoch: u32,
+        end: Disconnect,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let _control = entry.control.lock().await;
+            {
+                let state = entry.state.lock();
+                if state.epoch != epoch || !state.online {
+                    return;
+                }
+            }
+            self.go_offline(entry, &end).await;
+        })
+    }
+
+    /// As [`SessionLifecycle::end_connection`]; the caller holds `control`, and the session is online.
+    pub(crate) async fn go_offline(self: &Arc<Self>, entry: &Arc<SessionEntry>, end: &Disconnect) {
+        self.subscriptions.detach(entry);
+        self.leave(entry, end).await;
+    }
+
+    /// What follows when a session is detached from its connection. The caller holds `control`.
+    pub(crate) async fn leave(self: &Arc<Self>, entry: &Arc<SessionEntry>, end: &Disconnect) {
+        self.events.report_end(entry).await;
+        let (epoch, expiry_s, delay_s) = {
+            let mut state = entry.state.lock();
+            if let Some(expiry_s) = end.session_expiry_s.filter(|_| state.is_persistent()) {
+                state.expiry_s = expiry_s.min(self.core.config.mqtt.session_expiry_s_max);
+            }
+            if !end.publish_will {
+                state.will = None;
+            }
+            self.sessions.revoke(&mut state);
+            (
+                state.epoch,
+                state.expiry_s,
+                state.will.as_ref().map(|will| will.delay_s),
+            )
+        };
+        if expiry_s == 0 {
+            self.end_session(entry).await;
+            return;
+        }
+        self.wills.wind_up(entry, None);
+        self.joins.drop_empty(entry);
+        // Not waited for. Without it a crash leaves an older checkpoint, which repeats QoS 1 only.
+        if let Err(error) = self.writer.store_offline(entry, epoch).await {
+            tracing::warn!(%error, "failed to persist offline session state");
+        }
+        if delay_s == Some(0) {
+            self.publish_pending_will(entry, epoch);
+        }
+        let delay_s = delay_s.filter(|delay_s| *delay_s > 0);
+        self.start_timers(entry, epoch, (expiry_s, delay_s), 0);
+    }
+
+    /// Starts the timers of an offline session, of which `elapsed_s` have passed.
+    pub(crate) fn start_timers(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
+        (expiry_s, delay_s): (u32, Option<u32>),
+        elapsed_s: u32,
+    ) {
+        let remaining =
+            |seconds: u32| Duration::from_secs(u64::from(seconds.saturating_sub(elapsed_s)));
+        let mut keys = Vec::new();
+        if let Some(delay_s) = delay_s {
+            let after = remaining(delay_s.min(expiry_s));
+            keys.push(
+                self.sessions
+                    .timers
+                    .start(after, (entry.clone(), epoch), TimerKind::Will),
+            );
+        }
+        if expiry_s != u32::MAX {
+            let after = remaining(expiry_s);
+            keys.push(
+                self.sessions
+                    .timers
+                    .start(after, (entry.clone(), epoch), TimerKind::Expiry),
+            );
+        }
+        entry.state.lock().timers.extend(keys);
+    }
+
+    /// A timer of an offline session has run out.
+    pub(crate) async fn timer_fired(
+        self: &Arc<Self>,
+        entry: Arc<SessionEntry>,
+        epoch: u32,
+        kind: TimerKind,
+    ) {
+        let _control = entry.control.lock().await;
+        {
+            let state = entry.state.lock();
+            if state.epoch != epoch || state.online || state.gone {
+                return;
+            }
+        }
+        match kind {
+            TimerKind::Will => self.publish_pending_will(&entry, epoch),
+            TimerKind::Expiry => {
+                self.metrics.sessions_expired.inc();
+                self.end_session(&entry).await;
+            }
+        }
+    }
+
+    /// Publishes the will of an offline session. Its record forgets it only after that: a crash in
+    /// between publishes it again, never not.
+    fn publish_pending_will(self: &Arc<Self>, entry: &Arc<SessionEntry>, epoch: u32) {
+        let Some(will) = entry.state.lock().will.take() else {
+            return;
+        };
+        let Some(pending) = self.wills.wind_up(entry, Some(will)) else {
+            return;
+        };
+        let (lifecycle, entry) = (self.clone(), entry.clone());
+        self.sessions.spawn_ending("mqtt will", async move {
+            pending.wait().await;
+            // Fenced: a new connection has replaced the will already.
+            if let Ok(Some(stored)) = lifecycle.writer.store_offline(&entry, epoch).await {
+                stored.cancelled().await;
+            }
+        });
+    }
+
+    /// The session is over. The caller holds `control`; no connection has it. It is removed when
+    /// its will is stored; a connection that comes before that starts anew in the same entry.
+    pub(crate) async fn end_session(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        let (epoch, will, is_claimed) = {
+            let mut state = entry.state.lock();
+            if state.gone {
+                return;
+            }
+            state.expiry_s = 0;
+            self.sessions.timers.cancel(&mut state.timers);
+            (state.epoch, state.will.take(), state.claim.is_some())
+        };
+        let pending = self.wills.wind_up(entry, will);
+        if pending.is_none() && !is_claimed {
+            return self.remove_session(entry, epoch).await;
+        }
+        let (lifecycle, entry) = (self.clone(), entry.clone());
+        self.sessions.spawn_ending("mqtt session end", async move {
+            if let Some(pending) = pending {
+                pending.wait().await;
+            }
+            let _control = entry.control.lock().await;
+            lifecycle.remove_session(&entry, epoch).await;
+        });
+    }
+
+    /// Nothing remains of a session that was over at `epoch`, unless a connection has come since or
+    /// its will is left for the next owner. The caller holds `control`.
+    pub(crate) async fn remove_session(self: &Arc<Self>, entry: &Arc<SessionEntry>, epoch: u32) {
+        // A claim that is being written is known afterwards.
+        let _order = entry.writes.lock().await;
+        let (keys, claim) = {
+            let mut state = entry.state.lock();
+            if state.gone || state.epoch != epoch || state.will.is_some() {
+                return;
+            }
+            state.gone = true;
+            let claim = state.claim;
+            let keys = state.is_stored().then(|| {
+                let client = &entry.client_id;
+                let mut keys = match state.durable {
+                    true => encode::all_keys(client, &state),
+                    false => Vec::new(),
+                };
+                keys.extend(claim.map(|_| Key::Claim { client }.encode()));
+                keys
+            });
+            state.subscriptions.clear();
+            (keys, claim)
+        };
+        let _unlist = Unlist {
+            sessions: &self.sessions,
+            entry,
+        };
+        let Some(keys) = keys else { return };
+        let part = self.sessions.owners.part_of(&entry.client_id);
+        if claim.is_none() {
+            let ended = &mut part.known.lock().ended;
+            ended.insert(entry.client_id.clone(), entry.number);
+        }
+        let Some(ticket) = self.writer.delete_records(entry, keys, (claim, true)).await else {
+            return;
+        };
+        if claim.is_none() {
+            return self.forget_when_applied(entry, ticket);
+        }
+        // The next claim must not find them.
+        match ticket.await {
+            Ok(last) => {
+                _ = self
+                    .sessions
+                    .owners
+                    .applied_to(part, last.last_offset.next())
+                    .await
+            }
+            Err(error) => tracing::warn!(%error, "failed to delete session records"),
+        }
+    }
+
+    /// No CONNECT waits for the tombstones of a session without a claim: it counts as ended until they
+    /// are applied. What survives a crash meanwhile is deleted at the next start.
+    fn forget_when_applied(self: &Arc<Self>, entry: &SessionEntry, tombstones: AccessTicket) {
+        let (lifecycle, client, number) = (self.clone(), entry.client_id.clone(), entry.number);
+        self.core.spawn("mqtt session end", async move {
+            let Ok(last) = tombstones.await else { return };
+            let part = lifecycle.sessions.owners.part_of(&client);
+            let applied = part.applied(last.last_offset.next());
+            if lifecycle
+                .core
+                .stop
+                .run_until_cancelled(applied)
+                .await
+                .is_some()
+            {
+                let ended = &mut part.known.lock().ended;
+                if ended.get(&client) == Some(&number) {
+                    ended.remove(&client);
+                }
+            }
+        });
+    }
+
+    /// Runs timers until the node ends.
+    pub(crate) async fn run_timers(self: Arc<Self>) {
+        loop {
+            match self.sessions.timers.take_due() {
+                Ok(Timer { entry, epoch, kind }) => self.timer_fired(entry, epoch, kind).await,
+                Err(wait) => tokio::select! {
+                    biased;
+                    () = self.core.stop.cancelled() => return,
+                    () = self.core.env.sleep(wait) => {}
+                    () = self.sessions.timers.changed.notified() => {}
+                },
+            }
+            if self.core.stop.is_cancelled() {
+                return;
+            }
+        }
+    }
+}
+
+/// Takes an entry out of the table when dropped: after the tombstones of its records, which would
+/// otherwise delete those of the client's next session.
+struct Unlist<'a> {
+    sessions: &'a Sessions,
+    entry: &'a Arc<SessionEntry>,
+}
+
+impl Drop for Unlist<'_> {
+    fn drop(&mut self) {
+        self.sessions.entries.remove(self.entry);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        QoS,
+        tests::{exactly_once::start, subscribe},
+    };
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn positions_are_taken_while_the_session_is_still_in_the_trie() {
+        let node = start().await;
+        let device = node.connect("d", 1000).await.session;
+        subscribe(&device, "t/#", QoS::AtLeastOnce).await;
+        let (connections, entry) = (&device.connections, &device.entry);
+        let (runtime, env) = (tokio::runtime::Handle::current(), &connections.core.env);
+        let deadline = env.now() + Duration::from_secs(20);
+        std::thread::scope(|scope| {
+            let _frozen = connections.subscriptions.trie.read();
+            scope.spawn(|| {
+                let _entered = runtime.enter();
+                connections.subscriptions.detach(entry);
+            });
+            while entry.state.lock().online {
+                assert!(env.now() < deadline, "it leaves the trie first");
+                std::thread::yield_now();
+            }
+        });
+    }
+}

@@ -1,0 +1,36 @@
+//! Takes sessions through their states: this node acquires one, a connection takes it over or leaves it, and the
+//! session is released to another node or ends.
+
+mod acquire;
+mod detach;
+mod release;
+mod takeover;
+
+use std::sync::Arc;
+
+use mainstem_broker_core::Core;
+
+use super::{
+    claims::Claims,
+    presence::ConnectionEvents,
+    retained::join::RetainedJoins,
+    store::{Sessions, writer::SessionWriter},
+    subscriptions::Subscriptions,
+    wills::Wills,
+};
+use crate::{metrics::MqttMetrics, rules::Rules};
+
+/// Begins, hands over and ends sessions.
+pub(crate) struct SessionLifecycle {
+    pub(crate) core: Arc<Core>,
+    pub(crate) metrics: Arc<MqttMetrics>,
+    /// `None` without security.
+    pub(crate) rules: Option<Arc<Rules>>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) writer: Arc<SessionWriter>,
+    pub(crate) joins: Arc<RetainedJoins>,
+    pub(crate) subscriptions: Arc<Subscriptions>,
+    pub(crate) claims: Arc<Claims>,
+    pub(crate) wills: Arc<Wills>,
+    pub(crate) events: Arc<ConnectionEvents>,
+}

@@ -1,0 +1,149 @@
+//! A client connects to another node: that node asks the owner of the session to release it, and
+//! claims it afterwards.
+//!
+//! The owner ends the connection as in a takeover, stores its publishes and its will, and writes the
+//! session's last state. So the new owner finds no will that is due, and nothing of the old
+//! connection is on its way. If the owner does not answer, the new one publishes the will that it
+//! finds in the session's record. For another user than the session's, the owner does nothing.
+//!
+//! ```text
+//! MQTT_SESSIONS call   version, client id, the connecting user unless anonymous   -> version
+//! ```
+
+use std::sync::{Arc, Weak};
+
+use mainstem_broker_core::{
+    calls::{Endpoint, Incoming, Reply, malformed, stopping},
+    codec::{Reader, Writer},
+    routing::wire::Claim,
+};
+use mainstem_broker_mapping::User;
+use mainstem_metadata::FeatureLevel;
+use mainstem_peers::Service;
+
+use super::SessionLifecycle;
+use crate::{
+    limits::RELEASE_TIMEOUT,
+    rules::Standing,
+    session::{
+        state::{SessionState, encode},
+        store::keeping::is_cared_for,
+    },
+    types::Disconnect,
+};
+
+/// The version of both bodies.
+const VERSION: u8 = 1;
+
+// === impl SessionLifecycle ===
+
+impl SessionLifecycle {
+    /// Releases sessions to other nodes from now on.
+    pub(crate) fn serve_releases(self: &Arc<Self>) {
+        Endpoint::calls(Arc::downgrade(self), reply).serve(&self.core, Service::MQTT_SESSIONS);
+    }
+
+    /// Has the node that owns a client's session release it, if that is another one. Returns the
+    /// claim that was found.
+    pub(crate) async fn request_release(&self, client: &str, user: Option<&User>) -> Option<Claim> {
+        let here = self.sessions.entries.get(client);
+        let may_be_elsewhere = match here {
+            Some(entry) => entry.state.lock().is_released,
+            // A claim that is not applied here yet shows when ours is rejected.
+            None => self.sessions.owners.claim(client).is_some(),
+        };
+        if !may_be_elsewhere {
+            return None;
+        }
+        // If the leader cannot be asked now, the claim that is applied is the best guess.
+        let _ = self
+            .sessions
+            .owners
+            .apply_committed(self.sessions.owners.part_of(client))
+            .await;
+        let claim = self.sessions.owners.claim(client)?;
+        let image = self.core.image();
+        if claim.owner != self.core.me()
+            && is_cared_for(&image, claim.owner)
+            && image.feature_level >= FeatureLevel::V2
+        {
+            self.call_owner(claim, client, user).await;
+        }
+        Some(claim)
+    }
+
+    async fn call_owner(&self, claim: Claim, client: &str, user: Option<&User>) {
+        let Some(access) = self.core.access() else {
+            return;
+        };
+        // It is never closed.
+        let _turn = self.sessions.owners.releases.acquire().await;
+        let mut body = Writer::new(VERSION);
+        body.text(client);
+        if let Some(user) = user {
+            user.write(&mut body);
+        }
+        let (owner, service) = (claim.owner.broker, Service::MQTT_SESSIONS);
+        let call = access
+            .peers()
+            .call(owner, service, body.finish(), RELEASE_TIMEOUT);
+        if let Err(error) = call.await {
+            tracing::debug!(%owner, %error, "session owner did not release the session; claiming it");
+        }
+    }
+
+    /// Returns when all effects of the client's connections to this node are stored.
+    async fn release_session(self: &Arc<Self>, client: &str, claimant: Option<&User>) {
+        // One that is being acquired here has its entry afterwards.
+        drop(self.sessions.owners.acquiring(client).lock().await);
+        let Some(entry) = self.sessions.entries.get(client) else {
+            return;
+        };
+        self.drain_connection(&entry, claimant).await;
+        let control = entry.control.lock().await;
+        {
+            let state = entry.state.lock();
+            if state.gone || self.sessions.standing(&state, claimant) == Standing::Foreign {
+                return;
+            }
+        }
+        if self.fence(&entry) {
+            self.leave(&entry, &Disconnect::LOST).await;
+        }
+        let (epoch, will) = {
+            let mut state = entry.state.lock();
+            state.is_released = true;
+            // Whether one with a delay is published depends on the new connection.
+            (state.epoch, state.will.take_if(|will| will.delay_s == 0))
+        };
+        let pending = self.wills.wind_up(&entry, will);
+        drop(control);
+        if let Some(pending) = pending {
+            pending.wait().await;
+        }
+        if !entry.state.lock().is_persistent() {
+            let _control = entry.control.lock().await;
+            return self.remove_session(&entry, epoch).await;
+        }
+        let last = |state: &mut SessionState| {
+            vec![
+                encode::session(client, state),
+                encode::outbound(client, state),
+            ]
+        };
+        let written = self.writer.write_durable(&entry, epoch, last).await;
+        entry.state.lock().note_stored(epoch, written.is_ok());
+        if let Err(error) = written {
+            tracing::debug!(%error, "failed to persist the state of a released session");
+        }
+    }
+}
+
+async fn reply(lifecycle: Weak<SessionLifecycle>, call: Incoming) -> Reply {
+    let mut reader = Reader::versioned(&call.body, VERSION).ok_or_else(malformed)?;
+    let client = reader.text().ok_or_else(malformed)?;
+    let user = User::read_trailing(&mut reader).ok_or_else(malformed)?;
+    let lifecycle = lifecycle.upgrade().ok_or_else(stopping)?;
+    lifecycle.release_session(client, user.as_ref()).await;
+    Ok(Writer::new(VERSION).finish())
+}

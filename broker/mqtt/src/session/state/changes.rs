@@ -1,0 +1,120 @@
+//! The latest changes of a session's subscriptions. Pure.
+//!
+//! A session that is behind matches the log against a trie of its own. With these it updates that
+//! trie, where a client that subscribes filter by filter would have it rebuilt each time.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use super::{SessionState, subscription::Subscription};
+use crate::{
+    delivery::ReadFilters,
+    session::inbox::{
+        StreamId,
+        matcher::{Matcher, SUBSCRIPTIONS_MIN},
+        unread::Unread,
+    },
+    trie::Trie,
+};
+
+/// Changes are kept for one in so many subscriptions, which bounds the rebuilding for each change.
+const SUBSCRIPTIONS_PER_CHANGE: usize = 4;
+
+/// One subscription was added, replaced or removed.
+pub(crate) struct Change {
+    /// The version of the subscriptions that it has led to.
+    version: u64,
+    pub(crate) removed: Option<Arc<Subscription>>,
+    pub(crate) added: Option<Arc<Subscription>>,
+}
+
+/// The oldest first.
+pub(crate) type Changes = VecDeque<Change>;
+
+impl SessionState {
+    /// Adds or replaces the subscription to `full`, or removes it; returns the former one.
+    pub(crate) fn set_subscription(
+        &mut self,
+        full: &str,
+        added: Option<Arc<Subscription>>,
+    ) -> Option<Arc<Subscription>> {
+        let removed = match &added {
+            Some(added) => self.subscriptions.insert(added.full.clone(), added.clone()),
+            None => Some(self.subscriptions.remove(full)?),
+        };
+        self.subscriptions_version += 1;
+        let count = self.subscriptions.len();
+        if count < SUBSCRIPTIONS_MIN {
+            self.notes.changes = Changes::new();
+            return removed;
+        }
+        while self.notes.changes.len() >= count / SUBSCRIPTIONS_PER_CHANGE {
+            self.notes.changes.pop_front();
+        }
+        self.notes.changes.push_back(Change {
+            version: self.subscriptions_version,
+            removed: removed.clone(),
+            added,
+        });
+        removed
+    }
+
+    /// What has changed since the subscriptions had `version`, if all of it is known.
+    pub(crate) fn changes_since(&self, version: u64) -> Option<impl Iterator<Item = &Change>> {
+        let first = self
+            .notes
+            .changes
+            .partition_point(|it| it.version <= version);
+        let changes = self.notes.changes.range(first..);
+        (version + changes.len() as u64 == self.subscriptions_version).then_some(changes)
+    }
+}
+
+impl Matcher {
+    /// Whether it has the session's present subscriptions.
+    pub(crate) fn is_current(&self, state: &SessionState) -> bool {
+        self.version == Some(state.subscriptions_version)
+    }
+
+    /// Takes over the present subscriptions of a stream, if they have changed.
+    pub(crate) fn refresh(&mut self, state: &SessionState, stream: StreamId) {
+        if self.is_current(state) {
+            return;
+        }
+        let known = self.version.replace(state.subscriptions_version);
+        let is_own =
+            |one: &&Arc<Subscription>| one.group.is_none() && one.replay_number() == stream;
+        let replays = state.inbox.replay_filters();
+        let mut replays = replays.filter_map(|filter| state.subscriptions.get(filter));
+        self.replay = replays.find(is_own).cloned();
+        let plain = stream.is_none().then(|| state.subscriptions.values());
+        let own = plain
+            .into_iter()
+            .flatten()
+            .filter(is_own)
+            .chain(&self.replay);
+        let filters = own.clone().flat_map(|subscription| subscription.filters());
+        self.filters = ReadFilters::new(filters.map(|filter| &**filter));
+        self.unread = Unread::default();
+        // The trie keeps a subscription alive, so no other has its address.
+        let id = |subscription: &Arc<Subscription>| Arc::as_ptr(subscription).addr() as u64;
+        let insert = |trie: &mut Trie<_>, added: &Arc<Subscription>| {
+            for filter in added.filters() {
+                trie.insert(filter, id(added), added.clone());
+            }
+        };
+        let Some(changes) = known.and_then(|version| state.changes_since(version)) else {
+            self.trie = Trie::default();
+            return own.for_each(|subscription| insert(&mut self.trie, subscription));
+        };
+        for change in changes {
+            if let Some(removed) = change.removed.as_ref().filter(is_own) {
+                for filter in removed.filters() {
+                    self.trie.remove(filter, id(removed));
+                }
+            }
+            if let Some(added) = change.added.as_ref().filter(is_own) {
+                insert(&mut self.trie, added);
+            }
+        }
+    }
+}

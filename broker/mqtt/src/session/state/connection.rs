@@ -1,0 +1,88 @@
+//! The part of a session's state that describes its present connection.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+
+use crate::mqtt_api::Counters;
+
+/// What only the protocol crate knows of a connection.
+#[derive(Debug, Clone, Copy)]
+pub struct ConnectionInfo {
+    /// The protocol version: `3.1`, `3.1.1` or `5`.
+    pub protocol: &'static str,
+    /// `tcp`, `tls`, `ws` or `wss`.
+    pub transport: &'static str,
+    /// The keep alive in force, in seconds; 0 is none.
+    pub keep_alive_s: u16,
+}
+
+/// The connection of an online session.
+pub(crate) struct OnlineConnection {
+    pub(crate) info: ConnectionInfo,
+    pub(crate) connected_at_ms: i64,
+    /// `None` if presence leaves it out.
+    pub(crate) arrival: Option<Arrival>,
+    pub(crate) is_kicked: bool,
+    pub(crate) counters: Arc<ConnectionCounters>,
+}
+
+/// What presence reports of a CONNECT and its CONNACK.
+#[derive(Debug, Clone, Copy)]
+pub struct Arrival {
+    /// The protocol level: 3, 4 or 5.
+    pub protocol_level: u8,
+    /// Clean Start, or Clean Session of MQTT 3.
+    pub clean_start: bool,
+    /// Session Present.
+    pub session_present: bool,
+}
+
+/// Where the present connection is in a takeover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Handover {
+    /// No other connection wants the session.
+    NotAsked,
+    /// It is to process what it has received.
+    Asked,
+    /// It may be fenced at once.
+    Ready,
+}
+
+/// The counters of one connection. Only its own task writes them.
+#[derive(Debug, Default)]
+pub(crate) struct ConnectionCounters {
+    messages_in: AtomicU64,
+    bytes_in: AtomicU64,
+    messages_out: AtomicU64,
+    bytes_out: AtomicU64,
+}
+
+/// With one writer, this needs no locked instruction.
+fn add(counter: &AtomicU64, amount: u64) {
+    counter.store(counter.load(Ordering::Relaxed) + amount, Ordering::Relaxed);
+}
+
+// === impl ConnectionCounters ===
+
+impl ConnectionCounters {
+    pub(crate) fn sent(&self, messages: u64, bytes: u64) {
+        add(&self.messages_out, messages);
+        add(&self.bytes_out, bytes);
+    }
+
+    pub(crate) fn read(&self) -> Counters {
+        Counters {
+            messages_in: self.messages_in.load(Ordering::Relaxed),
+            bytes_in: self.bytes_in.load(Ordering::Relaxed),
+            messages_out: self.messages_out.load(Ordering::Relaxed),
+            bytes_out: self.bytes_out.load(Ordering::Relaxed),
+        }
+    }
+
+    pub(crate) fn received(&self, bytes: u64) {
+        add(&self.messages_in, 1);
+        add(&self.bytes_in, bytes);
+    }
+}

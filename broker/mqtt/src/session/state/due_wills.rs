@@ -1,0 +1,160 @@
+//! Wills that are due and not stored yet.
+//!
+//! A session's record has the will of one connection. If the client is back before that will is stored, the
+//! will gets a record of its own, from which any later owner of the session publishes it. A QoS 2 will always
+//! gets one, which names its partition (`../wills/intents.rs`).
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU8, Ordering},
+};
+
+use mainstem_broker_core::{Caller, coordinator::KeyValue};
+use mainstem_broker_mapping::{QoS, User};
+use mainstem_log::Qos2Id;
+use mainstem_record::Offset;
+use parking_lot::Mutex;
+
+use super::SessionState;
+use crate::{
+    session::records::{Key, SessionRecord, WillIntent},
+    types::Will,
+};
+
+/// The bits of [`DueWill::flags`]: it may have a record of its own; it needs none any more.
+pub(crate) const RECORDED: u8 = 1;
+pub(crate) const OVER: u8 = 2;
+
+/// The will of a connection that has ended.
+pub(crate) struct DueWill {
+    pub(crate) will: Box<Will>,
+    /// Of QoS 2, once it has been tried.
+    pub(crate) attempts: Mutex<Option<Attempts>>,
+    pub(crate) caller: Caller,
+    pub(crate) user: Option<Arc<User>>,
+    /// The id of the connection's session, and the connection's owner epoch.
+    session: [u8; 16],
+    pub(crate) epoch: u32,
+    pub(crate) flags: AtomicU8,
+}
+
+// === impl DueWill ===
+
+impl DueWill {
+    /// As its own record has it.
+    pub(crate) fn of(
+        record: SessionRecord,
+        (caller, user): (Caller, Option<Arc<User>>),
+    ) -> Option<Self> {
+        Some(Self {
+            will: Box::new(record.will?),
+            attempts: Mutex::new(record.will_intent.map(|it| Attempts::new(it, true))),
+            caller,
+            user,
+            session: record.id,
+            epoch: record.epoch,
+            flags: AtomicU8::new(RECORDED),
+        })
+    }
+
+    /// Its session id differs from that of the publishes, so that neither's epoch fences the other.
+    pub(crate) fn identity(&self) -> Option<Qos2Id> {
+        let mut session = self.session;
+        session[15] ^= 1;
+        (self.will.qos == QoS::ExactlyOnce).then_some(Qos2Id {
+            session,
+            epoch: self.epoch,
+            sequence: u64::from(self.epoch),
+        })
+    }
+
+    /// Whether the session's record has to keep it for the next owner. A record of its own may have failed.
+    pub(crate) fn needs_session_record(&self, state: &SessionState) -> bool {
+        self.epoch == state.connection_epoch || self.flags.load(Ordering::SeqCst) & RECORDED == 0
+    }
+
+    pub(crate) fn key(&self, client: &str) -> bytes::Bytes {
+        let epoch = self.epoch;
+        Key::Will { client, epoch }.encode()
+    }
+
+    /// Its record, unless it is over.
+    pub(crate) fn record(&self, client: &str) -> Option<KeyValue> {
+        let is_over = self.flags.fetch_or(RECORDED, Ordering::SeqCst) & OVER != 0;
+        let address = self.caller.address.ip();
+        let record = SessionRecord {
+            id: self.session,
+            epoch: self.epoch,
+            expiry_s: 0,
+            offline_since_ms: None,
+            will: Some((*self.will).clone()),
+            will_intent: self.attempts.lock().map(|it| it.intent),
+            user: self.user.as_deref().map(|user| (user.clone(), address)),
+            login_rights: self.caller.login_rights.clone(),
+        };
+        (!is_over).then(|| KeyValue {
+            key: self.key(client),
+            value: Some(record.encode()),
+        })
+    }
+}
+
+// === impl SessionState ===
+
+impl SessionState {
+    /// The will of the last connection is to be published.
+    pub(crate) fn make_due(&mut self, will: Box<Will>) -> Arc<DueWill> {
+        let due = Arc::new(DueWill {
+            will,
+            attempts: Mutex::new(None),
+            caller: self.caller.clone(),
+            user: self.user.clone(),
+            session: self.id,
+            epoch: self.connection_epoch,
+            flags: AtomicU8::new(0),
+        });
+        self.order.due_wills.push(due.clone());
+        due
+    }
+}
+
+/// What is known of the attempts to store a QoS 2 will.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Attempts {
+    pub(crate) intent: WillIntent,
+    pub(crate) is_durable: bool,
+    /// The will is not below this offset of the intent's partition.
+    pub(crate) searched_to: Offset,
+}
+
+// === impl Attempts ===
+
+impl Attempts {
+    pub(crate) fn new(intent: WillIntent, is_durable: bool) -> Self {
+        Self {
+            intent,
+            is_durable,
+            searched_to: Offset::ZERO,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::exactly_once::{start, will};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn due_will_whose_record_cannot_be_stored_keeps_a_new_connection_out() {
+        let node = start().await;
+        let device = node.connect("d", 1000).await.session;
+        let (connections, entry) = (&device.connections, &device.entry);
+        let will = Box::new(will(QoS::AtLeastOnce));
+        let _due = entry.state.lock().make_due(will);
+        assert!(Box::pin(connections.wills.record_due_wills(entry)).await);
+
+        connections.core.close().await;
+        connections.core.log.close().await.expect("the log closes");
+        assert!(!Box::pin(connections.wills.record_due_wills(entry)).await);
+    }
+}

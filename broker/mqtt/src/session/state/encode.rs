@@ -1,0 +1,59 @@
+//! The records of `__mqtt_sessions` that describe a session's state.
+
+use mainstem_broker_core::coordinator::KeyValue;
+
+use super::{SessionState, subscription::Subscription};
+use crate::session::records::{Key, OutboundRecord, SubscriptionRecord};
+
+/// The record of what is outbound.
+pub(crate) fn outbound(client: &str, state: &SessionState) -> KeyValue {
+    outbound_of(client, &state.outbound_record())
+}
+
+/// The same, of an outbound record that the caller has built.
+pub(crate) fn outbound_of(client: &str, record: &OutboundRecord) -> KeyValue {
+    KeyValue {
+        key: Key::Outbound { client }.encode(),
+        value: Some(record.encode()),
+    }
+}
+
+/// The record of the session itself.
+pub(crate) fn session(client: &str, state: &SessionState) -> KeyValue {
+    KeyValue {
+        key: Key::Session { client }.encode(),
+        value: Some(state.session_record().encode()),
+    }
+}
+
+/// The record of a subscription that is there.
+pub(crate) fn subscription(client: &str, subscription: &Subscription) -> KeyValue {
+    let record = SubscriptionRecord {
+        options: subscription.options,
+        starts: subscription.starts.to_vec(),
+        in_progress: subscription.in_progress.clone(),
+    };
+    KeyValue {
+        key: Key::Subscription {
+            client,
+            filter: &subscription.full,
+        }
+        .encode(),
+        value: Some(record.encode()),
+    }
+}
+
+/// All keys that a session may have records of, the session itself last: a crash in between leaves
+/// a session that is deleted again, not parts without one.
+pub(crate) fn all_keys(client: &str, state: &SessionState) -> Vec<bytes::Bytes> {
+    let filters = state.subscriptions.keys();
+    let mut keys = state.undeleted.clone();
+    keys.extend(filters.map(|filter| Key::Subscription { client, filter }.encode()));
+    let mut packet_ids: Vec<u16> = state.inbound.keys().copied().collect();
+    packet_ids.sort_unstable();
+    let intents = packet_ids.into_iter();
+    keys.extend(intents.map(|packet_id| Key::Intent { client, packet_id }.encode()));
+    keys.push(Key::Outbound { client }.encode());
+    keys.push(Key::Session { client }.encode());
+    keys
+}

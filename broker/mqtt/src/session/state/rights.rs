@@ -1,0 +1,64 @@
+//! Applies the [`Rules`] to each delivery of a session (I-MQTT-6).
+
+use mainstem_broker_mapping::QoS;
+
+use super::SessionState;
+use crate::{
+    rules::{Offer, Rules, SessionRights},
+    session::inbox::{
+        Returned,
+        delivery::{Delivery, Origin},
+    },
+};
+
+fn offer(rules: &Rules, rights: &mut SessionRights, delivery: &Delivery) -> Offer {
+    let token = &delivery.token;
+    if let Origin::Shared(group) = &token.origin
+        && !rights.is_granted()
+        && !group.admits(rights.rights())
+    {
+        return Offer::NotMember;
+    }
+    match rights.may_deliver(
+        rules,
+        &delivery.message,
+        token.partition.topic,
+        delivery.qos,
+    ) {
+        true => Offer::Allowed,
+        false => Offer::Denied,
+    }
+}
+
+// === impl Rules ===
+
+impl Rules {
+    /// A session's present rights, compiled again if the rules have changed.
+    pub(crate) fn of_session<'s>(&self, state: &'s mut SessionState) -> &'s mut SessionRights {
+        self.refresh(&mut state.rights, &state.caller)
+    }
+
+    /// The read check of one delivery.
+    pub(crate) fn offer(&self, state: &mut SessionState, delivery: &Delivery) -> Offer {
+        offer(self, self.of_session(state), delivery)
+    }
+
+    /// Removes what fails the read check from `taken`, which has just left the session's queue.
+    /// Returns what of that is for other members of share groups, to be given back without the lock.
+    pub(crate) fn withhold(&self, state: &mut SessionState, taken: &mut Vec<Delivery>) -> Returned {
+        let mut returned = Returned::new();
+        let rights = self.of_session(state);
+        let is_denied = |delivery: &mut Delivery| offer(self, rights, delivery) != Offer::Allowed;
+        let denied: Vec<Delivery> = taken.extract_if(.., is_denied).collect();
+        self.count_skipped(denied.len());
+        for Delivery { qos, token, .. } in denied {
+            if qos > QoS::AtMostOnce {
+                state.inbox.withdraw_handed(&token);
+            }
+            if let Origin::Shared(group) = token.origin {
+                returned.push((group, token.partition, token.offset));
+            }
+        }
+        returned
+    }
+}

@@ -1,0 +1,284 @@
+//! What the leader of a partition of `__mqtt_sessions` admits to it: records of a session's present
+//! owner, that refer to no offset vector but those which the partition has.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    sync::Arc,
+};
+
+use mainstem_broker_core::{
+    ErrorCode,
+    coordinator::KeyValue,
+    routing::wire::{Claim, Guard, GuardKind, Payload},
+};
+use mainstem_broker_mapping::User;
+use mainstem_log::{AppendError, Partition};
+use mainstem_record::{EncodedRecord, LeaderEpoch, PartitionIndex, varint::read_varint};
+
+use super::{
+    Sessions,
+    owners::{SessionIndex, SessionsPartition},
+};
+use crate::{
+    limits::{APPLY_WAIT, SWEEP_INTERVAL},
+    rules::{Rules, Standing},
+    session::records::{Key, decode_claim, packed::reference, vector::VectorId},
+};
+
+/// Claims and vectors that a leader remembers beside what is applied.
+const RECENT_MAX: usize = 10_000;
+/// Vectors that are deleted in one batch.
+const COLLECTED_AT_ONCE: usize = 4096;
+
+/// What a leader has admitted since it last knew that everything is applied.
+#[derive(Default)]
+pub(crate) struct Admitted {
+    /// The latest claims, with their users; no claim: the session has ended.
+    claims: HashMap<String, (Option<Claim>, Option<Arc<User>>)>,
+    /// Whether a vector was last written or deleted.
+    vectors: BTreeMap<VectorId, bool>,
+}
+
+/// The turn to admit records. Held while they are enqueued, so that the log's order is that of the
+/// decisions.
+pub(crate) struct Admission<'a> {
+    turn: tokio::sync::MutexGuard<'a, Option<LeaderEpoch>>,
+    part: &'a SessionsPartition,
+    sessions: &'a Sessions,
+}
+
+// === impl Admitted ===
+
+impl Admitted {
+    /// Whether a claim on a session, or its end, was admitted.
+    pub(crate) fn has_claim(&self, client: &str) -> bool {
+        self.claims.contains_key(client)
+    }
+
+    pub(crate) fn claim(&self, client: &str) -> Option<Claim> {
+        self.claims.get(client)?.0
+    }
+}
+
+// === impl Sessions ===
+
+impl Sessions {
+    /// The turn to admit records to a partition that this node leads, once what other leaders have
+    /// admitted is applied.
+    pub(crate) async fn admission(
+        &self,
+        index: PartitionIndex,
+        partition: &Partition,
+    ) -> Result<Admission<'_>, ErrorCode> {
+        let part = self
+            .owners
+            .part(index)
+            .ok_or(ErrorCode::UnknownTopicOrPartition)?;
+        let mut turn = part.admitting.lock().await;
+        let is_full = {
+            let admitted = &part.known.lock().admitted;
+            admitted.claims.len() + admitted.vectors.len() >= RECENT_MAX
+        };
+        let epoch = partition.epoch();
+        if is_full || *turn != Some(epoch) {
+            // What is written and not committed yet will be, and counts.
+            self.owners
+                .applied_to(part, partition.ends().log_end)
+                .await?;
+            *turn = Some(epoch);
+            part.known.lock().admitted = Admitted::default();
+        }
+        Ok(Admission {
+            turn,
+            part,
+            sessions: self,
+        })
+    }
+
+    /// Deletes the offset vectors that were unused at two looks in a row: a node that has not seen the
+    /// last reference go yet may still write another one.
+    pub(crate) async fn collect_vectors(&self) {
+        let parts = self.owners.parts();
+        let mut earlier: Vec<BTreeSet<VectorId>> = vec![BTreeSet::new(); parts.len()];
+        loop {
+            self.core.env.sleep(SWEEP_INTERVAL).await;
+            for (part, earlier) in parts.iter().zip(&mut earlier) {
+                let unused: BTreeSet<_> = part.known.lock().table.unused_vectors().collect();
+                earlier.retain(|id| unused.contains(id));
+                let leads = self.core.leads(self.store.partition_id(part.index));
+                if leads
+                    && !earlier.is_empty()
+                    && self.delete_vectors(part, earlier).await.is_none()
+                {
+                    tracing::debug!("failed to delete unused offset vectors; will retry");
+                }
+                *earlier = unused;
+            }
+        }
+    }
+
+    /// Deletes those of the `unused` vectors that still are, from a partition that this node leads.
+    /// Nothing else is admitted meanwhile, so no reference to one of them is in flight.
+    async fn delete_vectors(
+        &self,
+        part: &SessionsPartition,
+        unused: &BTreeSet<VectorId>,
+    ) -> Option<()> {
+        let partition = self
+            .core
+            .partition(self.store.partition_id(part.index))
+            .ok()?;
+        let admission = self.admission(part.index, &partition).await.ok()?;
+        admission.catch_up(&partition).await?;
+        let mut tombstones = Vec::new();
+        {
+            let SessionIndex {
+                table, admitted, ..
+            } = &mut *part.known.lock();
+            let still = table.unused_vectors().filter(|id| unused.contains(id));
+            for id in still.take(COLLECTED_AT_ONCE) {
+                admitted.vectors.insert(id, false);
+                let key = Key::Vector { id }.encode();
+                tombstones.push(KeyValue { key, value: None });
+            }
+        }
+        if tombstones.is_empty() {
+            return Some(());
+        }
+        // Straight to the log, and never retried: another leader may have admitted a reference.
+        let append = self
+            .store
+            .append_of(&tombstones, mainstem_log::Ack::Durable);
+        let stored = async { partition.append(append).await?.await };
+        let stored = self.core.env.timeout(APPLY_WAIT, stored).await;
+        stored.ok()?.ok().map(drop)
+    }
+}
+
+// === impl Admission ===
+
+impl Admission<'_> {
+    /// Succeeds if `records` may be appended under `guard`; if so they are, next.
+    pub(crate) async fn admit(
+        &mut self,
+        rules: Option<&Rules>,
+        partition: &Partition,
+        guard: &Guard,
+        records: &Payload,
+    ) -> Result<(), AppendError> {
+        while !self.try_admit(rules, guard, records) {
+            if !self.has_unapplied_claim(&guard.client) {
+                return Err(AppendError::InvalidProducerEpoch);
+            }
+            // The write of that claim or tombstone may have failed, so only the log can reject.
+            let caught_up = Box::pin(self.catch_up(partition)).await;
+            caught_up.ok_or(AppendError::NotLeader)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the claim on a session that was last admitted, or its end, differs from what is applied.
+    fn has_unapplied_claim(&self, client: &str) -> bool {
+        let known = self.part.known.lock();
+        known.admitted.has_claim(client) && known.admitted.claim(client) != known.claim(client)
+    }
+
+    /// Waits until every admitted append is applied or has failed, and forgets them. `None` after a
+    /// time-out or a change of the leader epoch.
+    async fn catch_up(&self, partition: &Partition) -> Option<()> {
+        let sessions = self.sessions;
+        let flushed = sessions.core.env.timeout(APPLY_WAIT, partition.flush());
+        flushed.await.ok()?.ok()?;
+        let end = partition.ends().log_end;
+        sessions.owners.applied_to(self.part, end).await.ok()?;
+        self.part.known.lock().admitted = Admitted::default();
+        (*self.turn == Some(partition.epoch())).then_some(())
+    }
+
+    fn try_admit(&mut self, rules: Option<&Rules>, guard: &Guard, records: &Payload) -> bool {
+        let known = &mut *self.part.known.lock();
+        let client = &*guard.client;
+        let recent = known.admitted.claims.get(client).cloned();
+        let (present, user) = recent.unwrap_or_else(|| {
+            let session = known
+                .session(client)
+                .filter(|_| guard.kind == GuardKind::New);
+            let user = session.and_then(|session| session.user());
+            (known.claim(client), user.map(Arc::new))
+        });
+        let next = match (guard.kind, guard.claim) {
+            (GuardKind::New, None) => return false,
+            (GuardKind::New, Some(new)) => {
+                let is_remote = new.owner != self.sessions.core.me();
+                if present.is_none() && is_remote && is_contested(self.sessions, client) {
+                    return false;
+                }
+                let claimant = claimant(records);
+                let is_foreign =
+                    || Standing::of(rules, user.as_deref(), claimant.as_ref()) == Standing::Foreign;
+                // The owner itself knows best whose session it is.
+                let is_admitted = present == Some(new)
+                    || (present.is_none_or(|old| new.term > old.term) && !is_foreign());
+                is_admitted.then(|| (Some(new), claimant.map(Arc::new)))
+            }
+            (GuardKind::Present, claim) => {
+                return claim == present && admit_vectors(known, records);
+            }
+            (GuardKind::Last, None) => return present.is_none(),
+            (GuardKind::Last, claim) => (claim == present).then_some((None, None)),
+        };
+        let Some(next) = next else { return false };
+        known.admitted.claims.insert(client.to_owned(), next);
+        true
+    }
+}
+
+/// Whether this node has a session without a claim. It then writes one, so that the node which wants
+/// the session learns whom to ask for it.
+fn is_contested(sessions: &Sessions, client: &str) -> bool {
+    let entry = sessions.entries.get(client);
+    let entry = entry.filter(|entry| entry.state.lock().claim.is_none());
+    entry
+        .map(|entry| sessions.owners.contest(entry.client_id.clone()))
+        .is_some()
+}
+
+/// Whether every vector that `records` refer to is before them in the log.
+fn admit_vectors(known: &mut SessionIndex, records: &Payload) -> bool {
+    let mut written = Vec::new();
+    for (key, value) in key_values(records) {
+        if let Some(Key::Vector { id }) = Key::decode(key) {
+            written.push(id);
+        } else if let Some(id) = reference(key, value).filter(|id| !written.contains(id)) {
+            let recent = known.admitted.vectors.get(&id).copied();
+            if !recent.unwrap_or_else(|| known.table.vector(id).is_some()) {
+                return false;
+            }
+        }
+    }
+    let written = written.into_iter().map(|id| (id, true));
+    known.admitted.vectors.extend(written);
+    true
+}
+
+/// The user that the record of a new claim names.
+fn claimant(records: &Payload) -> Option<User> {
+    decode_claim(key_values(records).next()?.1)?.1
+}
+
+/// The keys and values of the records that are no tombstones.
+fn key_values(records: &Payload) -> impl Iterator<Item = (&[u8], &[u8])> {
+    fn key_value(record: &EncodedRecord) -> Option<(&[u8], &[u8])> {
+        let mut input: &[u8] = record.bytes();
+        let mut field = || {
+            let length = usize::try_from(read_varint(&mut input).ok()?).ok()?;
+            input.split_off(..length)
+        };
+        Some((field()?, field()?))
+    }
+    let records = match records {
+        Payload::Records(records) => records.as_slice(),
+        Payload::Record { .. } | Payload::Burst { .. } => &[],
+    };
+    records.iter().filter_map(|(record, _)| key_value(record))
+}

@@ -1,0 +1,82 @@
+//! Remembers for operators how each client's last connection ended. This is only in memory.
+
+use std::{
+    collections::HashMap,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+};
+
+use parking_lot::Mutex;
+
+use crate::mqtt_api::{Counters, LastDisconnect};
+
+/// The disconnects in one of the two generations, of which the older one is dropped as a whole.
+const GENERATION_MAX: usize = 25_000;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Departure {
+    pub(crate) at_ms: i64,
+    pub(crate) reason: &'static str,
+    pub(crate) counters: Counters,
+}
+
+/// What this node keeps for operators who look at a device.
+#[derive(Default)]
+pub(crate) struct Devices {
+    /// The newer generation first. By the hash of the client id, which may be 64 KiB long.
+    departures: Mutex<[HashMap<u64, Departure>; 2]>,
+    /// Held while a backlog is counted, so that operators take one thread at most.
+    pub(crate) counting: tokio::sync::Mutex<()>,
+}
+
+fn key(client_id: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    client_id.hash(&mut hasher);
+    hasher.finish()
+}
+
+// === impl Devices ===
+
+impl Devices {
+    pub(crate) fn remember(&self, client_id: &str, departure: Departure) {
+        let key = key(client_id);
+        let [newer, older] = &mut *self.departures.lock();
+        if newer.len() >= GENERATION_MAX {
+            std::mem::swap(newer, older);
+            newer.clear();
+        }
+        newer.insert(key, departure);
+    }
+
+    /// How the client's last connection to this `node` ended, if that is still known.
+    pub(crate) fn last_disconnect(&self, client_id: &str, node: i32) -> Option<LastDisconnect> {
+        let key = key(client_id);
+        let found = *self.departures.lock().iter().find_map(|it| it.get(&key))?;
+        Some(LastDisconnect {
+            at_ms: found.at_ms,
+            node,
+            reason: found.reason.to_owned(),
+            counters: found.counters,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_two_generations_of_disconnects_are_kept() {
+        let devices = Devices::default();
+        for number in 0..=2 * GENERATION_MAX {
+            let departure = Departure {
+                at_ms: 1,
+                reason: "client",
+                counters: Counters::default(),
+            };
+            devices.remember(&number.to_string(), departure);
+        }
+        let is_known = |number: usize| devices.last_disconnect(&number.to_string(), 1).is_some();
+        assert!(!is_known(GENERATION_MAX - 1));
+        assert!(is_known(GENERATION_MAX) && is_known(2 * GENERATION_MAX));
+    }
+}

@@ -1,0 +1,80 @@
+//! The sessions of this node that have an entry, by client id.
+
+use std::{
+    collections::BTreeMap,
+    ops::Bound,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use parking_lot::RwLock;
+
+use crate::session::state::SessionEntry;
+
+/// Locks over which the entries are spread.
+const SHARDS: usize = 16;
+
+type Shard = RwLock<BTreeMap<Arc<str>, Arc<SessionEntry>>>;
+
+/// The sessions that are online, and the offline ones that are not parked.
+#[derive(Default)]
+pub(crate) struct Entries {
+    shards: [Shard; SHARDS],
+    len: AtomicUsize,
+}
+
+impl Entries {
+    fn shard(&self, client: &str) -> &Shard {
+        let hash = mainstem_record::murmur2(client.as_bytes()).unsigned_abs() as usize;
+        &self.shards[hash % SHARDS]
+    }
+
+    pub(crate) fn get(&self, client: &str) -> Option<Arc<SessionEntry>> {
+        self.shard(client).read().get(client).cloned()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.len.load(Ordering::Relaxed)
+    }
+
+    /// The caller holds the turn to acquire the session, which has no entry.
+    pub(crate) fn insert(&self, entry: Arc<SessionEntry>) {
+        let client = entry.client_id.clone();
+        if self.shard(&client).write().insert(client, entry).is_none() {
+            self.len.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Removes `entry`, and not a later one of its client.
+    pub(crate) fn remove(&self, entry: &SessionEntry) {
+        let mut shard = self.shard(&entry.client_id).write();
+        let listed = shard.get(&entry.client_id);
+        if listed.is_some_and(|listed| listed.number == entry.number) {
+            shard.remove(&entry.client_id);
+            self.len.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Those that `is_wanted`, the oldest first.
+    pub(crate) fn find(&self, is_wanted: impl Fn(&SessionEntry) -> bool) -> Vec<Arc<SessionEntry>> {
+        let mut all = Vec::new();
+        for shard in &self.shards {
+            all.extend(shard.read().values().cloned());
+        }
+        all.retain(|entry| is_wanted(entry));
+        all.sort_unstable_by_key(|entry| entry.number);
+        all
+    }
+
+    /// Of each shard, the first `count` client ids from `from` on.
+    pub(crate) fn client_ids(&self, from: Bound<&str>, count: usize) -> Vec<Vec<Arc<str>>> {
+        let first = |shard: &Shard| {
+            let shard = shard.read();
+            let first = shard.range::<str, _>((from, Bound::Unbounded)).take(count);
+            first.map(|(id, _)| id.clone()).collect()
+        };
+        self.shards.iter().map(first).collect()
+    }
+}

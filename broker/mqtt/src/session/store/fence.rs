@@ -1,0 +1,294 @@
+//! The leader of a partition rejects the publishes and wills of a session's former owner (I-MQTT-5).
+//!
+//! Each of them carries the claim under which its node took it. Every node applies all claims, and a
+//! leader admits only the claim that is the present one in its own table. So once it has admitted a
+//! publish of a new owner, it admits none of an earlier one, also after the session has ended. The table
+//! may be behind, so the leader brings it up to date:
+//!
+//! - before it rejects an append, whose claim may be newer than the table;
+//! - when it has taken over from another leader, whose table may have been ahead.
+//!
+//! If the client's partition of `__mqtt_sessions` is offline then, the append is not admitted. Its sender
+//! fails it, so that it does not hold up those of other clients ([`Sessions::is_offline`]).
+//!
+//! Otherwise an append costs one lookup, and nothing is remembered of a client.
+
+use std::{collections::HashMap, sync::Arc};
+
+use dashmap::DashMap;
+use mainstem_broker_core::{
+    core::leads_since,
+    routing::wire::{Claim, Guard, GuardKind},
+};
+use mainstem_log::{AppendError, Partition};
+use mainstem_record::{LeaderEpoch, PartitionId, PartitionIndex};
+use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+
+use super::{Sessions, owners::SessionsPartition};
+use crate::{
+    limits::{APPLY_WAIT, CATCH_UP_PAUSE, LOST_CLAIM_KEPT_FOR},
+    session::state::SessionEntry,
+};
+
+/// What a node keeps to fence former owners.
+#[derive(Default)]
+pub(crate) struct Fences {
+    /// Of the partitions that this node has led.
+    gates: DashMap<PartitionId, Arc<tokio::sync::Mutex<Gate>>>,
+    /// By client, the term of a claim that this node has lost while its appends may be in flight.
+    lost: Mutex<HashMap<Arc<str>, u32>>,
+}
+
+/// Locked from the check of an append until it is enqueued, so that the log's order is that of the checks.
+#[derive(Default)]
+struct Gate {
+    /// The leader epoch of the last check.
+    epoch: Option<LeaderEpoch>,
+    /// The partitions of `__mqtt_sessions` of which an earlier leader may have applied more.
+    behind: Vec<PartitionIndex>,
+}
+
+/// Checks the appends of one batch to a partition that this node leads.
+pub(crate) struct Fence<'a> {
+    sessions: &'a Sessions,
+    partition: &'a Partition,
+    gate: Option<OwnedMutexGuard<Gate>>,
+    /// The partitions of `__mqtt_sessions` that are known to have every claim of this batch applied.
+    complete: Vec<PartitionIndex>,
+}
+
+/// Whether a session's `present` claim is the one that an append `carried`. A session that needed no
+/// claim gets term 1 from the same owner.
+fn is_present(carried: Option<Claim>, present: Option<Claim>) -> bool {
+    match carried {
+        Some(_) => carried == present,
+        None => present.is_none_or(|claim| claim.term == 1),
+    }
+}
+
+// === impl SessionEntry ===
+
+impl SessionEntry {
+    /// The condition on which a leader admits its publishes and its will.
+    pub(crate) fn guard(&self) -> Guard {
+        let state = self.state.lock();
+        Guard {
+            client: self.client_id.clone(),
+            claim: state.claim.filter(|_| !state.is_claim_in_flight),
+            kind: GuardKind::Present,
+        }
+    }
+}
+
+impl crate::publish::SessionClaim for Arc<SessionEntry> {
+    fn claim_guard(&self) -> Guard {
+        self.guard()
+    }
+}
+
+// === impl Fence ===
+
+impl<'a> Fence<'a> {
+    pub(crate) fn new(sessions: &'a Sessions, partition: &'a Partition) -> Self {
+        Self {
+            sessions,
+            partition,
+            gate: None,
+            complete: Vec::new(),
+        }
+    }
+
+    /// Lets other batches pass until the next check.
+    pub(crate) fn release(&mut self) {
+        self.gate = None;
+    }
+
+    /// Succeeds if an append under `guard` may be enqueued next.
+    ///
+    /// # Errors
+    /// [`AppendError::InvalidProducerEpoch`] if its claim is overtaken, and [`AppendError::NotLeader`] if
+    /// this node cannot tell yet.
+    pub(crate) async fn check(&mut self, guard: &Guard) -> Result<(), AppendError> {
+        let (sessions, partition) = (self.sessions, self.partition);
+        let mut gate = match self.gate.take() {
+            Some(gate) => gate,
+            None => sessions.gate(partition.id()).lock_owned().await,
+        };
+        let epoch = partition.epoch();
+        if gate.epoch != Some(epoch) {
+            sessions.begin_epoch(&mut gate, partition.id(), epoch);
+        }
+        let part = sessions.owners.part_of(&guard.client);
+        let present = || part.known.lock().claim(&guard.client);
+        let gate = self.gate.insert(gate);
+        if !gate.behind.contains(&part.index) && is_present(guard.claim, present()) {
+            return Ok(());
+        }
+        // The second round asks for the newest metadata too: a former leader of `part` knows too little.
+        for with_metadata in [false, true] {
+            if self.complete.contains(&part.index) {
+                break;
+            }
+            let catching_up = Box::pin(sessions.catch_up(part, &guard.client, with_metadata));
+            let caught_up = sessions.core.env.timeout(APPLY_WAIT, catching_up).await;
+            if !caught_up.map_err(|_| AppendError::NotLeader)? {
+                let term = guard.claim.map_or(1, |claim| claim.term);
+                if present().is_some_and(|claim| claim.term > term) {
+                    return Err(AppendError::InvalidProducerEpoch);
+                }
+                // If its only copy is unreadable, there is nothing to wait for.
+                return match sessions.store.serves(guard.client.as_bytes()) {
+                    true => Err(AppendError::NotLeader),
+                    false => Ok(()),
+                };
+            }
+            gate.behind.retain(|index| *index != part.index);
+            if is_present(guard.claim, present()) {
+                return Ok(());
+            }
+            self.complete.extend(with_metadata.then_some(part.index));
+        }
+        match is_present(guard.claim, present()) {
+            true => Ok(()),
+            false => Err(AppendError::InvalidProducerEpoch),
+        }
+    }
+}
+
+// === impl Sessions ===
+
+impl Sessions {
+    fn gate(&self, id: PartitionId) -> Arc<tokio::sync::Mutex<Gate>> {
+        let gates = &self.fences.gates;
+        if let Some(known) = gates.get(&id) {
+            return known.clone();
+        }
+        if gates.len().is_power_of_two() {
+            let image = self.core.image();
+            gates.retain(|id, _| image.partition(*id).is_some());
+        }
+        gates.entry(id).or_default().clone()
+    }
+
+    /// Notes that the partition has reached `epoch`, by rolls or through another leader.
+    fn begin_epoch(&self, gate: &mut Gate, id: PartitionId, epoch: LeaderEpoch) {
+        let image = self.core.image();
+        let has_only_rolled = image.partition(id).is_some_and(|record| {
+            let since = gate.epoch.unwrap_or(record.first_epoch);
+            record.epoch() >= epoch && leads_since(record, self.core.me(), since)
+        });
+        if !has_only_rolled {
+            gate.behind = self.owners.parts().iter().map(|part| part.index).collect();
+        }
+        gate.epoch = Some(epoch);
+    }
+
+    /// Applies all that is committed in `part`, which has `client`. `false` if it is offline.
+    async fn catch_up(&self, part: &SessionsPartition, client: &str, with_metadata: bool) -> bool {
+        while self.store.serves(client.as_bytes()) && self.has_live_replica(part) {
+            if (!with_metadata || self.core.newest_image().await.is_ok())
+                && self.owners.apply_committed(part).await.is_ok()
+            {
+                return true;
+            }
+            self.core.env.sleep(CATCH_UP_PAUSE).await;
+        }
+        false
+    }
+
+    /// Whether no node can read the partition that has the claims on a client's session.
+    pub(crate) fn is_offline(&self, client: &str) -> bool {
+        !self.has_live_replica(self.owners.part_of(client))
+    }
+
+    /// Whether a broker that leads `part`, or may be elected, is not fenced.
+    fn has_live_replica(&self, part: &SessionsPartition) -> bool {
+        let image = self.core.image();
+        let record = image.partition(self.store.partition_id(part.index));
+        let last = record.and_then(|record| record.segments.last());
+        last.is_some_and(|last| {
+            let eligible = last.isr.iter().chain(&last.elr).map(|it| it.broker);
+            let mut brokers = eligible.chain([last.leader]);
+            brokers.any(|id| image.brokers.get(&id).is_some_and(|it| !it.fenced))
+        })
+    }
+
+    /// The lowest term for a new claim of this node. Terms begin anew with each session, and a claim that
+    /// equals a lost one would let the appends of that one pass.
+    pub(crate) fn lowest_term(&self, client: &str) -> u32 {
+        let lost = self.fences.lost.lock();
+        lost.get(client).map_or(1, |term| term.saturating_add(1))
+    }
+
+    /// Keeps new claims above `term` for as long as appends under it may be in flight.
+    pub(crate) fn remember_lost(self: &Arc<Self>, client: &Arc<str>, term: u32) {
+        self.fences.lost.lock().insert(client.clone(), term);
+        let (sessions, client) = (self.clone(), client.clone());
+        self.core.spawn("mqtt lost claim", async move {
+            let kept = sessions.core.env.sleep(LOST_CLAIM_KEPT_FOR);
+            sessions.core.stop.run_until_cancelled(kept).await;
+            let mut lost = sessions.fences.lost.lock();
+            if lost.get(&client) == Some(&term) {
+                lost.remove(&client);
+            }
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{net::SocketAddr, time::Duration};
+
+    use mainstem_broker_core::{Caller, Protocol};
+    use mainstem_metadata::TopicOrigin;
+
+    use super::*;
+    use crate::{Disconnect, SessionEvent, tests::cluster::Cluster};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn append_under_a_lost_claim_is_rejected_after_its_node_has_claimed_anew() {
+        let cluster = Box::pin(Cluster::start()).await;
+        let needs_claim = |node: &i32| {
+            !cluster
+                .connections(*node)
+                .sessions
+                .owners
+                .needs_no_claim("d")
+        };
+        let node = (1..=3).find(needs_claim).expect("a node that claims");
+        let (connections, other) = (cluster.connections(node), node % 3 + 1);
+        let (env, limit) = (&connections.core.env, Duration::from_secs(20));
+        let id = cluster.topic_of("t", node, TopicOrigin::Admin).await;
+        let first = cluster.connect(node, "d", 0).await.session;
+        let lost = first.entry.guard();
+        let term = lost.claim.expect("a claim").term;
+
+        // Another node takes the session without a release, as from a node that stalls.
+        let address = SocketAddr::from(([127, 0, 0, 1], 1));
+        let caller = Caller::anonymous(Protocol::Mqtt, address, "d");
+        let taker = cluster.connections(other);
+        let taken = taker
+            .lifecycle
+            .take_session(&lost.client, term + 1, Some(&caller), None);
+        assert!(taken.await.is_ok());
+        let event = env.timeout(limit, first.next(1)).await;
+        assert!(matches!(event, Ok(SessionEvent::TakenOver)));
+        let second = cluster.connect(other, "d", 0).await.session;
+        second.disconnect(Disconnect::LOST).await;
+        let ended = async {
+            while connections.sessions.owners.claim("d").is_some() {
+                env.sleep(Duration::from_millis(10)).await;
+            }
+        };
+        env.timeout(limit, ended).await.expect("the session ends");
+
+        let third = cluster.connect(node, "d", 0).await.session;
+        let present = third.entry.guard();
+        let partition = connections.core.partition(id).expect("open");
+        let mut fence = Fence::new(&connections.sessions, &partition);
+        let rejected = Err(AppendError::InvalidProducerEpoch);
+        assert_eq!(fence.check(&lost).await, rejected);
+        assert_eq!(fence.check(&present).await, Ok(()));
+    }
+}

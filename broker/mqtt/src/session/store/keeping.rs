@@ -1,0 +1,144 @@
+//! Decides which node keeps a session that has no connection, and finds the sessions that this node keeps.
+
+use std::{ops::Bound, sync::Arc};
+
+use mainstem_metadata::Image;
+use mainstem_record::{Member, PartitionIndex};
+
+use super::{
+    Sessions,
+    owners::SessionsPartition,
+    restore::ReplayedSession,
+    table::{ALWAYS, Stored},
+};
+use crate::session::state::SessionEntry;
+
+/// Sessions that are looked at under one lock of a table.
+pub(crate) const SCAN_STEP: usize = 1024;
+
+/// What decides who keeps sessions: the brokers and whether they are fenced, the partitions that this
+/// node leads, and how many of them are private.
+type ClusterView = (Vec<(Member, bool)>, Vec<PartitionIndex>, usize);
+
+/// Tells which sessions of one partition this node keeps.
+pub(crate) struct KeeperRule {
+    image: Arc<Image>,
+    me: Member,
+    pub(crate) leads: bool,
+}
+
+/// Whether the owner of a session is there to care for it.
+pub(crate) fn is_cared_for(image: &Image, owner: Member) -> bool {
+    let broker = image.brokers.get(&owner.broker);
+    image.is_current(owner) && broker.is_some_and(|broker| !broker.fenced)
+}
+
+// === impl KeeperRule ===
+
+impl KeeperRule {
+    pub(crate) fn of(sessions: &Sessions, part: &SessionsPartition) -> Self {
+        Self {
+            image: sessions.core.image(),
+            me: sessions.core.me(),
+            leads: sessions.core.leads(sessions.store.partition_id(part.index)),
+        }
+    }
+
+    fn keeps_for(&self, owner: Option<Member>) -> bool {
+        match owner.filter(|owner| is_cared_for(&self.image, *owner)) {
+            Some(owner) => owner == self.me,
+            None => self.leads,
+        }
+    }
+
+    pub(crate) fn keeps(&self, stored: &Stored) -> bool {
+        self.keeps_for(stored.claim().map(|claim| claim.owner))
+    }
+}
+
+// === impl Sessions ===
+
+impl Sessions {
+    pub(crate) fn situation(&self) -> ClusterView {
+        let image = self.core.image();
+        let brokers = image.brokers.values();
+        let brokers = brokers.map(|it| (Member::new(it.id, it.incarnation), it.fenced));
+        let parts = self.owners.parts();
+        let led = parts.iter().map(|part| part.index);
+        let led = led.filter(|index| self.core.leads(self.store.partition_id(*index)));
+        let private = parts.iter().filter(|part| self.owners.is_private(part));
+        (brokers.collect(), led.collect(), private.count())
+    }
+
+    /// The sessions without a claim whose partition has got other replicas.
+    pub(crate) fn unclaimed(&self) -> Vec<Arc<SessionEntry>> {
+        let owners = &self.owners;
+        if owners.parts().iter().all(|part| owners.is_private(part)) {
+            return Vec::new();
+        }
+        self.entries.find(|entry| {
+            let is_claimed = entry.state.lock().claim.is_some();
+            !is_claimed && !owners.is_private(owners.part_of(&entry.client_id))
+        })
+    }
+
+    /// The number of offline sessions that this node keeps.
+    pub(crate) fn offline_count(&self) -> usize {
+        let count = |part: &SessionsPartition| {
+            let keeping = KeeperRule::of(self, part);
+            let known = part.known.lock();
+            let kept = known.table.offline();
+            let kept = kept.filter(|(owner, _)| keeping.keeps_for(*owner));
+            kept.map(|(_, count)| count).sum::<usize>()
+        };
+        self.owners.parts().iter().map(count).sum()
+    }
+
+    /// The records of a session that this node keeps, if they are those of a parked one.
+    pub(crate) fn parked(&self, client: &str) -> Option<ReplayedSession> {
+        let part = self.owners.part_of(client);
+        let keeping = KeeperRule::of(self, part);
+        let is_parked = |stored: &Stored| stored.due() != Some(ALWAYS) && keeping.keeps(stored);
+        let is_parked = part.known.lock().session(client).is_some_and(is_parked);
+        is_parked.then(|| self.owners.session(client))?
+    }
+
+    /// Of each partition in which this node keeps offline sessions, the first `count` client ids from
+    /// `from` on, whichever node has them.
+    pub(crate) fn stored_ids(&self, from: Bound<&str>, count: usize) -> Vec<Vec<Arc<str>>> {
+        let mut runs = Vec::new();
+        for part in self.owners.parts() {
+            let keeping = KeeperRule::of(self, part);
+            let table = &part.known.lock().table;
+            if table.offline().any(|(owner, _)| keeping.keeps_for(owner)) {
+                let first = table.sessions(from).take(count);
+                runs.push(first.map(|(client, _)| client.clone()).collect());
+            }
+        }
+        runs
+    }
+
+    /// The offline sessions that this node keeps and that `is_wanted`, with an entry or not.
+    pub(crate) async fn find_offline(&self, is_wanted: impl Fn(&Stored) -> bool) -> Vec<Arc<str>> {
+        let mut found = Vec::new();
+        for part in self.owners.parts() {
+            let keeping = KeeperRule::of(self, part);
+            let mut after: Option<Arc<str>> = None;
+            loop {
+                let from = after.take();
+                let from = from.as_deref().map_or(Bound::Unbounded, Bound::Excluded);
+                for (client, stored) in part.known.lock().table.sessions(from).take(SCAN_STEP) {
+                    if stored.is_offline() && keeping.keeps(stored) && is_wanted(stored) {
+                        found.push(client.clone());
+                    }
+                    after = Some(client.clone());
+                }
+                if after.is_none() {
+                    break;
+                }
+                tokio::task::yield_now().await;
+            }
+        }
+        found
+    }
+}

@@ -1,0 +1,215 @@
+//! All sessions of the node.
+
+pub(crate) mod admission;
+pub(crate) mod devices;
+mod entries;
+pub(crate) mod fence;
+pub(crate) mod keeping;
+pub(crate) mod owners;
+mod park;
+pub(crate) mod restore;
+mod rights;
+mod stalls;
+pub(crate) mod table;
+pub(crate) mod timers;
+pub(crate) mod writer;
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, Ordering},
+};
+
+use dashmap::DashMap;
+use mainstem_broker_core::{BrokerError, Core, coordinator::InternalTopic};
+use mainstem_metadata::FeatureLevel;
+use parking_lot::Mutex;
+use tokio_util::task::TaskTracker;
+
+use self::{
+    devices::Devices, entries::Entries, fence::Fences, owners::Owners, stalls::Stalls,
+    timers::Timers,
+};
+use super::{
+    inbox::{QueueLimits, ReplayGate, StallBudget},
+    state::SessionEntry,
+};
+use crate::{
+    limits::{ENDINGS_WAIT, UNMARKED_QOS2_MAX},
+    metrics::MqttMetrics,
+    rules::Rules,
+};
+
+/// The internal topic of sessions.
+pub const SESSIONS_TOPIC: &str = "__mqtt_sessions";
+
+/// All sessions of the node.
+pub(crate) struct Sessions {
+    pub(crate) core: Arc<Core>,
+    pub(crate) metrics: Arc<MqttMetrics>,
+    /// `None` without security.
+    pub(crate) rules: Option<Arc<Rules>>,
+    numbers: AtomicU64,
+    /// `__mqtt_sessions`.
+    pub(crate) store: InternalTopic,
+    /// What all nodes write to it.
+    pub(crate) owners: Owners,
+    /// Those that are not parked.
+    pub(crate) entries: Entries,
+    /// Those with a connection, by number.
+    pub(crate) online: DashMap<u64, Arc<SessionEntry>>,
+    /// Those whose positions are to be checkpointed.
+    dirty: Mutex<Vec<Arc<SessionEntry>>>,
+    pub(crate) timers: Timers,
+    pub(crate) devices: Devices,
+    pub(crate) replays: ReplayGate,
+    pub(crate) stalled: Arc<StallBudget>,
+    /// The tasks that follow the end of a connection.
+    endings: TaskTracker,
+    pub(crate) stalls: Stalls,
+    pub(crate) fences: Fences,
+    is_closing: AtomicBool,
+}
+
+impl Sessions {
+    /// Opens their topic; the keeper loads its records later.
+    pub(crate) async fn open(
+        core: &Arc<Core>,
+        metrics: &Arc<MqttMetrics>,
+        rules: Option<Arc<Rules>>,
+    ) -> Result<Self, BrokerError> {
+        let partitions = core.config.mqtt.sessions_partitions;
+        let store = InternalTopic::open(core, SESSIONS_TOPIC, partitions).await?;
+        Ok(Self {
+            core: core.clone(),
+            metrics: metrics.clone(),
+            rules,
+            numbers: AtomicU64::new(1),
+            owners: Owners::new(store.clone()),
+            store,
+            entries: Entries::default(),
+            online: DashMap::new(),
+            dirty: Mutex::default(),
+            timers: Timers::new(core.env.clone()),
+            devices: Devices::default(),
+            replays: ReplayGate::new(metrics.replays.clone(), core.config.mqtt.replays_max),
+            stalled: Arc::new(StallBudget::new(core.config.mqtt.stalled_bytes_max)),
+            endings: TaskTracker::new(),
+            stalls: Stalls::default(),
+            fences: Fences::default(),
+            is_closing: AtomicBool::new(false),
+        })
+    }
+
+    /// Waits until everything that was appended to their topic is durable.
+    pub(crate) async fn flush(&self) {
+        let mut is_flushed = true;
+        for part in self.owners.parts() {
+            is_flushed &= match self.core.partition(self.store.partition_id(part.index)) {
+                Ok(partition) => partition.flush().await.is_ok(),
+                // What other nodes lead they have made durable before they answered.
+                Err(_) => self.core.access().is_some(),
+            };
+        }
+        if !is_flushed {
+            tracing::warn!("failed to confirm that session checkpoints are durable");
+        }
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::SeqCst)
+    }
+
+    /// Those that are online, by number.
+    pub(crate) fn all_online(&self) -> Vec<Arc<SessionEntry>> {
+        let online = self.online.iter();
+        let mut all: Vec<_> = online.map(|entry| entry.value().clone()).collect();
+        all.sort_unstable_by_key(|entry| entry.number);
+        all
+    }
+
+    /// A session's positions have changed; they are written with the next checkpoint.
+    pub(crate) fn mark_dirty(&self, entry: &Arc<SessionEntry>) {
+        {
+            let mut state = entry.state.lock();
+            if state.is_dirty || !state.is_persistent() {
+                return;
+            }
+            state.is_dirty = true;
+        }
+        self.dirty.lock().push(entry.clone());
+    }
+
+    /// The sessions that are online and wait for their checkpoint.
+    pub(crate) fn take_dirty(&self) -> Vec<Arc<SessionEntry>> {
+        let mut dirty = std::mem::take(&mut *self.dirty.lock());
+        dirty.retain(|entry| {
+            let mut state = entry.state.lock();
+            state.is_dirty = false;
+            state.online && !state.gone
+        });
+        dirty
+    }
+
+    /// Starts what follows the end of a connection. A stopping node waits for it: a will that is stored
+    /// but still in its session's record would be published again by the next owner.
+    pub(crate) fn spawn_ending(
+        &self,
+        name: &'static str,
+        future: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.core.spawn(name, self.endings.track_future(future));
+    }
+
+    /// Identifies the last stall after which claims must be confirmed.
+    pub(crate) fn last_stall(&self) -> u64 {
+        self.stalls.last(self.core.env.now())
+    }
+
+    pub(crate) fn update_gauges(&self) {
+        let metrics = &self.metrics;
+        metrics.sessions_online.set(self.online.len() as i64);
+        metrics.sessions_offline.set(self.offline_count() as i64);
+        metrics.sessions_loaded.set(self.entries.len() as i64);
+        let vectors = self.owners.vector_count();
+        metrics.offset_vectors.set(vectors as i64);
+    }
+
+    /// Tells every connection that the node is ending.
+    pub(crate) async fn close(&self) {
+        // First, while this node still takes the appends that others forward to it.
+        self.endings.close();
+        // What is left stays in the sessions' records, for their next owners.
+        let ended = self.endings.wait();
+        let _ = self.core.env.timeout(ENDINGS_WAIT, ended).await;
+        self.is_closing.store(true, Ordering::SeqCst);
+        for entry in &self.all_online() {
+            entry.notify.notify_one();
+        }
+    }
+
+    /// Unique at this node, never 0.
+    pub(crate) fn next_number(&self) -> u64 {
+        self.numbers.fetch_add(1, Ordering::Relaxed)
+    }
+
+    pub(crate) fn queue_limits(&self) -> QueueLimits {
+        let config = &self.core.config.mqtt;
+        QueueLimits {
+            messages: config.queue_messages_max,
+            bytes: config.queue_bytes_max,
+            lag: config.subscriber_lag_max,
+        }
+    }
+
+    pub(crate) fn has_intent_marks(&self) -> bool {
+        self.core.image().feature_level >= FeatureLevel::V2
+    }
+
+    /// The most unreleased QoS 2 publishes of a session that can be kept exactly once.
+    pub(crate) fn unreleased_max(&self) -> u16 {
+        match self.has_intent_marks() {
+            true => u16::MAX,
+            false => UNMARKED_QOS2_MAX,
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! An offline session gives up its entry, and is only its applied records until it is needed.
+//!
+//! The entry goes when its last records are applied here, so the table is exact for every session
+//! that has none. What records do not hold keeps the entry: see [`SessionState::is_parkable`].
+
+use std::sync::Arc;
+
+use mainstem_broker_core::coordinator::KeyValue;
+use mainstem_broker_mqtt_base::PublishError;
+use mainstem_record::Offset;
+use tokio_util::sync::CancellationToken;
+
+use super::writer::SessionWriter;
+use crate::{
+    limits::SUBSCRIPTION_BATCH_BYTES,
+    session::{
+        retained::stored::settle_retained,
+        state::{SessionEntry, SessionState, encode, subscription::Subscription},
+    },
+};
+
+/// Subscriptions whose starts are dropped at the end of one connection.
+const RETIRED_AT_ONCE: usize = 1024;
+
+// === impl SessionState ===
+
+impl SessionState {
+    /// Whether its records say all of it, and only its expiry is to come. A will has a timer,
+    /// and of QoS 2 and of retained messages more is known than is written.
+    fn is_parkable(&self) -> bool {
+        !self.online
+            && !self.gone
+            && self.is_persistent()
+            && self.will.is_none()
+            && self.inbound.is_empty()
+            && !self
+                .inbox
+                .retained
+                .as_ref()
+                .is_some_and(|all| all.is_active())
+            && !self.inbox.has_deliverable(1)
+    }
+
+    /// The write of its record after the connection with owner epoch `epoch` is over.
+    pub(crate) fn note_stored(&mut self, epoch: u32, is_durable: bool) {
+        self.is_offline_stored |= is_durable && self.epoch == epoch && !self.online;
+    }
+
+    /// Drops the starts that the cursors have reached: nothing below a cursor is delivered anyway.
+    /// Returns the records of the subscriptions that have changed.
+    fn retire_starts(&mut self, client: &str) -> Vec<KeyValue> {
+        settle_retained(&mut self.inbox);
+        let (positions, inbox) = (self.inbox.positions(), &self.inbox);
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        let plain = self.subscriptions.values_mut().filter(|one| {
+            let has_starts = !one.starts.is_empty() || one.in_progress.size_bytes() > 0;
+            let has_walk = inbox
+                .retained
+                .as_ref()
+                .is_some_and(|all| all.has_walk(&one.full));
+            one.is_plain() && !has_walk && (has_starts || one.has_stale_record)
+        });
+        for subscription in plain.take(RETIRED_AT_ONCE) {
+            let stale = || {
+                subscription
+                    .has_stale_record
+                    .then(|| Subscription::clone(subscription))
+            };
+            let Some(retired) = subscription
+                .without_passed_starts(&positions)
+                .or_else(stale)
+            else {
+                continue;
+            };
+            *subscription = Arc::new(Subscription {
+                has_stale_record: false,
+                ..retired
+            });
+            let record = encode::subscription(client, subscription);
+            bytes += record.key.len() + record.value.as_ref().map_or(0, bytes::Bytes::len);
+            records.push(record);
+            if bytes >= SUBSCRIPTION_BATCH_BYTES {
+                break;
+            }
+        }
+        self.subscriptions_version += 1;
+        records
+    }
+}
+
+// === impl SessionWriter ===
+
+impl SessionWriter {
+    /// Writes the state of an offline session, and parks it when that is applied, if it can be. The token
+    /// is cancelled when the write is over; there is none if the session is online again.
+    pub(crate) async fn store_offline(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
+    ) -> Result<Option<CancellationToken>, PublishError> {
+        let client = &entry.client_id;
+        let mut is_parkable = false;
+        let build = |state: &mut SessionState| {
+            if state.online {
+                return Vec::new();
+            }
+            is_parkable = state.is_parkable();
+            // One batch: a subscription loses its starts only together with cursors that replace them.
+            let mut records = state.retire_starts(client);
+            if self.sessions.has_intent_marks() {
+                records.extend(entry.due_marks(state));
+            }
+            records.push(encode::session(client, state));
+            records.push(encode::outbound(client, state));
+            records
+        };
+        let Some(ticket) = self.write(entry, epoch, build).await? else {
+            return Ok(None);
+        };
+        let (writer, entry, stored) = (self.clone(), entry.clone(), CancellationToken::new());
+        let storing = stored.clone().drop_guard();
+        self.core.spawn("mqtt session park", async move {
+            let parking = async {
+                let appended = ticket.await;
+                entry.state.lock().note_stored(epoch, appended.is_ok());
+                drop(storing);
+                // If it is not stored, only the entry knows the session's state.
+                if let Some(appended) = appended.ok().filter(|_| is_parkable) {
+                    writer.park(&entry, epoch, appended.last_offset).await;
+                }
+            };
+            writer.core.stop.run_until_cancelled(parking).await;
+        });
+        Ok(Some(stored))
+    }
+
+    async fn park(&self, entry: &SessionEntry, epoch: u32, last_record: Offset) {
+        let part = self.sessions.owners.part_of(&entry.client_id);
+        part.applied(last_record.next()).await;
+        let pending = entry.state.lock().pending();
+        if let Some(pending) = pending {
+            pending.wait().await;
+        }
+        let _control = entry.control.lock().await;
+        {
+            let mut state = entry.state.lock();
+            if state.epoch != epoch || !state.is_parkable() || state.pending().is_some() {
+                return;
+            }
+            state.gone = true;
+            self.sessions.timers.cancel(&mut state.timers);
+        }
+        // The tombstones of an earlier session are before these records.
+        part.known.lock().ended.remove(&entry.client_id);
+        self.sessions.entries.remove(entry);
+    }
+}

@@ -1,0 +1,216 @@
+//! A session's state, rebuilt from its applied records.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use mainstem_broker_core::{Caller, routing::wire::Claim};
+use mainstem_broker_mapping::{
+    User,
+    replay::{self, ReplayStart},
+    topic::{self, ParsedFilter},
+};
+use mainstem_record::{Offset, PartitionId};
+
+use super::Sessions;
+use crate::{
+    delivery::InProgress,
+    session::{
+        inbox::inflight::InflightMessage,
+        records::{
+            Intent, Key, Options, OutboundRecord, ReplayRecord, SessionRecord, SubscriptionRecord,
+            decode_claim, progress::ProgressRecord,
+        },
+        retained::stored::restore_retained,
+        state::{SessionState, due_wills::DueWill, intents::Inbound, subscription::Subscription},
+    },
+    share::name::ShareGroup,
+};
+
+/// What the records say of one session.
+#[derive(Default)]
+pub(crate) struct ReplayedSession {
+    pub(crate) claim: Option<Claim>,
+    pub(crate) claimed_for: Option<Arc<User>>,
+    record: Option<SessionRecord>,
+    subscriptions: BTreeMap<String, SubscriptionRecord>,
+    intents: HashMap<u16, Intent>,
+    outbound: OutboundRecord,
+    /// By the owner epoch of their connections.
+    due_wills: BTreeMap<u32, SessionRecord>,
+}
+
+// === impl ReplayedSession ===
+
+impl ReplayedSession {
+    /// Takes one of its records; `None` if that is corrupt.
+    pub(crate) fn apply(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+        match Key::decode(key)? {
+            Key::Session { .. } => self.record = Some(SessionRecord::decode(value)?),
+            Key::Subscription { filter, .. } => {
+                let record = SubscriptionRecord::decode(value)?;
+                self.subscriptions.insert(filter.to_owned(), record);
+            }
+            Key::Intent { packet_id, .. } => {
+                self.intents.insert(packet_id, Intent::decode(value)?);
+            }
+            Key::Outbound { .. } => self.outbound = OutboundRecord::decode(value)?,
+            Key::Claim { .. } => {
+                let (claim, user) = decode_claim(value)?;
+                (self.claim, self.claimed_for) = (Some(claim), user.map(Arc::new));
+            }
+            Key::Will { epoch, .. } => {
+                self.due_wills.insert(epoch, SessionRecord::decode(value)?);
+            }
+            Key::Vector { .. } => return None,
+        }
+        Some(())
+    }
+
+    /// Moves its positions to the progress record that it refers to, if `find` has that generation.
+    pub(crate) fn advance<'a>(&mut self, find: impl FnOnce(u64) -> Option<&'a ProgressRecord>) {
+        if let Some(reference) = self.outbound.progress.take()
+            && let Some(progress) = find(reference.generation)
+        {
+            progress.advance(&reference, &mut self.outbound.feeds);
+        }
+    }
+
+    /// Whether it has no record but a claim.
+    pub(crate) fn is_fresh(&self) -> bool {
+        self.record.is_none()
+            && self.subscriptions.is_empty()
+            && self.intents.is_empty()
+            && self.due_wills.is_empty()
+            && self.outbound == OutboundRecord::default()
+    }
+}
+
+/// Who connected, and its user.
+fn caller_of(client: &str, record: Option<&SessionRecord>) -> (Caller, Option<Arc<User>>) {
+    let unknown = SocketAddr::new(IpAddr::from([0; 4]), 0);
+    let mut caller = Caller::anonymous(mainstem_broker_core::Protocol::Mqtt, unknown, client);
+    caller.login_rights = record.and_then(|record| record.login_rights.clone());
+    let user = record.and_then(|record| record.user.as_ref());
+    let user = user.map(|(user, address)| {
+        caller.principal = user.principal.clone();
+        caller.user_id = user.id.map(|id| id.0);
+        caller.address.set_ip(*address);
+        Arc::new(user.clone())
+    });
+    (caller, user)
+}
+
+// === impl Sessions ===
+
+impl Sessions {
+    /// The state that a session's records describe. If they say that it is online, its connection
+    /// counts as lost now.
+    pub(crate) fn rebuild(&self, client: &str, session: ReplayedSession) -> SessionState {
+        let (caller, mut user) = caller_of(client, session.record.as_ref());
+        if session.record.is_none() {
+            user.clone_from(&session.claimed_for);
+        }
+        let mut state = SessionState::new([0; 16], caller, user, self.queue_limits());
+        state.claimed_for = session.claimed_for.or(state.claimed_for);
+        state.durable = true;
+        state.was_persistent = !session.subscriptions.is_empty();
+        state.claim = session.claim;
+        state.offline_since_ms = self.core.env.wall_ms();
+        if let Some(record) = session.record {
+            state.id = record.id;
+            (state.epoch, state.connection_epoch) = (record.epoch, record.epoch);
+            state.expiry_s = record.expiry_s;
+            state.offline_since_ms = record.offline_since_ms.unwrap_or(state.offline_since_ms);
+            state.will = record.will.map(Box::new);
+        }
+        for record in session.due_wills.into_values() {
+            // The session's record has the same will until the next connection's replaces it.
+            if record.epoch == state.connection_epoch {
+                state.will = None;
+            }
+            state.epoch = state.epoch.max(record.epoch);
+            let sender = caller_of(client, Some(&record));
+            let due = DueWill::of(record, sender);
+            state.order.due_wills.extend(due.map(Arc::new));
+        }
+        for (packet_id, intent) in session.intents {
+            state.inbound.insert(packet_id, Inbound::of(intent));
+        }
+        for (partition, next) in &session.outbound.feeds {
+            state.inbox.follower_mut().park_at(*partition, *next);
+        }
+        for record in &session.outbound.inflight {
+            state
+                .inbox
+                .restore_flight(record.packet_id, InflightMessage::from_record(record));
+        }
+        let mut starts: Arc<[(PartitionId, Offset)]> = Arc::default();
+        for (filter, mut record) in session.subscriptions {
+            record.starts.sort_unstable();
+            // Filters that were subscribed to together share their starts.
+            if *starts != *record.starts {
+                starts = record.starts.into();
+            }
+            let restored =
+                self.restore_subscription(&filter, record.options, &starts, record.in_progress);
+            let restored = restored.map(|it| (it.full.clone(), Arc::new(it)));
+            state.subscriptions.extend(restored);
+        }
+        restore_replays(self, &mut state, &session.outbound.replays);
+        restore_retained(&mut state, &session.outbound);
+        state
+    }
+
+    fn restore_subscription(
+        &self,
+        full: &str,
+        options: Options,
+        starts: &Arc<[(PartitionId, Offset)]>,
+        in_progress: InProgress,
+    ) -> Option<Subscription> {
+        let (filter, group) = match topic::parse_filter(full)? {
+            ParsedFilter::Plain(filter) => (filter, None),
+            ParsedFilter::Shared { group, filter } => {
+                (filter, Some(ShareGroup::new(group, filter)))
+            }
+        };
+        Some(Subscription {
+            full: Arc::from(full),
+            filter: Arc::from(filter),
+            narrowed: None,
+            group,
+            replay: None,
+            options,
+            starts: starts.clone(),
+            in_progress,
+            has_stale_record: false,
+        })
+    }
+}
+
+/// Turns the restored subscriptions that `records` name into replays. One without a record stays a
+/// plain filter that matches nothing: the first release accepted those.
+fn restore_replays(sessions: &Sessions, state: &mut SessionState, records: &[ReplayRecord]) {
+    for record in records {
+        let parsed = replay::parse_subscription(&record.filter);
+        let (Some(subscription), Some((Some(_), ParsedFilter::Plain(filter)))) =
+            (state.subscriptions.get_mut(record.filter.as_str()), parsed)
+        else {
+            continue;
+        };
+        let start = Arc::new(ReplayStart {
+            number: sessions.next_number(),
+            from_ms: record.from_ms,
+        });
+        *subscription = Arc::new(Subscription {
+            filter: Arc::from(filter),
+            replay: Some(start.clone()),
+            ..Subscription::clone(subscription)
+        });
+        let full = subscription.full.clone();
+        state.inbox.add_replay(full, start, &record.positions, None);
+    }
+}

@@ -1,0 +1,79 @@
+//! Notices that this node has stood still, as in a paused VM.
+//!
+//! Its clients may have moved to other nodes meanwhile, while their last packets still wait in its
+//! sockets. Stored now, those would follow newer ones. So after a stall each connection confirms its
+//! claim before it publishes again.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use mainstem_broker_core::Core;
+
+/// How often the node shows that it runs.
+const TICK: Duration = Duration::from_millis(250);
+/// A longer gap between two ticks is a stall. No other node claims a session that soon without asking.
+const STALL_MIN: Duration = Duration::from_secs(1);
+
+/// The stalls of this node.
+#[derive(Debug, Default)]
+pub(crate) struct Stalls {
+    /// When the node was last seen to run, in milliseconds.
+    tick_ms: AtomicU64,
+    /// When the last stall ended, in milliseconds; 0 if there was none.
+    ended_ms: AtomicU64,
+}
+
+// === impl Stalls ===
+
+impl Stalls {
+    /// When the last stall ended. It may end with this very call, before the next tick.
+    pub(crate) fn last(&self, now: Duration) -> u64 {
+        let tick = Duration::from_millis(self.tick_ms.load(Ordering::SeqCst));
+        if now.saturating_sub(tick) > STALL_MIN {
+            self.ended_ms.fetch_max(millis(now), Ordering::SeqCst);
+            self.tick_ms.fetch_max(millis(now), Ordering::SeqCst);
+        }
+        self.ended_ms.load(Ordering::SeqCst)
+    }
+
+    /// Runs until the node ends.
+    pub(crate) async fn watch(&self, core: &Core) {
+        let ticking = async {
+            loop {
+                self.tick(core.env.now());
+                core.env.sleep(TICK).await;
+            }
+        };
+        core.stop.run_until_cancelled(ticking).await;
+    }
+
+    fn tick(&self, now: Duration) {
+        self.last(now);
+        self.tick_ms.fetch_max(millis(now), Ordering::SeqCst);
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_long_gap_is_a_stall_whoever_notices_it() {
+        let (stalls, at) = (Stalls::default(), Duration::from_millis);
+        for ms in [250, 500, 1400] {
+            stalls.tick(at(ms));
+        }
+        assert_eq!(stalls.last(at(2000)), 0);
+        assert_eq!(stalls.last(at(5000)), 5000);
+        stalls.tick(at(5001));
+        assert_eq!(stalls.last(at(5100)), 5000);
+        stalls.tick(at(9000));
+        assert_eq!(stalls.last(at(9001)), 9000);
+    }
+}

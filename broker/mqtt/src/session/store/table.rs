@@ -1,0 +1,368 @@
+//! The applied records of one partition of `__mqtt_sessions`. Pure.
+//!
+//! A session is kept as the bytes of its records, without their client id. For a parked session
+//! (`park.rs`) that is all that any node has of it. The table also knows when each needs a node's
+//! attention, and how many records refer to each offset vector.
+
+use std::{
+    borrow::Borrow,
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    ops::Bound,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use mainstem_broker_core::{
+    codec::{Reader, Writer},
+    routing::wire::Claim,
+};
+use mainstem_broker_mapping::User;
+use mainstem_record::Member;
+
+use crate::session::records::{
+    CLAIM, PROGRESS, SESSION, SessionHead, SessionRecord, VECTOR, WILL, claim_of, decode_claim,
+    is_of_client,
+    packed::{reference, unpack},
+    progress::ProgressRecord,
+    vector::VectorId,
+};
+
+/// When a session is due that must have an entry all the time.
+pub(crate) const ALWAYS: i64 = i64::MIN;
+/// With more records than this, a session's are kept in a tree.
+const FEW_MAX: usize = 32;
+/// The bytes before the key of a [`Record`].
+const KEY_LENGTH_BYTES: usize = size_of::<u32>();
+
+/// When a session needs an entry, in milliseconds since the Unix epoch, and its client id.
+pub(crate) type Due = (i64, Arc<str>);
+
+/// The applied records of one partition.
+#[derive(Default)]
+pub(crate) struct Table {
+    sessions: BTreeMap<Arc<str>, Stored>,
+    due: BTreeSet<Due>,
+    /// The number of offline sessions, by the owner that their claim names.
+    offline: BTreeMap<Option<Member>, usize>,
+    vectors: BTreeMap<VectorId, Vector>,
+    /// Each with its key. There are at most two for each node.
+    progress: Vec<(Box<[u8]>, ProgressRecord)>,
+}
+
+/// An offset vector. After compaction, references to it may come before it.
+#[derive(Default)]
+struct Vector {
+    encoded: Option<Box<[u8]>>,
+    references: usize,
+}
+
+/// The records of one session, by key.
+pub(crate) enum Stored {
+    Few(Vec<Record>),
+    Many(BTreeSet<Record>),
+}
+
+/// The length of the key, the key without the client id, and the value. Compared by its key.
+pub(crate) struct Record(Box<[u8]>);
+
+/// What the indexes have of a session.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Indexed {
+    due: Option<i64>,
+    is_offline: bool,
+    owner: Option<Member>,
+}
+
+// === impl Table ===
+
+impl Table {
+    /// Applies a record; `None` if its key is corrupt. Kinds that are not sessions' are ignored.
+    pub(crate) fn apply(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<()> {
+        let mut reader = Reader::new(key);
+        match reader.u8()? {
+            VECTOR => {
+                let id = VectorId(reader.id()?);
+                self.change_vector(id, |vector| vector.encoded = value.map(Box::from));
+            }
+            PROGRESS => {
+                self.progress.retain(|(known, _)| **known != *key);
+                // Without a record that is corrupt, sessions go on at their own positions.
+                let record = value.and_then(ProgressRecord::decode);
+                self.progress
+                    .extend(record.map(|record| (key.into(), record)));
+            }
+            kind if is_of_client(kind) => {
+                let client = reader.text()?;
+                self.apply_own(client, &[&[kind], reader.rest()].concat(), value);
+            }
+            _ => {}
+        }
+        Some(())
+    }
+
+    fn apply_own(&mut self, client: &str, key: &[u8], value: Option<&[u8]>) {
+        let client = match self.sessions.get_key_value(client) {
+            Some((known, _)) => known.clone(),
+            None if value.is_none() => return,
+            None => Arc::from(client),
+        };
+        let stored = self.sessions.entry(client.clone());
+        let stored = stored.or_insert(Stored::Few(Vec::new()));
+        let before = stored.indexed();
+        let former = stored.set(key, value);
+        let after = stored.indexed();
+        if stored.is_empty() {
+            self.sessions.remove(&client);
+        }
+        if before != after {
+            self.reindex(client, before, after);
+        }
+        if let Some(id) = value.and_then(|value| reference(key, value)) {
+            self.change_vector(id, |vector| vector.references += 1);
+        }
+        if let Some(id) = former.and_then(|former| reference(key, former.value())) {
+            self.change_vector(id, |vector| vector.references -= 1);
+        }
+    }
+
+    fn reindex(&mut self, client: Arc<str>, before: Indexed, after: Indexed) {
+        if let Some(due) = before.due {
+            self.due.remove(&(due, client.clone()));
+        }
+        self.due.extend(after.due.map(|due| (due, client)));
+        if after.is_offline {
+            *self.offline.entry(after.owner).or_default() += 1;
+        }
+        if before.is_offline
+            && let Entry::Occupied(mut count) = self.offline.entry(before.owner)
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+
+    fn change_vector(&mut self, id: VectorId, change: impl FnOnce(&mut Vector)) {
+        let vector = self.vectors.entry(id).or_default();
+        change(vector);
+        if vector.encoded.is_none() && vector.references == 0 {
+            self.vectors.remove(&id);
+        }
+    }
+
+    pub(crate) fn get(&self, client: &str) -> Option<&Stored> {
+        self.sessions.get(client)
+    }
+
+    /// The sessions from a client id on, in order.
+    pub(crate) fn sessions(&self, from: Bound<&str>) -> impl Iterator<Item = (&Arc<str>, &Stored)> {
+        self.sessions.range::<str, _>((from, Bound::Unbounded))
+    }
+
+    /// The sessions that are due after `after`, the earliest first.
+    pub(crate) fn due_after(&self, after: Bound<&Due>) -> impl Iterator<Item = &Due> {
+        self.due.range((after, Bound::Unbounded))
+    }
+
+    /// The number of offline sessions of each owner.
+    pub(crate) fn offline(&self) -> impl Iterator<Item = (Option<Member>, usize)> {
+        self.offline.iter().map(|(owner, count)| (*owner, *count))
+    }
+
+    /// Gives the key and the value in format 1 of each record of a session to `each`, which says
+    /// whether it could read them. Returns the number of records that were not read whole.
+    pub(crate) fn read(&self, client: &str, mut each: impl FnMut(&[u8], &[u8]) -> bool) -> usize {
+        let mut damaged = 0;
+        for record in self.get(client).into_iter().flat_map(Stored::iter) {
+            let (own_key, value) = (record.key(), record.value());
+            let mut key = Writer::new(own_key[0]);
+            key.text(client).raw(&own_key[1..]);
+            let key = key.finish();
+            let is_whole = match reference(own_key, value).map(|id| self.vector(id)) {
+                None => each(&key, value),
+                Some(vector) => {
+                    let unpacked: Option<Bytes> = unpack(own_key, value, vector);
+                    unpacked.is_some_and(|value| each(&key, &value)) && vector.is_some()
+                }
+            };
+            damaged += usize::from(!is_whole);
+        }
+        damaged
+    }
+
+    /// The last progress record of a generation, unless another generation has replaced it.
+    pub(crate) fn progress(&self, generation: u64) -> Option<&ProgressRecord> {
+        let mut all = self.progress.iter().map(|(_, record)| record);
+        all.find(|record| record.generation == generation)
+    }
+
+    pub(crate) fn vector(&self, id: VectorId) -> Option<&[u8]> {
+        self.vectors.get(&id)?.encoded.as_deref()
+    }
+
+    /// Whether a vector is stored and some record refers to it.
+    pub(crate) fn is_in_use(&self, id: VectorId) -> bool {
+        let vector = self.vectors.get(&id);
+        vector.is_some_and(|vector| vector.encoded.is_some() && vector.references > 0)
+    }
+
+    pub(crate) fn vector_count(&self) -> usize {
+        self.vectors.len()
+    }
+
+    /// The vectors that no record refers to.
+    pub(crate) fn unused_vectors(&self) -> impl Iterator<Item = VectorId> {
+        let unused = self.vectors.iter().filter(|(_, it)| it.references == 0);
+        unused.map(|(id, _)| *id)
+    }
+}
+
+// === impl Stored ===
+
+impl Stored {
+    pub(crate) fn claim(&self) -> Option<Claim> {
+        claim_of(self.value(CLAIM)?)
+    }
+
+    pub(crate) fn is_only_claim(&self) -> bool {
+        matches!(self, Self::Few(few) if few.len() == 1) && self.value(CLAIM).is_some()
+    }
+
+    /// Whose it is. A clean session may have no record but its claim, and any session no claim.
+    pub(crate) fn user(&self) -> Option<User> {
+        let claimed = || decode_claim(self.value(CLAIM)?)?.1;
+        let recorded = || Some(SessionRecord::decode(self.value(SESSION)?)?.user?.0);
+        claimed().or_else(recorded)
+    }
+
+    /// Whether its last connection is recorded as ended.
+    pub(crate) fn is_offline(&self) -> bool {
+        self.indexed().is_offline
+    }
+
+    /// When it needs an entry: when it expires, or [`ALWAYS`]. `None`: not before its client connects.
+    pub(crate) fn due(&self) -> Option<i64> {
+        self.indexed().due
+    }
+
+    fn indexed(&self) -> Indexed {
+        if self.is_empty() {
+            return Indexed::default();
+        }
+        let head = self.value(SESSION).and_then(SessionHead::decode);
+        let since_ms = head.and_then(|head| head.offline_since_ms);
+        let first_will = self.first_from(&[WILL]);
+        let has_due_will = first_will.is_some_and(|record| record.key().starts_with(&[WILL]));
+        let due = match head.zip(since_ms) {
+            Some((head, since_ms)) if !head.has_will && !has_due_will => {
+                let expiry_ms = i64::from(head.expiry_s) * 1000;
+                (head.expiry_s != u32::MAX).then(|| since_ms.saturating_add(expiry_ms))
+            }
+            _ => Some(ALWAYS),
+        };
+        Indexed {
+            due,
+            is_offline: since_ms.is_some(),
+            owner: self.claim().map(|claim| claim.owner),
+        }
+    }
+
+    /// The value of the one record of a kind.
+    fn value(&self, kind: u8) -> Option<&[u8]> {
+        let record = self.first_from(&[kind])?;
+        (record.key() == [kind]).then(|| record.value())
+    }
+
+    fn first_from(&self, key: &[u8]) -> Option<&Record> {
+        match self {
+            Self::Few(few) => few.get(few.partition_point(|record| record.key() < key)),
+            Self::Many(many) => {
+                let range = (Bound::Included(key), Bound::Unbounded);
+                many.range::<[u8], _>(range).next()
+            }
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.first_from(&[]).is_none()
+    }
+
+    fn iter(&self) -> Box<dyn Iterator<Item = &Record> + '_> {
+        match self {
+            Self::Few(few) => Box::new(few.iter()),
+            Self::Many(many) => Box::new(many.iter()),
+        }
+    }
+
+    /// Sets or removes a record; returns the former one.
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<Record> {
+        let record = value.map(|value| Record::new(key, value));
+        let few = match (&mut *self, record.is_some()) {
+            (Self::Many(many), true) => return many.replace(record?),
+            (Self::Many(many), false) => return many.take(key),
+            (Self::Few(few), _) => few,
+        };
+        match (few.binary_search_by(|other| other.key().cmp(key)), record) {
+            (Ok(at), Some(record)) => return Some(std::mem::replace(&mut few[at], record)),
+            (Ok(at), None) => return Some(few.remove(at)),
+            (Err(at), record) => few.insert(at, record?),
+        }
+        if few.len() > FEW_MAX {
+            *self = Self::Many(std::mem::take(few).into_iter().collect());
+        }
+        None
+    }
+}
+
+// === impl Record ===
+
+impl Record {
+    fn new(key: &[u8], value: &[u8]) -> Self {
+        // A key is part of a batch, which is far shorter than 4 GiB.
+        let length = (key.len() as u32).to_ne_bytes();
+        Self([&length, key, value].concat().into())
+    }
+
+    fn parts(&self) -> (&[u8], &[u8]) {
+        let length = u32::from_ne_bytes(std::array::from_fn(|at| self.0[at]));
+        self.0[KEY_LENGTH_BYTES..].split_at(length as usize)
+    }
+
+    fn key(&self) -> &[u8] {
+        self.parts().0
+    }
+
+    fn value(&self) -> &[u8] {
+        self.parts().1
+    }
+}
+
+impl Borrow<[u8]> for Record {
+    fn borrow(&self) -> &[u8] {
+        self.key()
+    }
+}
+
+impl Ord for Record {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        self.key().cmp(other.key())
+    }
+}
+
+impl PartialOrd for Record {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Record {
+    fn eq(&self, other: &Self) -> bool {
+        self.key() == other.key()
+    }
+}
+
+impl Eq for Record {}
+
+#[cfg(test)]
+mod tests;

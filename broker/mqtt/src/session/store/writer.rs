@@ -1,0 +1,153 @@
+//! Writing a session's state to `__mqtt_sessions`.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{
+    Core,
+    coordinator::KeyValue,
+    routing::{
+        AccessTicket, PartitionAccess,
+        wire::{Claim, Guard, GuardKind, Item},
+    },
+};
+use mainstem_broker_mqtt_base::{PublishError, append_error};
+use mainstem_log::{Ack, AppendError};
+use mainstem_metadata::FeatureLevel;
+
+use super::Sessions;
+use crate::{
+    leader::LeaderAppends,
+    session::state::{SessionEntry, SessionState, encode::outbound},
+};
+
+/// Bytes of keys and values that are appended at once when a session is deleted.
+const DELETE_BYTES: usize = 256 << 10;
+
+/// Appends the records of the sessions that this node owns, each under its claim.
+pub(crate) struct SessionWriter {
+    pub(crate) core: Arc<Core>,
+    pub(crate) leader: Arc<LeaderAppends>,
+    pub(crate) sessions: Arc<Sessions>,
+}
+
+impl SessionWriter {
+    /// Builds records under the session's lock and takes their place in the log, so that the log's
+    /// order is that of the changes. Refused if `epoch` is not the session's any more. No records,
+    /// no ticket.
+    pub(crate) async fn write(
+        &self,
+        entry: &SessionEntry,
+        epoch: u32,
+        build: impl FnOnce(&mut SessionState) -> Vec<KeyValue> + Send,
+    ) -> Result<Option<AccessTicket>, PublishError> {
+        let _order = entry.writes.lock().await;
+        let (mut records, claim, is_online) = {
+            let mut state = entry.state.lock();
+            if state.epoch != epoch || state.gone {
+                return Err(PublishError::Fenced);
+            }
+            let records = build(&mut state);
+            state.durable |= !records.is_empty();
+            (records, state.claim, state.online)
+        };
+        if records.is_empty() {
+            return Ok(None);
+        }
+        if self.core.image().feature_level >= FeatureLevel::V2 {
+            self.sessions
+                .owners
+                .pack(&entry.client_id, &mut records, is_online);
+        }
+        let guard = Guard {
+            client: entry.client_id.clone(),
+            claim,
+            kind: GuardKind::Present,
+        };
+        let ticket = self.append_owned(guard, &records).await;
+        ticket.map(Some).map_err(|error| append_error(&error))
+    }
+
+    /// As [`SessionWriter::write`], and waits until it is durable.
+    pub(crate) async fn write_durable(
+        &self,
+        entry: &SessionEntry,
+        epoch: u32,
+        build: impl FnOnce(&mut SessionState) -> Vec<KeyValue> + Send,
+    ) -> Result<(), PublishError> {
+        match self.write(entry, epoch, build).await? {
+            Some(ticket) => ticket
+                .await
+                .map(|_| ())
+                .map_err(|error| append_error(&error)),
+            None => Ok(()),
+        }
+    }
+
+    /// Positions and flights, durable when it returns.
+    pub(crate) async fn write_outbound(
+        &self,
+        entry: &SessionEntry,
+        epoch: u32,
+    ) -> Result<(), PublishError> {
+        let client = entry.client_id.clone();
+        self.write_durable(entry, epoch, move |state| vec![outbound(&client, state)])
+            .await
+    }
+
+    /// Enqueues tombstones for the records of a session, and returns the ticket of the last. The caller
+    /// holds `control`. With `is_last` the session ends for good, and its claim with the last record.
+    pub(crate) async fn delete_records(
+        &self,
+        entry: &SessionEntry,
+        keys: Vec<bytes::Bytes>,
+        (claim, is_last): (Option<Claim>, bool),
+    ) -> Option<AccessTicket> {
+        let (mut records, mut bytes, mut ticket) = (Vec::new(), 0, None);
+        let mut keys = keys.into_iter().peekable();
+        while let Some(key) = keys.next() {
+            bytes += key.len();
+            records.push(KeyValue { key, value: None });
+            if bytes < DELETE_BYTES && keys.peek().is_some() {
+                continue;
+            }
+            bytes = 0;
+            let guard = Guard {
+                client: entry.client_id.clone(),
+                claim,
+                kind: match is_last && keys.peek().is_none() {
+                    true => GuardKind::Last,
+                    false => GuardKind::Present,
+                },
+            };
+            let batch = std::mem::take(&mut records);
+            let appended = self.append_owned(guard, &batch).await;
+            if let Err(error) = &appended {
+                tracing::warn!(%error, "failed to delete session records");
+            }
+            ticket = Some(appended.ok()?);
+        }
+        ticket
+    }
+
+    /// Appends records of a session under the claim of its owner.
+    pub(crate) async fn append_owned(
+        &self,
+        guard: Guard,
+        records: &[KeyValue],
+    ) -> Result<AccessTicket, AppendError> {
+        let index = self.sessions.store.partition_of(guard.client.as_bytes());
+        let append = self.sessions.store.append_of(records, Ack::Durable);
+        let access = self.sessions.store.writer(index);
+        match access.map_err(|_| AppendError::NotLeader)? {
+            PartitionAccess::Local(..) => {
+                let item = Item::new(append, Some(guard))?;
+                let id = self.sessions.store.partition_id(index);
+                let append = self.leader.enqueue_items(id, &[&item], None).await.pop();
+                append.ok_or(AppendError::NotLeader)?.ticket
+            }
+            remote @ PartitionAccess::Remote(..) => {
+                remote.append_guarded(append, || Some(guard)).await
+            }
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Which topics a session follows, and where it begins in their partitions.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::routing::Leader;
+use mainstem_broker_follower::{Begin, StartAt};
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::{Offset, PartitionId};
+
+use super::Subscriptions;
+use crate::{
+    delivery::OpenTopic,
+    limits::FOLLOW_RESUME_WAIT,
+    session::{
+        inbox::StreamId,
+        state::{SessionEntry, SessionState, subscription::Subscription},
+    },
+};
+
+impl Subscriptions {
+    /// Lists the stored subscriptions of a session that has got a connection. Each partition goes on where
+    /// it was left.
+    pub(crate) fn resume_subscriptions(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
+        if subscriptions.is_empty() {
+            return;
+        }
+        let (shared, own): (Vec<_>, Vec<_>) = subscriptions
+            .into_iter()
+            .partition(|one| one.group.is_some());
+        for subscription in &own {
+            self.relist(entry, None, Some(subscription));
+        }
+        self.metrics
+            .subscriptions
+            .add((own.len() + shared.len()) as i64);
+        self.follow_subscribed(entry, &own, StartAt::Resumed);
+        for subscription in shared.iter().filter(|one| one.is_granted()) {
+            self.members.join(entry, subscription);
+        }
+        entry.notify.notify_one();
+    }
+
+    /// Follows the topics that `subscriptions` want. They are in the trie already, see `TailPosition::begin`.
+    pub(crate) fn follow_subscribed<'a>(
+        &self,
+        entry: &SessionEntry,
+        subscriptions: impl IntoIterator<Item = &'a Arc<Subscription>>,
+        start: StartAt,
+    ) {
+        let own = subscriptions.into_iter().filter(|one| one.group.is_none());
+        let filters = own.flat_map(|one| one.filters()).map(|filter| &**filter);
+        // A topic that is created meanwhile is in this image, or is seen by the task that follows the metadata.
+        let image = self.core.image();
+        for topic in self.delivery.relevant_topics(&image, filters) {
+            self.follow_topic(entry, &image, topic, start);
+        }
+    }
+
+    /// Gives the leaders of deferred partitions a moment to report their ends. QoS 0 is delivered from
+    /// there, so the client would miss what is published between its CONNACK and the answer.
+    pub(crate) async fn follow_deferred(&self, entry: &SessionEntry, deferred: Vec<PartitionId>) {
+        let opening = async {
+            for id in &deferred {
+                if matches!(self.core.leader(*id), Leader::At(_)) {
+                    // A partition that is still not open is followed when it is.
+                    let _ = self.core.reader_when_open(*id).await;
+                }
+            }
+        };
+        let _ = self.core.env.timeout(FOLLOW_RESUME_WAIT, opening).await;
+        let image = self.core.image();
+        for of_topic in deferred.chunk_by(|one, next| one.topic == next.topic) {
+            if let Some(topic) = image.topic_by_id(of_topic[0].topic) {
+                self.follow_topic(entry, &image, topic, StartAt::Resumed);
+            }
+        }
+    }
+
+    /// Makes the streams of a session that want a topic follow all of its partitions.
+    pub(crate) fn follow_topic(
+        &self,
+        entry: &SessionEntry,
+        image: &Image,
+        topic: &Topic,
+        start: StartAt,
+    ) {
+        if topic.internal {
+            return;
+        }
+        let streams = self.streams_lacking(&mut entry.state.lock(), image, topic);
+        if streams.is_empty() || !self.delivery.is_readable(topic) {
+            return;
+        }
+        let open = self.delivery.open(topic);
+        let state = &mut *entry.state.lock();
+        for stream in streams.into_iter().filter(|_| state.online) {
+            let Some(follower) = state.inbox.follower_of(stream) else {
+                continue;
+            };
+            if stream.is_some() {
+                follower.follow(&open.tails, start, |id, parked, _| {
+                    replay_begin(&open, id, parked)
+                });
+                continue;
+            }
+            let mut wanting = None;
+            follower.follow(&open.tails, start, |id, parked, start| {
+                open.begin(id, parked, start, || {
+                    let own = state.subscriptions.values();
+                    let own = own.filter(|one| one.is_plain() && self.wants(image, one, topic));
+                    let wanting: &Vec<_> = wanting.get_or_insert_with(|| own.collect());
+                    self.first_wanted(image, wanting.iter().copied(), topic, id, start)
+                })
+            });
+        }
+        entry.notify.notify_one();
+    }
+
+    /// The streams that want a topic and do not follow all of its partitions.
+    fn streams_lacking(
+        &self,
+        state: &mut SessionState,
+        image: &Image,
+        topic: &Topic,
+    ) -> Vec<StreamId> {
+        if !state.online || state.subscriptions.is_empty() {
+            return Vec::new();
+        }
+        let count = topic.partitions.len();
+        let wants = |subscription: &&Arc<Subscription>| self.wants(image, subscription, topic);
+        let replays = state.inbox.replay_filters();
+        let replays = replays.filter_map(|filter| state.subscriptions.get(filter));
+        let mut streams: Vec<_> = replays
+            .filter(wants)
+            .map(|one| one.replay_number())
+            .collect();
+        streams.retain(|stream| {
+            let follower = state.inbox.follower_of(*stream);
+            follower.is_some_and(|follower| !follower.follows_all(topic.id, count))
+        });
+        let mut plain = state.subscriptions.values().filter(|one| one.is_plain());
+        if !state.inbox.follower().follows_all(topic.id, count) && plain.any(|one| wants(&one)) {
+            streams.push(None);
+        }
+        streams
+    }
+
+    /// The lowest offset of a partition that belongs to one of `subscriptions`. `None` if there is no
+    /// subscription, or if the start of one is not known yet.
+    pub(crate) fn first_wanted<'a>(
+        &self,
+        image: &Image,
+        subscriptions: impl Iterator<Item = &'a Arc<Subscription>>,
+        topic: &Topic,
+        partition: PartitionId,
+        start: StartAt,
+    ) -> Option<Offset> {
+        let starts = subscriptions.map(|one| {
+            // A partition that was not there when the subscription was made belongs to it from its beginning.
+            let first = || {
+                self.delivery
+                    .first_offset(image, &one.filter, topic, partition, start)
+            };
+            one.start(partition).or_else(first)
+        });
+        starts.min().flatten()
+    }
+}
+
+/// A replay begins with the oldest record, and also gets the QoS 0 of the time without a connection.
+fn replay_begin(open: &OpenTopic, id: PartitionId, parked: Option<Offset>) -> Option<Begin> {
+    let ends = open.ends(id)?;
+    Some(Begin {
+        next: parked.map_or(ends.log_start, |left| open.resume_at(left, ends)),
+        online_from: Offset::ZERO,
+    })
+}

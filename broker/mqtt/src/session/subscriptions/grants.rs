@@ -1,0 +1,281 @@
+//! What the rules grant of a session's subscriptions.
+//!
+//! A subscription is stored as the client asked for it. The trie and the follower get its intersection
+//! with the Allows, which is computed at SUBSCRIBE, at CONNECT and whenever the rules change. A
+//! shared subscription is granted whole or not at all; without the right, its session is to the
+//! group what a member without a connection is.
+//!
+//! A partition that is asked for and not granted is not followed, but has a position that is moved to its end
+//! when the connection ends: a later grant delivers what was published since, not all its history.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
+
+use mainstem_broker_follower::StartAt;
+use mainstem_broker_mqtt_base::partitions_of;
+use mainstem_broker_security::MqttRights;
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::{Offset, PartitionId, TopicId};
+
+use super::Subscriptions;
+use crate::session::{
+    pace::pace,
+    plan::Subscriber,
+    state::{
+        SessionEntry, SessionState,
+        subscription::{Narrowed, Subscription},
+    },
+};
+
+/// The ends of topics, asked for once for all sessions that a change of rules concerns.
+#[derive(Default)]
+pub(crate) struct PresentEnds(HashMap<TopicId, Vec<(PartitionId, Offset)>>);
+
+/// A subscription before and after a change of rules.
+struct Change {
+    former: Arc<Subscription>,
+    granted: Arc<Subscription>,
+}
+
+// === impl Subscriptions ===
+
+impl Subscriptions {
+    /// `asked` as `rights` grant it, if that is other than it is granted so far.
+    pub(crate) fn grant(&self, rights: &MqttRights, asked: &Subscription) -> Option<Subscription> {
+        let group = asked.group.as_ref().map(|group| group.group_name());
+        let filters = rights.grant(&asked.filter, group, asked.options.qos);
+        let former = asked.filters().iter().map(|filter| &**filter);
+        (!former.eq(filters.iter().map(String::as_str))).then(|| Subscription {
+            narrowed: self.narrowed(&asked.filter, filters),
+            ..asked.clone()
+        })
+    }
+
+    /// What is kept of the `granted` filters of a subscription to `filter`.
+    pub(crate) fn narrowed(&self, filter: &str, granted: Vec<String>) -> Option<Arc<Narrowed>> {
+        (granted != [filter]).then(|| {
+            Arc::new(Narrowed {
+                number: self.sessions.next_number(),
+                filters: granted.into_iter().map(Arc::from).collect(),
+            })
+        })
+    }
+
+    /// Whether a subscription's granted filters may match records of a Kafka topic.
+    pub(crate) fn wants(&self, image: &Image, subscription: &Subscription, topic: &Topic) -> bool {
+        let mut filters = subscription.filters().iter();
+        filters.any(|filter| self.router.is_relevant(image, filter, topic))
+    }
+
+    /// Takes `removed` out of the trie and puts `added` in, in one step. Neither is shared.
+    pub(crate) fn relist(
+        &self,
+        entry: &Arc<SessionEntry>,
+        removed: Option<&Subscription>,
+        added: Option<&Arc<Subscription>>,
+    ) {
+        let mut trie = self.trie.write();
+        if let Some(removed) = removed {
+            for filter in removed.filters() {
+                trie.remove(filter, removed.number(entry.number));
+            }
+        }
+        if let Some(added) = added {
+            for filter in added.filters() {
+                let subscriber = Subscriber {
+                    entry: entry.clone(),
+                    subscription: added.clone(),
+                };
+                trie.insert(filter, added.number(entry.number), subscriber);
+            }
+        }
+    }
+
+    /// Grants the stored subscriptions of a session that is about to go online for `state.caller`.
+    pub(crate) fn grant_stored(&self, state: &mut SessionState) {
+        let Some(rules) = &self.rules else { return };
+        state.rights = None;
+        let rights = rules.of_session(state).rights().clone();
+        for subscription in state.subscriptions.values_mut() {
+            if let Some(granted) = self.grant(&rights, subscription) {
+                *subscription = Arc::new(granted);
+            }
+        }
+        state.subscriptions_version += 1;
+        rules.of_session(state).set_granted(&rights);
+    }
+
+    /// Makes the subscriptions of all online sessions follow the present rules.
+    pub(crate) async fn regrant_all(self: &Arc<Self>) {
+        let mut ends = PresentEnds::default();
+        for (at, entry) in self.sessions.all_online().into_iter().enumerate() {
+            pace(at).await;
+            if let Ok(_control) = entry.control.try_lock() {
+                if !entry.state.lock().subscriptions.is_empty() {
+                    self.regrant(&entry, &mut ends).await;
+                }
+                continue;
+            }
+            // It may be waiting for a disk, and the others must not.
+            let subscriptions = self.clone();
+            self.core.spawn("mqtt grants", async move {
+                let _control = entry.control.lock().await;
+                subscriptions
+                    .regrant(&entry, &mut PresentEnds::default())
+                    .await;
+            });
+        }
+    }
+
+    /// Makes a session's subscriptions follow the present rules, and returns those; `None` without
+    /// security. The caller holds `control`. Cancelling it changes nothing.
+    pub(crate) async fn regrant(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        ends: &mut PresentEnds,
+    ) -> Option<Arc<MqttRights>> {
+        let rules = self.rules.as_ref()?;
+        let (rights, all): (_, Vec<_>) = {
+            let mut state = entry.state.lock();
+            let is_online = state.online;
+            let present = rules.of_session(&mut state);
+            let rights = present.rights().clone();
+            if present.is_granted() || !is_online {
+                return Some(rights);
+            }
+            (rights, state.subscriptions.values().cloned().collect())
+        };
+        let mut changes = Vec::new();
+        for (at, former) in all.iter().enumerate() {
+            pace(at).await;
+            changes.extend(self.grant(&rights, former).map(|granted| Change {
+                former: former.clone(),
+                granted: Arc::new(granted),
+            }));
+        }
+        if !changes.is_empty() {
+            let cursors = Box::pin(self.opened_by(&changes, &all, ends)).await;
+            self.apply_grants(entry, &changes, cursors);
+        }
+        let returned = {
+            let mut state = entry.state.lock();
+            let returned = state
+                .inbox
+                .used()
+                .map(|it| it.withdraw_shared(|group| !group.admits(&rights)));
+            rules.of_session(&mut state).set_granted(&rights);
+            returned.unwrap_or_default()
+        };
+        rules.count_skipped(returned.len());
+        for (group, partition, offset) in returned {
+            group.give_back(partition, offset);
+        }
+        entry.notify.notify_one();
+        Some(rights)
+    }
+
+    /// The ends of the partitions that `changes` grant and none of `former` did: what is below was
+    /// published while the session could not read it.
+    async fn opened_by(
+        &self,
+        changes: &[Change],
+        former: &[Arc<Subscription>],
+        ends: &mut PresentEnds,
+    ) -> Vec<(PartitionId, Offset)> {
+        let image = self.core.image();
+        let mut opened = Vec::new();
+        let granted = changes.iter().flat_map(|change| change.granted.filters());
+        for topic in self
+            .delivery
+            .relevant_topics(&image, granted.map(|filter| &**filter))
+        {
+            let wants = |own: &Subscription| own.is_plain() && self.wants(&image, own, topic);
+            if !changes.iter().any(|change| wants(&change.granted))
+                || former.iter().any(|subscription| wants(subscription))
+            {
+                continue;
+            }
+            let known = match ends.0.remove(&topic.id) {
+                Some(known) => known,
+                // Without a leader the session goes on at its cursor, and misses nothing.
+                None => self
+                    .starts
+                    .ends_of(topic, &mut true)
+                    .await
+                    .unwrap_or_default(),
+            };
+            opened.extend_from_slice(&known);
+            ends.0.insert(topic.id, known);
+        }
+        opened
+    }
+
+    fn apply_grants(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        changes: &[Change],
+        cursors: Vec<(PartitionId, Offset)>,
+    ) {
+        {
+            let mut state = entry.state.lock();
+            for (partition, next) in cursors {
+                state.inbox.follower_mut().park_at(partition, next);
+            }
+            for Change { granted, .. } in changes {
+                let full = granted.full.clone();
+                state.subscriptions.insert(full, granted.clone());
+            }
+            state.subscriptions_version += 1;
+        }
+        for Change { former, granted } in changes {
+            match &granted.group {
+                None => self.relist(entry, Some(former), Some(granted)),
+                Some(_) if granted.is_granted() => self.members.join(entry, granted),
+                Some(group) => self.members.leave(entry, group),
+            }
+        }
+        let granted = changes.iter().map(|change| &change.granted);
+        self.follow_subscribed(entry, granted, StartAt::Left);
+        self.skip_ungranted(entry);
+        self.sessions.mark_dirty(entry);
+    }
+
+    /// Leaves the topics that are asked for and not granted, with positions at their ends.
+    pub(crate) fn skip_ungranted(&self, entry: &SessionEntry) {
+        if self.rules.is_none() {
+            return;
+        }
+        let own: Vec<_> = {
+            let state = entry.state.lock();
+            let all = state.subscriptions.values();
+            all.filter(|sub| sub.is_plain()).cloned().collect()
+        };
+        if own.iter().all(|sub| sub.narrowed.is_none()) {
+            return;
+        }
+        let image = self.core.image();
+        let is_ungranted = |topic: &&Arc<Topic>| {
+            !own.iter().any(|sub| self.wants(&image, sub, topic))
+                && self.delivery.is_readable(topic)
+        };
+        let (mut topics, mut ends) = (HashSet::new(), Vec::new());
+        let asked = self
+            .delivery
+            .relevant_topics(&image, own.iter().map(|sub| &*sub.filter));
+        for topic in asked.into_iter().filter(is_ungranted) {
+            topics.insert(topic.id);
+            ends.extend(partitions_of(topic).filter_map(|id| {
+                let reader = self.core.reader(id).ok()?;
+                Some((id, reader.ends().committed_end))
+            }));
+        }
+        let mut state = entry.state.lock();
+        let follower = state.inbox.follower_mut();
+        follower.park(|topic| !topics.contains(&topic));
+        for (partition, end) in ends {
+            follower.park_at(partition, end);
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! The subscriptions of connected sessions: what the rules grant of them, their places in the trie and in share
+//! groups, and the partitions that they follow.
+
+mod following;
+pub(crate) mod grants;
+mod replays;
+mod starts;
+mod subscribe;
+
+use std::sync::Arc;
+
+use mainstem_broker_core::Core;
+use mainstem_broker_mqtt_retained::Retained;
+use mainstem_broker_mqtt_routes::Router;
+
+use super::{
+    plan::SessionTrie,
+    retained::join::RetainedJoins,
+    state::SessionEntry,
+    store::{Sessions, writer::SessionWriter},
+};
+use crate::{
+    delivery::Deliverer,
+    metrics::MqttMetrics,
+    publish::Publisher,
+    rules::Rules,
+    share::{coordinator::Coordinator, members::Members},
+    starts::StartFinder,
+};
+
+/// Connects the subscriptions of sessions to delivery.
+pub(crate) struct Subscriptions {
+    pub(crate) core: Arc<Core>,
+    pub(crate) metrics: Arc<MqttMetrics>,
+    /// `None` without security.
+    pub(crate) rules: Option<Arc<Rules>>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) retained: Arc<Retained>,
+    pub(crate) publisher: Arc<Publisher>,
+    pub(crate) delivery: Arc<Deliverer>,
+    pub(crate) trie: Arc<SessionTrie>,
+    pub(crate) members: Arc<Members>,
+    pub(crate) coordinator: Arc<Coordinator>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) writer: Arc<SessionWriter>,
+    pub(crate) starts: Arc<StartFinder>,
+    pub(crate) joins: Arc<RetainedJoins>,
+}
+
+// === impl Subscriptions ===
+
+impl Subscriptions {
+    /// Takes the session out of the live path: trie, groups, followers. What it has to go on from is
+    /// kept in its state.
+    pub(crate) fn detach(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
+        self.sessions.online.remove(&entry.number);
+        let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
+        self.metrics.subscriptions.sub(subscriptions.len() as i64);
+        let (returned, is_persistent, in_flight) = {
+            let mut state = entry.state.lock();
+            let in_flight = state.inbox.inflight_count();
+            state.online = false;
+            state.rights = None;
+            state.link = None;
+            state.notes.with_starts = Vec::new();
+            let now_ms = self.core.env.wall_ms();
+            state.offline_since_ms = now_ms;
+            state.note_end("connection_lost", || now_ms);
+            (state.inbox.detach(), state.is_persistent(), in_flight)
+        };
+        // I-MQTT-1: only after the positions are taken. That of a follower at the tail moves with it,
+        // also past records that were not pushed because the session was not in the trie.
+        for subscription in subscriptions.iter().filter(|sub| sub.group.is_none()) {
+            self.relist(entry, Some(subscription), None);
+        }
+        entry.handover.notify_waiters();
+        self.metrics.inflight.sub(in_flight as i64);
+        if is_persistent {
+            self.skip_ungranted(entry);
+        }
+        // Out of the groups first, so that what it gives back does not come back to it.
+        for group in subscriptions
+            .iter()
+            .filter_map(|subscription| subscription.group.as_ref())
+        {
+            self.members.leave(entry, group);
+        }
+        for (group, partition, offset) in returned {
+            group.give_back(partition, offset);
+        }
+    }
+}

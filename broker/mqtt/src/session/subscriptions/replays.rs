@@ -1,0 +1,44 @@
+//! A session's `$replay` subscriptions: their admission. What
+//! waits for them is in the inbox.
+
+use std::sync::Arc;
+
+use mainstem_broker_mapping::replay::{ReplayStart, Since};
+use mainstem_metadata::FeatureLevel;
+
+use super::subscribe::QUOTA_EXCEEDED;
+use crate::session::{
+    inbox::ReplaySlot,
+    state::{SessionEntry, subscription::Subscription},
+    store::Sessions,
+};
+
+/// The SUBACK reason code for a valid filter that the server does not accept.
+const IMPLEMENTATION_SPECIFIC_ERROR: u8 = 0x83;
+
+/// The start of a subscription with a FROM of `since`, and a slot if it is a new replay; or the
+/// SUBACK reason code why it is rejected. One that replaces `former` goes on where that is.
+pub(crate) fn admit(
+    sessions: &Sessions,
+    entry: &SessionEntry,
+    since: Option<Since>,
+    former: Option<&Subscription>,
+) -> Result<(Option<Arc<ReplayStart>>, Option<ReplaySlot>), u8> {
+    let (Some(since), None) = (since, former) else {
+        return Ok((former.and_then(|former| former.replay.clone()), None));
+    };
+    // A node of the first release would take it for a plain filter, and drop its positions.
+    if sessions.core.image().feature_level < FeatureLevel::V2 {
+        return Err(IMPLEMENTATION_SPECIFIC_ERROR);
+    }
+    let replays = entry.state.lock().inbox.replay_filters().len();
+    if replays >= sessions.core.config.mqtt.replays_per_client_max {
+        return Err(QUOTA_EXCEEDED);
+    }
+    let slot = sessions.replays.admit().ok_or(QUOTA_EXCEEDED)?;
+    let start = ReplayStart {
+        number: sessions.next_number(),
+        from_ms: since.resolve(sessions.core.env.wall_ms()),
+    };
+    Ok((Some(Arc::new(start)), Some(slot)))
+}

@@ -1,0 +1,75 @@
+//! The filters of one SUBSCRIBE, and consecutive subscriptions, share their starts.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Weak},
+};
+
+use mainstem_broker_mapping::topic::split_first_level;
+use mainstem_broker_mqtt_base::PublishError;
+use mainstem_metadata::Image;
+use mainstem_record::{Offset, PartitionId};
+
+use super::Subscriptions;
+use crate::{
+    session::state::{SessionEntry, SessionState, subscription::Subscription},
+    starts::Starts,
+};
+
+/// Where the filters of one SUBSCRIBE begin, by their first level, which alone decides the partitions.
+pub(crate) type KnownStarts = HashMap<String, Starts>;
+
+// === impl SessionState ===
+
+impl SessionState {
+    /// `starts`, or those of the last new subscription if no partition has moved since.
+    fn share_starts(
+        &mut self,
+        starts: Arc<[(PartitionId, Offset)]>,
+    ) -> Arc<[(PartitionId, Offset)]> {
+        let last = self.notes.last_starts.as_ref().and_then(Weak::upgrade);
+        let starts = last.filter(|last| *last == starts).unwrap_or(starts);
+        self.notes.last_starts = Some(Arc::downgrade(&starts));
+        starts
+    }
+}
+
+// === impl Starts ===
+
+impl Starts {
+    /// Those of a subscription that is there.
+    pub(crate) fn of(subscription: &Subscription) -> Self {
+        Self {
+            offsets: subscription.starts.clone(),
+            in_progress: subscription.in_progress.clone(),
+            unanswered: Vec::new(),
+        }
+    }
+}
+
+// === impl Subscriptions ===
+
+impl Subscriptions {
+    /// The starts of one filter of a SUBSCRIBE.
+    pub(crate) async fn starts_of(
+        &self,
+        entry: &SessionEntry,
+        (image, filter): (&Image, &str),
+        known: &KnownStarts,
+    ) -> Result<Starts, PublishError> {
+        let (level, _) = split_first_level(filter);
+        let is_enough = |it: &Starts| {
+            let mut unanswered = it.unanswered.iter();
+            !unanswered.any(|id| self.starts.depends_on(image, filter, *id))
+        };
+        let asked = match known.get(level) {
+            Some(starts) if is_enough(starts) => return Ok(starts.clone()),
+            // For the whole level, so that it is asked for twice at most.
+            Some(_) => format!("{level}/#"),
+            None => filter.to_owned(),
+        };
+        let mut starts = Box::pin(self.starts.find(image, &asked)).await?;
+        starts.offsets = entry.state.lock().share_starts(starts.offsets);
+        Ok(starts)
+    }
+}

@@ -1,0 +1,471 @@
+//! SUBSCRIBE and UNSUBSCRIBE.
+
+use std::{
+    ops::Bound::{Excluded, Unbounded},
+    sync::Arc,
+};
+
+use mainstem_broker_core::coordinator::KeyValue;
+use mainstem_broker_follower::StartAt;
+use mainstem_broker_mapping::{
+    QoS,
+    replay::{self, Since},
+    topic::{self, ParsedFilter},
+};
+use mainstem_broker_mqtt_base::{PublishError, Rejection, SubscribeFilter};
+use mainstem_broker_security::MqttRights;
+use mainstem_metadata::{FeatureLevel, Image, Topic};
+
+use super::{Subscriptions, grants::PresentEnds, replays, starts::KnownStarts};
+use crate::{
+    limits::{FILTER_LEVEL_BYTES, SUBSCRIPTION_BATCH_BYTES, SUBSCRIPTION_BYTES_MAX},
+    session::{
+        inbox::ReplaySlot,
+        pace::pace,
+        records::{Key, Options},
+        retained::{join::Subscribing, stored::has_unsent_retained},
+        state::{
+            SessionEntry, SessionState, encode,
+            subscription::{Narrowed, Subscription},
+        },
+    },
+    share::name::ShareGroup,
+    starts::Starts,
+};
+
+/// Reason codes of SUBACK (MQTT 5.0 section 3.9.3).
+const NOT_AUTHORIZED: u8 = 0x87;
+const TOPIC_FILTER_INVALID: u8 = 0x8f;
+pub(crate) const QUOTA_EXCEEDED: u8 = 0x97;
+
+/// A subscription with more starts than this drops them as soon as its session has passed them.
+const STARTS_KEPT: usize = 4;
+
+/// The estimated bytes that a subscription takes, in memory and in its session's records.
+fn cost(client_id: &str, subscription: &Subscription) -> usize {
+    let of_filter =
+        |filter: &str| 3 * filter.len() + topic::level_count(filter) * FILTER_LEVEL_BYTES;
+    let narrowed = subscription
+        .narrowed
+        .iter()
+        .flat_map(|_| subscription.filters());
+    client_id.len()
+        + of_filter(&subscription.full)
+        + narrowed.map(|filter| of_filter(filter)).sum::<usize>()
+        + size_of_val(&*subscription.starts)
+        + subscription.in_progress.size_bytes()
+}
+
+/// The cost of all subscriptions of a session.
+fn total_cost(client_id: &str, state: &mut SessionState) -> usize {
+    let version = state.subscriptions_version;
+    let known = state
+        .notes
+        .subscription_bytes
+        .filter(|(_, of)| *of == version);
+    let (bytes, _) = known.unwrap_or_else(|| {
+        let all = state.subscriptions.values();
+        let costs = all.map(|each| cost(client_id, each));
+        (costs.sum(), version)
+    });
+    state.notes.subscription_bytes = Some((bytes, version));
+    bytes
+}
+
+/// Takes a subscription out of the state, and its cost out of the total.
+fn remove(client_id: &str, state: &mut SessionState, filter: &str) -> Option<Arc<Subscription>> {
+    let total = total_cost(client_id, state);
+    let removed = state.set_subscription(filter, None)?;
+    state.inbox.remove_replay(filter);
+    if let Some(pending) = &mut state.inbox.retained {
+        pending.remove(filter);
+    }
+    let total = total.saturating_sub(cost(client_id, &removed));
+    state.notes.subscription_bytes = Some((total, state.subscriptions_version));
+    Some(removed)
+}
+
+/// The FROM, the filter and the share group that `full` names; `None` if it is not acceptable.
+fn parse(full: &str, levels_max: usize) -> Option<(Option<Since>, &str, Option<&str>)> {
+    let (since, plain, group) = match replay::parse_subscription(full)? {
+        (since, ParsedFilter::Plain(filter)) => (since, filter, None),
+        (since, ParsedFilter::Shared { group, filter }) => (since, filter, Some(group)),
+    };
+    (topic::level_count(plain) <= levels_max).then_some((since, plain, group))
+}
+
+fn options_of(asked: &SubscribeFilter) -> Options {
+    Options {
+        qos: asked.qos,
+        no_local: asked.no_local,
+        retain_as_published: asked.retain_as_published,
+        subscription_id: asked.subscription_id,
+    }
+}
+
+impl SessionState {
+    /// Whether new subscriptions hold starts that neither a read nor a retained message needs any more.
+    pub(crate) fn may_drop_starts(&self) -> bool {
+        let inbox = &self.inbox;
+        !self.notes.with_starts.is_empty() && inbox.is_caught_up() && !has_unsent_retained(inbox)
+    }
+}
+
+impl Subscriptions {
+    /// Drops the starts that a session has passed, so that it holds no memory for each of its partitions.
+    pub(crate) fn drop_passed_starts(&self, entry: &Arc<SessionEntry>) {
+        let Ok(_control) = entry.control.try_lock() else {
+            return;
+        };
+        let mut state = entry.state.lock();
+        // The connection may have ended, or a SUBSCRIBE may have run, since the step that asked for this.
+        if !state.online || !state.may_drop_starts() {
+            return;
+        }
+        let positions = state.inbox.positions();
+        let mut smaller = Vec::new();
+        for full in std::mem::take(&mut state.notes.with_starts) {
+            let former = state.subscriptions.get(&full);
+            let Some(new) = former.and_then(|former| former.without_passed_starts(&positions))
+            else {
+                continue;
+            };
+            let (client_id, new) = (&entry.client_id, Arc::new(new));
+            let mut bytes = total_cost(client_id, &mut state) + cost(client_id, &new);
+            if let Some(former) = state.set_subscription(&full, Some(new.clone())) {
+                bytes -= cost(client_id, &former).min(bytes);
+            }
+            state.notes.subscription_bytes = Some((bytes, state.subscriptions_version));
+            smaller.push(new);
+        }
+        drop(state);
+        for subscription in &smaller {
+            self.relist(entry, None, Some(subscription));
+        }
+    }
+
+    /// Adds subscriptions; durable, if the session is, when it returns.
+    pub(crate) async fn subscribe(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
+        mut filters: Vec<SubscribeFilter>,
+    ) -> Result<Vec<Result<QoS, u8>>, PublishError> {
+        let topics = &self.publisher.delayed.topics;
+        topics.share_queues(&entry.client_id, &mut filters);
+        let is_loaded = Box::pin(self.retained.catch_up_for(&filters)).await;
+        let _control = entry.control.lock().await;
+        if entry.state.lock().epoch != epoch {
+            return Err(PublishError::Fenced);
+        }
+        let rights = Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
+        let image = self.core.image();
+        let mut answers = Vec::with_capacity(filters.len());
+        let mut added = Vec::new();
+        let mut starts = KnownStarts::new();
+        let asked = filters.len();
+        let granted_max = self.core.config.mqtt.subscriptions_per_packet_max;
+        let mut subscribing = Subscribing::begin(entry, image.feature_level >= FeatureLevel::V3);
+        for filter in filters.into_iter().take(granted_max) {
+            pace(answers.len()).await;
+            if filter.qos == QoS::ExactlyOnce
+                && filter.retain_handling < 2
+                && !subscribing.reserve_walk(&filter.filter)
+            {
+                answers.push(Err(QUOTA_EXCEEDED));
+                continue;
+            }
+            match self
+                .add_subscription(entry, (&image, rights.as_deref()), &filter, &mut starts)
+                .await?
+            {
+                Ok((subscription, is_new)) => {
+                    answers.push(Ok(filter.qos));
+                    let wanted = match filter.retain_handling {
+                        0 => true,
+                        1 => is_new,
+                        _ => false,
+                    };
+                    if wanted && subscription.is_plain() {
+                        subscribing.want(subscription.clone(), is_new);
+                    }
+                    added.push(subscription);
+                }
+                Err(reason) => answers.push(Err(reason)),
+            }
+        }
+        answers.resize(asked, Err(QUOTA_EXCEEDED));
+        subscribing.create_phases();
+        for (at, subscription) in added.iter().enumerate() {
+            pace(at).await;
+            self.go_live(entry, subscription);
+        }
+        if rights.is_some_and(|rights| rights.depends_on_qos()) {
+            // A subscription that was replaced has kept what was granted at its former QoS.
+            entry.state.lock().rights = None;
+            Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
+        }
+        self.follow_subscribed(entry, &added, StartAt::Left);
+        self.members.subscribed(entry, &added).await?;
+        self.write_subscriptions(entry, epoch, &added).await?;
+        Box::pin(subscribing.join(&self.joins, is_loaded)).await;
+        Ok(answers)
+    }
+
+    async fn write_subscriptions(
+        &self,
+        entry: &SessionEntry,
+        epoch: u32,
+        added: &[Arc<Subscription>],
+    ) -> Result<(), PublishError> {
+        let client = &entry.client_id;
+        let records = added
+            .iter()
+            .map(|added| encode::subscription(client, added));
+        let last = |state: &SessionState| Some(encode::outbound(client, state));
+        self.write_in_batches(entry, epoch, records, last).await
+    }
+
+    /// Writes the records of a session that has been persistent durably, in batches of a bounded size. The last
+    /// batch also has the record of `last`.
+    async fn write_in_batches(
+        &self,
+        entry: &SessionEntry,
+        epoch: u32,
+        mut records: impl ExactSizeIterator<Item = KeyValue> + Send,
+        last: impl Fn(&SessionState) -> Option<KeyValue> + Sync,
+    ) -> Result<(), PublishError> {
+        let mut is_done = false;
+        while !is_done {
+            let build = |state: &mut SessionState| {
+                let (mut batch, mut bytes) = (Vec::new(), 0);
+                while state.was_persistent
+                    && bytes < SUBSCRIPTION_BATCH_BYTES
+                    && let Some(record) = records.next()
+                {
+                    bytes += record.key.len() + record.value.as_ref().map_or(0, bytes::Bytes::len);
+                    batch.push(record);
+                }
+                is_done = batch.is_empty() || records.len() == 0;
+                if is_done && !batch.is_empty() {
+                    batch.extend(last(state));
+                }
+                batch
+            };
+            self.writer.write_durable(entry, epoch, build).await?;
+        }
+        Ok(())
+    }
+
+    /// Puts a subscription into the session's state; a filter that is there is replaced without an
+    /// interruption of its flow.
+    async fn add_subscription(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        (image, rights): (&Image, Option<&MqttRights>),
+        asked: &SubscribeFilter,
+        known_starts: &mut KnownStarts,
+    ) -> Result<Result<(Arc<Subscription>, bool), u8>, PublishError> {
+        let config = &self.core.config.mqtt;
+        let Some((since, plain, group)) = parse(&asked.filter, config.topic_levels_max) else {
+            return Ok(Err(TOPIC_FILTER_INVALID));
+        };
+        let (former, mut bytes) = {
+            let mut state = entry.state.lock();
+            let former = state.subscriptions.get(asked.filter.as_str()).cloned();
+            if former.is_none() && state.subscriptions.len() >= config.subscriptions_per_client_max
+            {
+                return Ok(Err(QUOTA_EXCEEDED));
+            }
+            (former, total_cost(&entry.client_id, &mut state))
+        };
+        let Ok(narrowed) = self.authorize_filter(entry, rights, asked, (plain, group)) else {
+            return Ok(Err(NOT_AUTHORIZED));
+        };
+        // The first release stored `$replay/…` as a plain filter.
+        let former = former.filter(|former| former.replay.is_some() == since.is_some());
+        let (replay, slot) = match replays::admit(&self.sessions, entry, since, former.as_deref()) {
+            Ok(admitted) => admitted,
+            Err(reason) => return Ok(Err(reason)),
+        };
+        let (starts, narrowed) = match &former {
+            // It is granted by the same rights, and keeps its places in the trie.
+            Some(former) => (Starts::of(former), former.narrowed.clone()),
+            None => (
+                self.starts_of(entry, (image, plain), known_starts).await?,
+                narrowed,
+            ),
+        };
+        let mut subscription = Subscription {
+            full: Arc::from(asked.filter.as_str()),
+            filter: Arc::from(plain),
+            narrowed,
+            group: None,
+            replay,
+            options: options_of(asked),
+            starts: starts.offsets.clone(),
+            in_progress: starts.in_progress.clone(),
+            has_stale_record: false,
+        };
+        if former.is_none() {
+            bytes += cost(&entry.client_id, &subscription);
+            if bytes > SUBSCRIPTION_BYTES_MAX {
+                return Ok(Err(QUOTA_EXCEEDED));
+            }
+            known_starts.insert(topic::split_first_level(plain).0.to_owned(), starts);
+        }
+        if let Some(group) = group {
+            let group = ShareGroup::new(group, plain);
+            if former.is_none() && !self.coordinator.has_room_for(&group) {
+                return Ok(Err(QUOTA_EXCEEDED));
+            }
+            subscription.group = Some(group);
+        }
+        let subscription = Arc::new(subscription);
+        self.insert_subscription(entry, &subscription, bytes, slot);
+        Ok(Ok((subscription, former.is_none())))
+    }
+
+    /// Adds or replaces a subscription, after which all of them cost `bytes`. A new replay comes with
+    /// its `slot`.
+    fn insert_subscription(
+        &self,
+        entry: &Arc<SessionEntry>,
+        subscription: &Arc<Subscription>,
+        bytes: usize,
+        slot: Option<ReplaySlot>,
+    ) {
+        let (full, is_new_replay) = (subscription.full.clone(), slot.is_some());
+        let mut state = entry.state.lock();
+        let replaced = state.set_subscription(&full, Some(subscription.clone()));
+        if let Some(start) = subscription.replay.clone().filter(|_| is_new_replay) {
+            state.inbox.add_replay(full, start, &[], slot);
+        }
+        state.notes.subscription_bytes = Some((bytes, state.subscriptions_version));
+        if replaced.is_none() && subscription.is_plain() && subscription.starts.len() > STARTS_KEPT
+        {
+            state.notes.with_starts.push(subscription.full.clone());
+        }
+        drop(state);
+        match replaced {
+            None => self.metrics.subscriptions.inc(),
+            Some(plain) if is_new_replay => self.relist(entry, Some(&plain), None),
+            Some(_) => {}
+        }
+    }
+
+    /// What `rights` grant of a subscription, whose filter is `plain`, perhaps in a share group. A denial
+    /// is audited.
+    fn authorize_filter(
+        &self,
+        entry: &SessionEntry,
+        rights: Option<&MqttRights>,
+        asked: &SubscribeFilter,
+        (plain, group): (&str, Option<&str>),
+    ) -> Result<Option<Arc<Narrowed>>, Rejection> {
+        let Some((rules, rights)) = self.rules.as_ref().zip(rights) else {
+            return Ok(None);
+        };
+        let granted = rights.grant(plain, group, asked.qos);
+        if granted.is_empty() {
+            let caller = entry.state.lock().caller.clone();
+            rules.audit_denial(&caller, "read", &asked.filter);
+            return Err(Rejection::NotAuthorized);
+        }
+        Ok(self.narrowed(plain, granted))
+    }
+
+    fn go_live(self: &Arc<Self>, entry: &Arc<SessionEntry>, subscription: &Arc<Subscription>) {
+        if subscription.group.is_some() {
+            return self.members.join(entry, subscription);
+        }
+        self.relist(entry, None, Some(subscription));
+    }
+
+    /// Removes subscriptions; whether each was there.
+    pub(crate) async fn unsubscribe(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        epoch: u32,
+        mut filters: Vec<String>,
+    ) -> Result<Vec<bool>, PublishError> {
+        let _control = entry.control.lock().await;
+        if entry.state.lock().epoch != epoch {
+            return Err(PublishError::Fenced);
+        }
+        for filter in &mut filters {
+            // One from the time before `mqtt.emqx.topics` is stored as it was written.
+            if let Some(shared) = self.publisher.delayed.topics.shared(filter)
+                && !entry
+                    .state
+                    .lock()
+                    .subscriptions
+                    .contains_key(filter.as_str())
+            {
+                *filter = shared;
+            }
+        }
+        // The tombstones first: a subscription that is only in the log would return without its cursors.
+        let client = &entry.client_id;
+        let known: Vec<&String> = {
+            let state = entry.state.lock();
+            let is_known = |filter: &&String| state.subscriptions.contains_key(filter.as_str());
+            filters.iter().filter(is_known).collect()
+        };
+        let tombstones = known.iter().map(|filter| KeyValue {
+            key: Key::Subscription { client, filter }.encode(),
+            value: None,
+        });
+        self.write_in_batches(entry, epoch, tombstones, |_| None)
+            .await?;
+        let mut removed = Vec::new();
+        let mut answers = Vec::with_capacity(filters.len());
+        for filter in &filters {
+            pace(answers.len()).await;
+            let subscription = remove(&entry.client_id, &mut entry.state.lock(), filter);
+            answers.push(subscription.is_some());
+            let Some(subscription) = subscription else {
+                continue;
+            };
+            self.metrics.subscriptions.dec();
+            match &subscription.group {
+                Some(group) => self.members.leave(entry, group),
+                None => self.relist(entry, Some(&subscription), None),
+            }
+            removed.push(subscription);
+        }
+        self.drop_unwanted_topics(entry, &removed);
+        Ok(answers)
+    }
+
+    /// Forgets the topics that no subscription wants since `removed` are gone.
+    fn drop_unwanted_topics(&self, entry: &SessionEntry, removed: &[Arc<Subscription>]) {
+        let image = self.core.image();
+        let state = &mut *entry.state.lock();
+        let subscriptions = &state.subscriptions;
+        let is_topic_wanted = |topic: &Topic| {
+            let wants = |sub: &Arc<Subscription>| {
+                sub.is_plain() && self.router.is_relevant(&image, &sub.filter, topic)
+            };
+            // Filters of one topic are mostly neighbours, so the search starts at the one that is gone.
+            let Some(gone) = removed.iter().find(|sub| wants(sub)) else {
+                return true;
+            };
+            let at = &*gone.full;
+            let mut before = subscriptions
+                .range::<str, _>((Unbounded, Excluded(at)))
+                .rev();
+            let after = subscriptions.range::<str, _>((Excluded(at), Unbounded));
+            let mut nearest_first = before.next().into_iter().chain(after).chain(before);
+            nearest_first.any(|(_, sub)| wants(sub))
+        };
+        let follower = state.inbox.follower_mut();
+        let mut unwanted = follower.topics();
+        unwanted.retain(|id| {
+            image
+                .topic_by_id(*id)
+                .is_none_or(|topic| !is_topic_wanted(topic))
+        });
+        follower.forget(|topic| unwanted.binary_search(&topic).is_err());
+    }
+}

@@ -1,0 +1,229 @@
+//! A QoS 2 will is stored once, whichever owners of its session try it.
+//!
+//! Every owner derives the same identity for it. Before the first append, the will's own record durably names
+//! the partition and the time. Later attempts go to that partition, even if routes or partitions have
+//! changed. Where it may not recognise the will, they search its log first.
+
+use std::{
+    ops::Range,
+    sync::{Arc, atomic::Ordering},
+};
+
+use mainstem_broker_core::coordinator::KeyValue;
+use mainstem_broker_mqtt_base::{Publish, PublishError};
+use mainstem_broker_security::PublishKind;
+use mainstem_log::{Doubt, Qos2Id};
+use mainstem_metadata::FeatureLevel;
+use mainstem_record::{Offset, PartitionId, TimestampMs};
+
+use super::Wills;
+use crate::{
+    limits::{CLOCK_SKEW_MS_MAX, OVERDUE_WILL_PAUSE, RETRY_PAUSE},
+    publish::{Destination, Sender},
+    session::{
+        records::WillIntent,
+        state::{
+            SessionEntry, SessionState,
+            due_wills::{Attempts, DueWill, OVER, RECORDED},
+            encode,
+        },
+    },
+};
+
+// === impl Wills ===
+
+impl Wills {
+    /// One attempt to store a will as `publish`.
+    pub(crate) async fn store_will(
+        &self,
+        entry: &Arc<SessionEntry>,
+        due: &DueWill,
+        sender: Sender<'_>,
+        publish: &Publish,
+    ) -> Result<(), PublishError> {
+        let mut once = None;
+        if let Some(identity) = due.identity() {
+            self.publisher.check_publish(publish)?;
+            let Some(destination) = Box::pin(self.will_destination(due, identity)).await? else {
+                return Ok(());
+            };
+            let partition = destination.partition_id(&publish.topic);
+            let doubt = self.doubt_of_will(due, partition);
+            Box::pin(self.intend_will(entry, due, partition)).await?;
+            once = Some((identity, doubt, destination));
+        }
+        let publisher = &self.publisher;
+        let enqueued = publisher.append_for(Some(entry), once, None, sender, publish.clone());
+        enqueued.await?.stored().await
+    }
+
+    /// Where an earlier attempt may have stored a will in `partition`. `None` below feature level 3.
+    fn doubt_of_will(&self, due: &DueWill, partition: PartitionId) -> Option<Doubt> {
+        let known = *due.attempts.lock();
+        let attempts = known.filter(|it| it.intent.partition == partition)?;
+        let doubt = Doubt {
+            since: TimestampMs(attempts.intent.since_ms),
+            searched_to: attempts.searched_to,
+        };
+        (self.core.image().feature_level >= FeatureLevel::V3).then_some(doubt)
+    }
+
+    /// Where a QoS 2 will goes; `None` if the log has it.
+    async fn will_destination(
+        &self,
+        due: &DueWill,
+        identity: Qos2Id,
+    ) -> Result<Option<Destination>, PublishError> {
+        let (publisher, topic) = (&self.publisher, due.will.topic.as_str());
+        let (rules, kind) = (
+            self.rules.as_ref(),
+            PublishKind::new(due.will.qos, due.will.retain),
+        );
+        let rights = rules.map(|rules| rules.compile_for(&due.caller, kind));
+        let present = publisher.destination(&due.caller, topic, rights.as_ref());
+        let mut destination = present.await?;
+        let known = *due.attempts.lock();
+        let Some(mut attempts) = known else {
+            return Ok(Some(destination));
+        };
+        let id = attempts.intent.partition;
+        if destination.partition_id(topic) != id {
+            let former = publisher.former_destination(id, topic, rights.as_ref());
+            destination = former.unwrap_or(destination);
+        }
+        let unavailable = || publisher.unavailable(id, &"failed to search for a QoS 2 will");
+        let is_moved = destination.partition_id(topic) != id;
+        if is_moved {
+            self.router.until_committed(id).await?;
+        }
+        let offsets = self.offsets_of_will(attempts.intent, is_moved).await;
+        let offsets = offsets.ok_or_else(unavailable)?;
+        attempts.searched_to = attempts.searched_to.max(offsets.start);
+        *due.attempts.lock() = Some(attempts);
+        while attempts.searched_to < offsets.end {
+            let reading = self.delivery.read_qos2(id, attempts.searched_to).await;
+            let (found, next) = reading.ok_or_else(unavailable)?;
+            if found.contains(&identity) {
+                return Ok(None);
+            }
+            attempts.searched_to = next;
+            *due.attempts.lock() = Some(attempts);
+        }
+        Ok(Some(destination))
+    }
+
+    /// The offsets that may have a will whose next append would not be recognised. `is_moved`: that
+    /// goes to another partition. `None` if the leader does not answer.
+    async fn offsets_of_will(&self, intent: WillIntent, is_moved: bool) -> Option<Range<Offset>> {
+        let (core, id) = (&self.core, intent.partition);
+        let image = core.image();
+        if image.feature_level < FeatureLevel::V3 || image.partition(id).is_none() {
+            return Some(Offset::ZERO..Offset::ZERO);
+        }
+        drop(image);
+        let since = TimestampMs(intent.since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
+        // A partition keeps its state of a clean session only for so long.
+        let age_ms = core.env.wall_ms().saturating_sub(since.0);
+        if is_moved || age_ms > core.config.kafka.producer_id_expiration_ms / 2 {
+            let start = core.leader_offset_at(id, since).await?;
+            return Some(start..core.leader_end(id).await.ok()?);
+        }
+        core.evicted_qos2(id, since).await
+    }
+
+    /// Notes that a will is about to be appended to `partition`; durably from feature level 3.
+    async fn intend_will(
+        &self,
+        entry: &SessionEntry,
+        due: &DueWill,
+        partition: PartitionId,
+    ) -> Result<(), PublishError> {
+        let known = *due.attempts.lock();
+        let known = known.filter(|it| it.intent.partition == partition);
+        let mut attempts = known.unwrap_or_else(|| {
+            let since_ms = self.core.env.wall_ms();
+            Attempts::new(
+                WillIntent {
+                    partition,
+                    since_ms,
+                },
+                false,
+            )
+        });
+        *due.attempts.lock() = Some(attempts);
+        while !attempts.is_durable && self.core.image().feature_level >= FeatureLevel::V3 {
+            let epoch = entry.state.lock().epoch;
+            let build = |_: &mut SessionState| Vec::from_iter(due.record(&entry.client_id));
+            let written = self.writer.write_durable(entry, epoch, build).await;
+            // The client may have connected again meanwhile, which does not end its will.
+            if written == Err(PublishError::Fenced) && entry.state.lock().epoch != epoch {
+                continue;
+            }
+            written?;
+            attempts.is_durable = true;
+            *due.attempts.lock() = Some(attempts);
+        }
+        Ok(())
+    }
+
+    /// Stores the records of the due wills, before a new connection replaces the session's record. Each is
+    /// retried until it or its will is stored. `false` if this node stops first. The caller holds `control`.
+    pub(crate) async fn record_due_wills(&self, entry: &SessionEntry) -> bool {
+        if self.core.image().feature_level < FeatureLevel::V3 {
+            return true;
+        }
+        let (epoch, due_wills) = {
+            let state = entry.state.lock();
+            (state.epoch, state.order.due_wills.clone())
+        };
+        // One batch for each, because a will can be large.
+        for due in due_wills {
+            loop {
+                let build = |_: &mut SessionState| Vec::from_iter(due.record(&entry.client_id));
+                let Err(error) = self.writer.write_durable(entry, epoch, build).await else {
+                    break;
+                };
+                tracing::warn!(client_id = %entry.client_id, %error, "failed to persist a due will");
+                if !matches!(error, PublishError::Transient(_)) {
+                    break;
+                }
+                let pause = self.core.env.sleep(OVERDUE_WILL_PAUSE);
+                if self.core.stop.run_until_cancelled(pause).await.is_none() {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    /// A will is stored or rejected. If it has a record of its own, returns when no later owner would
+    /// publish it, or when this node is stopping or has lost the session.
+    pub(crate) async fn delete_due_will(&self, entry: &SessionEntry, due: &DueWill) {
+        if due.flags.fetch_or(OVER, Ordering::SeqCst) & RECORDED == 0 {
+            return;
+        }
+        loop {
+            let epoch = match &*entry.state.lock() {
+                state if state.gone => return,
+                state => state.epoch,
+            };
+            let build = |state: &mut SessionState| {
+                let (key, value) = (due.key(&entry.client_id), None);
+                let mut records = vec![KeyValue { key, value }];
+                // One batch, or the session's record could keep the will without its intent. A later
+                // connection that has ended has replaced that record, which may have its due will.
+                if state.online || state.connection_epoch == due.epoch {
+                    records.push(encode::session(&entry.client_id, state));
+                }
+                records
+            };
+            if self.writer.write_durable(entry, epoch, build).await.is_ok() {
+                return;
+            }
+            let pause = self.core.env.sleep(RETRY_PAUSE);
+            if self.core.stop.run_until_cancelled(pause).await.is_none() {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Ends a connection's effects in order: its publishes, then its will (I-MQTT-5, `../state/order.rs`).
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+
+use super::Wills;
+use crate::{
+    limits::WILL_RETRY_FOR,
+    session::state::{SessionEntry, due_wills::DueWill, order::Pending},
+    types::Will,
+};
+
+// === impl Wills ===
+
+impl Wills {
+    /// Completes the publishes of the connection that has ended, and then publishes `will`, in the
+    /// background. Returns what has to be waited for, if anything.
+    pub(crate) fn wind_up(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        will: Option<Box<Will>>,
+    ) -> Option<Pending> {
+        let will = will.map(|will| entry.state.lock().make_due(will));
+        self.wind_up_due(entry, will)
+    }
+
+    /// As [`Wills::wind_up`], for one of the session's due wills.
+    pub(crate) fn wind_up_due(
+        self: &Arc<Self>,
+        entry: &Arc<SessionEntry>,
+        will: Option<Arc<DueWill>>,
+    ) -> Option<Pending> {
+        let mut state = entry.state.lock();
+        let earlier = state.pending();
+        let appends = state
+            .order
+            .appends
+            .take()
+            .filter(|appends| !appends.is_settled());
+        if will.is_none() && appends.is_none() {
+            return earlier;
+        }
+        let due_at = self.core.env.now();
+        let pending = Pending {
+            done: CancellationToken::new(),
+            overdue_at: due_at + WILL_RETRY_FOR,
+        };
+        state.order.pending = Some(pending.clone());
+        let epoch = state.epoch;
+        drop(state);
+        let done = pending.done.clone().drop_guard();
+        let (wills, entry) = (self.clone(), entry.clone());
+        self.sessions.spawn_ending("mqtt will", async move {
+            let _done = done;
+            if let Some(earlier) = earlier {
+                earlier.wait().await;
+            }
+            if let Some(appends) = appends {
+                // What waits longer waits for replicas, and has its place in the log.
+                let settled = appends.settle(&wills.metrics, &entry.client_id);
+                let _ = wills.core.env.timeout(WILL_RETRY_FOR, settled).await;
+            }
+            let Some(due) = will else { return };
+            let is_over = wills.publish_will(&entry, &due, due_at).await;
+            if is_over {
+                Box::pin(wills.delete_due_will(&entry, &due)).await;
+            }
+            let mut state = entry.state.lock();
+            state
+                .order
+                .due_wills
+                .retain(|other| !Arc::ptr_eq(other, &due));
+            if !is_over && due.needs_session_record(&state) && state.epoch == epoch && !state.online
+            {
+                // Its session's record stays, so the next owner of the session publishes it.
+                state.will = Some(due.will.clone());
+            }
+        });
+        Some(pending)
+    }
+}

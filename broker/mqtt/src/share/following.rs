@@ -1,0 +1,411 @@
+//! How a group follows the log.
+//!
+//! Its follower stays behind while no member has credit. The ledger knows which records are still to be
+//! handed out, so a record that is released moves the follower back to it.
+
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
+
+use mainstem_broker_follower::{Advance, Fate, NextRead, ReadRequest, StartAt, TailPosition};
+use mainstem_broker_mapping::{QoS, presence, topic};
+use mainstem_broker_mqtt_base::{drops::Dropped, scan::scan};
+use mainstem_log::Chunk;
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::{Offset, PartitionId, TopicId};
+use parking_lot::RwLock;
+use rustc_hash::FxHashMap;
+
+use super::{
+    assign::{Assignment, Candidate},
+    group::{Group, GroupState},
+    name::filter_of,
+    prefetch::Prefetched,
+};
+use crate::{
+    delivery::{Deliverer, MatchedRecord, ReadFilters, Reading},
+    limits::RETRY_PAUSE,
+    trie::Trie,
+};
+
+/// The groups that follow the log at this node, by their filters.
+pub(crate) type GroupTrie = RwLock<Trie<Arc<Group>>>;
+
+/// The records of one round of a dispatcher, by group.
+#[derive(Default)]
+pub(crate) struct GroupPlan {
+    /// The place in `groups`, by the number of a group.
+    places: FxHashMap<u64, usize>,
+    groups: Vec<(Arc<Group>, Vec<Candidate>)>,
+}
+
+/// Where the records come from that a group is offered.
+enum Source<'a> {
+    Tail(&'a TailPosition),
+    Read(PartitionId, std::ops::Range<Offset>),
+}
+
+// === impl GroupPlan ===
+
+impl GroupPlan {
+    /// The filter of `group` matches `record`.
+    pub(crate) fn add(&mut self, group: &Arc<Group>, record: &mut MatchedRecord<'_>) {
+        let place = *self.places.entry(group.number).or_insert_with(|| {
+            self.groups.push((group.clone(), Vec::new()));
+            self.groups.len() - 1
+        });
+        let message = record.message(&group.name);
+        let candidate = Candidate::new(record.scanned, message, group.strategy);
+        self.groups[place].1.push(candidate);
+    }
+
+    /// Offers each group its records.
+    pub(crate) fn hand_over(&mut self, image: &Image, tail: &TailPosition) {
+        self.places.clear();
+        for (group, candidates) in self.groups.drain(..) {
+            group.offer(
+                &mut group.state.lock(),
+                image,
+                Source::Tail(tail),
+                &candidates,
+            );
+        }
+    }
+}
+
+// === impl Group ===
+
+impl Group {
+    /// Begins to follow the log, unless it does.
+    pub(super) fn follow(self: &Arc<Self>, trie: &GroupTrie) {
+        let start = match &*self.state.lock() {
+            state if state.is_following => return,
+            state if state.is_new => StartAt::Left,
+            _ => StartAt::Resumed,
+        };
+        // The trie comes first, see `TailPosition::begin`. The image comes second, so that a topic that is
+        // created meanwhile is seen here or by the task that follows the metadata.
+        let filter = filter_of(&self.name);
+        trie.write().insert(filter, self.number, self.clone());
+        self.state.lock().is_following = true;
+        let image = self.deliverer.core.image();
+        for topic in self.deliverer.relevant_topics(&image, [filter]) {
+            self.follow_topic(&image, topic, start);
+        }
+    }
+
+    /// Stops following the log, if it does.
+    pub(super) fn unfollow(&self, trie: &GroupTrie) {
+        {
+            let state = &mut *self.state.lock();
+            if !std::mem::take(&mut state.is_following) {
+                return;
+            }
+            state.is_new = false;
+            state.retain_topics(|_| false);
+        }
+        trie.write().remove(filter_of(&self.name), self.number);
+    }
+
+    /// Follows the partitions of a topic that it wants and does not follow yet.
+    pub(super) fn follow_topic(&self, image: &Image, topic: &Topic, start: StartAt) {
+        let (deliverer, filter) = (&self.deliverer, filter_of(&self.name));
+        let is_wanted = !topic.internal
+            && deliverer.router.is_relevant(image, filter, topic)
+            && deliverer.is_readable(topic)
+            && self.state.lock().is_following;
+        if !is_wanted {
+            return;
+        }
+        let open = deliverer.open(topic);
+        let state = &mut *self.state.lock();
+        if !state.is_following {
+            return;
+        }
+        let (follower, ledger) = (&mut state.follower, &mut state.ledger);
+        for (id, _) in open.tails.partitions().filter(|_| !state.is_new) {
+            if let Some(left) = ledger.fetch_offset(id) {
+                follower.park_at(id, left);
+            }
+        }
+        follower.follow(&open.tails, start, |id, parked, start| {
+            let ends = open.ends(id)?;
+            ledger.add_partition(id, deliverer.first_offset(image, filter, topic, id, start)?);
+            ledger.rewind(id, open.resume_at(Offset(i64::MAX), ends));
+            if start == StartAt::End {
+                ledger.skip_to(id, ends.committed_end);
+            }
+            let mut begin = open.begin(id, parked, start, || Some(Offset::ZERO))?;
+            begin.next = ledger.fetch_offset(id)?;
+            Some(begin)
+        });
+        self.resume(state);
+    }
+
+    /// Stops following the topics that `keep` rejects, and forgets the deleted ones among them.
+    pub(super) fn retain_topics(&self, image: &Image, keep: impl Fn(TopicId) -> bool) {
+        let state = &mut *self.state.lock();
+        state.retain_topics(&keep);
+        let exists = |id: PartitionId| keep(id.topic) || image.partition(id).is_some();
+        state.ledger.retain_partitions(exists);
+        self.resume(state);
+    }
+
+    /// Reads the log while its follower is behind. Never returns.
+    pub(super) async fn catch_up(&self) {
+        let env = &self.deliverer.core.env;
+        let filters = ReadFilters::new([filter_of(&self.name)].into_iter());
+        loop {
+            match self.next_read() {
+                NextRead::Read(request) => Box::pin(self.read(&request, &filters)).await,
+                NextRead::Wait(None) => self.readable.notified().await,
+                NextRead::Wait(Some(until)) => {
+                    let limit = until.saturating_sub(env.now());
+                    let _ = env.timeout(limit, self.readable.notified()).await;
+                }
+            }
+        }
+    }
+
+    /// Assigns what is prefetched. Returns the read that is to follow, if a member has credit left.
+    fn next_read(&self) -> NextRead {
+        let core = &self.deliverer.core;
+        let image = core.image();
+        let state = &mut *self.state.lock();
+        state.rewind_follower();
+        // Another partition's read would replace what is prefetched.
+        if let Some(prefetched) = &state.prefetched {
+            state.follower.prefer(prefetched.partition);
+        }
+        loop {
+            let next = state.follower.next_read(&image, core.env.now());
+            let NextRead::Read(request) = next else {
+                return next;
+            };
+            if !state.members.has_room() {
+                return NextRead::Wait(None);
+            }
+            let fits = |known: &mut Prefetched| known.starts_at(request.partition, request.from);
+            match state.prefetched.take_if(fits) {
+                Some(prefetched) => _ = self.offer_read(state, request.from, prefetched),
+                None => return next,
+            }
+        }
+    }
+
+    async fn read(&self, request: &ReadRequest, filters: &ReadFilters) {
+        let deliverer = &self.deliverer;
+        let (id, from) = (request.partition, request.from);
+        let _turn = deliverer.turn(request, filters, false).await;
+        let skipped_to = deliverer.skip_unmatched(request, filters);
+        let reading = if skipped_to > from {
+            Reading::Chunk(Chunk::empty(skipped_to))
+        } else {
+            deliverer.read_behind(request, filters).await
+        };
+        let client_id = self.state.lock().client_id();
+        let (found, lost) = match reading {
+            Reading::Chunk(chunk) => (self.candidates(request, &chunk, &client_id), None),
+            Reading::Gap(end, why) => (Some(Prefetched::new(id, end)), Some(why)),
+            // The group stops following a deleted topic when the node has seen the deletion.
+            Reading::Gone | Reading::Retry => (None, None),
+        };
+        let state = &mut *self.state.lock();
+        let Some(found) = found else {
+            let until = deliverer.core.env.now() + RETRY_PAUSE;
+            return state.follower.pause(id, until);
+        };
+        let advance = self.offer_read(state, from, found);
+        if let Some((why, advance)) = lost.zip(advance) {
+            deliverer.record_gap(&client_id, id, from..advance.reached, why);
+        }
+    }
+
+    /// The records of `chunk` that its filter matches. `None` if the topic is deleted.
+    fn candidates(
+        &self,
+        request: &ReadRequest,
+        chunk: &Chunk,
+        client_id: &str,
+    ) -> Option<Prefetched> {
+        let image = self.deliverer.core.image();
+        let how = self.deliverer.scan_in(&image, request.partition)?;
+        let filter = filter_of(&self.name);
+        let mut found = Prefetched::new(request.partition, chunk.next);
+        scan(&how, chunk, request.from, &mut String::new(), |scanned| {
+            let alias = scanned.alias().filter(|_| !presence::is_name(filter));
+            let aliased = alias.as_deref().map(|alias| scanned.named(alias));
+            let scanned = aliased.as_ref().unwrap_or(scanned);
+            if !topic::matches(filter, scanned.topic) {
+                return ControlFlow::Continue(());
+            }
+            let message = Arc::new(scanned.message(client_id));
+            found.push(Candidate::new(scanned, message, self.strategy))
+        });
+        Some(found)
+    }
+
+    /// Offers the records of a read from `from` on, and keeps those for which no member has credit.
+    fn offer_read(
+        &self,
+        state: &mut GroupState,
+        from: Offset,
+        mut read: Prefetched,
+    ) -> Option<Advance> {
+        let image = self.deliverer.core.image();
+        let source = Source::Read(read.partition, from..read.end);
+        let advance = self.offer(state, &image, source, &read.candidates)?;
+        read.drop_below(advance.reached);
+        state.prefetched = advance.is_blocked.then_some(read);
+        Some(advance)
+    }
+
+    /// Assigns records to members, as far as they have credit. `None` if the follower is elsewhere.
+    fn offer<'c>(
+        &self,
+        state: &mut GroupState,
+        image: &Image,
+        source: Source<'_>,
+        candidates: impl IntoIterator<Item = &'c Candidate>,
+    ) -> Option<Advance> {
+        state.rewind_follower();
+        let deliverer = &*self.deliverer;
+        let now_ms = deliverer.core.env.wall_ms();
+        let id = match &source {
+            Source::Tail(tail) => tail.partition(),
+            Source::Read(id, _) => *id,
+        };
+        let (mut assigned, mut shed, mut expired) = (0, 0, 0);
+        let GroupState {
+            follower,
+            ledger,
+            members,
+            in_progress,
+            ..
+        } = state;
+        let take = |candidate: &Candidate, fate| {
+            let offset = candidate.offset;
+            let is_due = ledger.available(id, offset).is_some()
+                && !in_progress.excludes(id, offset, candidate.transaction);
+            if is_due && fate == Fate::Shed {
+                shed += 1;
+            } else if is_due && candidate.message.is_expired(now_ms) {
+                expired += 1;
+            } else if is_due {
+                match members.assign(ledger, id, candidate.clone()) {
+                    Assignment::Blocked => return false,
+                    Assignment::Denied => deny(deliverer, ledger, id, candidate),
+                    Assignment::Done => assigned += 1,
+                }
+            }
+            true
+        };
+        let advance = match source {
+            Source::Tail(tail) => follower.push(image, tail, candidates, take)?,
+            Source::Read(_, range) => {
+                let advance = follower.read(image, id, range.clone(), candidates, take)?;
+                deliverer.metrics.catch_up_delivered.inc_by(assigned);
+                if range.end < range.start {
+                    ledger.rewind(id, range.end);
+                }
+                advance
+            }
+        };
+        ledger.skip_to(id, advance.reached);
+        members.flush();
+        if follower.is_behind(id) {
+            // Behind the released records, the ledger may be further on.
+            follower.seek(id, ledger.fetch_offset(id).unwrap_or(advance.reached));
+            if advance.is_blocked {
+                follower.pause(id, Duration::MAX);
+            } else {
+                self.readable.notify_one();
+            }
+        }
+        if shed + expired > 0 {
+            let client_id = state.client_id();
+            deliverer.record_drops(Dropped::Behind, &client_id, shed, id);
+            deliverer.record_drops(Dropped::Expired, &client_id, expired, id);
+        }
+        self.mark_dirty(state);
+        Some(advance)
+    }
+}
+
+/// No member may read a record.
+fn deny(
+    deliverer: &Deliverer,
+    ledger: &mut mainstem_broker_core::share::Ledger,
+    id: PartitionId,
+    candidate: &Candidate,
+) {
+    // Only with this key do the rights of members differ, so that an absent one may read it.
+    let may_differ = deliverer
+        .core
+        .config
+        .security
+        .mqtt_allow_denied_subscription;
+    if candidate.message.qos > QoS::AtMostOnce && may_differ {
+        ledger.keep(id, candidate.offset);
+    } else if let Some(rules) = &deliverer.rules {
+        rules.count_skipped(1);
+    }
+    ledger.skip_to(id, candidate.offset.next());
+}
+
+// === impl GroupState ===
+
+impl GroupState {
+    /// The member in whose name drops are logged.
+    fn client_id(&self) -> Arc<str> {
+        let first = self.members.iter().next();
+        first.map_or_else(Arc::default, |member| member.client_id.clone())
+    }
+
+    /// Marks as done what the dispatchers have passed without a match.
+    pub(super) fn skip_passed(&mut self) {
+        for (partition, next) in self.follower.at_tail() {
+            self.ledger.skip_to(partition, next);
+        }
+    }
+
+    /// Leaves the tail of a partition. Must come before a record that the follower has passed becomes
+    /// available again.
+    pub(super) fn fall_behind(&mut self, partition: PartitionId) {
+        if let Some(next) = self.follower.fall_behind(partition) {
+            self.ledger.skip_to(partition, next);
+        }
+        self.rewound.insert(partition);
+    }
+
+    /// Moves the follower back to the records that have become available again.
+    fn rewind_follower(&mut self) {
+        while let Some(partition) = self.rewound.pop_first() {
+            if let Some(next) = self.ledger.fetch_offset(partition) {
+                self.follower.seek(partition, next);
+            }
+        }
+    }
+
+    /// Offers the records again that no member could read.
+    pub(super) fn release_kept(&mut self) {
+        for partition in self.ledger.keeping() {
+            self.fall_behind(partition);
+            self.ledger.release_kept(partition);
+        }
+    }
+
+    fn retain_topics(&mut self, keep: impl Fn(TopicId) -> bool) {
+        self.skip_passed();
+        self.prefetched
+            .take_if(|known| !keep(known.partition.topic));
+        self.follower.forget(keep);
+    }
+
+    /// The records that it has yet to read.
+    pub(super) fn lag(&self) -> i64 {
+        let lags = self.follower.behind().filter_map(|(tail, _)| {
+            let from = self.ledger.fetch_offset(tail.partition())?;
+            Some(tail.count(from..tail.begun()))
+        });
+        lags.sum()
+    }
+}

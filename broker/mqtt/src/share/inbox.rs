@@ -1,0 +1,98 @@
+//! A member's side of its session's inbox: records are queued there, and credit follows the room that is left.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::share::Outcome;
+use mainstem_broker_mapping::QoS;
+
+use super::{
+    member::{Member, MemberSession, Route},
+    protocol::{Amount, Assigned, JoinId, Request},
+};
+use crate::{
+    rules::{Offer, Rules},
+    session::{
+        inbox::{
+            Inbox,
+            delivery::{Delivery, Origin, Token},
+        },
+        state::SessionEntry,
+    },
+};
+
+/// Gives new credit to the members of a session that have used some. The inbox has room, and the
+/// connection has `free` places in its window.
+pub(crate) fn renew_credit(inbox: &mut Inbox, free: usize) {
+    if inbox.uncredited.is_empty() {
+        return;
+    }
+    let (room, free) = (inbox.room() as u64, inbox.left_for_groups(free) as u64);
+    inbox.uncredited.retain(|member| {
+        let member = member.upgrade();
+        member.is_some_and(|member| member.renew(room, free))
+    });
+}
+
+impl MemberSession for SessionEntry {
+    fn receive(
+        &self,
+        member: &Arc<Member>,
+        rules: Option<&Rules>,
+        (id, sequence): (JoinId, u64),
+        records: Vec<Assigned>,
+    ) {
+        let mut session = self.state.lock();
+        let mut state = member.state.lock();
+        let (options, is_member) = (state.options, session.online && !state.has_left);
+        let is_next = |route: &&mut Route| route.id == id && route.received.messages == sequence;
+        let Some(route) = state.route.as_mut().filter(is_next) else {
+            return;
+        };
+        let mut wakes = false;
+        for record in records {
+            let (place, amount) = (
+                (record.partition, record.offset),
+                Amount::of(&record.message),
+            );
+            let token = Token {
+                origin: Origin::Shared(member.clone()),
+                partition: record.partition,
+                offset: record.offset,
+            };
+            let delivery = Delivery::new(record.message, &options, token);
+            let qos = delivery.qos;
+            let offer = match is_member {
+                true => rules.map_or(Offer::Allowed, |rules| rules.offer(&mut session, &delivery)),
+                false => Offer::NotMember,
+            };
+            // A session that has lost its right is woken when its subscriptions follow the rules.
+            wakes |= offer != Offer::NotMember;
+            if offer == Offer::Denied {
+                route.link.settle(id, Outcome::Declined, place);
+            } else if offer == Offer::NotMember || session.inbox.push(delivery).is_err() {
+                let received = route.received;
+                route.send(Request::Rewind { received });
+                break;
+            } else if qos == QoS::AtMostOnce {
+                route.link.settle(id, Outcome::Acknowledged, place);
+            }
+            route.received += amount;
+        }
+        route.credit = 0;
+        if is_member && !std::mem::replace(&mut route.is_uncredited, true) {
+            session.inbox.uncredited.push(Arc::downgrade(member));
+        }
+        drop((state, session));
+        if wakes {
+            self.notify.notify_one();
+        }
+    }
+
+    fn close_route(&self, member: &Member, id: JoinId) -> bool {
+        let mut session = self.state.lock();
+        member.drop_route(id, || {
+            session.inbox.discard_shared(member);
+            self.notify.notify_one();
+        })
+    }
+}

@@ -1,0 +1,37 @@
+//! The identity of a share group.
+
+use std::sync::Arc;
+
+use mainstem_broker_mapping::topic;
+use mainstem_broker_security::MqttRights;
+
+/// The identity of a group: its name and its filter.
+#[derive(Debug)]
+pub(crate) struct ShareGroup {
+    /// `{group}/{filter}`.
+    pub(super) name: Arc<str>,
+}
+
+// === impl ShareGroup ===
+
+impl ShareGroup {
+    pub(crate) fn new(group: &str, filter: &str) -> Arc<Self> {
+        let name = Arc::from(format!("{group}/{filter}"));
+        Arc::new(Self { name })
+    }
+
+    /// Its name without the filter.
+    pub(crate) fn group_name(&self) -> &str {
+        topic::split_first_level(&self.name).0
+    }
+
+    /// Whether a session with these rights may be a member.
+    pub(super) fn admits(&self, rights: &MqttRights) -> bool {
+        rights.may_share(self.group_name(), filter_of(&self.name))
+    }
+}
+
+/// The filter in `{group}/{filter}`.
+pub(super) fn filter_of(name: &str) -> &str {
+    name.split_once('/').map_or(name, |(_, filter)| filter)
+}

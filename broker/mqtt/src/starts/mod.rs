@@ -1,0 +1,302 @@
+//! Where a new subscription begins in each partition.
+
+mod retained;
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use mainstem_broker_core::{
+    Core, ErrorCode,
+    routing::{Leader, Reader},
+};
+use mainstem_broker_mapping::{RecordKey, filter::overlaps, topic::split_first_level};
+use mainstem_broker_mqtt_base::{PublishError, partitions_of};
+use mainstem_broker_mqtt_retained::Retained;
+use mainstem_broker_mqtt_routes::Router;
+use mainstem_config::OVERFLOW_TOPIC;
+use mainstem_log::OpenAtEnd;
+use mainstem_metadata::{Image, Topic};
+use mainstem_record::{Offset, PartitionId};
+
+use crate::{
+    delivery::{Deliverer, InProgress, OpenTransaction},
+    limits::{OPEN_TRANSACTIONS_MAX, OTHER_PARTITIONS_WAIT},
+    publish::Publisher,
+};
+
+/// Where a subscription begins that is made now.
+#[derive(Clone)]
+pub(crate) struct Starts {
+    /// Sorted by partition.
+    pub(crate) offsets: Arc<[(PartitionId, Offset)]>,
+    pub(crate) in_progress: InProgress,
+    /// The partitions whose starts are only lower bounds.
+    pub(crate) unanswered: Vec<PartitionId>,
+}
+
+/// Where it begins in one partition.
+struct Start {
+    partition: PartitionId,
+    offset: Offset,
+    open: Vec<OpenTransaction>,
+}
+
+/// Whether a filter has wildcards, or names a topic that a route matches or has matched.
+pub(crate) fn may_be_routed(image: &Image, filter: &str) -> bool {
+    filter.contains(['+', '#']) || image.mqtt_routes.first(filter, |_| true).is_some()
+}
+
+/// Whether a partition may hold publishes for `filter` from `start` on, from before a change of its route.
+/// A session that has had them must not get them again.
+fn has_moved_from(image: &Image, filter: &str, id: PartitionId, start: Offset) -> bool {
+    image.mqtt_routes.with_closures().any(|route| {
+        let mut boundaries = route.removed.iter().chain([&route.added]);
+        overlaps(route.pattern.plain(), filter) && boundaries.any(|it| it.offset(id) > start)
+    })
+}
+
+/// Finds where a new subscription or share group begins, in the log and among the retained messages.
+pub(crate) struct StartFinder {
+    pub(crate) core: Arc<Core>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) retained: Arc<Retained>,
+    pub(crate) publisher: Arc<Publisher>,
+    pub(crate) delivery: Arc<Deliverer>,
+}
+
+// === impl Starts ===
+
+impl Starts {
+    fn new(mut all: Vec<Start>, unanswered: Vec<PartitionId>) -> Self {
+        all.sort_unstable_by_key(|start| start.partition);
+        let mut open = Vec::new();
+        // Without its transactions, a partition is delivered whole from its start.
+        for start in &mut all {
+            if open.len() + start.open.len() <= OPEN_TRANSACTIONS_MAX {
+                open.append(&mut start.open);
+            }
+        }
+        Self {
+            offsets: all.iter().map(|it| (it.partition, it.offset)).collect(),
+            in_progress: InProgress::new(open),
+            unanswered,
+        }
+    }
+}
+
+// === impl Start ===
+
+impl Start {
+    fn at(partition: PartitionId, offset: Offset) -> Self {
+        Self {
+            partition,
+            offset,
+            open: Vec::new(),
+        }
+    }
+}
+
+// === impl StartFinder ===
+
+impl StartFinder {
+    /// Whether a subscription cannot begin without the end of a partition that it follows. In the others a lower
+    /// bound will do, which misses nothing even if `image` is outdated.
+    pub(crate) fn depends_on(&self, image: &Image, filter: &str, id: PartitionId) -> bool {
+        // An outage of presence must not keep clients from the broker's statistics.
+        if split_first_level(filter).0 == mainstem_broker_mapping::presence::ALIAS_LEVEL
+            && image.presence_topic().is_some_and(|it| it.id == id.topic)
+        {
+            return false;
+        }
+        let overflow = image.topic(OVERFLOW_TOPIC).map(|topic| topic.id);
+        match self.own_partition(image, filter) {
+            Some(own) => own == id,
+            None if overflow == Some(id.topic) => !self.router.has_never_overflowed(image, filter),
+            None => may_be_routed(image, filter),
+        }
+    }
+
+    /// The partition that publishes go to, if the filter has no wildcard.
+    fn own_partition(&self, image: &Image, filter: &str) -> Option<PartitionId> {
+        if filter.contains(['+', '#']) {
+            return None;
+        }
+        self.publisher.known_partition(image, filter).or_else(|| {
+            // Nothing was published to its first level yet, or the topic takes no publishes.
+            let (level, key) = split_first_level(filter);
+            let topic = image.topic(level)?;
+            let index = RecordKey::plain(key).partition(topic.partitions.len());
+            let topic = topic.id;
+            Some(PartitionId { topic, index })
+        })
+    }
+
+    /// Where a subscription that is made now begins in the partitions that its filter may match, exposed or not.
+    /// Those that it does not depend on need starts too, because a Kafka producer may write a key to any partition.
+    pub(crate) async fn find(&self, image: &Image, filter: &str) -> Result<Starts, PublishError> {
+        let (mut all, mut others, mut may_ask) = (Vec::new(), Vec::new(), true);
+        for topic in self.delivery.relevant_topics(image, [filter]) {
+            for id in partitions_of(topic) {
+                match self.core.leads(id) || self.depends_on(image, filter, id) {
+                    true => all.extend(self.start_in(topic, id, &mut may_ask).await?),
+                    false => others.push(self.start_soon(topic, id)),
+                }
+            }
+        }
+        let mut unanswered = Vec::new();
+        for found in join_all(others).await {
+            match found {
+                Ok(start) => all.extend(start),
+                Err(id) => {
+                    let start = self.lowest_start(image, id);
+                    if has_moved_from(image, filter, id, start) {
+                        let code = ErrorCode::LeaderNotAvailable;
+                        return Err(self.publisher.unavailable(id, &code));
+                    }
+                    all.push(Start::at(id, start));
+                    unanswered.push(id);
+                }
+            }
+        }
+        Ok(Starts::new(all, unanswered))
+    }
+
+    /// [`StartFinder::start_in`] within a moment, or else the partition.
+    async fn start_soon(
+        &self,
+        topic: &Topic,
+        id: PartitionId,
+    ) -> Result<Option<Start>, PartitionId> {
+        let limit = match self.core.leader(id) {
+            Leader::Nobody => Duration::ZERO,
+            _ => OTHER_PARTITIONS_WAIT,
+        };
+        let mut may_ask = true;
+        let start = self.start_in(topic, id, &mut may_ask);
+        let found = self.core.env.timeout(limit, start).await;
+        found.ok().and_then(Result::ok).ok_or(id)
+    }
+
+    /// A start that needs no leader: nothing that is written from now on lies below it.
+    fn lowest_start(&self, image: &Image, id: PartitionId) -> Offset {
+        let reader = self.core.reader(id).ok().filter(|it| !it.is_catching_up());
+        let start = reader.map(|it| it.ends().stable_end).unwrap_or_else(|| {
+            tracing::warn!(
+                partition = %self.core.partition_name(id),
+                "partition is unavailable; a new subscription may get earlier messages from it"
+            );
+            let last = image
+                .partition(id)
+                .and_then(|record| record.segments.last());
+            last.map_or(Offset::ZERO, |last| last.end.unwrap_or(last.base))
+        });
+        // No older value may follow a retained one.
+        start.max(self.retained.passed(id))
+    }
+
+    /// The present ends of a topic's partitions; see [`StartFinder::present_ends`].
+    pub(crate) async fn ends_of(
+        &self,
+        topic: &Topic,
+        may_ask: &mut bool,
+    ) -> Result<Vec<(PartitionId, Offset)>, PublishError> {
+        let mut ends = Vec::new();
+        for id in partitions_of(topic) {
+            if let Some(reader) = self.open_reader(id).await? {
+                let (end, _) = self.present_ends(id, &reader, may_ask).await;
+                ends.push((id, self.retained.start_of(topic, id, end).await));
+            }
+        }
+        Ok(ends)
+    }
+
+    /// `None` if the partition is gone.
+    async fn open_reader(&self, id: PartitionId) -> Result<Option<Reader>, PublishError> {
+        match self.core.reader_when_open(id).await {
+            // A partition whose end is not known would be taken for one that is made later,
+            // and be given from its beginning.
+            Err(code @ ErrorCode::LeaderNotAvailable) => Err(self.publisher.unavailable(id, &code)),
+            opened => Ok(opened.ok()),
+        }
+    }
+
+    /// At the present end, or before it for the transactions that are open there (I-MQTT-10).
+    async fn start_in(
+        &self,
+        topic: &Topic,
+        partition: PartitionId,
+        may_ask: &mut bool,
+    ) -> Result<Option<Start>, PublishError> {
+        let Some(reader) = self.open_reader(partition).await? else {
+            return Ok(None);
+        };
+        let (end, stable) = self.present_ends(partition, &reader, may_ask).await;
+        if stable >= end
+            || self.retained.reads_uncommitted(topic)
+            || self.retained.is_last_value(partition)
+        {
+            let start = self.retained.start_of(topic, partition, end).await;
+            return Ok(Some(Start::at(partition, start)));
+        }
+        let found = match *may_ask || reader.local().is_some() {
+            true => Box::pin(reader.open_transactions(end)).await,
+            false => None,
+        };
+        // Earlier messages are the lesser evil than half a transaction.
+        let Some(OpenAtEnd { end, transactions }) = found else {
+            return Ok(Some(Start::at(partition, stable)));
+        };
+        let firsts = transactions.iter().map(|(_, first)| *first);
+        let offset = firsts.min().unwrap_or(end);
+        let open = transactions
+            .into_iter()
+            .map(|(producer, first)| OpenTransaction {
+                partition,
+                producer,
+                first,
+                end,
+            });
+        Ok(Some(Start {
+            partition,
+            offset,
+            open: open.collect(),
+        }))
+    }
+
+    /// An end above all that was acknowledged before, and the last stable offset. An in-sync
+    /// replica has all of that, so the leader is asked only if it has records that it does not know to
+    /// be committed, or if there is no such replica here.
+    /// Once a leader has not answered, none is asked any more: a client waits for this.
+    async fn present_ends(
+        &self,
+        id: PartitionId,
+        reader: &Reader,
+        may_ask: &mut bool,
+    ) -> (Offset, Offset) {
+        let ends = reader.ends();
+        // What is retained is known here earlier; or the log has lost its end since.
+        let passed = self.retained.passed(id);
+        let is_in_sync = reader.local().is_some() && !reader.is_catching_up();
+        let may_lag = !is_in_sync || (ends.log_end > ends.committed_end && !self.core.leads(id));
+        // What is retained and not known here must not be skipped, too.
+        let may_lag = may_lag && !self.retained.is_any_silent();
+        if passed <= ends.committed_end && !may_lag {
+            return (ends.committed_end, ends.stable_end);
+        }
+        let mut limit = ends.log_end;
+        // Without the leader, only a transaction that is known here counts.
+        let mut open_from = Some(ends.stable_end).filter(|at| *at < ends.committed_end);
+        if *may_ask {
+            match self.core.leader_ends(id).await {
+                Ok(led) if may_lag => {
+                    let end = led.committed_end.max(ends.committed_end);
+                    return (end, led.stable_end.max(ends.stable_end));
+                }
+                Ok(led) => (limit, open_from) = (led.committed_end, Some(led.stable_end)),
+                Err(_) => *may_ask = !matches!(self.core.leader(id), Leader::At(_)),
+            }
+        }
+        let end = ends.committed_end.max(passed.min(limit));
+        (end, open_from.unwrap_or(end))
+    }
+}

@@ -1,0 +1,263 @@
+//! Builds the parts of the engine, each from those below it, and starts them in order.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{BrokerError, Core, coordinator::ReplayRecord};
+use mainstem_broker_mqtt_delayed::Delayed;
+use mainstem_broker_mqtt_retained::Retained;
+use mainstem_broker_mqtt_routes::{Router, warn_if_short};
+use mainstem_broker_security::Security;
+use tokio::sync::Semaphore;
+
+use crate::{
+    Mqtt,
+    delivery::Deliverer,
+    fanout::Subscribers,
+    leader::LeaderAppends,
+    limits::WILLS_AT_ONCE,
+    links::LinkCheckpoints,
+    metrics::MqttMetrics,
+    operator::{MqttAdmin, Parts, Tracer, backlog_gauge, sessions::SessionAdmin},
+    presence::Reporter,
+    publish::{DuePublisher, Publisher},
+    rules::Rules,
+    session::{
+        broadcast::Broadcasts,
+        checkpoint,
+        claims::Claims,
+        connection::Connections,
+        keeper::Keeper,
+        lifecycle::SessionLifecycle,
+        presence::ConnectionEvents,
+        retained::join::RetainedJoins,
+        store::{Sessions, writer::SessionWriter},
+        subscriptions::Subscriptions,
+        wills::Wills,
+    },
+    share::Shares,
+    starts::StartFinder,
+    topic_changes::TopicChanges,
+};
+
+impl Mqtt {
+    /// Opens the internal topics, rebuilds the state and starts the background work.
+    #[expect(
+        clippy::too_many_lines,
+        reason = "one list of the parts and what each needs"
+    )]
+    pub(crate) async fn build(
+        core: &Arc<Core>,
+        security: Option<Security>,
+    ) -> Result<Self, BrokerError> {
+        let metrics = Arc::new(MqttMetrics::new(&core.registry)?);
+        let rules = security
+            .clone()
+            .map(|security| Arc::new(Rules::new(core, security)));
+        let sessions = Arc::new(Sessions::open(core, &metrics, rules.clone()).await?);
+        let retained = Retained::open(core, metrics.drops.clone()).await?;
+        let router = Router::start(core, metrics.drops.clone(), security.clone());
+        let subscribers = Subscribers::default();
+        let (trie, group_trie) = (subscribers.sessions.clone(), subscribers.groups.clone());
+        let delivery = Arc::new(Deliverer::new(
+            core,
+            metrics.clone(),
+            router.clone(),
+            rules.clone(),
+            Box::new(subscribers),
+        ));
+        let publisher = Arc::new(Publisher {
+            core: core.clone(),
+            router: router.clone(),
+            rules: rules.clone(),
+            retained: retained.clone(),
+            delayed: Arc::new(Delayed::new(core)?),
+        });
+        let leader = Arc::new(LeaderAppends {
+            core: core.clone(),
+            metrics: metrics.clone(),
+            delivery: delivery.clone(),
+            sessions: sessions.clone(),
+            rules: rules.clone(),
+            retained: retained.clone(),
+            routes: router.fence.clone(),
+        });
+        let presence = Arc::new(Reporter::new(core, &sessions)?);
+        let links = Arc::<LinkCheckpoints>::default();
+        let starts = Arc::new(StartFinder {
+            core: core.clone(),
+            router: router.clone(),
+            retained: retained.clone(),
+            publisher: publisher.clone(),
+            delivery: delivery.clone(),
+        });
+        let shares = Arc::new(Shares::new(&sessions, &starts, group_trie)?);
+        let (members, coordinator) = (shares.members.clone(), shares.coordinator.clone());
+
+        let broadcasts = Arc::new(Broadcasts::new(trie.clone(), metrics.clone()));
+        let writer = Arc::new(SessionWriter {
+            core: core.clone(),
+            leader: leader.clone(),
+            sessions: sessions.clone(),
+        });
+        let events = Arc::new(ConnectionEvents {
+            core: core.clone(),
+            sessions: sessions.clone(),
+            writer: writer.clone(),
+        });
+        let joins = Arc::new(RetainedJoins {
+            core: core.clone(),
+            retained: retained.clone(),
+            broadcasts: broadcasts.clone(),
+            sessions: sessions.clone(),
+            writer: writer.clone(),
+            starts: starts.clone(),
+        });
+        let subscriptions = Arc::new(Subscriptions {
+            core: core.clone(),
+            metrics: metrics.clone(),
+            rules: rules.clone(),
+            router: router.clone(),
+            retained: retained.clone(),
+            publisher: publisher.clone(),
+            delivery: delivery.clone(),
+            trie,
+            members: members.clone(),
+            coordinator: coordinator.clone(),
+            sessions: sessions.clone(),
+            writer: writer.clone(),
+            starts: starts.clone(),
+            joins: joins.clone(),
+        });
+        let claims = Arc::new(Claims {
+            core: core.clone(),
+            sessions: sessions.clone(),
+            writer: writer.clone(),
+            subscriptions: subscriptions.clone(),
+        });
+        let wills = Arc::new(Wills {
+            core: core.clone(),
+            metrics: metrics.clone(),
+            rules: rules.clone(),
+            router: router.clone(),
+            publisher: publisher.clone(),
+            delivery: delivery.clone(),
+            sessions: sessions.clone(),
+            writer: writer.clone(),
+            claims: claims.clone(),
+            will_turns: Semaphore::new(WILLS_AT_ONCE),
+            overdue_will_turns: Semaphore::new(WILLS_AT_ONCE),
+        });
+        let lifecycle = Arc::new(SessionLifecycle {
+            core: core.clone(),
+            metrics: metrics.clone(),
+            rules: rules.clone(),
+            sessions: sessions.clone(),
+            writer: writer.clone(),
+            joins: joins.clone(),
+            subscriptions: subscriptions.clone(),
+            claims: claims.clone(),
+            wills: wills.clone(),
+            events: events.clone(),
+        });
+        let keeper = Arc::new(Keeper {
+            core: core.clone(),
+            rules: rules.clone(),
+            sessions: sessions.clone(),
+            writer: writer.clone(),
+            subscriptions: subscriptions.clone(),
+            claims: claims.clone(),
+            lifecycle: lifecycle.clone(),
+        });
+        let connections = Arc::new(Connections {
+            core: core.clone(),
+            metrics: metrics.clone(),
+            rules: rules.clone(),
+            router: router.clone(),
+            retained: retained.clone(),
+            publisher: publisher.clone(),
+            delivery: delivery.clone(),
+            members,
+            presence: presence.clone(),
+            sessions: sessions.clone(),
+            writer: writer.clone(),
+            joins,
+            subscriptions: subscriptions.clone(),
+            claims,
+            wills,
+            events: events.clone(),
+            lifecycle: lifecycle.clone(),
+        });
+        let session_admin = Arc::new(SessionAdmin {
+            core: core.clone(),
+            rules: rules.clone(),
+            delivery: delivery.clone(),
+            sessions: sessions.clone(),
+            writer: writer.clone(),
+            subscriptions: subscriptions.clone(),
+            events: events.clone(),
+            lifecycle: lifecycle.clone(),
+            keeper: keeper.clone(),
+        });
+        let changes = Arc::new(TopicChanges {
+            core: core.clone(),
+            router: router.clone(),
+            delivery: delivery.clone(),
+            coordinator: coordinator.clone(),
+            sessions: sessions.clone(),
+            subscriptions,
+        });
+
+        let appender = Arc::downgrade(&leader);
+        core.serve_appends(appender);
+        retained.start().await;
+        let observers = (coordinator, links.clone(), presence.clone());
+        let observer = move |index, record: &ReplayRecord<'_>| {
+            let (coordinator, links, presence) = &observers;
+            coordinator.apply(record);
+            links.apply(record);
+            presence.apply(index, record);
+        };
+        keeper.load_sessions(observer).await;
+        lifecycle.serve_releases();
+        core.spawn("mqtt stalls", async move {
+            sessions.stalls.watch(&sessions.core).await;
+        });
+        core.spawn("mqtt keeper", keeper.clone().keep_sessions());
+        core.spawn("mqtt timers", lifecycle.run_timers());
+        core.spawn(
+            "mqtt checkpoints",
+            checkpoint::run(writer, delivery.clone()),
+        );
+        warn_if_short(core);
+        keeper.follow_rules();
+        shares.start();
+        publisher.delayed.start(DuePublisher {
+            publisher: publisher.clone(),
+            reader: delivery,
+            drops: metrics.drops.clone(),
+        });
+        backlog_gauge::start(&session_admin)?;
+        core.spawn("mqtt metadata", changes.follow_metadata());
+        presence.start(events).await?;
+        let admin = MqttAdmin::start(Parts {
+            core: core.clone(),
+            rules,
+            router,
+            retained,
+            delayed: publisher.delayed.clone(),
+            publisher,
+            presence,
+            sessions: session_admin,
+            starts,
+            security,
+            tracer: Arc::new(Tracer::new(core)),
+        });
+        Ok(Self {
+            connections,
+            broadcasts,
+            shares,
+            links,
+            admin,
+        })
+    }
+}
