@@ -23,25 +23,8 @@
 //! What may not live here: packets, sockets, keep alive, topic aliases, packet ids of outgoing
 //! messages: the protocol crate's affair. It calls [`Mqtt::connect`] and then the [`Session`].
 //!
-//! Invariants:
-//! - I-MQTT-1: nothing of QoS 1 or 2 is missed by a persistent session (`session/inbox/mod.rs`).
-//! - I-MQTT-2: an inbound QoS 2 publish is stored once (`session/connection/inbound.rs`).
-//! - I-MQTT-3: an outbound QoS 2 message goes out under one packet id only: the session's outbound
-//!   record, written before it goes out, is past its offset and has it in flight.
-//! - I-MQTT-4: the owner epoch of a session rises with every connection; older handles are refused.
-//! - I-MQTT-5: the publishes of a connection, its will and the publishes of the next connection of
-//!   that client id are appended in this order (`session/state/order.rs`, `session/store/fence.rs`).
-//! - I-MQTT-6: a message leaves for a client only if the present rules allow it (`rules/read.rs`).
-//! - I-MQTT-7: a subscription gets the messages of a topic in the order of their partition, whatever
-//!   their QoS (`session/inbox/queue.rs`).
-//! - I-MQTT-8: a retained publish reaches a new subscription live, or else it or a later one does as the
-//!   retained message, before the live ones (`../retained/src/join.rs`, `session/retained/`). If the join
-//!   times out, it comes late, unless a live one has replaced it (`session/retained/join.rs`).
-//! - I-MQTT-9: the messages of an MQTT topic keep their order across a change of its route
-//!   (`../routes/src/fence.rs`, `../../follower/src/follower/mod.rs`).
-//! - I-MQTT-10: a new subscription gets each transaction that is open at its start whole (`delivery/in_progress.rs`).
-//! - I-MQTT-11: in `mqtt.presence`, a client's `connected` and `disconnected` alternate in the order of its
-//!   connections, and once faults have ended the last one is true (`presence/ledger.rs`).
+//! `docs/internals/mqtt.md` has the path of a message, the states of a session, and the invariants I-MQTT-1 to
+//! I-MQTT-13 with the code that upholds each.
 
 pub mod backup;
 mod delivery;

@@ -416,3 +416,24 @@ async fn refusals_are_permanent_ones() {
         .await;
     assert_eq!(bad, Ok(vec![Err(0x8f), Err(0x8f)]));
 }
+
+/// I-MQTT-4.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connection_that_was_taken_over_changes_nothing() {
+    let node = Node::start().await;
+    let old = node.connect("d", 1000).await.session;
+    subscribe(&old, "t/a", QoS::AtLeastOnce).await;
+    put(&old, "t/a", "own", QoS::AtLeastOnce).await;
+    let delivery = next(&old).await.remove(0);
+    let new = node.connect("d", 1000).await.session;
+
+    let fenced = Some(PublishError::Fenced);
+    let late = publish("t/a", "late", QoS::AtLeastOnce, 1);
+    assert_eq!(old.publish(late).await.err(), fenced);
+    assert_eq!(old.sent(vec![(1, delivery)]).await.err(), fenced);
+    assert_eq!(old.completed(vec![1]).await.err(), fenced);
+    assert_eq!(old.unsubscribe(vec!["t/a".to_owned()]).await.err(), fenced);
+    assert!(matches!(old.next(1).await, SessionEvent::TakenOver));
+    assert_eq!(texts(&take(&new, 1).await), ["own"]);
+    assert_drained(&new, &new, "t/a").await;
+}

@@ -7,6 +7,7 @@ use mainstem_broker_core::{
     topics::{NewTopic, Replicas},
 };
 use mainstem_broker_mapping::MARK_LEVEL;
+use mainstem_broker_mqtt_base::limits::RETRY_PAUSE;
 use mainstem_metadata::{RouteTarget, TopicOrigin};
 use mainstem_record::{PartitionId, PartitionIndex};
 
@@ -171,6 +172,28 @@ async fn subscription_whose_join_timed_out_gets_what_it_missed_once() {
     assert_eq!(texts(&late), ["", "new"]);
     assert_eq!(late[0].message.topic, "t/cleared");
     assert_drained(&publisher, &subscriber, "t/other").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn offline_session_learns_late_that_its_only_retained_message_was_cleared() {
+    let (node, publisher) = start().await;
+    let stored = store(&publisher, retained("t/cleared", "old")).await;
+    stored.expect("stored");
+    put(&publisher, "t/other", "x", QoS::AtLeastOnce).await;
+    let id = lose_leader(&node, "t", 0);
+    let subscriber = node.connect("s", 1000).await.session;
+    subscribe(&subscriber, "t/#", QoS::AtLeastOnce).await;
+    assert_eq!(texts(&take(&subscriber, 1).await), ["old"]);
+    subscriber.disconnect(Disconnect::LOST).await;
+
+    let connections = &node.mqtt().connections;
+    let missed = [(1, "t/cleared", "")];
+    let regained = connections.retained.regain_leader(id, &missed).await;
+    regained.expect("stored");
+    // The late join has the time to end while the session is offline.
+    connections.core.env.sleep(4 * RETRY_PAUSE).await;
+    let subscriber = node.connect("s", 1000).await.session;
+    assert_eq!(texts(&take(&subscriber, 1).await), [""]);
 }
 
 /// A partition of a Kafka topic, whose leader answers no join from now on.

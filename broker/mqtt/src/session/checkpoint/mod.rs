@@ -5,7 +5,7 @@
 //! more than its messages do. So from feature level 4 its record refers to a progress record of its node,
 //! and only that one is written as the tails move.
 //!
-//! I-MQTT-12: a progress record passes no message that a session which refers to it has queued, has in
+//! I-MQTT-13: a progress record passes no message that a session which refers to it has queued, has in
 //! flight without a record of that, or has yet to read. A round upholds that in this order:
 //!
 //! 1. It notes how far the tails have been pushed.
@@ -350,7 +350,7 @@ impl Checkpoints {
                 assert_eq!(
                     stored,
                     Some(generation),
-                    "I-MQTT-12: every referrer is stored"
+                    "I-MQTT-13: every referrer is stored"
                 );
                 indexes.insert(referrer.index);
             }

@@ -1,5 +1,6 @@
-//! The progress of a node moves its quiet sessions, and passes none of their messages (I-MQTT-12).
+//! The progress of a node moves its quiet sessions, and passes none of their messages (I-MQTT-13).
 
+use futures_util::FutureExt;
 use mainstem_broker_core::routing::wire::Claim;
 use mainstem_config::Config;
 use mainstem_record::{BrokerId, Member};
@@ -28,6 +29,10 @@ impl Rig {
         put(&sender, "cmd/other", "first", QoS::AtLeastOnce).await;
         let device = node.connect("device", 1000).await.session;
         subscribe(&device, "cmd/device", QoS::AtLeastOnce).await;
+        while !device.entry.state.lock().inbox.is_caught_up() {
+            assert!(device.next(1).now_or_never().is_none());
+            tokio::task::yield_now().await;
+        }
         let mut rig = Self {
             checkpoints: Checkpoints::new(
                 device.connections.writer.clone(),

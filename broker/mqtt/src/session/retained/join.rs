@@ -275,7 +275,13 @@ impl RetainedJoins {
     /// The caller holds `control`.
     pub(crate) fn drop_empty(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         for _ in 0..PHASES_EXAMINED_MAX {
-            let first = with_pending(entry, |all| Some(all.first()?.subscription.clone()));
+            let first = with_pending(entry, |all| {
+                // A late pass also delivers the topics that were cleared, which the index no longer has.
+                let first = all
+                    .first()
+                    .filter(|one| !matches!(one.pass, Pass::Missed(_)));
+                Some(first?.subscription.clone())
+            });
             if !first.is_some_and(|first| has_none(&self.retained, &first)) {
                 break;
             }

@@ -342,8 +342,10 @@ impl Subscriptions {
             state.inbox.add_replay(full, start, &[], slot);
         }
         state.notes.subscription_bytes = Some((bytes, state.subscriptions_version));
-        if replaced.is_none() && subscription.is_plain() && subscription.starts.len() > STARTS_KEPT
-        {
+        let has_many = subscription.is_plain() && subscription.starts.len() > STARTS_KEPT;
+        // The list may still have filters that were unsubscribed, and must not grow with those.
+        let has_room = state.notes.with_starts.len() < state.subscriptions.len();
+        if replaced.is_none() && has_many && has_room {
             state.notes.with_starts.push(subscription.full.clone());
         }
         drop(state);
