@@ -93,10 +93,21 @@ impl Core {
     /// As [`Core::led`], with what a client is told; one that has failed is still read.
     pub fn partition(&self, id: PartitionId) -> Result<Partition, ErrorCode> {
         let led = self.led(id).or_else(|why| match why {
-            NotLed::Failed(_) => self.replication.held(id).ok_or(why),
+            NotLed::Failed(_) => self.readable_after_failure(id).ok_or(why),
             why => Err(why),
         });
         led.map_err(|why| not_led_code(&why))
+    }
+
+    /// The log of a failed partition that this node is to lead, unless its high watermark may be below one that
+    /// consumers have seen. A consumer would find its position out of range, and reset it.
+    fn readable_after_failure(&self, id: PartitionId) -> Option<Partition> {
+        let log = self.replication.held(id)?;
+        let image = self.image();
+        let open = image.partition(id)?.active()?;
+        // A restart forgets the high watermark, which only a sole replica can tell from its own log.
+        let knows_high_watermark = open.leader_member() == self.me() || open.replicas.len() == 1;
+        (knows_high_watermark && log.ends().committed_end >= open.base).then_some(log)
     }
 
     /// As [`Core::partition`], for appends: a partition that has failed would make them wait.

@@ -8,9 +8,9 @@ use mainstem_simulation::{HostId, LinkOptions, SimFs, World};
 
 use super::{FLAGS, LOOK, STARTS, placement::host_of, until_well};
 use crate::{
-    kafka::{Kafka, NONE, batch, records_of},
+    kafka::{KAFKA_STORAGE_ERROR, Kafka, NONE, NOT_LEADER, batch, records_of},
     node,
-    nodes::Nodes,
+    nodes::{DISK_BYTES, Nodes},
     world::CLIENTS,
 };
 
@@ -104,5 +104,38 @@ fn metadata_leader_that_returns_on_a_snapshot_does_not_resume_its_term() {
             assert!(node.broker.image().topic("later").is_some(), "{host:?}");
             assert!(node.metadata().status().term > before.term, "{host:?}");
         }
+    });
+}
+
+/// A follower that has restarted does not know the high watermark, and with a full disk it cannot begin the
+/// segment whose base would tell it.
+#[test]
+fn new_leader_with_a_full_disk_reports_no_lower_high_watermark() {
+    mainstem_simulation::run(1, |world| async move {
+        let (mut nodes, clients) = Box::pin(start(&world, node::configs(3, FLAGS))).await;
+        let former = leader(&nodes, HostId(1)).await;
+        let mut producer = Kafka::connect(&nodes.door(former)).await.unwrap();
+        produce(&mut producer, &clients).await;
+        let mut hosts = nodes.hosts().into_iter();
+        let next = hosts.find(|host| *host != former).unwrap();
+        nodes.kill(former);
+        nodes.kill(next);
+        nodes.start(next);
+        nodes.started(next).await;
+        nodes.set_available(next, 0);
+        let mut consumer = Kafka::connect(&nodes.door(next)).await.unwrap();
+        let mut response_after = async |error| {
+            for _ in 0..300 {
+                let end = consumer.fetch(TOPIC, 0).await.unwrap().map(|(_, end)| end);
+                if end != Err(error) {
+                    return end;
+                }
+                clients.sleep(Duration::from_millis(100)).await;
+            }
+            Err(error)
+        };
+        assert_eq!(response_after(NOT_LEADER).await, Err(KAFKA_STORAGE_ERROR));
+        nodes.set_available(next, DISK_BYTES);
+        assert_eq!(response_after(KAFKA_STORAGE_ERROR).await, Ok(1));
     });
 }
