@@ -156,6 +156,7 @@ def test_members_at_one_node_get_each_message_once(broker, three_clients):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("victim", ["coordinator", "another"])
 def test_every_message_arrives_when_a_node_is_killed(cluster, topic, three_clients, join, victim):
+    """I-SHARE-2: the next coordinator starts at or below every record that is not acknowledged."""
     count = 100_000
     members = three_clients(cluster.brokers(), topic)
     leader = coordinator(cluster)
@@ -173,6 +174,7 @@ def test_every_message_arrives_when_a_node_is_killed(cluster, topic, three_clien
 
 @pytest.mark.long
 def test_qos_2_arrives_once_when_the_coordinator_is_killed(cluster, topic, join):
+    """I-SHARE-3: no coordinator hands out a QoS 2 message again that a member has been sent."""
     count, session = 400, {"client_id": f"{topic}-keeper", "qos": 2, "expiry": 600}
     keeper = join(cluster.nodes[1], topic, **session)
     leader = coordinator(cluster)

@@ -32,17 +32,8 @@ pub(crate) const FLIGHT_BYTES: usize = 256;
 /// Bytes that are queued for one replay.
 pub(crate) const REPLAY_QUEUE_BYTES: usize = 1 << 20;
 
-/// Reads by index that sessions and share groups have in flight, for each place of the records; more wait.
-pub(crate) const INDEXED_READS_AT_ONCE: usize = 32;
-
-/// The same for reads of all records, each of which takes far more CPU.
-pub(crate) const SCANS_AT_ONCE: usize = 8;
-
 /// A follower with more filters than this reads all records, because looking up each filter would cost more.
 pub(crate) const INDEXED_FILTERS_MAX: usize = 4096;
-
-/// Reads that the replays of a node have in flight, for each place of the records; more wait.
-pub(crate) const REPLAY_READS_AT_ONCE: usize = 8;
 
 /// Topics whose live messages a session notes while it gets retained ones. If half of them have replaced
 /// a retained message, further live messages wait in the log.

@@ -192,6 +192,10 @@ impl LogFollower {
                 self.topics.insert(place, tails.clone());
             }
         }
+        if former.is_none() {
+            self.cursors.reserve(tails.partition_count());
+            self.behind.reserve(tails.partition_count());
+        }
         for (partition, tail) in tails.partitions() {
             let deferred = self.deferred.remove(&partition);
             let had_tail = former
@@ -265,6 +269,12 @@ impl LogFollower {
         self.place_of(topic).is_ok_and(is_known) && !self.deferred().any(|id| id.topic == topic)
     }
 
+    /// The number of partitions in which it has begun.
+    pub fn followed_count(&self) -> usize {
+        let counts = self.topics.iter().map(|tails| tails.partition_count());
+        counts.sum::<usize>() - self.deferred.len()
+    }
+
     /// The partitions of followed topics in which it has not begun yet, in order.
     pub fn deferred(&self) -> impl Iterator<Item = PartitionId> {
         self.deferred.keys().copied()
@@ -280,7 +290,8 @@ impl LogFollower {
 
     /// [`LogFollower::position`] of every partition that has one, in order.
     pub fn positions(&self) -> Vec<(PartitionId, Offset)> {
-        let mut all: Vec<_> = self.followed().collect();
+        let mut all = Vec::with_capacity(self.followed_count() + self.parked.len());
+        all.extend(self.followed());
         if !self.parked.is_empty() {
             all.extend(self.parked.iter().map(|(id, next)| (*id, *next)));
             all.sort_unstable();
@@ -407,7 +418,12 @@ impl LogFollower {
             let begun = tail.begun();
             if cursor.next >= begun {
                 cursor.is_behind = false;
-                self.set_cursor(partition, cursor);
+                if cursor.is_redundant(tail) {
+                    self.cursors.remove(&partition);
+                    self.behind.pop_front();
+                } else {
+                    self.set_cursor(partition, cursor);
+                }
                 continue;
             }
             self.behind.rotate_left(1);

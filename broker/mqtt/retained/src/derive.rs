@@ -112,7 +112,8 @@ impl Retained {
             .is_some_and(|topic| self.retains_last_values(topic))
     }
 
-    fn retains_last_values(&self, topic: &Topic) -> bool {
+    /// True if the last record of each key of `topic` counts as a retained message.
+    pub fn retains_last_values(&self, topic: &Topic) -> bool {
         if topic.is_presence() {
             return true;
         }

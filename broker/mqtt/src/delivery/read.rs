@@ -3,7 +3,7 @@
 //! A whole fleet may return at once. So reads wait for a turn, in the order in which they were asked for,
 //! and each has a bounded size. Connections and dispatchers take no turn, and run between them.
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
 use mainstem_broker_core::{ErrorCode, Isolation, routing::Reader};
 use mainstem_broker_follower::ReadRequest;
@@ -18,9 +18,16 @@ use prometheus::IntGauge;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{Deliverer, ReadFilters};
-use crate::limits::{
-    CATCH_UP_READ_BYTES, INDEXED_READS_AT_ONCE, REPLAY_READS_AT_ONCE, SCANS_AT_ONCE,
-};
+use crate::limits::CATCH_UP_READ_BYTES;
+
+/// A reader that finds nothing keeps its turn for so long, and for so many reads.
+const TURN_TIME: Duration = Duration::from_millis(10);
+const TURN_READS_MAX: u32 = 64;
+
+/// Reads that are in flight of each kind, at this node's replicas and elsewhere; more wait. A local read needs
+/// only CPU, and the others mostly wait.
+const LOCAL_READS_AT_ONCE: usize = 8;
+const REMOTE_READS_AT_ONCE: usize = 32;
 
 /// What a read of the log gave.
 pub(crate) enum Reading {
@@ -36,7 +43,7 @@ pub(crate) enum Reading {
 
 /// Bounds the reads of followers that are behind. Each kind has turns of its own, so that a fleet's return,
 /// a subscriber that has fallen behind a burst and a replay of history do not wait for each other.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct CatchUpTurns {
     indexed: ReadTurns,
     scans: ReadTurns,
@@ -51,20 +58,24 @@ struct ReadTurns {
     store: Semaphore,
 }
 
+/// The right to read, until it is dropped.
+pub(crate) struct Turn<'a> {
+    turns: &'a Semaphore,
+    _permit: Option<SemaphorePermit<'a>>,
+    reads: u32,
+    /// No further read begins in this turn after this time of the node's clock.
+    until: Duration,
+}
+
 /// Counts a read as waiting until it is dropped.
 struct Waiting<'a>(&'a IntGauge);
 
-impl Default for CatchUpTurns {
+impl Default for ReadTurns {
     fn default() -> Self {
-        let turns = |each| ReadTurns {
-            local: Semaphore::new(each),
-            remote: Semaphore::new(each),
-            store: Semaphore::new(each),
-        };
         Self {
-            indexed: turns(INDEXED_READS_AT_ONCE),
-            scans: turns(SCANS_AT_ONCE),
-            replays: turns(REPLAY_READS_AT_ONCE),
+            local: Semaphore::new(LOCAL_READS_AT_ONCE),
+            remote: Semaphore::new(REMOTE_READS_AT_ONCE),
+            store: Semaphore::new(REMOTE_READS_AT_ONCE),
         }
     }
 }
@@ -100,34 +111,50 @@ impl Deliverer {
         skipped.filter(knows_routes).unwrap_or(request.from)
     }
 
-    /// Waits for a turn to read, which lasts until the result is dropped.
-    pub(crate) async fn turn(
-        &self,
+    /// Waits for a turn to read, which lasts until the result is dropped. A reader that has found nothing
+    /// may pass its `present` turn, and keeps that for a moment. A fleet would otherwise queue once for each
+    /// partition whose index is being built.
+    pub(crate) async fn turn<'a>(
+        &'a self,
+        present: Option<Turn<'a>>,
         request: &ReadRequest,
         filters: &ReadFilters,
         is_replay: bool,
-    ) -> Option<SemaphorePermit<'_>> {
-        let id = request.partition;
+    ) -> Turn<'a> {
+        let (id, env) = (request.partition, &self.core.env);
         let kind = match self.labels_in(id, filters) {
             _ if is_replay => &self.turns.replays,
             Some(_) => &self.turns.indexed,
             None => &self.turns.scans,
         };
-        let turns = if self.core.needs_store(id, request.from) {
-            &kind.store
-        } else if self.core.access().is_none() || self.core.reads_here(id) {
+        let here = self.core.log.partition(id);
+        let turns = if here.is_some_and(|here| here.segment_view(request.from).is_some()) {
             &kind.local
+        } else if self.core.needs_store(id, request.from) {
+            &kind.store
         } else {
             &kind.remote
         };
+        let is_kept = |turn: &Turn<'_>| {
+            std::ptr::eq(turn.turns, turns) && turn.reads < TURN_READS_MAX && env.now() < turn.until
+        };
+        if let Some(mut turn) = present.filter(is_kept) {
+            turn.reads += 1;
+            return turn;
+        }
         self.metrics.catch_up_waiting.inc();
         let waiting = Waiting(&self.metrics.catch_up_waiting);
         // The semaphore is never closed.
-        let turn = turns.acquire().await.ok();
+        let permit = turns.acquire().await.ok();
         drop(waiting);
         // Reads from memory never wait, and would otherwise pass the thread only to each other.
         tokio::task::yield_now().await;
-        turn
+        Turn {
+            turns,
+            _permit: permit,
+            reads: 1,
+            until: env.now() + TURN_TIME,
+        }
     }
 
     /// Reads what subscribers may get of `request`. Records that `filters` do not match may be left out.

@@ -5,6 +5,7 @@ use std::{
     sync::{Arc, Weak},
 };
 
+use mainstem_broker_core::Core;
 use mainstem_broker_follower::{Begin, StartAt, TailPosition, TopicTails};
 use mainstem_broker_mqtt_base::partitions_of;
 use mainstem_log::Ends;
@@ -36,13 +37,10 @@ pub(crate) struct RunningDispatcher {
     _stop: DropGuard,
 }
 
-/// A topic at the moment at which a subscriber begins to follow it.
-pub(crate) struct OpenTopic {
+/// A topic that a subscriber begins to follow.
+pub(crate) struct OpenTopic<'a> {
     pub(crate) tails: Arc<TopicTails>,
-    /// By partition index. `None` if the partition cannot be read yet.
-    ends: Vec<Option<Ends>>,
-    /// True if no other node can know of records that this one lacks.
-    is_alone: bool,
+    core: &'a Arc<Core>,
 }
 
 // === impl Dispatchers ===
@@ -79,7 +77,28 @@ impl Dispatchers {
 
 impl Deliverer {
     /// Has each partition of `topic` that can be read now dispatched, for as long as the tails are followed.
-    pub(crate) fn open(self: &Arc<Self>, topic: &Topic) -> OpenTopic {
+    pub(crate) fn open(self: &Arc<Self>, topic: &Topic) -> OpenTopic<'_> {
+        let known = self
+            .dispatchers
+            .0
+            .lock()
+            .topics
+            .get(&topic.id)
+            .and_then(Weak::upgrade);
+        let is_whole = |known: &Arc<TopicTails>| {
+            known.partition_count() >= topic.partitions.len()
+                && known.partitions().all(|(_, tail)| tail.is_some())
+        };
+        OpenTopic {
+            tails: known
+                .filter(is_whole)
+                .unwrap_or_else(|| self.open_partitions(topic)),
+            core: &self.core,
+        }
+    }
+
+    /// The tails of a topic of which some partitions may have no dispatcher.
+    fn open_partitions(self: &Arc<Self>, topic: &Topic) -> Arc<TopicTails> {
         let readers = partitions_of(topic).map(|id| self.core.reader(id).ok());
         let ends: Vec<_> = readers.map(|reader| Some(reader?.ends())).collect();
         let registry = &mut *self.dispatchers.0.lock();
@@ -90,15 +109,10 @@ impl Deliverer {
             known_count >= ends.len()
                 && pairs.all(|((_, tail), ends)| tail.is_some() || ends.is_none())
         };
-        let tails = known.filter(is_complete).unwrap_or_else(|| {
+        known.filter(is_complete).unwrap_or_else(|| {
             let count = known_count.max(ends.len());
             self.start_dispatchers(registry, topic, count, &ends)
-        });
-        OpenTopic {
-            tails,
-            ends,
-            is_alone: self.core.access().is_none(),
-        }
+        })
     }
 
     /// New tails of `count` partitions, with every dispatcher that runs and one for each partition that has `ends`.
@@ -154,18 +168,17 @@ impl Deliverer {
 
 // === impl OpenTopic ===
 
-impl OpenTopic {
+impl OpenTopic<'_> {
     /// The ends of a partition, if it can be read.
-    pub(crate) fn ends(&self, partition: PartitionId) -> Option<&Ends> {
-        let place = usize::try_from(partition.index.0).ok()?;
-        self.ends.get(place)?.as_ref()
+    pub(crate) fn ends(&self, partition: PartitionId) -> Option<Ends> {
+        Some(self.core.reader(partition).ok()?.ends())
     }
 
     /// Where a subscriber goes on that left a partition with these ends at `left`.
     pub(crate) fn resume_at(&self, left: Offset, ends: &Ends) -> Offset {
         // On a single node, a position is above the end only if a power cut has taken unsynced records. In a
         // cluster, the subscriber may come from a node that knew of more records, which must not come again.
-        if self.is_alone {
+        if self.core.access().is_none() {
             left.min(ends.log_end)
         } else {
             left
@@ -181,18 +194,21 @@ impl OpenTopic {
         start: StartAt,
         first: impl FnOnce() -> Option<Offset>,
     ) -> Option<Begin> {
-        let ends = self.ends(partition)?;
         let left = parked.or_else(first)?;
+        // A new subscription, or a partition that appears while the subscriber is connected, is delivered whole.
+        if start == StartAt::Left && parked.is_none() {
+            return Some(Begin {
+                next: left,
+                online_from: Offset::ZERO,
+            });
+        }
+        let ends = self.ends(partition)?;
         Some(Begin {
             next: match start {
-                StartAt::Left | StartAt::Resumed => self.resume_at(left, ends),
+                StartAt::Left | StartAt::Resumed => self.resume_at(left, &ends),
                 StartAt::End => ends.committed_end,
             },
-            // A partition that appears while the subscriber is connected is delivered whole.
-            online_from: match (start, parked) {
-                (StartAt::Left, None) => Offset::ZERO,
-                _ => ends.committed_end,
-            },
+            online_from: ends.committed_end,
         })
     }
 }

@@ -96,7 +96,7 @@ impl PublishDue for DuePublisher {
     ) -> BoxFuture<'a, Result<(), PublishError>> {
         let round = Round {
             publisher: &self.publisher,
-            reader: &*self.reader,
+            reader: &self.reader,
             drops: &self.drops,
             term,
             lane,

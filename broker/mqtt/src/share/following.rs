@@ -129,7 +129,7 @@ impl Group {
         follower.follow(&open.tails, start, |id, parked, start| {
             let ends = open.ends(id)?;
             ledger.add_partition(id, deliverer.first_offset(image, filter, topic, id, start)?);
-            ledger.rewind(id, open.resume_at(Offset(i64::MAX), ends));
+            ledger.rewind(id, open.resume_at(Offset(i64::MAX), &ends));
             if start == StartAt::End {
                 ledger.skip_to(id, ends.committed_end);
             }
@@ -194,7 +194,7 @@ impl Group {
     async fn read(&self, request: &ReadRequest, filters: &ReadFilters) {
         let deliverer = &self.deliverer;
         let (id, from) = (request.partition, request.from);
-        let _turn = deliverer.turn(request, filters, false).await;
+        let _turn = deliverer.turn(None, request, filters, false).await;
         let skipped_to = deliverer.skip_unmatched(request, filters);
         let reading = if skipped_to > from {
             Reading::Chunk(Chunk::empty(skipped_to))

@@ -136,7 +136,13 @@ impl StartFinder {
     pub(crate) async fn find(&self, image: &Image, filter: &str) -> Result<Starts, PublishError> {
         let (mut all, mut others, mut may_ask) = (Vec::new(), Vec::new(), true);
         for topic in self.delivery.relevant_topics(image, [filter]) {
+            let has_last_values = self.retained.retains_last_values(topic);
+            all.reserve(topic.partitions.len());
             for id in partitions_of(topic) {
+                if !has_last_values && let Some(end) = self.settled_end(id) {
+                    all.push(Start::at(id, end));
+                    continue;
+                }
                 match self.core.leads(id) || self.depends_on(image, filter, id) {
                     true => all.extend(self.start_in(topic, id, &mut may_ask).await?),
                     false => others.push(self.start_soon(topic, id)),
@@ -159,6 +165,18 @@ impl StartFinder {
             }
         }
         Ok(Starts::new(all, unanswered))
+    }
+
+    /// The start that [`StartFinder::start_in`] would find without waiting: the end of an in-sync replica here whose records
+    /// are all committed and decided.
+    fn settled_end(&self, id: PartitionId) -> Option<Offset> {
+        let reader = self.core.reader(id).ok()?;
+        let ends = reader.ends();
+        let is_settled = ends.stable_end == ends.log_end
+            && reader.local().is_some()
+            && !reader.is_catching_up()
+            && self.retained.passed(id) <= ends.log_end;
+        is_settled.then_some(ends.log_end)
     }
 
     /// [`StartFinder::start_in`] within a moment, or else the partition.

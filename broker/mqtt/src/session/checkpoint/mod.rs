@@ -84,6 +84,8 @@ struct Summary {
     reference: ProgressReference,
     epoch: u32,
     subscriptions_version: u64,
+    /// The number of partitions that it follows.
+    followed: usize,
     /// The number of messages that it has had in flight.
     flights: u64,
 }
@@ -138,6 +140,7 @@ impl Summary {
             },
             epoch: state.epoch,
             subscriptions_version: state.subscriptions_version,
+            followed: state.inbox.follower().followed_count(),
             flights: state.inbox.flights,
         })
     }

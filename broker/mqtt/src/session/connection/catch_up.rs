@@ -1,7 +1,8 @@
 //! Carries out the reads that a session's inbox asks for.
 //!
 //! A read runs in a task of its own, so that the connection goes on with its packets and its queued
-//! messages while the read waits for its turn. The task ends with its one read, and wakes the session.
+//! messages while the read waits for its turn. The task ends with the first read that finds a message, and wakes
+//! the session.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,6 +20,9 @@ use crate::{
         state::{SessionEntry, SessionState},
     },
 };
+
+/// The look-ups that a connection makes on its own task before it waits for a turn.
+const SKIPS_AT_ONCE: usize = 256;
 
 /// The connection for which a read is made.
 pub(crate) struct CatchUp<'a> {
@@ -40,6 +44,13 @@ enum Found {
     Failed,
 }
 
+/// Records of one partition that the session does not get.
+struct Drops {
+    why: Dropped,
+    count: u64,
+    id: PartitionId,
+}
+
 impl Found {
     /// Nothing of `request` below `end` is for the session.
     fn nothing(request: &ReadRequest, end: Offset, lost: Option<Lost>) -> Self {
@@ -53,11 +64,11 @@ impl Found {
 }
 
 impl CatchUp<'_> {
-    /// Starts `job`, whose matcher is current. It is over at once if the index in memory answers it.
-    pub(crate) fn start(&self, mut job: ReadJob) {
-        if let Some(found) = self.skip(&job) {
-            return self.finish(job, found);
-        }
+    /// Starts `job`, whose matcher is current. It is over at once if the index in memory has no message.
+    pub(crate) fn start(&self, job: ReadJob) {
+        let Some(job) = self.skip_all(job) else {
+            return;
+        };
         let (deliverer, entry, epoch) = (self.deliverer.clone(), self.entry.clone(), self.epoch);
         self.deliverer.core.spawn("mqtt catch-up", async move {
             let catch_up = CatchUp {
@@ -65,14 +76,47 @@ impl CatchUp<'_> {
                 entry: &entry,
                 epoch,
             };
-            let reading = deliverer
-                .core
-                .stop
-                .run_until_cancelled(catch_up.read(&mut job));
-            let found = reading.await.flatten();
-            catch_up.finish(job, found.unwrap_or(Found::Failed));
+            let running = Box::pin(catch_up.run(job));
+            deliverer.core.stop.run_until_cancelled(running).await;
             entry.notify.notify_one();
         });
+    }
+
+    async fn run(&self, job: ReadJob) {
+        let mut next = Some(job);
+        let mut turn = None;
+        while let Some(job) = next {
+            let (request, filters) = (job.purpose.request(), &job.matcher.filters);
+            let is_replay = job.stream.is_some();
+            turn = Some(
+                self.deliverer
+                    .turn(turn, &request, filters, is_replay)
+                    .await,
+            );
+            if !self.is_connected(&self.entry.state.lock()) {
+                return;
+            }
+            // The reads that had their turns earlier may have built the index.
+            if let Some(found) = self.skip(&job) {
+                next = self.finish(job, found).and_then(|job| self.skip_all(job));
+                continue;
+            }
+            let mut job = job;
+            let found = self.read(&mut job).await.unwrap_or(Found::Failed);
+            next = self.finish(job, found);
+        }
+    }
+
+    /// Passes what the index in memory rules out, in one partition after the other. Returns the job that
+    /// needs a read, if one is left.
+    fn skip_all(&self, mut job: ReadJob) -> Option<ReadJob> {
+        for _ in 0..SKIPS_AT_ONCE {
+            let Some(found) = self.skip(&job) else {
+                break;
+            };
+            job = self.finish(job, found)?;
+        }
+        Some(job)
     }
 
     fn skip(&self, job: &ReadJob) -> Option<Found> {
@@ -88,20 +132,10 @@ impl CatchUp<'_> {
         let (request, room) = match &job.purpose {
             ReadPurpose::CatchUp(request, room) => (*request, *room),
             ReadPurpose::Count(request) => (*request, usize::MAX),
-            ReadPurpose::Reload(records) => return Box::pin(self.reload(job, records)).await,
+            ReadPurpose::Reload(records) => return Box::pin(self.reload(records)).await,
         };
         let deliverer = self.deliverer;
         let is_replay = job.stream.is_some();
-        let _turn = deliverer
-            .turn(&request, &job.matcher.filters, is_replay)
-            .await;
-        if !self.is_connected(&self.entry.state.lock()) {
-            return None;
-        }
-        // The reads that had their turns earlier may have built the index.
-        if let Some(found) = self.skip(job) {
-            return Some(found);
-        }
         let matcher = &mut *job.matcher;
         if is_replay && let Some(first) = Box::pin(self.seek(matcher, &request)).await {
             return Some(Found::nothing(&request, first, None));
@@ -154,14 +188,8 @@ impl CatchUp<'_> {
     }
 
     /// Reads the messages of the first one or more of `records`, up to about the size of one read.
-    async fn reload(&self, job: &ReadJob, records: &[(PartitionId, Offset)]) -> Option<Found> {
+    async fn reload(&self, records: &[(PartitionId, Offset)]) -> Option<Found> {
         let (deliverer, entry) = (self.deliverer, self.entry);
-        let (partition, from) = *records.first()?;
-        let request = ReadRequest::unbounded(partition, from);
-        let filters = &job.matcher.filters;
-        let _turn = deliverer
-            .turn(&request, filters, job.stream.is_some())
-            .await;
         let mut known = BTreeMap::new();
         let mut reloaded = Vec::new();
         let mut bytes = 0;
@@ -194,15 +222,17 @@ impl CatchUp<'_> {
         state.epoch == self.epoch && state.online
     }
 
-    /// Gives the result of a read to the inbox, and counts what the session does not get.
-    fn finish(&self, job: ReadJob, found: Found) {
-        let (deliverer, core) = (self.deliverer, &self.deliverer.core);
+    /// Gives the result of a read to the inbox, and counts what the session does not get. Returns the next
+    /// job if the follower has moved on without a message.
+    fn finish(&self, job: ReadJob, found: Found) -> Option<ReadJob> {
+        let core = &self.deliverer.core;
         let mut state = self.entry.state.lock();
         if !self.is_connected(&state) {
-            return;
+            return None;
         }
         let mut drops = Vec::new();
         let mut retry_at = None;
+        let mut may_continue = false;
         match (found, &job.purpose) {
             (Found::Failed, _) => retry_at = Some(core.env.now() + RETRY_PAUSE),
             // The subscriptions have changed meanwhile, and the read is repeated with them.
@@ -212,45 +242,72 @@ impl CatchUp<'_> {
                 state.inbox.push_counted(&read, core.env.wall_ms());
             }
             (Found::Matched(read, lost), _) => {
-                let (id, from) = (read.partition, read.range.start);
-                let image = core.image();
-                let now_ms = core.env.wall_ms();
-                if let Some(counts) = state.inbox.push_read(&image, job.stream, read, now_ms) {
-                    deliverer.metrics.catch_up_delivered.inc_by(counts.queued);
-                    let skipped = lost.map(|why| {
-                        let count = image.count_offsets(id, from..counts.reached);
-                        (Dropped::Lost(why), u64::try_from(count).unwrap_or(0))
-                    });
-                    let unsent = [
-                        (Dropped::Expired, counts.expired),
-                        (Dropped::Behind, counts.shed),
-                    ];
-                    let all = unsent.into_iter().chain(skipped);
-                    drops.extend(
-                        all.filter(|(_, count)| *count > 0)
-                            .map(|(why, count)| (why, count, id)),
-                    );
-                }
+                may_continue = read.deliveries.is_empty() && lost.is_none();
+                drops = self.queue(&mut state, &job, read, lost);
             }
-            (Found::Reloaded(messages), _) => {
-                for (record, message) in messages {
-                    let lost = message.as_ref().err().copied();
-                    if !state.inbox.reload(job.stream, record, message.ok()) {
-                        break;
-                    }
-                    match (lost.map(Dropped::Lost), drops.last_mut()) {
-                        (Some(why), Some((last, count, id))) if (why, record.0) == (*last, *id) => {
-                            *count += 1
-                        }
-                        (why, _) => drops.extend(why.map(|why| (why, 1, record.0))),
-                    }
-                }
-            }
+            (Found::Reloaded(messages), _) => drops = restore(&mut state, &job, messages),
+        }
+        if may_continue {
+            return state
+                .inbox
+                .continue_read(job, &core.image(), core.env.now());
         }
         state.inbox.end_read(job, retry_at);
         drop(state);
-        for (why, count, id) in drops {
-            deliverer.record_drops(why, &self.entry.client_id, count, id);
+        for Drops { why, count, id } in drops {
+            let client_id = &self.entry.client_id;
+            self.deliverer.record_drops(why, client_id, count, id);
+        }
+        None
+    }
+
+    /// Queues the messages of a catch-up, whose range is `lost` if the log no longer has it.
+    fn queue(
+        &self,
+        state: &mut SessionState,
+        job: &ReadJob,
+        read: MatchedRange,
+        lost: Option<Lost>,
+    ) -> Vec<Drops> {
+        let core = &self.deliverer.core;
+        let (id, from) = (read.partition, read.range.start);
+        let image = core.image();
+        // Only a message needs the time.
+        let now_ms = read.deliveries.first().map_or(0, |_| core.env.wall_ms());
+        let Some(counts) = state.inbox.push_read(&image, job.stream, read, now_ms) else {
+            return Vec::new();
+        };
+        let delivered = &self.deliverer.metrics.catch_up_delivered;
+        delivered.inc_by(counts.queued);
+        let skipped = lost.map(|why| {
+            let count = image.count_offsets(id, from..counts.reached);
+            (Dropped::Lost(why), u64::try_from(count).unwrap_or(0))
+        });
+        let unsent = [
+            (Dropped::Expired, counts.expired),
+            (Dropped::Behind, counts.shed),
+        ];
+        let all = unsent.into_iter().chain(skipped);
+        let all = all.filter(|(_, count)| *count > 0);
+        all.map(|(why, count)| Drops { why, count, id }).collect()
+    }
+}
+
+/// Gives evicted entries their messages, as far as the session may hold them.
+fn restore(state: &mut SessionState, job: &ReadJob, messages: Vec<Reloaded>) -> Vec<Drops> {
+    let mut drops: Vec<Drops> = Vec::new();
+    for (record, message) in messages {
+        let lost = message.as_ref().err().copied();
+        if !state.inbox.reload(job.stream, record, message.ok()) {
+            break;
+        }
+        let (Some(why), id) = (lost.map(Dropped::Lost), record.0) else {
+            continue;
+        };
+        match drops.last_mut() {
+            Some(last) if last.why == why && last.id == id => last.count += 1,
+            _ => drops.push(Drops { why, count: 1, id }),
         }
     }
+    drops
 }

@@ -83,6 +83,10 @@ impl Inbox {
         let spare = self.flow.spare();
         let (stream, retained) = self.stream_and_retained(id)?;
         let counts = stream.push_read(image, read, now_ms, spare, retained);
+        // What a read has queued is a backlog, also if the follower has reached the tail with it.
+        if id.is_none() && counts.as_ref().is_some_and(|counts| counts.queued > 0) {
+            self.hold_backlog();
+        }
         self.settle();
         counts
     }
@@ -100,6 +104,21 @@ impl Inbox {
         let is_reloaded = stream.is_some_and(|stream| stream.queue.reload(record, message));
         self.settle();
         is_reloaded
+    }
+
+    /// A catch-up has found no message. Returns the next one of its stream, which needs no new decision on what
+    /// comes first.
+    pub(crate) fn continue_read(
+        &mut self,
+        job: ReadJob,
+        image: &Image,
+        now: Duration,
+    ) -> Option<ReadJob> {
+        let spare = self.flow.spare();
+        let stream = self.stream_mut(job.stream)?;
+        stream.end_read(job, None);
+        let may_go_on = !stream.queue.has_evicted();
+        may_go_on.then(|| stream.next_read(image, now, spare, true).ok())?
     }
 
     /// A read is over. If it has failed, it is not repeated before `retry_at`.

@@ -47,7 +47,7 @@ pub(crate) enum ReadPurpose {
     CatchUp(ReadRequest, usize),
     /// The backlog ahead of the follower is to be counted.
     Count(ReadRequest),
-    /// The evicted messages with these records are to be read again.
+    /// The evicted messages with these records, of which there is at least one, are to be read again.
     Reload(Vec<(PartitionId, Offset)>),
 }
 
@@ -68,6 +68,16 @@ pub(crate) struct ReadCounts {
     /// QoS 0 that was too far behind.
     pub(crate) shed: u64,
     pub(crate) expired: u64,
+}
+
+impl ReadPurpose {
+    /// Where the read begins.
+    pub(crate) fn request(&self) -> ReadRequest {
+        match self {
+            Self::CatchUp(request, _) | Self::Count(request) => *request,
+            Self::Reload(records) => ReadRequest::unbounded(records[0].0, records[0].1),
+        }
+    }
 }
 
 impl DeliveryStream {

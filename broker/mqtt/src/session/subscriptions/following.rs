@@ -169,10 +169,10 @@ impl Subscriptions {
 }
 
 /// A replay begins with the oldest record, and also gets the QoS 0 of the time without a connection.
-fn replay_begin(open: &OpenTopic, id: PartitionId, parked: Option<Offset>) -> Option<Begin> {
+fn replay_begin(open: &OpenTopic<'_>, id: PartitionId, parked: Option<Offset>) -> Option<Begin> {
     let ends = open.ends(id)?;
     Some(Begin {
-        next: parked.map_or(ends.log_start, |left| open.resume_at(left, ends)),
+        next: parked.map_or(ends.log_start, |left| open.resume_at(left, &ends)),
         online_from: Offset::ZERO,
     })
 }

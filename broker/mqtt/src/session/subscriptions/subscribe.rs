@@ -122,6 +122,8 @@ impl Subscriptions {
         if !state.online || !state.may_drop_starts() {
             return;
         }
+        // Even a weak reference keeps their memory.
+        state.notes.last_starts = None;
         let positions = state.inbox.positions();
         let mut smaller = Vec::new();
         for full in std::mem::take(&mut state.notes.with_starts) {
@@ -205,9 +207,15 @@ impl Subscriptions {
             entry.state.lock().rights = None;
             Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
         }
+        let stored = async {
+            self.members.subscribed(entry, &added).await?;
+            self.write_subscriptions(entry, epoch, &added).await
+        };
+        let stored = stored.await;
+        // The follower begins at the subscriptions' starts, so it misses nothing by beginning late. It then
+        // holds no cursor for each partition during the write.
         self.follow_subscribed(entry, &added, StartAt::Left);
-        self.members.subscribed(entry, &added).await?;
-        self.write_subscriptions(entry, epoch, &added).await?;
+        stored?;
         Box::pin(subscribing.join(&self.joins, is_loaded)).await;
         Ok(answers)
     }

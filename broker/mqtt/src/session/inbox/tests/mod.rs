@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mainstem_broker_follower::{Begin, StartAt, TopicTails};
+use mainstem_broker_follower::{Begin, NextRead, StartAt, TopicTails};
 use mainstem_broker_mapping::{Message, MessageProperties};
 use mainstem_record::{PartitionIndex, TopicId};
 use proptest::prelude::*;
@@ -75,6 +75,14 @@ fn follow(inbox: &mut Inbox, tail: &Arc<TailPosition>, next: i64, online_from: i
     };
     let follower = inbox.follower_mut();
     follower.follow(&tails, StartAt::Resumed, |_, _, _| Some(begin));
+}
+
+/// Follows a partition that is empty, and finds that there is nothing to read.
+fn follow_live(inbox: &mut Inbox, tail: &Arc<TailPosition>) {
+    follow(inbox, tail, 0, 0);
+    let follower = inbox.follower_mut();
+    let next = follower.next_read(&Image::default(), Duration::ZERO);
+    assert!(matches!(next, NextRead::Wait(None)));
 }
 
 /// A partition, its dispatcher, a session and its client, step by step.
@@ -467,7 +475,7 @@ fn live_messages_wait_instead_of_replacing_retained_ones_unnoticed() {
         let mut inbox = Inbox::new(LIMITS);
         inbox.retained.get_or_insert_default().set_joining(true);
         let tail = tail_at(0);
-        follow(&mut inbox, &tail, 0, 0);
+        follow_live(&mut inbox, &tail);
         for offset in 0..count {
             let (flags, properties) = ((QoS::AtMostOnce, retain), MessageProperties::default());
             let message = Message::new(offset.to_string(), Bytes::new(), flags, properties, 0);
@@ -501,7 +509,7 @@ fn live_messages_wait_instead_of_replacing_retained_ones_unnoticed() {
 fn what_is_in_flight_is_above_no_position_while_the_dispatcher_is_at_it() {
     let mut inbox = Inbox::new(LIMITS);
     let position = tail_at(0);
-    follow(&mut inbox, &position, 0, 0);
+    follow_live(&mut inbox, &position);
     position.begin(Offset(3));
     inbox.push_live(&Image::default(), &position, &mut vec![delivery(2)]);
     let (taken, _) = inbox.take(10, usize::MAX, 0);

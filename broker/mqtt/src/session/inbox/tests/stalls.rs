@@ -89,7 +89,7 @@ fn what_no_follower_had_stays_out() {
 
 #[test]
 fn a_read_that_began_before_does_not_overtake_evicted_messages() {
-    let mut world = after(&[Append(2), Follow(2), Append(2)]);
+    let mut world = after(&[Read(1), Append(2), Follow(2), Append(2)]);
     world.inbox.follower_mut().fall_behind(partition());
     world.apply(Follow(2));
     let job = world.start_read().unwrap();
