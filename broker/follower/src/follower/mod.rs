@@ -14,30 +14,30 @@ use rustc_hash::FxHashMap;
 
 use crate::{TailPosition, TopicTails};
 
-/// How often a partition that waits at a change of the routes is looked at again. The tails that it waits
+/// The time between looks at a partition that waits at a change of the routes. The tails that it waits
 /// for may pass the change without a record for this follower, and then wake nobody.
 const ROUTE_PAUSE: Duration = Duration::from_millis(500);
 /// An offset above every record.
 const NO_END: Offset = Offset(i64::MAX);
 
-/// Where one subscriber is in the partitions that it follows.
+/// The positions of one subscriber in the partitions that it follows.
 #[derive(Debug)]
 pub struct LogFollower {
     /// Sorted by topic id.
     topics: Vec<Arc<TopicTails>>,
-    /// The partitions of `topics` in which it has not begun yet.
+    /// The partitions of `topics` in which the follower has not begun yet.
     deferred: BTreeMap<PartitionId, StartAt>,
-    /// The followed partitions in which it is not simply at the tail.
+    /// The followed partitions in which the follower is not simply at the tail.
     cursors: FxHashMap<PartitionId, Cursor>,
     /// The partitions whose cursor is behind, in the order of their turns.
     behind: VecDeque<PartitionId>,
-    /// Where it goes on in the partitions that it does not follow now.
+    /// The positions in the partitions that are not followed now.
     parked: BTreeMap<PartitionId, Offset>,
-    /// The version of the routes whose changes it has passed in all partitions.
+    /// The version of the routes whose changes the follower has passed in all partitions.
     passed_routes: u64,
-    /// False if its records have no MQTT topics, so that routes do not order them.
+    /// False if the records have no MQTT topics, so that routes do not order them.
     follows_routes: bool,
-    /// The records by which it may be behind before QoS 0 is shed.
+    /// The records by which the follower may be behind before QoS 0 is shed.
     lag_max: i64,
 }
 
@@ -50,27 +50,27 @@ struct Cursor {
     paused_until: Duration,
 }
 
-/// Why a subscriber begins to follow a partition. A later variant skips more.
+/// The reason for which a subscriber begins to follow a partition. A later variant skips more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StartAt {
-    /// It goes on where it left off, or where its subscriptions begin.
+    /// The subscriber goes on at its parked position, or at the start of its subscriptions.
     Left,
     /// The same, after a time without a connection.
     Resumed,
-    /// It skips to the end.
+    /// The subscriber skips to the end.
     End,
 }
 
-/// Where a subscriber begins in a partition.
+/// The start of a subscriber in a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Begin {
-    /// The first offset that it is offered.
+    /// The first offset that the subscriber is offered.
     pub next: Offset,
     /// QoS 0 below this offset was published while the subscriber had no connection, and is skipped.
     pub online_from: Offset,
 }
 
-/// What a follower needs to know of a record that matches.
+/// A record that matches, as far as a follower needs to know it.
 pub trait Record {
     /// The record's offset.
     fn offset(&self) -> Offset;
@@ -88,7 +88,7 @@ impl<T: Record> Record for &T {
     }
 }
 
-/// What the owner of a follower is to do with a record.
+/// The follower's decision on a record, which its owner carries out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
     /// The record is delivered.
@@ -97,7 +97,7 @@ pub enum Fate {
     Shed,
 }
 
-/// What a follower needs next.
+/// The read that a follower needs next, or the time for which it needs none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextRead {
     /// The matching records of this read are to be given to [`LogFollower::read`].
@@ -119,7 +119,7 @@ pub struct ReadRequest {
     pub tail: Offset,
 }
 
-/// How far some offered records have moved a follower.
+/// The result of offering some records to a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Advance {
     /// The follower's new position.
@@ -245,14 +245,14 @@ impl LogFollower {
         self.shrink();
     }
 
-    /// Sets where it goes on in a partition that it does not follow now.
+    /// Sets the position in a partition that is not followed now.
     pub fn park_at(&mut self, partition: PartitionId, next: Offset) {
         if self.tail(partition).is_none() {
             self.parked.insert(partition, next);
         }
     }
 
-    /// The topics that it follows or has parked positions in, in order.
+    /// The topics that are followed or have parked positions, in order.
     pub fn topics(&self) -> Vec<TopicId> {
         let followed = self.topics.iter().map(|tails| tails.topic());
         let mut all: Vec<_> = followed
@@ -263,24 +263,24 @@ impl LogFollower {
         all
     }
 
-    /// Whether it has begun in the first `count` partitions of a topic.
+    /// Whether the follower has begun in the first `count` partitions of a topic.
     pub fn follows_all(&self, topic: TopicId, count: usize) -> bool {
         let is_known = |place: usize| self.topics[place].partition_count() >= count;
         self.place_of(topic).is_ok_and(is_known) && !self.deferred().any(|id| id.topic == topic)
     }
 
-    /// The number of partitions in which it has begun.
+    /// The number of partitions in which the follower has begun.
     pub fn followed_count(&self) -> usize {
         let counts = self.topics.iter().map(|tails| tails.partition_count());
         counts.sum::<usize>() - self.deferred.len()
     }
 
-    /// The partitions of followed topics in which it has not begun yet, in order.
+    /// The partitions of followed topics in which the follower has not begun yet, in order.
     pub fn deferred(&self) -> impl Iterator<Item = PartitionId> {
         self.deferred.keys().copied()
     }
 
-    /// The first offset of a partition that it has not passed, also if that position is parked.
+    /// The first offset of a partition that the follower has not passed, also if that position is parked.
     pub fn position(&self, partition: PartitionId) -> Option<Offset> {
         match self.tail(partition) {
             Some(tail) => Some(self.cursor(tail).next),
@@ -299,17 +299,17 @@ impl LogFollower {
         all
     }
 
-    /// The position of each followed partition in which it is at the tail.
+    /// The position of each followed partition in which the follower is at the tail.
     pub fn at_tail(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
         self.followed().filter(|(id, _)| !self.is_behind(*id))
     }
 
-    /// The partitions in which it has a position and is not at the tail.
+    /// The partitions in which the follower has a position and is not at the tail.
     pub fn off_tail(&self) -> impl Iterator<Item = PartitionId> {
         self.behind.iter().chain(self.parked.keys()).copied()
     }
 
-    /// For each followed partition, the offset from which it will be offered every record, QoS 0 too.
+    /// For each followed partition, the offset from which every record will be offered, QoS 0 too.
     pub fn complete_from(&self) -> impl Iterator<Item = (PartitionId, Offset)> {
         self.tails().map(|tail| {
             let cursor = self.cursor(tail);
@@ -318,25 +318,25 @@ impl LogFollower {
         })
     }
 
-    /// Whether it is at the tail of every partition that it follows.
+    /// Whether the follower is at the tail of every followed partition.
     #[inline]
     pub fn is_caught_up(&self) -> bool {
         self.behind.is_empty()
     }
 
-    /// Whether it reads a partition itself, so that nothing has to be pushed to it.
+    /// Whether the follower reads a partition itself, so that nothing has to be pushed to it.
     #[inline]
     pub fn is_behind(&self, partition: PartitionId) -> bool {
         !self.is_caught_up() && self.cursors.get(&partition).is_some_and(|at| at.is_behind)
     }
 
-    /// The tail and its own position, for each partition in which it is behind.
+    /// The tail and the follower's position, for each partition in which the follower is behind.
     pub fn behind(&self) -> impl Iterator<Item = (&TailPosition, Offset)> {
         let tails = self.behind.iter().filter_map(|id| self.tail(*id));
         tails.map(|tail| (&**tail, self.cursor(tail).next))
     }
 
-    /// The most records by which it is behind in a partition.
+    /// The most records by which the follower is behind in a partition.
     pub fn lag(&self) -> i64 {
         let lags = self.behind().map(|(tail, next)| tail.lag(next));
         lags.max().unwrap_or(0)
@@ -349,8 +349,8 @@ impl LogFollower {
         })
     }
 
-    /// Leaves the tail of a partition, so that its next records are read. Returns where it was, unless it was
-    /// not at that tail.
+    /// Leaves the tail of a partition, so that its next records are read. Returns the position, or `None`
+    /// if the follower was not at that tail.
     pub fn fall_behind(&mut self, partition: PartitionId) -> Option<Offset> {
         let cursor = self.cursor(self.tail(partition)?);
         let next = (!cursor.is_behind).then_some(cursor.next)?;
@@ -518,7 +518,7 @@ impl LogFollower {
         self.cursors = cursors;
     }
 
-    /// Returns the offset at which it has stopped before the last record, and whether `take` has declined.
+    /// Returns the offset at which offering has stopped before the last record, and whether `take` has declined.
     fn offer<T: Record>(
         &self,
         tail: &TailPosition,
@@ -568,7 +568,7 @@ impl LogFollower {
         limit.unwrap_or(NO_END)
     }
 
-    /// The changes of the routes that it has not passed.
+    /// The changes of the routes that the follower has not passed.
     fn handovers<'i>(&mut self, image: &'i Image) -> Option<Handovers<'i>> {
         let version = image.mqtt_routes.version();
         if self.passed_routes == version || !self.follows_routes {
@@ -593,7 +593,7 @@ impl LogFollower {
         topics.binary_search_by_key(&topic, |tails| tails.topic())
     }
 
-    /// The tail of a partition in which it has begun.
+    /// The tail of a partition in which the follower has begun.
     fn tail(&self, partition: PartitionId) -> Option<&Arc<TailPosition>> {
         let tails = &self.topics[self.place_of(partition.topic).ok()?];
         let tail = tails.get(partition.index);
@@ -610,7 +610,7 @@ impl LogFollower {
         tails.map(|tail| (tail.partition(), self.cursor(tail).next))
     }
 
-    /// Its cursor in the partition of `tail`, whether it keeps one or not.
+    /// The cursor in the partition of `tail`, whether the follower keeps one or not.
     fn cursor(&self, tail: &TailPosition) -> Cursor {
         let at_tail = Cursor {
             next: tail.done(),
