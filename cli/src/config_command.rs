@@ -74,7 +74,9 @@ fn show(arguments: &ShowArguments) -> Option<String> {
     for key in keys {
         let source = loaded.places.get(key.name).unwrap_or(&Place::Default);
         let is_hidden = key.kind == ConfigKind::Password && *source != Place::Default;
-        let value = config.value_of(key.name).filter(|_| !is_hidden);
+        // A shortened URL would be valid TOML with another meaning, so all of it is hidden.
+        let is_shown = |value: &String| !is_hidden && escape::without_url_secrets(value) == *value;
+        let value = config.value_of(key.name).filter(is_shown);
         let line = match &value {
             Some(value) => format!("{}  # {source}", toml_assignment(key, value)),
             None => format!("# {} is hidden  # {source}", key.name),

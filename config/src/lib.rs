@@ -72,7 +72,7 @@ pub use network::IpNetwork;
 pub use node::{Config, LogFormat, SchedulerKind};
 pub use readable::{plain_value, readable_value};
 pub use reference::{reference_toml, toml_assignment};
-pub use secret::Secret;
+pub use secret::{Secret, without_url_secrets};
 pub use security::{ResponseMode, SaslMechanism, SecurityConfig};
 pub use source::{FILE_BYTES_MAX, FileSource, load_file};
 pub use spelling::expand_home;

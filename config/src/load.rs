@@ -227,6 +227,10 @@ impl Loader {
                     ConfigKind::Password => "(not shown)".to_owned(),
                     // A URL may have a user and a password.
                     _ if value.contains("://") && value.contains('@') => "(not shown)".to_owned(),
+                    // A mistyped URL may lack its `://`.
+                    _ if key.name.ends_with(".url") && value.contains('?') => {
+                        format!("{}?(hidden)", value.split('?').next().unwrap_or_default())
+                    }
                     _ => value.to_owned(),
                 };
                 self.fail(key.name, place, Problem::Invalid { value, reason });

@@ -1,4 +1,4 @@
-//! The value of a key that is never shown.
+//! Values that are never shown: those of secret keys, and the parts of a URL that may hold a secret.
 
 use std::fmt;
 
@@ -7,6 +7,18 @@ use crate::value::Setting;
 /// A secret that is shown to nobody, also not in an error or a log line.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(Option<String>);
+
+/// The text up to where a URL in it may hold a secret: its query, or with an `@` all after its scheme.
+pub fn without_url_secrets(text: &str) -> String {
+    let Some((before, rest)) = text.split_once("://") else {
+        return text.to_owned();
+    };
+    match rest.split_once('?') {
+        _ if rest.contains('@') => format!("{before}://(hidden)"),
+        Some((path, _)) => format!("{before}://{path}?(hidden)"),
+        None => text.to_owned(),
+    }
+}
 
 // === impl Secret ===
 

@@ -355,7 +355,9 @@ impl TopicConfig {
     /// The compression of repacked MQTT batches; `None` if they stay as they are.
     pub fn history_compression(&self) -> Option<Compression> {
         let codec = self.mqtt_history_compression;
-        (codec != Codec::None).then(|| self.at_level(codec))
+        // Its consumers may have no codec at all, and the broker sets one for the topics that it creates.
+        let is_uncompressed = self.compression_type == CompressionType::Codec(Codec::None);
+        (codec != Codec::None && !is_uncompressed).then(|| self.at_level(codec))
     }
 
     fn at_level(&self, codec: Codec) -> Compression {

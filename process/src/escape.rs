@@ -42,14 +42,7 @@ pub fn value(text: &str) -> String {
 
 /// The text up to where a URL in it may hold a secret: its query, or with an `@` all after its scheme.
 pub fn without_url_secrets(text: &str) -> String {
-    let Some((before, rest)) = text.split_once("://") else {
-        return text.to_owned();
-    };
-    match rest.split_once('?') {
-        _ if rest.contains('@') => format!("{before}://{HIDDEN}"),
-        Some((path, _)) => format!("{before}://{path}?{HIDDEN}"),
-        None => text.to_owned(),
-    }
+    mainstem_config::without_url_secrets(text)
 }
 
 /// Serialised JSON with the same meaning, and escapes for the unsafe characters that JSON allows.

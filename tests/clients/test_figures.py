@@ -4,6 +4,8 @@ from contextlib import closing
 
 from confluent_kafka import Consumer, TopicPartition
 
+from differential.cases.shapes import committing
+from differential.session import Session
 from harness.api import Api, commit
 from harness.command_line import CommandLine
 from harness.tier_objects import delete_records
@@ -36,6 +38,20 @@ def test_lag_begins_at_the_log_start(broker):
     assert [(one["start_offset"], one["lag"]) for one in api.items("/groups/offsets", id="late")] == [(47, 3)]
     broker.wait_metric(3, "mainstem_consumer_group_lag_records", group="late")
     broker.wait_metric(3, "mainstem_consumer_group_topic_lag_records", group="late", topic="trimmed")
+
+
+def test_abandoned_groups_do_not_hide_the_lag_of_a_live_one(make_broker):
+    node = make_broker("many-groups", {**SETTINGS, "mainstem.flush": "os"})
+    fill(Api(node), "jobs", 50)
+    session = Session(node.ports["kafka"])
+    for number in range(1000):
+        session.call("OffsetCommit v9", **committing(f"console-consumer-{number}", "jobs"))
+    commit(node, "workers", "jobs", {0: 10})
+    with closing(Consumer({**node.librdkafka(), "group.id": "workers", "enable.auto.commit": False})) as worker:
+        worker.subscribe(["jobs"])
+        until(lambda: worker.poll(0.1), "the worker has joined")
+        node.wait_metric(40, "mainstem_consumer_group_lag_records", group="workers")
+    node.stop()
 
 
 def test_a_partly_readable_filter_is_called_so(secured):

@@ -1,6 +1,7 @@
 """Consumers reach the end offset although no record lies just below it, and nobody produces."""
 
 import asyncio
+import subprocess
 import time
 
 import aiokafka
@@ -11,6 +12,7 @@ from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
 from harness import kafka_clients, tier
 from harness.api import Api
+from harness.broker import binary
 from harness.device import Device
 from harness.records import Record
 from harness.wait import until
@@ -199,3 +201,22 @@ def test_no_lag_figure_counts_a_gap(make_broker):
     worker = Device(node, "worker", manual_ack=True).start(clean=False, expiry=3600, receive_maximum=1)
     assert until(lambda: node.metric("mainstem_mqtt_share_lag_records"), "the share group lags", LIMIT_S) <= count + 1
     worker.stop()
+
+
+def test_a_trim_rejects_an_offset_inside_a_gap(make_broker):
+    node = make_broker("gap-trim", restartable=True)
+    tier.create_topic(node, "jobs", config={"mainstem.flush": "os"})
+    tier.produce(node, "jobs", tier.numbered(10))
+    node.kill()
+    (node.data_dir / "life.json").unlink()
+    tier.produce(node.start(), "jobs", [b"behind the gap"])
+    end = Api(node).get("/topics/partitions", name="jobs")["items"][0]["end_offset"]
+
+    def trim(before):
+        command = [binary(), "topic", "trim", "jobs", f"--before={before}", "--dry-run"]
+        return subprocess.run([*command, "--admin", f"127.0.0.1:{node.ports['admin']}"], capture_output=True, check=False)
+
+    for before in (11, GAP_MIN, end - 2):
+        assert b"lies in a gap" in trim(before).stderr
+    assert [trim(before).returncode for before in (0, 10, end - 1, end)] == [0] * 4
+    node.stop()

@@ -229,6 +229,16 @@ def test_reading_needs_the_topic_or_a_filter_rule(secured):
     assert may_read(resource="mqtt", name="$SYS/brokers/1/clients/valve/connected")
 
 
+def test_an_allow_of_the_aliases_does_not_beat_a_deny_under_presence(secured):
+    with closing(Site(secured, "a")) as site:
+        user = site.user("watcher", "read", "$SYS/#")
+        site.deny(user, "read", "$presence/a-hidden")
+        watcher = site.subscriber(user, EMQX.format("a-hidden"), EMQX.format("a-seen"), client_id="")
+        site.connect(ADMIN, "a-hidden")
+        site.connect(ADMIN, "a-seen")
+        assert json.loads(watcher.message().payload)["clientid"] == "a-seen"
+
+
 def test_what_a_client_has_published_under_presence_is_hidden_once_it_is_on(make_broker):
     node = make_broker("presence-forged")
     api, real = Api(node), Device(node, "real").start()

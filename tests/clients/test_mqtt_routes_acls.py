@@ -6,6 +6,7 @@ import json
 import pytest
 from confluent_kafka import KafkaError, Producer
 
+from harness.api import Api
 from harness.ruled import LIMIT_S, NOT_AUTHORIZED, Site
 from harness.secured import ADMIN, basic
 
@@ -87,6 +88,19 @@ def test_a_filter_deny_closes_the_routes_topic_over_kafka_also_after_a_removal(s
     assert site.topic in added.stdout + added.stderr
     site.node.cli("mqtt", "route", "remove", "--filter", route)
     assert not is_allowed(site, user, "read", "--topic", site.topic)
+
+
+def test_the_retained_message_of_a_removed_route_is_shown_to_who_gets_it_by_subscribing(site):
+    name, route = f"{site.level}/pump", site.level + "/{d}"
+    add_route(site, route, "--key", "{d}")
+    assert site.connect(ADMIN).publish(name, b"on", retain=True) == 0
+    site.node.cli("mqtt", "route", "remove", "--filter", route)
+    reader, other = user_of_topic(site, "reader", "read", site.topic), site.user("other")
+    assert site.subscriber(reader, name).message().payload == b"on"
+    for user, statuses in ((reader, [200, 403]), (other, [403, 403])):
+        site.node.allow(f"User:{user}", "describe", "--cluster")
+        api = Api(site.node, basic(user, site.passwords[user]))
+        assert [api.get_status("/mqtt/retained/show", topic=one) for one in (name, name + "/absent")] == statuses
 
 
 def test_changing_routes_needs_alter_on_the_cluster_and_is_audited(site):

@@ -415,3 +415,17 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn an_uncompressed_topic_is_not_repacked() {
+    let is_repacked = |compression_type| {
+        let pairs = [
+            (HISTORY_COMPRESSION_CONFIG, "gzip"),
+            ("compression.type", compression_type),
+        ];
+        let config = resolved(&TopicDefaults::default(), &pairs);
+        config.history_compression().is_some()
+    };
+    let found = ["producer", "lz4", "uncompressed"].map(is_repacked);
+    assert_eq!(found, [true, true, false]);
+}

@@ -207,9 +207,9 @@ impl Groups {
         (label(group), topics)
     }
 
-    /// The ids of the share groups whose lag is reported: the first 1000, in ascending order.
+    /// The ids of the share groups whose lag is reported: the first 1000 by name, and those with members before the others.
     pub fn share_group_ids(&self) -> Vec<String> {
-        let groups = self.coordinator.all().into_iter();
+        let groups = self.live_ones_first().into_iter();
         let shares = groups.filter(|group| group.data.lock().is_share());
         let ids = shares.map(|group| group.name.to_string());
         ids.take(LAG_GROUPS_MAX).collect()
@@ -227,9 +227,16 @@ impl Groups {
         ids.into_iter().collect()
     }
 
+    /// All groups in the order of their claim to a lag metric. Abandoned groups must not hide a live one.
+    fn live_ones_first(&self) -> Vec<Arc<Group>> {
+        let mut groups = self.coordinator.all();
+        groups.sort_by_cached_key(|group| !group.data.lock().has_members());
+        groups
+    }
+
     /// The first groups that have committed offsets, with those of the topics that exist.
     fn commits(&self) -> impl Iterator<Item = (Arc<Group>, Vec<(PartitionId, Offset)>)> {
-        let groups = self.coordinator.all().into_iter();
+        let groups = self.live_ones_first().into_iter();
         groups
             .filter_map(|group| self.commits_of(&group).map(|commits| (group, commits)))
             .take(LAG_GROUPS_MAX)

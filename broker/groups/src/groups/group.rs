@@ -129,6 +129,12 @@ impl GroupData {
         !self.has_consumers() && self.machine.kill()
     }
 
+    /// Whether the group has members, of any protocol.
+    pub(crate) fn has_members(&self) -> bool {
+        self.has_consumers()
+            || !matches!(self.machine.state(), GroupState::Empty | GroupState::Dead)
+    }
+
     fn has_consumers(&self) -> bool {
         (self.consumer.as_ref()).is_some_and(|group| !group.is_empty())
     }

@@ -120,11 +120,12 @@ impl MqttAdmin {
                     caller.principal
                 ))
             };
-            // The answer must not tell whether a hidden topic has a message.
-            if !self.sight(caller).shows(name) {
-                return Err(denied());
-            }
-            let entry = self.retained_entry(name).await?;
+            // The answer must not tell whether a hidden topic has a message. One that a removed route has
+            // stored is judged by its own Kafka topic, as it is for a subscriber.
+            let entry = match self.retained_entry(name).await {
+                Err(_) if !self.sight(caller).shows(name) => return Err(denied()),
+                entry => entry?,
+            };
             let message = &entry.message;
             if let Some(rules) = &parts.rules
                 && !rules.may_read_stored(caller, message, entry.partition.topic)

@@ -202,21 +202,28 @@ impl MqttRights {
             let deny = on_filter(Deny)?;
             self.exception(deny, operation, topic).or(Some(deny))
         });
+        // An alias under `$SYS` must not be a way around a Deny under `$presence`.
+        let is_alias = levels.0 == SYS && stored_in == Some(PRESENCE_TOPIC);
+        let own_name = is_alias.then(|| presence::name_of_alias(topic)).flatten();
+        let of_own_name = own_name.map(|own| self.record(operation, &own, stored_in));
+        if let Some(Verdict::Rule(rule)) = of_own_name
+            && !rule.is_allow()
+        {
+            return Verdict::Rule(rule);
+        }
         if let Some(list) = &self.list
             && first.is_none_or(Rule::is_allow)
             && let Some(is_allowed) = listed(list)
         {
             return Verdict::Login(is_allowed);
         }
-        // Without a rule of its own, an alias must not be a way around a denial under `$presence`.
-        if levels.0 == SYS
-            && stored_in == Some(PRESENCE_TOPIC)
+        // Without a rule of its own, an alias is denied for every reason for which its own name is.
+        if let Some(verdict) = of_own_name
+            && !verdict.is_allowed()
             && first.is_none()
             && on_filter(Allow).is_none()
-            && let Some(own) = presence::name_of_alias(topic)
-            && !self.record(operation, &own, stored_in).is_allowed()
         {
-            return self.record(operation, &own, stored_in);
+            return verdict;
         }
         let rule = first
             .or_else(|| {

@@ -113,6 +113,16 @@ impl Operator {
                     bounds.end.0
                 )));
             }
+            // A time in milliseconds, given as an offset, lies in the gap that a restore leaves.
+            if let Origin::Offset(at) = delete.before
+                && at > bounds.start.0
+                && image.count_offsets(id, Offset(at - 1)..Offset(at + 1)) == 0
+            {
+                return Err(Error::Invalid(format!(
+                    "offset {at} lies in a gap of {name}-{index} that a restore or a recovery has left; \
+                     write a time as @MILLISECONDS; no record was deleted"
+                )));
+            }
             let before = self.locate(id, bounds, delete.before, bounds.end).await;
             let mut before = before.ok_or_else(unavailable)?;
             if let Some(limits) = &delete.at_most {

@@ -172,7 +172,15 @@ fn cluster_entries(image: &Image) -> Vec<ConfigEntry> {
     entries.collect()
 }
 
-fn broker_entry(key: &BrokerKey, value: Option<String>, synonyms: Vec<Synonym>) -> ConfigEntry {
+fn broker_entry(
+    key: &BrokerKey,
+    mut value: Option<String>,
+    mut synonyms: Vec<Synonym>,
+) -> ConfigEntry {
+    let layers = synonyms.iter_mut().map(|(_, value, _)| value);
+    for text in layers.chain([&mut value]).flatten() {
+        *text = mainstem_config::without_url_secrets(text);
+    }
     ConfigEntry {
         name: key.name.to_owned(),
         value: shown(key.kind, value, &synonyms),
