@@ -232,6 +232,28 @@ def test_the_release_reads_a_tier_restore_of_a_held_node(request, released, make
     node.stop()
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("released", ["48b3056b"], indirect=True)
+def test_the_release_reads_packs_with_a_seekable_dictionary(request, released, make_broker, make_store):  # noqa: F811
+    settings = make_store("downgrade-packs").settings()
+    lost = make_broker("downgrade-packs-lost", settings)
+    # A smaller segment gets no dictionary.
+    tier.create_topic(lost, "events", config={**tier.TOPIC, "segment.bytes": str(2 << 20)})
+    tier.produce(lost, "events", tier.numbered(3000))
+    tiered = tier.wait_only_active(lost, "events").tier_end
+    lost.stop()
+
+    node = Broker(request.session.directory / "downgrade-packs-restored", settings, restartable=True)
+    request.session.brokers.append(node)
+    run_held(node, binary(), 3)
+    restored = tier.command(node.start(), "restore", "--force")
+    assert restored.returncode == 0, restored.stderr
+    run_held(node, released, 3)
+    node.restart()
+    assert tier.consume(node, "events", tiered) == tier.numbered(tiered)
+    node.stop()
+
+
 def test_a_feature_above_the_held_level_says_what_to_change(make_broker, tmp_path):
     source, target = (make_broker(f"held-{name}", HELD) for name in ("source", "target"))
     file = tmp_path / "backup"

@@ -115,7 +115,7 @@ impl MqttMetrics {
             )?,
             catch_up_scanned: counter(
                 "mainstem_mqtt_catch_up_scanned_records_total",
-                "Records that were examined for MQTT sessions, replays and shared subscriptions \
+                "Records that were read for MQTT sessions, replays and shared subscriptions \
                  that are behind, and for counts of their backlog.",
             )?,
             catch_up_delivered: counter(

@@ -104,7 +104,7 @@ impl Metrics {
                 unpacked_records: scanned.with_label_values(&["read"]),
                 unindexed_segments: gauge(
                     "mainstem_log_unindexed_segments",
-                    "Sealed segments that should have a dictionary of MQTT topics and have none",
+                    "Sealed segments on this node's disk that lack a seekable dictionary of MQTT topics",
                 )?,
                 cache_bytes,
             },

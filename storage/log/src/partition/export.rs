@@ -19,7 +19,7 @@ use crate::{
     segment::{
         Segment,
         exported::SegmentIndex,
-        index_file::{self, INDEX_FILE_BYTES_MAX},
+        index_file::{self, INDEX_FILE_BYTES_MAX, LABELS_BYTES_MAX, Labelled},
     },
 };
 
@@ -134,6 +134,11 @@ fn read_index(
     let exported = || {
         let mut contents = index_file::decode(&file, 1, i64::MAX).ok()?;
         contents.index.aborted.merge(spanning);
+        // A cluster of any feature level may restore a pack. Below level 4 a node takes a seekable
+        // dictionary for a corrupt one and scans, but it rejects this header and a larger dictionary.
+        if contents.header.labelled == Labelled::Seekable {
+            contents.header.labelled = Labelled::Yes;
+        }
         let chunks = contents.digest.chunks()?;
         let bytes =
             index_file::encode(&contents.header, &chunks, &contents.index, &contents.dedupe);
@@ -141,7 +146,9 @@ fn read_index(
         let is_ours = index.id() == segment.id
             && index.offsets() == offsets
             && index.bytes() == segment.state.read().bytes;
-        let dictionary = index_file::labels(&file).ok()?.map(Bytes::copy_from_slice);
+        let dictionary = index_file::labels(&file).ok()?;
+        let dictionary = dictionary.filter(|bytes| bytes.len() <= LABELS_BYTES_MAX);
+        let dictionary = dictionary.map(Bytes::copy_from_slice);
         is_ours.then(|| (index, bytes.into(), dictionary))
     };
     exported().ok_or_else(|| damaged(segment))

@@ -116,11 +116,17 @@ impl RunBuilder {
         match is_readable {
             Some(true) => {}
             Some(false) => return false,
-            // Readers get the batch as it is, and count it as unreadable.
-            None if self.bounds.contains(&header.last_offset()) => {
-                self.unlabelled.push(self.posting(header.last_offset()));
+            // A reader with a higher limit for decompression may decode the batch, so it is given every offset.
+            None => {
+                self.skip_to(header.base_offset);
+                while self.next < header.next_offset() {
+                    if self.is_full() {
+                        return false;
+                    }
+                    self.unlabelled.push(self.posting(self.next));
+                    self.next = self.next.next();
+                }
             }
-            None => {}
         }
         self.skip_to(header.next_offset());
         self.next == header.next_offset()

@@ -39,7 +39,8 @@ pub(super) struct RangeCache<V> {
 struct State<V> {
     entries: BTreeMap<Key, Entry<V>>,
     bytes: usize,
-    /// Eviction goes round the entries, and goes on behind this key.
+    /// Eviction goes round the entries, and goes on below this key. Readers move upwards, so in their
+    /// direction it would evict each entry just before they need it again.
     hand: Option<Key>,
     /// The time of the last [`RangeCache::expire`].
     now: Duration,
@@ -90,6 +91,13 @@ impl<V> RangeCache<V> {
         entry.is_referenced = true;
         entry.used_at = now;
         Some(entry.value.clone())
+    }
+
+    /// The size of the entries of a scope.
+    pub(super) fn bytes_of(&self, scope: Scope) -> usize {
+        let state = self.state.lock();
+        let entries = state.entries.range((scope, i64::MIN)..=(scope, i64::MAX));
+        entries.map(|(_, entry)| entry.bytes).sum()
     }
 
     /// The range around `at` that no entry covers, given that none holds `at`.
@@ -157,8 +165,8 @@ impl<V> State<V> {
     /// The next entry that was not used since the hand last passed it.
     fn victim(&mut self) -> Option<Key> {
         while !self.entries.is_empty() {
-            let start = self.hand.take().map_or(Bound::Unbounded, Bound::Excluded);
-            for (key, entry) in self.entries.range_mut((start, Bound::Unbounded)) {
+            let end = self.hand.take().map_or(Bound::Unbounded, Bound::Excluded);
+            for (key, entry) in self.entries.range_mut((Bound::Unbounded, end)).rev() {
                 if !std::mem::take(&mut entry.is_referenced) {
                     self.hand = Some(*key);
                     return self.hand;

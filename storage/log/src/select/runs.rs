@@ -5,11 +5,12 @@
 use std::{ops::Range, sync::Arc};
 
 use mainstem_env::charge_work;
-use mainstem_record::{BatchHeader, Batches, Offset};
+use mainstem_record::{BatchHeader, Batches, Offset, PartitionId, SegmentId};
 
 use super::{
     LIGHT_BYTES, Selector,
     builder::RunBuilder,
+    cache::Scope,
     flights::Load,
     is_light,
     source::{BatchSource, SegmentView},
@@ -17,7 +18,10 @@ use super::{
 };
 use crate::{
     error::ReadError,
-    partition::read::{Chunk, Read},
+    partition::{
+        Partition,
+        read::{Chunk, Read},
+    },
     segment::labels::Indexer,
 };
 
@@ -34,6 +38,9 @@ const READ_BYTES: usize = 1 << 20;
 /// A merged run takes at most this part of the budget, so that eviction costs little.
 const RUN_PART: usize = 8;
 
+/// An active segment is not worth a roll while its runs take less than this part of the budget.
+const ROLL_PART: usize = 128;
+
 /// The state that moves between the reader's task and a blocking thread.
 struct Scanner {
     builder: RunBuilder,
@@ -44,6 +51,31 @@ struct Scanner {
 // === impl Selector ===
 
 impl Selector {
+    /// The active segments of `partitions` that should be sealed, so that they get a stored dictionary. There are
+    /// none while their runs take less than half of the budget. Beyond the budget, each reader would build runs again.
+    pub fn crowding_segments(&self, partitions: &[Partition]) -> Vec<(PartitionId, SegmentId)> {
+        if !self.labels().is_some_and(|labels| labels.allows_seekable()) {
+            return Vec::new();
+        }
+        let active = partitions.iter().filter_map(|partition| {
+            let chain = partition.shared().chain.read();
+            let scope = Scope {
+                segment: chain.last().filter(|last| last.end().is_none())?.id,
+                partition: partition.id(),
+                tag: 0,
+            };
+            Some((scope, self.runs.bytes_of(scope)))
+        });
+        let mut active: Vec<_> = active.collect();
+        let total: usize = active.iter().map(|(_, bytes)| bytes).sum();
+        let budget = self.runs.bytes_max();
+        active.retain(|(_, bytes)| total >= budget / 2 && *bytes >= budget / ROLL_PART);
+        let scopes = active.into_iter().map(|(scope, _)| scope);
+        scopes
+            .map(|scope| (scope.partition, scope.segment))
+            .collect()
+    }
+
     /// The run in memory that covers `from`, unless its labels are outdated.
     pub(super) fn run_at(&self, view: &SegmentView, from: Offset) -> Option<Arc<Run>> {
         let run = self.runs.get(view.scope(0), from.0)?;

@@ -106,6 +106,10 @@ impl SegmentView {
         self.partition
     }
 
+    pub(super) fn is_held(&self) -> bool {
+        matches!(self.place, Place::Held { .. })
+    }
+
     pub(super) fn scope(&self, tag: u64) -> Scope {
         Scope {
             segment: self.id,

@@ -97,6 +97,12 @@ impl Selector {
     /// Caches an empty directory for a dictionary, so that its readers index the segment in memory.
     fn reject(&self, view: &SegmentView, scope: Scope, reason: &'static str) -> Arc<Directory> {
         view.reject_dictionary(scope, reason);
+        if !view.is_held() {
+            tracing::warn!(
+                partition = %scope.partition, segment = %scope.segment, reason,
+                "label dictionary of a tiered segment is unusable; the segment is indexed in memory"
+            );
+        }
         let empty = Arc::new(Directory::default());
         self.directories.insert(scope, 0..1, empty.clone(), 0);
         empty

@@ -20,7 +20,7 @@ pub(crate) const HEADER_BYTES: u64 = (FRAME_BYTES + ENTRY_BYTES) as u64;
 /// The largest segment, index and dictionary, as the log limits them.
 pub(crate) const SEGMENT_BYTES_MAX: u64 = u32::MAX as u64;
 const INDEX_BYTES_MAX: u64 = 512 << 20;
-const DICTIONARY_BYTES_MAX: u64 = INDEX_BYTES_MAX;
+const DICTIONARY_BYTES_MAX: u64 = 64 << 20;
 
 /// The highest position in a pack; S3 limits an object to 5 TiB.
 const POSITION_MAX: u64 = 1 << 48;

@@ -88,6 +88,12 @@ async fn keep_age(core: Arc<Core>) {
                 let _ = core.roll(partition.id(), segment.id).await;
             }
         }
+        let selector = core.log.selector();
+        for (id, segment) in selector.crowding_segments(&core.log.partitions()) {
+            if core.leads(id) {
+                let _ = core.roll(id, segment).await;
+            }
+        }
     }
 }
 

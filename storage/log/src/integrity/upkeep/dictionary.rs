@@ -32,16 +32,21 @@ impl Log {
         let Some(labels) = self.selector().labels() else {
             return 0;
         };
+        let allows_seekable = labels.allows_seekable();
         let mut due = Vec::new();
+        let mut unindexed = 0;
         for partition in self.partitions() {
-            let segments = unlabelled(&partition, &**labels);
-            if !segments.is_empty() && Format::of(&**labels, partition.id()).is_some() {
+            // Readers have no use for a dictionary of the first format.
+            let lacking = unlabelled(&partition, true).len();
+            if lacking > 0 && Format::of(&**labels, partition.id()).is_some() {
+                unindexed += lacking;
+                let segments = unlabelled(&partition, allows_seekable);
                 let of_partition = |segment| (partition.clone(), Arc::downgrade(&segment));
                 due.extend(segments.into_iter().map(of_partition));
             }
         }
         let gauge = &self.tools().metrics.labels.unindexed_segments;
-        gauge.set(due.len() as i64);
+        gauge.set(unindexed as i64);
         let mut made = 0;
         for (partition, segment) in due {
             if !self.is_open() {
@@ -52,7 +57,7 @@ impl Log {
                 && make(&partition, segment, &**labels, rate).await
             {
                 made += 1;
-                gauge.set((gauge.get() - 1).max(0));
+                gauge.set((gauge.get() - i64::from(allows_seekable)).max(0));
             }
         }
         made
@@ -70,8 +75,7 @@ impl Log {
 }
 
 /// The sealed segments of a partition that lack a dictionary.
-fn unlabelled(partition: &Partition, labels: &dyn Labels) -> Vec<Arc<Segment>> {
-    let allows_seekable = labels.allows_seekable();
+fn unlabelled(partition: &Partition, allows_seekable: bool) -> Vec<Arc<Segment>> {
     let lacks =
         |segment: &&Arc<Segment>| lacks_dictionary(segment, partition.tools(), allows_seekable);
     let chain = partition.shared().chain.read();

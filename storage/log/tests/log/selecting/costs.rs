@@ -94,6 +94,7 @@ fn old_dictionary_is_replaced_and_then_needs_no_scan() {
         rig.roll().await;
         assert_eq!(rig.log.make_dictionaries().await, 1);
         assert_eq!(rig.count("r0/7", 0).await, ROUNDS);
+        assert_eq!(rig.metric("mainstem_log_unindexed_segments", None), 1);
         rig.rules.is_seekable.store(true, Relaxed);
         assert_eq!(rig.log.make_dictionaries().await, 1);
         let rig = rig.restart().await;
@@ -177,5 +178,67 @@ fn dump_lists_the_labels_of_a_seekable_dictionary() {
             DEVICES + 1,
             "with the unlabelled postings of the run"
         );
+    });
+}
+
+#[test]
+fn batch_that_was_too_large_to_index_is_read_whole_under_a_higher_limit() {
+    run(async {
+        let mut rig = fleet(DEVICES, Codec::Lz4, true).await;
+        let usual = std::mem::replace(&mut rig.options.decompressed_bytes_max, 1000);
+        let mut rig = rig.restart().await;
+        rig.roll().await;
+        assert_eq!(rig.log.make_dictionaries().await, 1);
+        rig.options.decompressed_bytes_max = usual;
+        let rig = rig.restart().await;
+        let filters = LabelFilters::new(["r0/7"]);
+        let all = Offset(0)..Offset(RECORDS as i64);
+        let found = rig.select(&filters, all, 1 << 20, true).await;
+        assert_eq!(found.iter().filter(|got| got.key == "7").count(), ROUNDS);
+    });
+}
+
+#[test]
+fn batches_beyond_the_cache_cost_only_the_excess() {
+    run(async {
+        let mut rig = fleet(1000, Codec::Lz4, true).await;
+        for _ in 0..50 {
+            let keys = (0..1000).map(|number| number.to_string());
+            rig.put(keyed(BatchOptions::default(), keys)).await;
+        }
+        // A quarter of it holds decoded batches, which is about 40 of the 55 that these devices need.
+        rig.options.label_cache_bytes = 10 << 20;
+        let rig = rig.restart().await;
+        for device in 0..3 {
+            rig.count(&format!("r0/{device}"), 0).await;
+        }
+        let before = rig.scanned("read");
+        for device in 3..13 {
+            assert_eq!(rig.count(&format!("r0/{device}"), 0).await, 55);
+        }
+        let batches_each = (rig.scanned("read") - before) / 1000 / 10;
+        assert!((1..35).contains(&batches_each), "{batches_each}");
+    });
+}
+
+#[test]
+fn active_segment_whose_index_crowds_the_budget_is_to_be_sealed() {
+    run(async {
+        let mut rig = Rig::start(4 << 20, true).await;
+        let crowding = |rig: &Rig| {
+            let partitions = std::slice::from_ref(&rig.partition);
+            rig.log.selector().crowding_segments(partitions).len()
+        };
+        for (keys, expected) in [(0..10_000, 0), (10_000..200_000, 1)] {
+            for first in keys.step_by(5000) {
+                let keys = (first..first + 5000).map(|number| number.to_string());
+                rig.put(keyed(BatchOptions::default(), keys)).await;
+            }
+            assert_eq!(crowding(&rig), 0, "only readers build an index");
+            assert_eq!(rig.count("r0/7", 0).await, 1);
+            assert_eq!(crowding(&rig), expected);
+        }
+        rig.roll().await;
+        assert_eq!(crowding(&rig), 0);
     });
 }
