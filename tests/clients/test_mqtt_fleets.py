@@ -203,6 +203,30 @@ def test_a_topic_that_was_closed_to_a_session_is_not_delivered_from_its_beginnin
     assert_resume_exactly([broker], fleet, {client_id: len(fleet.sent)})
 
 
+def test_messages_that_were_queued_when_their_topic_was_closed_come_once(broker):
+    fleet = Fleet([broker])
+    device = Device(broker, "queued-then-closed", manual_ack=True).start(expiry=600, receive_maximum=1)
+    assert device.subscribe(f"{fleet.name}/#", qos=1) == [1]
+    for number in range(3):
+        fleet.producer.produce(fleet.name, b"queued-%d" % number, b"all", 0)
+    assert fleet.producer.flush(LIMIT_S) == 0
+    device.expect(1)
+    fleet.set_access("none")
+    for number in range(2):
+        device.ack(number)
+        device.expect(1)
+    device.ack(2)
+    device.settled()
+    device.stop()
+    wait_parked([broker])
+    fleet.set_access("both")
+    fleet.producer.produce(fleet.name, b"new", b"all", 0)
+    assert fleet.producer.flush(LIMIT_S) == 0
+    device = resumed(broker, "queued-then-closed")
+    assert [message.payload for message in device.expect(1)] == [b"new"]
+    device.stop()
+
+
 def session_records(broker):
     with closing(Consumer({"bootstrap.servers": broker.bootstrap, "group.id": "nobody", "log_level": 0})) as consumer:
         partitions = [TopicPartition("__mqtt_sessions", index) for index in range(2)]

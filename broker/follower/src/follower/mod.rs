@@ -574,18 +574,25 @@ impl LogFollower {
         if self.passed_routes == version || !self.follows_routes {
             return None;
         }
-        let handovers = Handovers::new(image, |partition| match self.tail(partition) {
-            Some(tail) => Some(self.cursor(tail).next..tail.known_end()),
-            // A partition in which it is about to go on may have any number of records.
-            None if self.deferred.get(&partition) > Some(&StartAt::Left) => {
-                Some(*self.parked.get(&partition)?..NO_END)
-            }
-            None => None,
-        });
+        let handovers = Handovers::new(image, |partition| self.unread(partition));
         if handovers.is_none() {
             self.passed_routes = version;
         }
         handovers
+    }
+
+    /// The offsets of a partition that the follower is still to pass, as far as a change of the routes waits for them.
+    fn unread(&self, partition: PartitionId) -> Option<Range<Offset>> {
+        if let Some(tail) = self.tail(partition) {
+            return Some(self.cursor(tail).next..tail.known_end());
+        }
+        // A partition in which the follower is about to go on may have any number of records.
+        let parked = self.parked.get(&partition).copied();
+        match self.deferred.get(&partition)? {
+            StartAt::Left => None,
+            StartAt::Resumed => Some(parked.unwrap_or(Offset::ZERO)..NO_END),
+            StartAt::End => Some(parked?..NO_END),
+        }
     }
 
     fn place_of(&self, topic: TopicId) -> Result<usize, usize> {

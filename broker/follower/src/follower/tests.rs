@@ -251,3 +251,12 @@ fn only_a_follower_at_the_tail_falls_behind() {
     assert_eq!(world.follower.fall_behind(partition(0)), Some(Offset(0)));
     assert_eq!(world.follower.fall_behind(partition(0)), None);
 }
+
+/// A session that has crashed right after its SUBSCRIBE has no stored position.
+#[test]
+fn a_change_of_the_routes_waits_for_a_resumed_partition_without_a_position() {
+    let mut follower = LogFollower::new(i64::MAX);
+    let unreadable = Arc::new(TopicTails::new(TOPIC, vec![None], ()));
+    follower.follow(&unreadable, StartAt::Resumed, from_parked);
+    assert_eq!(follower.unread(partition(0)), Some(Offset::ZERO..NO_END));
+}

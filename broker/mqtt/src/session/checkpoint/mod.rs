@@ -225,7 +225,8 @@ impl Checkpoints {
         self.referrers.retain(|_, referrer| {
             let state = referrer.entry.state.lock();
             let is_stored = !state.online && state.is_offline_stored;
-            if state.gone && !is_stored && state.is_persistent() {
+            // Even a session that was deleted here may live on at a node that has claimed it meanwhile.
+            if state.gone && !is_stored {
                 self.generations[place(referrer.index)] = self.core.env.random_u64();
             }
             !state.gone && !is_stored

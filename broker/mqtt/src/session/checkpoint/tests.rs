@@ -159,6 +159,27 @@ async fn a_session_that_another_node_has_claimed_is_not_moved() {
     assert_eq!(rig.after_crash(1).await, ["own"]);
 }
 
+/// Another node may have claimed it before, in which case its tombstones are rejected.
+#[tokio::test]
+async fn the_record_of_a_session_that_was_deleted_here_is_not_moved() {
+    let mut rig = Rig::start().await;
+    let before = rig.checkpoints.generations.clone();
+    let for_good = Disconnect {
+        publish_will: false,
+        session_expiry_s: Some(0),
+    };
+    let entry = rig.device().entry.clone();
+    rig.device.take().unwrap().disconnect(for_good).await;
+    while !entry.state.lock().gone {
+        tokio::task::yield_now().await;
+    }
+    rig.checkpoints
+        .referrers
+        .retain(|number, _| *number == entry.number);
+    rig.checkpoints.forget_departed();
+    assert_ne!(rig.checkpoints.generations, before);
+}
+
 #[tokio::test]
 async fn an_idle_node_writes_nothing() {
     let mut rig = Rig::start().await;

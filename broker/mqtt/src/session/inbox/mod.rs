@@ -206,7 +206,8 @@ impl Inbox {
     /// without which they would be delivered again.
     pub(crate) fn close_topics(&mut self, image: &Image, is_open: impl Fn(TopicId) -> bool) {
         let exists = |topic| image.topic_by_id(topic).is_some();
-        self.own.park(&self.handed, &is_open);
+        // The queued messages are still sent, so the parked positions lie behind them.
+        self.own.follower.park(&is_open);
         self.own.follower.forget(|id| is_open(id) || exists(id));
         for replay in &mut self.replays {
             let stream = &mut replay.stream;

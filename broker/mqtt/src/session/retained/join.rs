@@ -8,10 +8,7 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use mainstem_broker_core::Core;
-use mainstem_broker_follower::LogFollower;
-use mainstem_broker_mapping::QoS;
 use mainstem_broker_mqtt_retained::Retained;
-use mainstem_record::{Offset, PartitionId};
 
 use super::{
     PendingRetained,
@@ -104,31 +101,17 @@ impl<'a> Subscribing<'a> {
         }
         let inbox = &mut *self.entry.state.lock().inbox;
         inbox.follower_mut().fall_behind_everywhere();
-        let live_from = self.walk_room.map(|_| self.passed_starts(inbox.follower()));
         let pending = inbox.retained.get_or_insert_default();
         pending.drop_unneeded_notes();
         pending.is_joining = true;
         for (subscription, is_new) in &self.wanted {
-            let stored = live_from.as_ref().map_or(Stored::Nothing, |live_from| {
-                pending.stored_from_start(subscription, is_new.then(|| live_from.clone()))
+            // A new subscription's own starts say where its live messages begin.
+            let stored = self.walk_room.map_or(Stored::Nothing, |_| {
+                pending.stored_from_start(subscription, is_new.then(Arc::default))
             });
             let phase = Phase::new(subscription.clone(), *is_new, stored);
             pending.insert(phase, Stage::Joining);
         }
-    }
-
-    /// The positions that have passed the start of a new QoS 2 subscription before it could match.
-    fn passed_starts(&self, follower: &LogFollower) -> Arc<[(PartitionId, Offset)]> {
-        let wanted = self.wanted.iter();
-        let new = wanted.filter(|(one, is_new)| *is_new && one.options.qos == QoS::ExactlyOnce);
-        let mut all: Vec<_> = new.map(|(one, _)| &one.starts).collect();
-        all.dedup_by(|one, other| Arc::ptr_eq(one, other));
-        let mut passed = Offsets::new();
-        for (id, start) in all.iter().flat_map(|starts| starts.iter()) {
-            let next = follower.position(*id);
-            passed.extend(next.filter(|next| next > start).map(|next| (*id, next)));
-        }
-        passed.into_iter().collect()
     }
 
     /// Joins, and lets the phases walk. `is_loaded` says that the node knew all acknowledged retained messages

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mainstem_broker_follower::LogFollower;
 use mainstem_broker_mapping::{Message, replay::ReplayStart};
 use mainstem_broker_mqtt_base::scan::Scanned;
 use mainstem_record::{Offset, PartitionId, ProducerId};
@@ -117,6 +118,21 @@ impl Subscription {
         let ids = &mut delivery.subscription_ids;
         let is_repeat = |id: &u32| self.filters().len() > 1 && ids.as_slice().contains(id);
         ids.add(options.subscription_id.filter(|id| !is_repeat(id)));
+    }
+
+    /// Raises the starts that `follower` has passed. Those records count as published before the subscription,
+    /// and may come as retained messages. A later connection that reads them must not deliver them again.
+    pub(crate) fn exclude_passed(&mut self, follower: &LogFollower) {
+        let raised = self.starts.iter().map(|(id, start)| {
+            let position = follower.position(*id);
+            (
+                *id,
+                position.map_or(*start, |position| position.max(*start)),
+            )
+        });
+        if !raised.clone().eq(self.starts.iter().copied()) {
+            self.starts = raised.collect();
+        }
     }
 
     /// The same subscription without the starts that `positions` have reached, below which nothing is

@@ -329,8 +329,7 @@ impl Subscriptions {
             }
             subscription.group = Some(group);
         }
-        let subscription = Arc::new(subscription);
-        self.insert_subscription(entry, &subscription, bytes, slot);
+        let subscription = self.insert_subscription(entry, subscription, bytes, slot);
         Ok(Ok((subscription, former.is_none())))
     }
 
@@ -339,12 +338,21 @@ impl Subscriptions {
     fn insert_subscription(
         &self,
         entry: &Arc<SessionEntry>,
-        subscription: &Arc<Subscription>,
+        mut subscription: Subscription,
         bytes: usize,
         slot: Option<ReplaySlot>,
-    ) {
+    ) -> Arc<Subscription> {
         let (full, is_new_replay) = (subscription.full.clone(), slot.is_some());
         let mut state = entry.state.lock();
+        if subscription.is_plain() && !state.subscriptions.contains_key(&full) {
+            // The follower stands still until it follows the new topics too, so it passes no change of
+            // the routes without them (I-MQTT-9).
+            state.inbox.follower_mut().fall_behind_everywhere();
+            if subscription.options.qos == QoS::ExactlyOnce {
+                subscription.exclude_passed(state.inbox.follower());
+            }
+        }
+        let subscription = Arc::new(subscription);
         let replaced = state.set_subscription(&full, Some(subscription.clone()));
         if let Some(start) = subscription.replay.clone().filter(|_| is_new_replay) {
             state.inbox.add_replay(full, start, &[], slot);
@@ -362,6 +370,7 @@ impl Subscriptions {
             Some(plain) if is_new_replay => self.relist(entry, Some(&plain), None),
             Some(_) => {}
         }
+        subscription
     }
 
     /// What `rights` grant of a subscription, whose filter is `plain`, perhaps in a share group. A denial
@@ -477,5 +486,36 @@ impl Subscriptions {
                 .is_none_or(|topic| !is_topic_wanted(topic))
         });
         follower.forget(|topic| unwanted.binary_search(&topic).is_err());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::tests::{Node, put, subscribe, take};
+
+    /// The record at offset 1 is dispatched after the start was found, and before the subscription is inserted.
+    #[tokio::test]
+    async fn a_new_subscription_stops_the_follower_and_excludes_what_that_has_passed() {
+        let node = Node::start_with(mainstem_config::Config::default()).await;
+        let sender = node.connect("sender", 0).await.session;
+        put(&sender, "cmd/a", "first", QoS::AtLeastOnce).await;
+        let device = node.connect("device", 1000).await.session;
+        subscribe(&device, "cmd/a", QoS::ExactlyOnce).await;
+        let mut late = Subscription::clone(&device.entry.state.lock().subscriptions["cmd/a"]);
+        (late.full, late.filter) = ("cmd/+".into(), "cmd/+".into());
+        put(&sender, "cmd/a", "passed", QoS::AtLeastOnce).await;
+        let passed = take(&device, 1).await.remove(0).token;
+        while !device.entry.state.lock().inbox.is_caught_up() {
+            assert!(device.next(1).now_or_never().is_none());
+            tokio::task::yield_now().await;
+        }
+        assert!(late.covers(passed.partition, passed.offset));
+        let subscriptions = &device.connections.subscriptions;
+        let inserted = subscriptions.insert_subscription(&device.entry, late, 0, None);
+        assert!(!inserted.covers(passed.partition, passed.offset));
+        assert!(!device.entry.state.lock().inbox.is_caught_up());
     }
 }
