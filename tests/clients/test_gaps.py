@@ -214,7 +214,8 @@ def test_a_trim_rejects_an_offset_inside_a_gap(make_broker):
 
     def trim(before):
         command = [binary(), "topic", "trim", "jobs", f"--before={before}", "--dry-run"]
-        return subprocess.run([*command, "--admin", f"127.0.0.1:{node.ports['admin']}"], capture_output=True, check=False)
+        command += ["--admin", f"127.0.0.1:{node.ports['admin']}"]
+        return subprocess.run(command, capture_output=True, check=False)
 
     for before in (11, GAP_MIN, end - 2):
         assert b"lies in a gap" in trim(before).stderr

@@ -66,7 +66,7 @@ use mainstem_broker_security::Security;
 use mainstem_env::BoxFuture;
 
 use self::{
-    links::LinkCheckpoints,
+    links::{LinkCheckpoints, LinkStoreParts},
     session::{broadcast::Broadcasts, checkpoint, connection::Connections},
     share::Shares,
 };
@@ -178,11 +178,11 @@ impl Mqtt {
 
     /// Where links keep their positions.
     pub fn link_store(&self) -> LinkStore {
-        LinkStore {
+        LinkStore(Arc::new(LinkStoreParts {
             core: self.connections.core.clone(),
             sessions: self.connections.sessions.clone(),
             checkpoints: self.links.clone(),
-        }
+        }))
     }
 
     /// What a link reads by `filters`, with the rights of `caller`.

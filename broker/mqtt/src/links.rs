@@ -44,7 +44,10 @@ pub(crate) struct LinkCheckpoints(Mutex<BTreeMap<String, Bytes>>);
 
 /// The checkpoints of links. The leader of a link's partition runs that link. Cheap to clone.
 #[derive(Clone)]
-pub struct LinkStore {
+pub struct LinkStore(pub(crate) Arc<LinkStoreParts>);
+
+/// The parts of the engine that a [`LinkStore`] calls.
+pub(crate) struct LinkStoreParts {
     pub(crate) core: Arc<Core>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) checkpoints: Arc<LinkCheckpoints>,
@@ -104,30 +107,30 @@ impl LinkCheckpoints {
 impl LinkStore {
     /// The partition of a link's checkpoint.
     pub fn partition(&self, name: &str) -> PartitionId {
-        let store = &self.sessions.store;
+        let store = &self.0.sessions.store;
         store.partition_id(store.partition_of(name.as_bytes()))
     }
 
     /// The present leader epoch, if this node has led that partition without a break `since` then.
     pub fn term(&self, name: &str, since: Option<LeaderEpoch>) -> Option<LeaderEpoch> {
-        let image = self.core.image();
+        let image = self.0.core.image();
         let record = image.partition(self.partition(name))?;
         let since = since.unwrap_or_else(|| record.epoch());
-        leads_since(record, self.core.me(), since).then(|| record.epoch())
+        leads_since(record, self.0.core.me(), since).then(|| record.epoch())
     }
 
     /// The links that have a checkpoint.
     pub fn names(&self) -> Vec<String> {
-        self.checkpoints.0.lock().keys().cloned().collect()
+        self.0.checkpoints.0.lock().keys().cloned().collect()
     }
 
     /// The last checkpoint of a link whose partition this node leads.
     pub fn load<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<Bytes>, ErrorCode>> {
         Box::pin(async move {
             let id = self.partition(name);
-            let end = self.core.partition(id)?.ends().log_end;
-            self.sessions.owners.wait_applied(id.index, end).await?;
-            Ok(self.checkpoints.0.lock().get(name).cloned())
+            let end = self.0.core.partition(id)?.ends().log_end;
+            self.0.sessions.owners.wait_applied(id.index, end).await?;
+            Ok(self.0.checkpoints.0.lock().get(name).cloned())
         })
     }
 
@@ -142,7 +145,7 @@ impl LinkStore {
             key.text(name);
             let key = key.finish();
             let batch = Batch::Plain(vec![KeyValue { key, value }]);
-            let store = &self.sessions.store;
+            let store = &self.0.sessions.store;
             let enqueued = store.enqueue(self.partition(name).index, batch).await?;
             enqueued.await.map(drop)
         })
