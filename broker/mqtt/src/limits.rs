@@ -185,3 +185,6 @@ pub(crate) const REVOKE_PAUSE_FACTOR: u32 = 9;
 
 /// Publishers of retained messages whose compiled rights are kept; beyond it all are forgotten.
 pub(crate) const AUTHOR_RIGHTS_MAX: usize = 16_384;
+
+/// The sessions that begin to resume in one round of the scheduler.
+pub(crate) const RESUMES_PER_ROUND: usize = 16;

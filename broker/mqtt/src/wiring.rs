@@ -186,6 +186,7 @@ impl Mqtt {
             wills,
             events: events.clone(),
             lifecycle: lifecycle.clone(),
+            resumes: tokio::sync::Semaphore::new(crate::limits::RESUMES_PER_ROUND),
         });
         let session_admin = Arc::new(SessionAdmin {
             core: core.clone(),

@@ -32,6 +32,12 @@ impl Connections {
         user_id: Option<UserId>,
         mut request: ConnectRequest,
     ) -> Result<Connected, ConnectError> {
+        if !request.clean_start {
+            // A fleet that returns waits here, and not in the scheduler's queue ahead of live messages. A turn
+            // lasts one round of the scheduler, so a session that waits for its partition holds up no other.
+            let _turn = self.resumes.acquire().await;
+            tokio::task::yield_now().await;
+        }
         if self.sessions.is_closing() {
             return Err(ConnectError::ShuttingDown);
         }

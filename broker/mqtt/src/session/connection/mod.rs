@@ -57,4 +57,6 @@ pub(crate) struct Connections {
     pub(crate) wills: Arc<Wills>,
     pub(crate) events: Arc<ConnectionEvents>,
     pub(crate) lifecycle: Arc<SessionLifecycle>,
+    /// The turns of connections that resume a session.
+    pub(crate) resumes: tokio::sync::Semaphore,
 }
