@@ -10,9 +10,9 @@ import pytest
 from confluent_kafka import OFFSET_BEGINNING, Consumer, ConsumerGroupTopicPartitions, TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource
 
-from harness import kafka_clients, tier
+from harness import disk, kafka_clients, tier
 from harness.api import Api
-from harness.broker import binary
+from harness.broker import Broker, binary
 from harness.device import Device
 from harness.records import Record
 from harness.wait import until
@@ -221,3 +221,30 @@ def test_a_trim_rejects_an_offset_inside_a_gap(make_broker):
         assert b"lies in a gap" in trim(before).stderr
     assert [trim(before).returncode for before in (0, 10, end - 1, end)] == [0] * 4
     node.stop()
+
+
+def test_a_remount_leaves_a_gap_and_a_kill_leaves_none(tmp_path):
+    if why := disk.unavailable():
+        pytest.skip(why)
+    volume, node = disk.Disk(tmp_path), Broker(tmp_path / "node", restartable=True)
+    node.data_dir = volume.root / "data"
+
+    def end_after_a_record():
+        tier.produce(node, "jobs", [b"job"])
+        return Api(node).get("/topics/partitions", name="jobs")["items"][0]["end_offset"]
+
+    try:
+        tier.create_topic(node.start(), "jobs", config={"mainstem.flush": "os"})
+        assert end_after_a_record() == 1
+        node.kill()
+        # A restarted container has mounts of its own.
+        node.command = lambda: ["unshare", "--mount", *Broker.command(node)]
+        node.start()
+        assert end_after_a_record() == 2
+        node.kill()
+        volume.cut_power()
+        node.start()
+        assert end_after_a_record() > GAP_MIN
+    finally:
+        node.kill()
+        volume.close()

@@ -46,6 +46,9 @@ pub struct IncarnationFile {
     env: Env,
     path: PathBuf,
     boot_id: Option<String>,
+    /// The boot id and the mount of the directory, which together name one page cache.
+    boot_and_mount: Option<String>,
+    notes_mount: bool,
     /// Held while the file is written: the file is never older than what is in here.
     note: Arc<Mutex<Note>>,
 }
@@ -66,7 +69,7 @@ struct Note {
     format: u64,
     /// The last life that may have acknowledged something.
     incarnation: Option<Incarnation>,
-    /// The boot that it ran in.
+    /// The boot that it ran in, perhaps with the mount. A build that knows no mounts takes that for another boot.
     boot_id: Option<String>,
     /// It stopped with everything synced.
     clean: bool,
@@ -99,8 +102,12 @@ impl IncarnationFile {
         let load = move || {
             let path = dir.join(INCARNATION_FILE);
             let note = read(&world, &path)?.unwrap_or(Note::EMPTY);
+            let boot_id = boot_id(&world);
+            let both = boot_id.as_ref().zip(world.fs.mount_instance(&dir));
             Ok(Self {
-                boot_id: boot_id(&world),
+                boot_and_mount: both.map(|(boot_id, mount)| format!("{boot_id} {mount}")),
+                boot_id,
+                notes_mount: false,
                 note: Arc::new(Mutex::new(note)),
                 env: world,
                 path,
@@ -108,6 +115,14 @@ impl IncarnationFile {
         };
         let loaded = env.blocking("incarnation file", load).await;
         loaded.unwrap_or(Err(MetadataError::ShuttingDown))
+    }
+
+    /// Has [`IncarnationFile::begin`] note the mount too. A volume that has failed takes no note of that, and
+    /// loses its page cache without a reboot when it is mounted again.
+    #[must_use]
+    pub fn noting_mount(mut self) -> Self {
+        self.notes_mount = true;
+        self
     }
 
     /// What the registration that follows `current` may say.
@@ -123,8 +138,9 @@ impl IncarnationFile {
         if current.incarnation != noted && !was_asked_for {
             return Claim::default();
         }
-        let same_boot = self.boot_id.is_some() && self.boot_id == note.boot_id;
-        let is_intact = !note.doubtful && (note.clean || same_boot);
+        let has_page_cache = note.boot_id.is_some()
+            && (note.boot_id == self.boot_id || note.boot_id == self.boot_and_mount);
+        let is_intact = !note.doubtful && (note.clean || has_page_cache);
         Claim {
             intact: is_intact.then_some(current.incarnation),
             directory_life: Some(current.incarnation),
@@ -191,7 +207,8 @@ impl IncarnationFile {
         let store = move || {
             let mut note = file.note.lock();
             let before = note.clone();
-            change(&mut note, &file.boot_id);
+            let with_mount = file.boot_and_mount.clone().filter(|_| file.notes_mount);
+            change(&mut note, &with_mount.or_else(|| file.boot_id.clone()));
             let written = write(&file.env, &file.path, &note);
             if written.is_err() && !note.doubtful {
                 *note = before;

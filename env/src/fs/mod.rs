@@ -9,7 +9,7 @@ use std::{
     num::NonZeroU64,
     os::{
         fd::{AsFd, BorrowedFd},
-        unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
+        unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt},
     },
     path::Path,
     sync::{Arc, Weak},
@@ -185,6 +185,12 @@ pub trait Fs: Send + Sync {
     /// `WouldBlock` if another has it.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DirLock>>;
 
+    /// A number that changes when the file system of `path` loses its page cache by being mounted anew, and
+    /// that is the same in every container. `None` where that cannot be told.
+    fn mount_instance(&self, _path: &Path) -> Option<u64> {
+        None
+    }
+
     /// Creates a new file and its missing parents, for their owner alone where there are permissions.
     fn create_private(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         if let Some(parent) = path.parent() {
@@ -319,6 +325,20 @@ impl Fs for RealFs {
             available: stat.f_bavail.saturating_mul(stat.f_frsize),
             total: stat.f_blocks.saturating_mul(stat.f_frsize),
         })
+    }
+
+    /// Linux makes a directory in `/sys/fs` for each mounted superblock, with a new inode number. The ids of
+    /// mounts would not do, because each container has its own.
+    fn mount_instance(&self, path: &Path) -> Option<u64> {
+        let device = fs::metadata(path).ok()?.dev();
+        let major = rustix::fs::major(device);
+        let minor = rustix::fs::minor(device);
+        let device = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;
+        let name = device.file_name()?;
+        let found = ["ext4", "xfs", "f2fs"]
+            .into_iter()
+            .find_map(|kind| fs::metadata(Path::new("/sys/fs").join(kind).join(name)).ok());
+        Some(found?.ino())
     }
 
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DirLock>> {

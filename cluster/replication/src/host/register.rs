@@ -40,7 +40,11 @@ impl Registration<'_> {
         self,
     ) -> Result<(Member, IncarnationFile, bool), ReplicationError> {
         let broker = BrokerId(self.config.node_id);
-        let incarnation_file = IncarnationFile::load(self.env, &self.config.data_dir).await?;
+        let mut incarnation_file = IncarnationFile::load(self.env, &self.config.data_dir).await?;
+        // A node that is held may go back to a release for which a mount would spoil the proof.
+        if self.config.cluster.feature_level_max >= FeatureLevel::V4.0 {
+            incarnation_file = incarnation_file.noting_mount();
+        }
         // Repeated with the same id until it has an answer: it changes nothing twice (R1).
         let request = Uuid::from_bytes(self.env.random_uuid());
         incarnation_file.prepare(request).await?;
