@@ -89,6 +89,9 @@ pub struct Descriptor {
     pub info: BackupInfo,
     /// Whether its cluster had been restored.
     pub(super) after_restore: bool,
+    /// Its place among the backups of its cluster in this store, from 1. It is 0 for a backup that only its time orders.
+    #[serde(default, skip_serializing_if = "is_unnumbered")]
+    pub(super) sequence: u64,
     /// The key of its backup file.
     pub(super) state: String,
     /// The key of a manifest for each partition with records.
@@ -123,6 +126,25 @@ fn damaged(key: &str, problem: impl ToString) -> ArchiveError {
         key: key.to_owned(),
         problem: problem.to_string(),
     }
+}
+
+fn is_unnumbered(sequence: &u64) -> bool {
+    *sequence == 0
+}
+
+/// Sorts by time, except that the backups of one cluster keep their sequence, whatever its clock has said.
+fn oldest_first(mut backups: Vec<Descriptor>) -> Vec<Descriptor> {
+    backups.sort_by_key(|backup| (backup.sequence, backup.info.time_ms));
+    let mut latest_ms = BTreeMap::new();
+    let timed = backups.into_iter().map(|backup| {
+        let of_cluster = latest_ms.entry(backup.info.cluster_id.clone());
+        let latest_ms = of_cluster.or_insert(i64::MIN);
+        *latest_ms = backup.info.time_ms.max(*latest_ms);
+        (*latest_ms, backup)
+    });
+    let mut timed: Vec<_> = timed.collect();
+    timed.sort_by_key(|(time_ms, _)| *time_ms);
+    timed.into_iter().map(|(_, backup)| backup).collect()
 }
 
 fn data_prefix(cluster_id: &str) -> String {
@@ -247,8 +269,7 @@ impl Archive {
                 Err(error) => damage.push(error),
             }
         }
-        backups.sort_by_key(|it| it.info.time_ms);
-        Ok((backups, damage))
+        Ok((oldest_first(backups), damage))
     }
 
     /// Reads all of a backup, and checks it against its digests. `progress` gets the bytes of records so far.

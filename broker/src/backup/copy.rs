@@ -4,7 +4,13 @@
 //! **tag**, which says what it was read from: a compacted segment, or offsets that were never compacted.
 //! The records of neither ever change, so a later backup reuses the pack while the partition has that tag there.
 
-use std::{cmp::Ordering, sync::Arc};
+use std::{
+    cmp::Ordering,
+    sync::{
+        Arc,
+        atomic::{self, AtomicBool},
+    },
+};
 
 use bytes::Bytes;
 use mainstem_broker_core::{Core, TopicError};
@@ -39,6 +45,8 @@ pub(super) struct Copier<'a> {
     pub(super) data: &'a dyn Store,
     pub(super) throttle: &'a Throttle,
     pub(super) job: &'a Job,
+    /// Set once a pack has been stored.
+    pub(super) has_packs: &'a AtomicBool,
     /// The metadata from before the cut.
     pub(super) before: &'a Image,
     /// A later round keeps the packs of the first, whatever has been compacted since.
@@ -319,6 +327,7 @@ impl Copier<'_> {
             self.job.update(|status| status.bytes += piece.len() as u64);
         }
         upload.finish().await.map_err(failed)?;
+        self.has_packs.store(true, atomic::Ordering::Relaxed);
         Ok(entry)
     }
 

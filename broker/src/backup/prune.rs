@@ -16,6 +16,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_broker_core::{Core, TopicError};
+use mainstem_metadata::FeatureLevel;
 use mainstem_record::Member;
 use mainstem_tier::{Key, Store};
 
@@ -120,19 +121,51 @@ impl<'a> Lock<'a> {
         });
     }
 
+    /// Finishes the deletions that an earlier holder has begun, which must precede a backup.
+    pub(super) async fn finish_pruning(&self) -> Result<(), TopicError> {
+        let prefix = format!("{NOTICES}{}/", self.core.image().cluster_id);
+        let notices = keys(&*self.archive.store, &prefix).await.map_err(failed)?;
+        if notices.is_empty() {
+            return Ok(());
+        }
+        self.prune(None).await
+    }
+
+    /// The sequence number of the next backup. Below feature level 4 a store that has none gets none.
+    pub(super) async fn next_sequence(&self) -> Result<u64, TopicError> {
+        let image = self.core.image();
+        let listed = self.archive.list(Some(&image.cluster_id), None).await;
+        let (backups, _) = listed.map_err(failed)?;
+        let last = backups.last().map_or(0, |newest| newest.sequence);
+        let is_numbered = last > 0 || image.feature_level >= FeatureLevel::V4;
+        Ok(last + u64::from(is_numbered))
+    }
+
+    /// Deletes what a failed attempt has left: its backup files, and unless it `has_added_packs`, all unneeded packs.
+    /// The next attempt would reuse those, but they may be what fills the store.
+    pub(super) async fn clean_up(
+        &self,
+        states: &[String],
+        has_added_packs: bool,
+    ) -> Result<(), TopicError> {
+        let data = self.archive.data(&self.core.image().cluster_id);
+        for state in states {
+            data.delete(state).await.map_err(failed)?;
+        }
+        if has_added_packs {
+            return Ok(());
+        }
+        self.prune(None).await
+    }
+
     /// Deletes the data that no backup of this cluster needs. If `newest` is scheduled, it first deletes
     /// the scheduled backups beyond `mainstem.backup.keep`. While it cannot tell what one of the others
     /// needs, it deletes no data.
-    ///
-    /// Without `newest` it only finishes what an earlier holder has begun, which must precede a backup.
     pub(super) async fn prune(&self, newest: Option<&BackupInfo>) -> Result<(), TopicError> {
         let (archive, cluster_id) = (self.archive, self.core.image().cluster_id.clone());
         let cluster_id = cluster_id.as_str();
         let prefix = format!("{NOTICES}{cluster_id}/");
         let mut notices = keys(&*archive.store, &prefix).await.map_err(failed)?;
-        if newest.is_none() && notices.is_empty() {
-            return Ok(());
-        }
         let index = format!("{INDEX}{cluster_id}/");
         let found = keys(&*archive.store, &index).await.map_err(failed)?;
         for key in pending(&found) {

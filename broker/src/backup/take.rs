@@ -3,7 +3,10 @@
 //! A **round** writes the backup file, takes a [`Cut`], and copies each partition up to it. If a compaction
 //! has interfered, another round adds what lies between that cut and a later one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::atomic::AtomicBool,
+};
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use mainstem_broker_core::TopicError;
@@ -33,6 +36,14 @@ pub(super) struct Wanted {
     /// Empty for all.
     pub(super) topics: BTreeSet<String>,
     pub(super) scheduled: bool,
+}
+
+/// The objects that an attempt has put into the store.
+#[derive(Default)]
+struct Written {
+    /// The keys of the backup files that it has begun.
+    states: Vec<String>,
+    has_packs: AtomicBool,
 }
 
 /// The backup file while it is uploaded.
@@ -83,8 +94,21 @@ impl Broker {
         let lock = Lock::new(&self.core, archive);
         let locked = async {
             lock.acquire().await?;
-            lock.prune(None).await?;
-            let backup = self.take_rounds(archive, wanted, job).await?;
+            lock.finish_pruning().await?;
+            let mut written = Written::default();
+            let taken = self.take_rounds(archive, wanted, job, &mut written).await;
+            if taken.is_err()
+                && let Err(error) = lock
+                    .clean_up(&written.states, written.has_packs.into_inner())
+                    .await
+            {
+                job.warn(format!(
+                    "failed to delete what this attempt has left: {}",
+                    error.message
+                ));
+            }
+            let mut backup = taken?;
+            backup.sequence = lock.next_sequence().await?;
             lock.commit(&backup).await?;
             job.begin_step("pruning", 0);
             if let Err(error) = lock.prune(Some(&backup.info)).await {
@@ -102,6 +126,7 @@ impl Broker {
         archive: &Archive,
         wanted: &Wanted,
         job: &Job,
+        written: &mut Written,
     ) -> Result<Descriptor, TopicError> {
         let core = &self.core;
         let data = archive.data(&core.image().cluster_id);
@@ -109,6 +134,7 @@ impl Broker {
         for round in 0..ROUNDS_MAX {
             job.begin_step("reading users, sessions and offsets", 0);
             let state = format!("{STATE}{}", Uuid::from_bytes(core.env.random_uuid()));
+            written.states.push(state.clone());
             let mut writer = self.begin_state(&data, &state).await?;
             let before = self.image_for_backup().await?;
             let Cut {
@@ -130,6 +156,7 @@ impl Broker {
                 data: &data,
                 throttle: &throttle,
                 job,
+                has_packs: &written.has_packs,
                 before: &before,
                 is_first_round: round == 0,
             };
@@ -149,6 +176,7 @@ impl Broker {
                     bytes: copied.iter().map(|it| it.bytes).sum(),
                 },
                 after_restore: before.restore.is_some(),
+                sequence: 0,
                 state,
                 manifests: manifests.map(|key| key.to_string()).collect(),
             });

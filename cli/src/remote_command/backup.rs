@@ -10,18 +10,20 @@ use std::{
     time::Duration,
 };
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use mainstem_admin_api::backup::{ReadRecords, StartBackup, WriteRecords};
 use mainstem_broker::backup::{
     Begin, Catalog, LINE_BYTES_MAX, Line, Lines, Newest, Page, RestoreFrom, Restored, Store,
     UserIds,
 };
+use mainstem_config::edit_distance;
+use mainstem_process::escape;
 use serde::Serialize;
 use uuid::Uuid;
 
 use super::{
     CommandError,
-    backup_store::{StoreAction, run_job},
+    backup_store::{StoreAction, run_job, show_status, store_url},
     client::Client,
     options::ConnectionOptions,
     output,
@@ -31,6 +33,9 @@ use super::{
 const NAMED_USERS_MAX: usize = 20;
 /// How long the node has to create all topics.
 const BEGIN_WAIT_MAX: Duration = Duration::from_secs(3600);
+/// The warning of every backup to a file, and of every restore from one.
+const NO_RECORDS_WARNING: &str =
+    "a backup file holds no records of topics; `mainstem backup --to DIRECTORY` includes them";
 /// What every restore ends with.
 const OFFSETS_WARNING: &str = "take a new backup now, so that a later restore knows the offsets of this \
     cluster; if another cluster was restored from this backup and then recovered uncleanly, reset \
@@ -42,8 +47,9 @@ pub(crate) struct BackupArguments {
     /// The file to write, without records. It must not exist.
     #[arg(value_parser = mainstem_process::settings::path(), required_unless_present = "to")]
     file: Option<PathBuf>,
-    /// The store that the node writes to: file:///DIRECTORY on that node, or s3://BUCKET[/PREFIX].
-    #[arg(long, value_name = "URL", conflicts_with = "file")]
+    /// The store that the node writes to: a directory on that node, as a path or as file:///DIRECTORY, or
+    /// s3://BUCKET[/PREFIX].
+    #[arg(long, value_name = "URL", value_parser = store_url, conflicts_with = "file")]
     to: Option<String>,
     /// With --to, store only the records of these topics, separated by commas [default: all].
     #[arg(
@@ -54,9 +60,19 @@ pub(crate) struct BackupArguments {
     )]
     topics: Vec<String>,
     #[command(subcommand)]
-    action: Option<StoreAction>,
+    action: Option<Action>,
     #[command(flatten)]
     options: ConnectionOptions,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    #[command(flatten)]
+    Store(StoreAction),
+    /// Show the backup or restore that the node runs, or the result of its last one.
+    ///
+    /// Exit codes: 0 it runs or has succeeded, 1 it has failed or there was none, 2 usage error.
+    Status,
 }
 
 #[derive(Debug, Args)]
@@ -64,8 +80,9 @@ pub(crate) struct RestoreArguments {
     /// A file that `mainstem backup` has written.
     #[arg(value_parser = mainstem_process::settings::path(), required_unless_present = "from")]
     file: Option<PathBuf>,
-    /// The store that the node reads from: file:///DIRECTORY on that node, or s3://BUCKET[/PREFIX].
-    #[arg(long, value_name = "URL", conflicts_with = "file")]
+    /// The store that the node reads from: a directory on that node, as a path or as file:///DIRECTORY, or
+    /// s3://BUCKET[/PREFIX].
+    #[arg(long, value_name = "URL", value_parser = store_url, conflicts_with = "file")]
     from: Option<String>,
     /// With --from, the id of the backup [default: the newest].
     #[arg(long, value_name = "ID", conflicts_with = "file")]
@@ -121,7 +138,10 @@ impl Summary {
 impl BackupArguments {
     pub(crate) fn run(&self) -> Result<ExitCode, CommandError> {
         match (&self.action, &self.file, &self.to) {
-            (Some(action), None, None) if self.topics.is_empty() => action.run(&self.options),
+            (Some(action), None, None) if self.topics.is_empty() => match action {
+                Action::Store(action) => action.run(&self.options),
+                Action::Status => show_status(&self.options),
+            },
             (None, Some(path), None) => self.write_file(path),
             (None, None, Some(to)) => {
                 let body = StartBackup {
@@ -131,13 +151,14 @@ impl BackupArguments {
                 run_job(&self.options, ("/backup/start", &body), "backed up")
             }
             _ => Err(CommandError::Usage(
-                "give one of FILE, --to URL, `list` and `verify`".to_owned(),
+                "give one of FILE, --to URL, `list`, `status` and `verify`".to_owned(),
             )),
         }
     }
 
     fn write_file(&self, path: &Path) -> Result<ExitCode, CommandError> {
         check_is_file(path, "--to")?;
+        check_is_no_subcommand(path)?;
         let client = Client::for_secrets(&self.options)?;
         let mut options = OpenOptions::new();
         let file = options.write(true).create_new(true).mode(0o600).open(path);
@@ -146,7 +167,9 @@ impl BackupArguments {
             // A restore would reject what is left anyway.
             let _ = fs::remove_file(path);
         });
-        written?.show(&self.options, "backed up")
+        let code = written?.show(&self.options, "backed up")?;
+        output::warn(NO_RECORDS_WARNING);
+        Ok(code)
     }
 
     fn write(client: &Client, path: &Path, mut file: File) -> Result<Summary, CommandError> {
@@ -205,6 +228,20 @@ fn check_is_file(path: &Path, flag: &str) -> Result<(), CommandError> {
         return Err(CommandError::Usage(reason));
     }
     Ok(())
+}
+
+/// Fails if `path` is a mistyped subcommand, for which nobody wants a file of credentials.
+fn check_is_no_subcommand(path: &Path) -> Result<(), CommandError> {
+    let name = path.to_string_lossy();
+    let is_near =
+        |word: &&str| edit_distance(&name, word) <= 1 || (name == "ls" && *word == "list");
+    match ["list", "status", "verify"].into_iter().find(is_near) {
+        Some(word) if !name.contains('/') => Err(CommandError::Usage(format!(
+            "did you mean `mainstem backup {word}`? For a file of that name, write {}",
+            escape::value(&format!("./{name}"))
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// Gives each line to `each`, and fails unless the file is whole.
@@ -286,6 +323,7 @@ impl RestoreArguments {
         written.and_then(|()| write(None)).map_err(|error| {
             CommandError::rejected(format!("{error}; repeat the restore with --resume"))
         })?;
+        output::warn(NO_RECORDS_WARNING);
         output::warn(OFFSETS_WARNING);
         summary.show(&self.options, "restored")
     }

@@ -34,7 +34,7 @@ pub(super) enum StoreAction {
 #[derive(Debug, Args)]
 pub(super) struct StoreArguments {
     /// The store [default: mainstem.backup.url].
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", value_parser = store_url)]
     from: Option<String>,
     /// Only the backup with this id.
     #[arg(long, value_name = "ID")]
@@ -60,6 +60,15 @@ struct Done {
     transferred_bytes: u64,
 }
 
+/// The URL of a store that is given as a URL or as the path of a directory.
+pub(super) fn store_url(text: &str) -> Result<String, std::io::Error> {
+    // A mistyped URL is the node's to reject.
+    if text.is_empty() || text.contains(":/") {
+        return Ok(text.to_owned());
+    }
+    Ok(format!("file://{}", std::path::absolute(text)?.display()))
+}
+
 fn describe(backup: &BackupInfo) -> String {
     let topics: Vec<String> = backup.topics.iter().cloned().collect();
     format!(
@@ -75,6 +84,31 @@ fn describe(backup: &BackupInfo) -> String {
         },
         backup.bytes,
     )
+}
+
+/// Shows the job that the node runs, or the result of its last one.
+pub(super) fn show_status(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
+    let status: JobStatus = Client::new(options)?.get("/backup/status")?;
+    for warning in &status.warnings {
+        output::warn(warning);
+    }
+    let code = output::show(options, &status, |status| {
+        let line = match (&status.step, &status.backup) {
+            (Some(step), _) => format!(
+                "running step={} partitions={}/{}",
+                escape::value(step),
+                status.done,
+                status.total
+            ),
+            (None, Some(backup)) => format!("done {}", describe(backup)),
+            (None, None) => {
+                let error = status.error.as_deref().unwrap_or_default();
+                format!("failed error={}", escape::value(error))
+            }
+        };
+        vec![format!("{line} transferred_bytes={}", status.bytes)]
+    })?;
+    Ok(status.error.map_or(code, |_| ExitCode::FAILURE))
 }
 
 /// Starts a job by a request to `path`, and shows its progress and its result.
