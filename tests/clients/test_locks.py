@@ -20,7 +20,7 @@ SCHEDULER = re.compile(r"env::scheduler|tokio::runtime|parking_lot::condvar|__ru
 # The most acquisitions per message of one lock, by the first pattern that matches one of its sites.
 BUDGETS = {
     "directory::space": 2.5,
-    "Checkpoint|TopicTraffic|TopicConfigs|plan_round|last_answered|has_lost_controller|Pacer|log::shard": 1.5,
+    "Checkpoint|TopicTraffic|TopicConfigs|Round>::plan|last_answered|has_lost_controller|Pacer|log::shard": 1.5,
     "": 0.75,
 }
 
@@ -33,6 +33,8 @@ def program(tmp_path_factory):
 @pytest.mark.parametrize("load", ["to-kafka", "to-mqtt"])
 def test_no_lock_is_taken_more_often_than_its_budget(program, load):
     locks, messages = count(program, LOADS[load], passes=3)
+    # The run queue's lock has many sites, and the most frequent one depends on the machine's load.
+    locks = [lock for lock in locks if not any(site.endswith("Schedule<M>>::schedule") for site in lock.sites)]
     busy = [(", ".join(lock.sites), lock.count / messages) for lock in locks if not SCHEDULER.search(lock.site)]
     # Every turn of a shard reserves disk space, so a counter that works finds that lock.
     assert any("directory::space" in site and rate > 0.05 for site, rate in busy)
