@@ -406,6 +406,23 @@ impl Replication {
         open.is_some_and(|open| image.current(&open.isr).count() >= open.min_insync_count())
     }
 
+    /// Whether every ISR and ELR member is known to have created the file of the open segment, which this node
+    /// leads. A member that restarts with only files of deleted segments takes that one for lost (R49). Members
+    /// with a disk fault do not count, because they may need the space first.
+    pub fn is_open_everywhere(&self, id: PartitionId) -> bool {
+        let image = self.host.image();
+        let open = image.partition(id).and_then(|record| record.active());
+        let Some((open, hosted)) = open.zip(self.host.hosted(id)) else {
+            return false;
+        };
+        let members = image.current(&open.isr).chain(image.current(&open.elr));
+        let mut others = members.filter(|member| member.broker != self.me().broker);
+        others.all(|member| {
+            image.disk_fault(member.broker).is_some()
+                || hosted.is_followed_by(open.id, member.broker)
+        })
+    }
+
     /// Moves after each change of what is led or held here: look again then.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.host.changes()

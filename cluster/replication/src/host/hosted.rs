@@ -9,7 +9,7 @@ use std::{
 
 use mainstem_log::{Partition, PartitionSettings, Role, SealInfo, Subscription};
 use mainstem_metadata::{NextSegment, PartitionRecord};
-use mainstem_record::{LeaderEpoch, PartitionId, SegmentId};
+use mainstem_record::{BrokerId, LeaderEpoch, PartitionId, SegmentId};
 use parking_lot::Mutex;
 
 use super::Host;
@@ -105,6 +105,13 @@ impl Hosted {
     pub(crate) fn open_segment(&self) -> Option<SegmentId> {
         let state = self.state.lock();
         Some(state.replica.as_ref()?.segment().id)
+    }
+
+    /// Whether this node leads `segment`, and `broker` has followed it there.
+    pub(crate) fn is_followed_by(&self, segment: SegmentId, broker: BrokerId) -> bool {
+        let state = self.state.lock();
+        let leader = state.replica.as_ref().and_then(Replica::leader);
+        leader.is_some_and(|leader| leader.segment() == segment && leader.has_followed(broker))
     }
 
     /// The epoch that it is led with here.

@@ -86,6 +86,12 @@ impl Worker {
         if let Some(needed) = self.tier.uploads.needed_from(self.id, wanted) {
             segments.retain(|segment| segment.end <= Some(needed));
         }
+        let mut chain = view.record.segments.iter().rev();
+        if let Some(newest) = chain.find(|segment| segment.end.is_some())
+            && !self.core.replication.is_open_everywhere(self.id)
+        {
+            segments.retain(|segment| segment.id != newest.id);
+        }
         if segments.is_empty() {
             return Ok(NextRun::Soon);
         }

@@ -162,6 +162,11 @@ impl Leader {
         &self.image.isr
     }
 
+    /// Whether a broker has followed this segment, and so has created its file.
+    pub(crate) fn has_followed(&self, broker: BrokerId) -> bool {
+        self.followers.contains_key(&broker)
+    }
+
     /// R8: whether it appends. The shell asks before each append; what comes while it is frozen
     /// waits.
     pub fn may_append(&self) -> bool {
