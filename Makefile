@@ -151,10 +151,11 @@ chaos-log: build clients-install ## 200 rounds (BROKER_ROUNDS) of kill -9 under 
 
 SIM_ = cluster::clusters_keep
 SIM_transactions = whole_committed_transactions
+SIM_combined = features_keep_their_promises_together
 SIM_tier = tiered_clusters_keep_their_history
-sim: tools ## whole clusters under random faults in virtual time, everything checked: SEEDS (200, or 5000..6000), with counts; CASE=transactions or tier
+sim: tools ## whole clusters under random faults in virtual time, everything checked: SEEDS (200, or 5000..6000), with counts; CASE=transactions, tier or combined
 	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-node \
-		$(or $(SIM_$(CASE)),$(error CASE must be empty or transactions or tier)) -- --nocapture
+		$(or $(SIM_$(CASE)),$(error CASE must be empty or one of transactions tier combined)) -- --nocapture
 
 sim-metadata: tools ## the same for metadata quorums: SEEDS (200; a second each)
 	@BROKER_SEEDS=$(or $(SEEDS),200) $(CARGO) test --profile sim --locked -p mainstem-simulation-cluster proposals -- --nocapture

@@ -55,7 +55,11 @@ impl Signals {
 }
 
 /// Runs a node until SIGTERM or SIGINT, then drains it. After a disk failure it drains and starts anew.
-pub(crate) async fn serve(env: Env, config: Config, signals: Signals) -> Result<(), ServeError> {
+pub(crate) async fn serve(
+    env: Env,
+    mut config: Config,
+    signals: Signals,
+) -> Result<(), ServeError> {
     let Signals {
         mut terminate,
         mut interrupt,
@@ -65,6 +69,9 @@ pub(crate) async fn serve(env: Env, config: Config, signals: Signals) -> Result<
     let data_dir = data_dir::lock(&env, &config.data_dir)?;
     if config.security.enable {
         data_dir::restrict(&config.data_dir, is_new);
+    }
+    if let Ok(space) = env.fs.space(&config.data_dir) {
+        config.fit_to_disk(space.total);
     }
     let deps = NodeDeps::load(env, Arc::new(config), StoreKind::RocksDb).await?;
     let mut restart = Restart::new(&deps.registry)?;
@@ -118,7 +125,11 @@ async fn start(
 ) -> Result<(Node, Option<Listening>), ServeError> {
     let (env, config) = (deps.env.clone(), deps.config.clone());
     let began = env.now();
-    let listeners = Listeners::bind(&env, &config).await?;
+    let mut listeners = Listeners::bind(&env, &config).await?;
+    deps.open_files_max = metrics::open_files_max(config.storage.open_files_max);
+    if let Some(files) = metrics::files_left(deps.open_files_max) {
+        listeners.limit_files(files);
+    }
     env.spawn("sighup", reload_on(hangup, listeners.tls().to_vec()));
     let admin = Arc::new(Admin::new(deps.registry.clone()));
     let handler = mainstem_admin_api::handler(&env, &config, admin.clone());
@@ -131,7 +142,6 @@ async fn start(
     });
     deps.advertised = listeners.advertised();
     deps.mqtt_addresses = listeners.mqtt_addresses(&config);
-    deps.open_files_max = metrics::open_files_max(config.storage.open_files_max);
     let mut node = Node::start(deps).await?;
     let addresses = Addresses {
         cluster: node.cluster_address(),

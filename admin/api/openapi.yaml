@@ -1459,7 +1459,7 @@ components:
       type: object
       required: [verdict, reasons]
       properties: {verdict: {type: string, enum: [healthy, degraded, impaired]},
-        reasons: {type: array, items: {type: string}}}
+        reasons: {type: array, items: {type: string}}, notes: {type: array, items: {type: string}}}
     DenialReports:
       type: object
       required: [items, unreachable]
@@ -2229,14 +2229,14 @@ components:
       type: object
       additionalProperties: false
       required: [to]
-      properties: {to: {type: string}, topics: {type: array, items: {type: string}}}
+      properties: {to: {type: string}, topics: {type: array, items: {type: string}}, take_over: {type: boolean}}
     RestoreFrom:
       description: '`from` is the URL of the store. Without `backup` it restores the newest.'
       type: object
       additionalProperties: false
       required: [from]
       properties: {from: {type: string}, backup: {type: [string, 'null'], format: uuid}, resume: {type: boolean},
-        without_tier: {type: boolean}}
+        without_tier: {type: boolean}, skip_topics: {type: array, items: {type: string}}, skip_damaged: {type: boolean}}
     BackupJob:
       description: '`step` is null once it has ended, with either `backup` or `error`. `done` and `total` count partitions.'
       type: object
@@ -2248,7 +2248,14 @@ components:
       type: object
       required: [id, cluster_id, time_ms, scheduled, topics, bytes]
       properties: {id: {type: string, format: uuid}, cluster_id: {type: string}, time_ms: {type: integer},
-        scheduled: {type: boolean}, topics: {type: array, items: {type: string}}, bytes: {type: integer}}
+        scheduled: {type: boolean}, topics: {type: array, items: {type: string}}, bytes: {type: integer},
+        missing: {type: array, items: {$ref: '#/components/schemas/MissingRange'}}}
+    MissingRange:
+      description: Offsets whose records a backup lacks because they were corrupt, or that a restore has left out.
+      type: object
+      required: [topic, partition, first_offset, last_offset]
+      properties: {topic: {type: string}, partition: {type: integer}, first_offset: {type: integer},
+        last_offset: {type: integer}}
     ReadBackup:
       type: object
       additionalProperties: false

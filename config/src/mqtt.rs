@@ -40,6 +40,17 @@ words!(ShareStrategy {
     "hash_clientid" => ShareStrategy::HashClientId
 });
 
+/// The form of the record headers that hold a number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NumberHeaders {
+    /// Big-endian.
+    Binary,
+    /// Decimal.
+    Text,
+}
+
+words!(NumberHeaders { "binary" => NumberHeaders::Binary, "text" => NumberHeaders::Text });
+
 fn is_url_path(text: &str) -> bool {
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'?' | b'#');
     text.is_empty() || (text.starts_with('/') && text.bytes().all(is_plain))
@@ -161,6 +172,14 @@ section! {
         /// Milliseconds after which an offline client gets a tombstone in `mqtt.presence`.
         "mqtt.presence.retention.ms" => presence_retention_ms: i64 = 604_800_000, Long,
             long_from(1);
+        /// The most bytes that the offline clients in `mqtt.presence` may take, each counted as its id and 64
+        /// bytes. Beyond it, those that have been offline longest get their tombstones early.
+        "mqtt.presence.max.bytes" => presence_bytes_max: usize = 268_435_456, Long, long_from(1);
+        /// How the headers `mqtt.expiry`, `mqtt.payload-format` and `mqtt.user-id` are written: as `binary`
+        /// numbers, or as decimal `text` for consumers that decode every header as UTF-8. Set the same value on
+        /// every node.
+        "mqtt.header.format" => header_format: NumberHeaders = NumberHeaders::Binary, String,
+            Allowed::OneOf(&["binary", "text"]);
         /// Whether `$queue/FILTER` is a shared subscription and `$delayed/SECONDS/TOPIC` a delayed
         /// publish, as in EMQX. Set the same value on every node.
         "mqtt.emqx.topics" => emqx_topics: bool = false, Boolean, BOOLEAN;

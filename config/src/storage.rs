@@ -37,6 +37,7 @@ section! {
             Allowed::Matching(is_journal_size, "0, or 131072 to 4294967296");
         /// The maximum bytes of the journals of all I/O shards together. A shard whose equal share is
         /// less than `mainstem.journal.bytes` gets a journal of that share, and none below 131072.
+        /// Unless one of the two keys is set, it is at most a 32nd of the disk.
         "mainstem.journal.total.bytes" => journal_total_bytes_max: u64 = 268_435_456, Long,
             long_from(0);
         /// Milliseconds between the starts of a journal's syncs while only publishes of MQTT clients
@@ -48,7 +49,7 @@ section! {
         /// Milliseconds between checks for segments that retention can delete.
         "log.retention.check.interval.ms" => retention_check_ms: u64 = 300_000, Long, long_from(1);
         /// Appends are rejected while free disk space is below this many bytes, which leaves room
-        /// for metadata and recovery.
+        /// for metadata and recovery. Unless it is set, it is at most a 16th of the disk.
         "mainstem.low.space.bytes" => low_space_bytes: u64 = 67_108_864, Long, long_from(0);
         /// Milliseconds that an I/O shard or the metadata store may wait for writes or fsyncs, with
         /// none returning, before the disk counts as stalled and the broker hands over its partitions.

@@ -158,6 +158,34 @@ tests:
               description: See "Disk space" in Mainstem's docs/reference/alerts.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#disk-space
 
+  - name: A clock is wrong for a moment, then for long, and then all clocks are stepped
+    interval: 1m
+    input_series:
+      - series: mainstem_clock_skew_seconds{job="mainstem", instance="a"}
+        values: 0 -90 0 0 -90x5 0x70
+      - series: mainstem_clock_steps_total{job="mainstem", instance="a"}
+        values: 0x9 1x70
+    alert_rule_test:
+      - {eval_time: 3m, alertname: MainstemClockSkew, exp_alerts: []}
+      - {eval_time: 9m, alertname: MainstemClockStepped, exp_alerts: []}
+      - eval_time: 8m
+        alertname: MainstemClockSkew
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, instance: a}
+            exp_annotations:
+              summary: The clock of a is -90 s ahead of the cluster's time.
+              description: See "Wrong clocks" in Mainstem's docs/reference/failures.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#wrong-clocks
+      - eval_time: 11m
+        alertname: MainstemClockStepped
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, instance: a}
+            exp_annotations:
+              summary: The clock of a was stepped.
+              description: See "Wrong clocks" in Mainstem's docs/reference/failures.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#wrong-clocks
+      - {eval_time: 75m, alertname: MainstemClockStepped, exp_alerts: []}
+
   - name: The disk share deletes once
     interval: 1m
     input_series:

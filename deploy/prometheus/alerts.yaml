@@ -77,6 +77,28 @@ groups:
           description: See "Under-replicated partitions" in Mainstem's docs/reference/alerts.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#under-replicated-partitions
 
+      - alert: MainstemClockSkew
+        expr: mainstem_clock_skew_seconds != 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is {{ $value }} s ahead of the cluster's time."
+          description: See "Wrong clocks" in Mainstem's docs/reference/failures.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#wrong-clocks
+
+      # A box that learns the time after its boot does so before the first scrape.
+      - alert: MainstemClockStepped
+        expr: |
+          increase(mainstem_clock_steps_total[1h]) > 0
+          or (mainstem_clock_steps_total > 0 unless mainstem_clock_steps_total offset 1h)
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock of {{ $labels.instance }} was stepped."
+          description: See "Wrong clocks" in Mainstem's docs/reference/failures.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/failures.md#wrong-clocks
+
   - name: mainstem-disk
     rules:
       - alert: MainstemDiskLow

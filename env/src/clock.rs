@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::BoxFuture;
+use crate::{BoxFuture, Timeline};
 
 /// A monotonic clock, a wall clock and timers.
 pub trait Clock: Send + Sync {
@@ -12,6 +12,22 @@ pub trait Clock: Send + Sync {
     fn wall_ms(&self) -> i64;
     /// Completes after `duration`.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
+
+    /// The host's own wall time. It differs from [`Clock::wall_ms`] only on a node whose host disagrees with
+    /// the rest of its cluster.
+    fn host_wall_ms(&self) -> i64 {
+        self.wall_ms()
+    }
+
+    /// [`Clock::wall_ms`], with the known steps that have led to it.
+    fn timeline(&self) -> Timeline {
+        Timeline::at(self.wall_ms())
+    }
+
+    /// A line for operators that says what is wrong with the host's clock, if anything is.
+    fn fault(&self) -> Option<String> {
+        None
+    }
 }
 
 /// The operating system's clocks and tokio's timers.

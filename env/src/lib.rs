@@ -7,7 +7,7 @@
 //! protocol and no storage logic may live here.
 //!
 //! All instants are a [`Duration`] since an arbitrary origin ([`Clock::now`]); wall-clock time is
-//! used only for what people see: record timestamps and expiry ([`Clock::wall_ms`]).
+//! used only for stored timestamps ([`Clock::wall_ms`]), whose ages come from a [`Timeline`].
 
 mod budget;
 mod clock;
@@ -18,7 +18,9 @@ mod random;
 mod scheduler;
 mod seldom;
 mod tasks;
+mod timeline;
 mod timer;
+mod unfinished;
 mod workers;
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
@@ -32,7 +34,9 @@ pub use random::{Random, RealRandom, SeededRandom};
 pub use scheduler::{Scheduler, SchedulerOptions};
 pub use seldom::Seldom;
 pub use tasks::{RealTasks, Tasks};
+pub use timeline::{ClockStep, ClockSteps, Timeline};
 pub use timer::Timer;
+pub use unfinished::{Unfinished, UnfinishedWork};
 pub use workers::{TokioWorkers, Workers};
 
 /// A boxed future, as object-safe traits return it.
@@ -91,6 +95,17 @@ impl Env {
     #[inline]
     pub fn wall_ms(&self) -> i64 {
         self.clock.wall_ms()
+    }
+
+    /// The host's own wall time, which tokens and certificates follow; see [`Clock::host_wall_ms`].
+    pub fn host_wall_ms(&self) -> i64 {
+        self.clock.host_wall_ms()
+    }
+
+    /// The present wall time with its steps, which tells the age of a stored timestamp.
+    #[inline]
+    pub fn timeline(&self) -> Timeline {
+        self.clock.timeline()
     }
 
     /// Completes after `duration`.

@@ -57,6 +57,12 @@ pub fn open_files_max(wanted: usize) -> usize {
     wanted.min(room)
 }
 
+/// How many files the process may open beside `segment_files`; `None` if it has no limit.
+pub fn files_left(segment_files: usize) -> Option<usize> {
+    let limit = usize::try_from(getrlimit(Resource::Nofile).current?).ok()?;
+    Some(limit.saturating_sub(segment_files))
+}
+
 // === impl ProcessMetrics ===
 
 impl ProcessMetrics {

@@ -8,7 +8,7 @@ use mainstem_config::{Config, HostPort, MqttListener, MqttTransport};
 use mainstem_env::Env;
 use mainstem_kafka::{KafkaDeps, KafkaProtocol};
 use mainstem_mqtt::{MqttDeps, MqttProtocol, Transport};
-use mainstem_net::{Bound, Handler, Listening, NetMetrics, Tls};
+use mainstem_net::{Bound, FileLimit, Handler, Listening, NetMetrics, Tls};
 use mainstem_process::addresses::{ClientAddresses, KafkaAddress, MqttAddress};
 use prometheus::Registry;
 
@@ -19,7 +19,16 @@ pub struct Listeners {
     /// `None`: the node serves no clients.
     clients: Option<ClientListeners>,
     guards: Guards,
+    admin_files: Option<FileLimit>,
 }
+
+/// Of the files that segments leave, clients do not get this part. It is for the metadata store, other nodes,
+/// links, the object store, temporary files and the admin listener.
+const RESERVED_FILES_PART: usize = 4;
+/// The bounds of that reserve.
+const RESERVED_FILES: std::ops::RangeInclusive<usize> = 64..=2048;
+/// The admin listener may take this part of the reserve.
+const ADMIN_FILES_PART: usize = 4;
 
 struct ClientListeners {
     /// By name, each with its advertised address.
@@ -53,7 +62,26 @@ impl Listeners {
             true => Some(ClientListeners::bind(env, config, &guards).await?),
             false => None,
         };
-        Ok(Self { clients, guards })
+        Ok(Self {
+            clients,
+            guards,
+            admin_files: None,
+        })
+    }
+
+    /// Rejects the connections that would not leave the node enough of these `files` for its own work.
+    pub fn limit_files(&mut self, files: usize) {
+        let reserved =
+            (files / RESERVED_FILES_PART).clamp(*RESERVED_FILES.start(), *RESERVED_FILES.end());
+        self.admin_files = Some(FileLimit::new(reserved / ADMIN_FILES_PART));
+        let Some(clients) = &mut self.clients else {
+            return;
+        };
+        let limit = FileLimit::new(files.saturating_sub(reserved).max(1));
+        let kafka = clients.kafka.values_mut().map(|(bound, _)| bound);
+        for bound in kafka.chain(clients.mqtt.iter_mut().map(|(bound, _)| bound)) {
+            bound.limit_files(Some(&limit));
+        }
     }
 
     /// The TLS files of the listeners; empty without any.
@@ -77,9 +105,9 @@ impl Listeners {
         // Not exported: the connection metrics are about clients, and a scrape must not move them.
         let metrics = NetMetrics::register(&Registry::new())?;
         let options = self.guards.admin(config, address)?;
-        Ok(Some(
-            Listening::start(env, options, &metrics, handler).await?,
-        ))
+        let mut bound = Bound::bind(env, options).await?;
+        bound.limit_files(self.admin_files.as_ref());
+        Ok(Some(bound.serve(env, &metrics, handler)))
     }
 
     /// For [`NodeDeps::advertised`](super::NodeDeps::advertised).

@@ -16,6 +16,7 @@ use mainstem_broker::{
     Broker, BrokerDeps, BrokerError, Core,
     security::{HttpsGet, LoginSecrets, Security, SecurityError, reconcile_setting},
 };
+use mainstem_clock::Timekeeper;
 use mainstem_config::Config;
 use mainstem_env::{BoxFuture, Env};
 use mainstem_kafka::KafkaError;
@@ -117,6 +118,7 @@ pub struct Node {
     /// `None` without `mainstem.security.enable`.
     pub security: Option<Security>,
     cluster: Option<Cluster>,
+    timekeeper: Timekeeper,
     serving: evacuation::Serving,
     /// Ends the evacuation.
     stop: tokio_util::sync::CancellationToken,
@@ -174,7 +176,7 @@ impl Node {
     ///
     /// # Errors
     /// The first part that does not start.
-    pub fn start(deps: NodeDeps) -> BoxFuture<'static, Result<Self, StartError>> {
+    pub fn start(mut deps: NodeDeps) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             let secrets = LoginSecrets::load(&deps.env, &deps.config, https_get(&deps.env)).await?;
             let service = mainstem_http_client::login_service(&deps.env, &deps.config).await?;
@@ -183,7 +185,11 @@ impl Node {
                 "waiting for metadata: needs a majority of voters, or all seeds on the first start (the log names them)",
             );
             let cluster = Cluster::start(&deps).await?;
+            let peers = cluster.as_ref().map(|cluster| cluster.peers.clone());
+            let timekeeper = Timekeeper::new(&deps.env, peers.clone());
             let metadata = start_metadata(&deps, cluster.as_ref()).await?;
+            (deps.on_step)("comparing clocks: needs a majority of voters");
+            deps.env.clock = timekeeper.start(&metadata, &deps.registry).await?;
             (deps.on_step)("enabling security: needs a metadata leader, and every node upgraded");
             reconcile_setting(&deps.env, &deps.config, &metadata).await?;
             (deps.on_step)("recovering the log");
@@ -195,7 +201,7 @@ impl Node {
                 metadata: metadata.clone(),
                 log: log.clone(),
                 log_events,
-                peers: cluster.as_ref().map(|cluster| cluster.peers.clone()),
+                peers,
                 peer_address: cluster.as_ref().map(|cluster| cluster.advertise.clone()),
                 registry: deps.registry.clone(),
                 listeners: deps.advertised,
@@ -228,6 +234,7 @@ impl Node {
                 broker,
                 security,
                 cluster,
+                timekeeper,
                 serving: Default::default(),
                 stop: Default::default(),
             })
@@ -280,6 +287,7 @@ impl Node {
     /// # Errors
     /// Why the log or the metadata store did not close cleanly. The node has stopped all the same.
     pub async fn try_drain(&self) -> Result<(), String> {
+        self.timekeeper.close().await;
         // While this node still leads the partitions of their checkpoints.
         if let Some(links) = &self.links {
             links.close().await;

@@ -1,7 +1,9 @@
-"""Backups under a wrong clock and in a full store, and mistakes on the command line."""
+"""Backups under a wrong clock, in a full store, beside a clone and after bit rot, and mistakes on the command line."""
 
 import json
 import os
+import shutil
+import signal
 import subprocess
 
 import pytest
@@ -11,6 +13,7 @@ from harness.backups import inspect, records
 from harness.broker import binary
 from harness.cluster import crc32c
 from harness.operations import ask, at, rejection, run
+from harness.wait import until
 
 YEAR_MS = 365 * 86_400_000
 
@@ -80,3 +83,121 @@ def test_the_commands_say_what_a_file_lacks_and_take_a_plain_path(make_broker, t
     assert ask(node, "backup", "status")["backup"]["id"] == listed["id"]
     for one in (node, target):
         one.stop()
+
+
+def rot(path, marker):
+    data = bytearray(path.read_bytes())
+    data[data.index(marker) + 3] ^= 1
+    path.write_bytes(data)
+
+
+def values(node, topic):
+    return [record[-1] for record in records(node, topic)]
+
+
+@pytest.mark.parametrize("clone_is_first", [False, True])
+def test_a_clone_does_not_write_the_backups_of_its_original(make_broker, make_store, clone_is_first):
+    original, store = make_broker(f"original-{clone_is_first}"), make_store(f"cloned-{clone_is_first}")
+    url = f"file://{store.root}"
+    tier.create_topic(original, "orders", config={})
+    tier.produce(original, "orders", [b"first"])
+    ask(original, "backup", "--to", url)
+    clone = make_broker(f"clone-{clone_is_first}")
+    clone.stop()
+    shutil.rmtree(clone.data_dir)
+    original.process.send_signal(signal.SIGSTOP)
+    shutil.copytree(original.data_dir, clone.data_dir)
+    original.process.send_signal(signal.SIGCONT)
+    tier.produce(clone.start(), "orders", [b"rehearsal"])
+    tier.produce(original, "orders", [b"second"])
+    if clone_is_first:
+        ask(clone, "backup", "--to", url)
+    ask(original, "backup", "--to", url)
+    assert "--take-over" in rejection(clone, "backup", "--to", url)
+    original.stop()
+    ask(original.start(), "backup", "--to", url)
+    target = make_broker(f"uncloned-{clone_is_first}")
+    ask(target, "restore", "--from", url)
+    assert values(target, "orders") == [b"first", b"second"]
+
+    ask(clone, "backup", "--to", url, "--take-over")
+    assert "another machine" in rejection(original, "backup", "--to", url)
+    for node in (original, clone, target):
+        node.stop()
+
+
+def test_a_corrupt_segment_costs_a_backup_only_its_records(make_broker, make_store):
+    node, store = make_broker("rotten-source"), make_store("rotten")
+    url, noise = f"file://{store.root}", tier.numbered(100)
+    tier.create_topic(node, "debug", config={"internal.segment.bytes": "16384"})
+    tier.create_topic(node, "orders", config={})
+    complete = ask(node, "backup", "--to", url)
+    tier.produce(node, "debug", noise)
+    tier.produce(node, "orders", [b"order"])
+    node.stop()
+    (segment,) = (path for path in node.data_dir.rglob("*.log") if noise[50] in path.read_bytes())
+    rot(segment, noise[50])
+    node.settings |= {"mainstem.backup.url": url, "mainstem.backup.interval.ms": 0}
+    node.start()
+    for is_repeat in (False, True):
+        done = run("backup", "--to", url, *at(node), "--json", code=3)
+        partial = json.loads(done.stdout)
+        assert (partial["transferred_bytes"] == 0) == is_repeat
+        (lost,) = partial["missing"]
+        assert lost["topic"] == "debug" and 25 < lost["first_offset"] <= 50 <= lost["last_offset"] < 75
+        assert "of partition debug-0 are missing" in done.stderr and "topic trim" in done.stderr
+    node.stop()
+
+    assert run("backup", "verify", "--from", url, code=3).stdout.splitlines()[-1].startswith("partial ")
+    target = make_broker("rotten-target")
+    assert complete["id"] in rejection(target, "restore", "--from", url)
+    run("restore", "--from", url, "--backup", partial["id"], *at(target), code=3)
+    assert values(target, "orders") == [b"order"]
+    assert values(target, "debug") == noise[: lost["first_offset"]] + noise[lost["last_offset"] + 1 :]
+    target.stop()
+
+
+def test_partial_backups_do_not_displace_the_newest_complete_one(make_broker, make_store):
+    store, noise = make_store("displaced"), tier.numbered(100)
+    url = f"file://{store.root}"
+    schedule = {"mainstem.backup.url": url, "mainstem.backup.interval.ms": 300, "mainstem.backup.keep": 1}
+    node = make_broker("displaced", schedule)
+    tier.create_topic(node, "debug", config={"internal.segment.bytes": "16384"})
+    until(lambda: inspect("list", url), "a complete backup")
+    node.stop()
+    node.settings["mainstem.backup.interval.ms"] = 0
+    tier.produce(node.start(), "debug", noise)
+    node.stop()
+    (segment,) = (path for path in node.data_dir.rglob("*.log") if noise[50] in path.read_bytes())
+    rot(segment, noise[50])
+    node.settings |= schedule
+    node.start()
+    until(lambda: node.log_tail(500).count("backup finished without some records") >= 3, "three partial backups", 60)
+    node.stop()
+    assert ["missing" in backup for backup in inspect("list", url)][:2] == [False, True]
+
+
+@pytest.mark.parametrize("option", [("--skip-damaged",), ("--skip-topics", "debug")])
+def test_a_restore_leaves_out_a_damaged_pack_or_a_topic_when_told_to(make_broker, make_store, option):
+    node, store = make_broker(f"source{option[0]}"), make_store(f"store{option[0]}")
+    url, noise = f"file://{store.root}", tier.numbered(100)
+    for topic in ("debug", "orders"):
+        tier.create_topic(node, topic, config={})
+    tier.produce(node, "debug", noise)
+    ask(node, "backup", "--to", url)
+    tier.produce(node, "debug", [b"later"])
+    tier.produce(node, "orders", [b"order"])
+    ask(node, "backup", "--to", url)
+    node.stop()
+    (pack,) = (path for path in store.root.rglob("*.pack") if noise[5] in path.read_bytes())
+    rot(pack, noise[5])
+
+    target = make_broker(f"target{option[0]}")
+    error = rejection(target, "restore", "--from", url)
+    assert "offsets 0 to 99 of partition debug-0" in error and option[0] in error
+    assert "no topic debgu" in rejection(target, "restore", "--from", url, "--skip-damaged", "--skip-topics", "debgu")
+    assert "debug-0 are missing" in run("restore", "--from", url, *option, *at(target), code=3).stderr
+    assert values(target, "orders") == [b"order"]
+    tier.produce(target, "debug", [b"new"])
+    assert values(target, "debug") == ([b"later", b"new"] if option == ("--skip-damaged",) else [b"new"])
+    target.stop()

@@ -52,7 +52,8 @@ def test_packs_are_not_reused_for_other_records_at_their_offsets(make_broker, ma
     shutil.rmtree(node.data_dir)
     shutil.move(snapshot, node.data_dir)
     tier.produce(node.start(), "orders", [b"second"])
-    ask(node, "backup", "--to", url)
+    assert "--take-over" in rejection(node, "backup", "--to", url)
+    ask(node, "backup", "--to", url, "--take-over")
     node.stop()
     target = make_broker("rewound-target")
     ask(target, "restore", "--from", url)
@@ -169,6 +170,8 @@ def test_an_interrupted_restore_is_resumed_with_its_own_backup(make_broker, make
     errors = [""]
 
     def has_ended():
+        changed = attempt(target, "restore", "--from", url, "--resume", "--skip-topics", "orders")
+        assert changed.returncode == 1, changed.stderr
         done = attempt(target, "restore", "--from", url, "--resume")
         errors.append(done.stderr)
         # The restore may have outrun the kill.
@@ -187,7 +190,7 @@ def test_the_descriptor_of_a_node_that_lost_its_lock_does_not_count(make_broker,
     tier.create_topic(node, "orders", config={})
     tier.produce(node, "orders", [b"first"])
     ask(node, "backup", "--to", url)
-    (descriptor,) = (key for key in store.objects() if key.endswith(".json"))
+    (descriptor,) = (key for key in store.objects("backups/index/") if key.endswith(".json"))
     store.put(descriptor.removesuffix(".json") + ".pending", b"\n")
     second = ask(node, "backup", "--to", url)
     node.stop()

@@ -11,6 +11,7 @@ from harness.broker import free_ports
 from harness.kafka_link import KafkaLink, linked
 from harness.kafka_remote import Side
 from harness.mqtt_link import device, mosquitto, publish_all, stored, wait_drained, wait_link
+from harness.secured import basic
 from harness.wait import until
 from test_import_mosquitto import import_mosquitto
 from test_links_mqtt import cli, numbers, scripted, url, wait_blocked  # noqa: F401 a fixture
@@ -211,3 +212,18 @@ def test_an_imported_bridge_has_the_rights_that_it_had_and_the_report_says_so(tm
     assert done.returncode == 0, done.stderr
     for note in ("runs as the super user, and only its topics limit it", "needs the user bob", "in a loop"):
         assert note in done.stdout
+
+
+def test_a_blocked_message_is_named_only_to_those_who_may_describe_its_topic(site, other):
+    site.add_user("mute")
+    site.allow("User:mute", "write", "--mqtt", "secret/allowed")
+    site.cli("link", "add", "spy", "--url", url(other), "--in", "secret/#", "--as", "mute")
+    wait_link(site, "spy", "it is connected", lambda link: link["state"] == "connected")
+    publish(other, "secret/plans", "attack")
+    assert "secret/plans" in wait_blocked(site, "spy")["last_error"]
+    viewer = basic("viewer", site.add_user("viewer"))
+    site.allow("User:viewer", "describe", "--cluster")
+    for path in ("/api/v1/links", "/api/v1/links/show?name=spy"):
+        shown = str(site.get(path, viewer))
+        assert "blocked" in shown and "plans" not in shown
+    site.cli("link", "remove", "spy")

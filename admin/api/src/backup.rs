@@ -40,11 +40,22 @@ pub struct StartBackup {
     /// Empty for all.
     #[serde(default)]
     pub topics: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub take_over: bool,
 }
 
 pub(super) async fn start(mut call: Call) -> Reply {
-    let StartBackup { to, topics } = call.json(BODY_BYTES_MAX).await?;
-    let status = call.broker()?.start_backup(&call.caller, &to, topics)?;
+    let StartBackup {
+        to,
+        topics,
+        take_over,
+    } = call.json(BODY_BYTES_MAX).await?;
+    let status = if take_over {
+        call.broker()?
+            .take_over_backups(&call.caller, &to, topics)?
+    } else {
+        call.broker()?.start_backup(&call.caller, &to, topics)?
+    };
     call.audit("backup", &format!("cluster to {to}"));
     Ok(as_json(&status))
 }

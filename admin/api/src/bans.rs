@@ -11,7 +11,7 @@ use super::{
 };
 
 pub(super) fn list(call: &Call) -> Reply {
-    let now_ms = call.env().wall_ms();
+    let now_ms = call.admin().node()?.core.env.wall_ms();
     let bans = call.security()?.bans().list().into_iter();
     let bans: Vec<_> = bans.map(|ban| shown(ban, now_ms)).collect();
     Ok(as_json(&bans))
@@ -24,7 +24,10 @@ pub(super) async fn add(mut call: Call) -> Reply {
     let seconds = body.seconds.map(|seconds| u64::from(seconds.get()));
     let duration = seconds.map(Duration::from_secs);
     let ban = security.bans().add(&call.caller, target, duration).await?;
-    Ok(as_json(&shown(ban, call.env().wall_ms())))
+    Ok(as_json(&shown(
+        ban,
+        call.admin().node()?.core.env.wall_ms(),
+    )))
 }
 
 pub(super) async fn remove(mut call: Call) -> Reply {

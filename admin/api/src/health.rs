@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use mainstem_env::Timeline;
 use mainstem_record::BrokerId;
 use mainstem_replication::Counts;
 use serde::{Deserialize, Serialize};
@@ -15,6 +16,8 @@ use super::{
 
 /// How long the other nodes have to report their status.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
+/// How long a step of the clock is mentioned, in seconds.
+const CLOCK_STEP_SHOWN_S: i64 = 24 * 3600;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -32,6 +35,9 @@ pub struct Health {
     pub verdict: Verdict,
     /// The serious ones first.
     pub reasons: Vec<String>,
+    /// Recent events that an operator should know of, and that leave the verdict as it is.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
 }
 
 /// A part of a node's `/status`.
@@ -54,6 +60,20 @@ fn not_ready(node: BrokerId, reasons: Vec<String>) -> impl Iterator<Item = Strin
 fn degraded(node: BrokerId, faults: Vec<String>) -> impl Iterator<Item = String> {
     let line = move |fault| format!("Node {node}: {fault}");
     faults.into_iter().map(line)
+}
+
+/// Describes the last step of the cluster's time, if it is recent.
+fn last_clock_step(time: &Timeline) -> Option<String> {
+    let step = time.steps().as_slice().last()?;
+    let ago_s = time.now_ms().saturating_sub(step.to_ms).max(0) / 1000;
+    let direction = if step.to_ms > step.from_ms {
+        "forward"
+    } else {
+        "back"
+    };
+    let seconds = step.to_ms.abs_diff(step.from_ms).saturating_add(500) / 1000;
+    (ago_s < CLOCK_STEP_SHOWN_S)
+        .then(|| format!("The clock was stepped {direction} by {seconds} s, {ago_s} s ago"))
 }
 
 async fn status_of(admin: Arc<Admin>, node: BrokerId) -> Result<Status, String> {
@@ -119,5 +139,10 @@ pub(super) async fn health(call: Call) -> Reply {
         (false, _) => Verdict::Impaired,
     };
     reasons.append(&mut minor);
-    Ok(as_json(&Health { verdict, reasons }))
+    let notes = Vec::from_iter(last_clock_step(&here.core.env.timeline()));
+    Ok(as_json(&Health {
+        verdict,
+        reasons,
+        notes,
+    }))
 }

@@ -45,12 +45,16 @@ fn links(call: &Call) -> Result<Links, Rejection> {
 
 pub(super) async fn list(call: Call) -> Reply {
     let links = links(&call)?;
-    Ok(as_json(&links.list().await))
+    let all = links.list().await.into_iter();
+    let shown: Vec<_> = all.map(|link| links.shown_to(&call.caller, link)).collect();
+    Ok(as_json(&shown))
 }
 
 pub(super) async fn show(call: Call) -> Reply {
     let (links, LinkName { name }) = (links(&call)?, call.query()?);
-    Ok(as_json(&links.show(&name).await?))
+    Ok(as_json(
+        &links.shown_to(&call.caller, links.show(&name).await?),
+    ))
 }
 
 pub(super) async fn add(mut call: Call) -> Reply {
@@ -61,7 +65,7 @@ pub(super) async fn add(mut call: Call) -> Reply {
         check: body.check.unwrap_or(true),
     };
     let added = links.add(&call.caller, &body.name, body.options, options);
-    Ok(as_json(&added.await?))
+    Ok(as_json(&links.shown_to(&call.caller, added.await?)))
 }
 
 pub(super) async fn alter(mut call: Call) -> Reply {
@@ -69,14 +73,14 @@ pub(super) async fn alter(mut call: Call) -> Reply {
     let body: AlterLink = call.json(BODY_BYTES_MAX).await?;
     let check = body.check.unwrap_or(true);
     let altered = links.alter(&call.caller, &body.name, body.options, check);
-    Ok(as_json(&altered.await?))
+    Ok(as_json(&links.shown_to(&call.caller, altered.await?)))
 }
 
 pub(super) async fn set_paused(mut call: Call, paused: bool) -> Reply {
     let links = links(&call)?;
     let LinkName { name } = call.json(BODY_BYTES_MAX).await?;
     let changed = links.set_paused(&call.caller, &name, paused);
-    Ok(as_json(&changed.await?))
+    Ok(as_json(&links.shown_to(&call.caller, changed.await?)))
 }
 
 pub(super) async fn skip(mut call: Call) -> Reply {

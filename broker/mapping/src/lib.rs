@@ -7,6 +7,7 @@
 
 pub mod filter;
 mod handover;
+mod header_format;
 mod limits;
 mod message;
 pub mod presence;
@@ -24,13 +25,16 @@ use mainstem_metadata::{Image, PRESENCE_TOPIC, RouteTarget, Topic, mqtt_routes::
 use mainstem_record::{Offset, PartitionId};
 
 pub use handover::{Handovers, loses_topics, must_settle_before, shares_topics, topics_near};
+pub use header_format::HeaderFormat;
 pub use limits::{
     REPLAY_FILTER_BYTES_MAX, SENT_TOPIC_LEVELS_MAX, SHARED_BATCH_BYTES_MAX, SHARED_PAYLOAD_PART,
     USER_PROPERTIES_MAX,
 };
 pub use message::{Message, MessageProperties, QUEUED_OVERHEAD_BYTES, QoS};
 pub use reach::{first_offset, is_routed_to, shares_first_level};
-pub use record::{Encode, RecordKey, Source, View, encode, encode_into, is_retained};
+pub use record::{
+    Encode, RecordKey, Source, View, encode, encode_as, encode_into, encode_into_as, is_retained,
+};
 pub use topic_of::{KeyPrefix, TopicOf, routes_fingerprint};
 pub use user::{Author, User, UserId};
 

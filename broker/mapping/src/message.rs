@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 
 use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
+use mainstem_env::Timeline;
 
 use crate::Author;
 
@@ -181,6 +182,17 @@ impl Message {
     #[inline]
     pub fn is_expired(&self, now_ms: i64) -> bool {
         self.deadline_ms.is_some_and(|deadline| deadline <= now_ms)
+    }
+
+    /// Whether its Message Expiry Interval has passed. Steps of the clock do not count.
+    #[inline]
+    pub fn has_expired(&self, time: &Timeline) -> bool {
+        self.deadline_ms.is_some() && self.is_expired(time.now_for(self.timestamp_ms))
+    }
+
+    /// As [`Message::expiry_remaining_s`]. Steps of the clock do not count.
+    pub fn seconds_left(&self, time: &Timeline) -> Option<u32> {
+        self.expiry_remaining_s(time.now_for(self.timestamp_ms))
     }
 
     /// What it costs in a queue, in bytes.

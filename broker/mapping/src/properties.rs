@@ -3,7 +3,12 @@
 use bytes::Bytes;
 use mainstem_record::Headers;
 
-use crate::{MessageProperties, RESERVED_PREFIX, limits::USER_PROPERTIES_MAX, topic};
+use crate::{
+    HeaderFormat, MessageProperties, RESERVED_PREFIX,
+    header_format::{ShortValue, read_number},
+    limits::USER_PROPERTIES_MAX,
+    topic,
+};
 
 const CONTENT_TYPE: &str = "content-type";
 const PAYLOAD_FORMAT: &str = "mqtt.payload-format";
@@ -14,7 +19,7 @@ const EXPIRY: &str = "mqtt.expiry";
 pub(super) const CLIENT: &str = "mqtt.client";
 /// The name of the user that published a retained message.
 pub(super) const USER: &str = "mqtt.user";
-/// Its id, if it is a stored user: big-endian i64.
+/// Its id, if it is a stored user: an i64.
 pub(super) const USER_ID: &str = "mqtt.user-id";
 /// What its login adds to the check of its Write: encoded `LoginRights`.
 pub(super) const LOGIN: &str = "mqtt.login";
@@ -40,18 +45,18 @@ pub(super) fn user_header(name: &str) -> Name<'_> {
     }
 }
 
-/// Calls `add` with each header of `properties`, user properties aside. `scratch` holds what must
+/// Calls `add` with each header of `properties`, user properties aside. `numbers` holds what must
 /// be encoded.
 pub(super) fn own_headers<'a>(
     properties: &'a MessageProperties,
-    scratch: &'a ([u8; 1], [u8; 4]),
+    numbers: &'a Numbers,
     mut add: impl FnMut(&'a str, &'a [u8]),
 ) {
     if let Some(content_type) = &properties.content_type {
         add(CONTENT_TYPE, content_type.as_bytes());
     }
-    if properties.payload_format.is_some() {
-        add(PAYLOAD_FORMAT, &scratch.0);
+    if let Some(payload_format) = &numbers.payload_format {
+        add(PAYLOAD_FORMAT, payload_format);
     }
     if let Some(response_topic) = &properties.response_topic {
         add(RESPONSE_TOPIC, response_topic.as_bytes());
@@ -59,17 +64,32 @@ pub(super) fn own_headers<'a>(
     if let Some(correlation_data) = &properties.correlation_data {
         add(CORRELATION_DATA, correlation_data);
     }
-    if properties.expiry_s.is_some() {
-        add(EXPIRY, &scratch.1);
+    if let Some(expiry) = &numbers.expiry {
+        add(EXPIRY, expiry);
     }
 }
 
-/// The binary forms that [`own_headers`] refers to.
-pub(super) fn binary(properties: &MessageProperties) -> ([u8; 1], [u8; 4]) {
-    (
-        [properties.payload_format.unwrap_or(0)],
-        properties.expiry_s.unwrap_or(0).to_be_bytes(),
-    )
+/// The header values of the properties that are numbers.
+pub(super) struct Numbers {
+    payload_format: Option<[u8; 1]>,
+    expiry: Option<ShortValue>,
+}
+
+impl Numbers {
+    pub(super) fn of(properties: &MessageProperties, format: HeaderFormat) -> Self {
+        let zero = if format == HeaderFormat::Text {
+            b'0'
+        } else {
+            0
+        };
+        let expiry = |seconds: u32| format.number(seconds.into(), &seconds.to_be_bytes());
+        Self {
+            payload_format: properties
+                .payload_format
+                .map(|indicator| [zero | indicator]),
+            expiry: properties.expiry_s.map(expiry),
+        }
+    }
 }
 
 /// Reads properties from headers. Returns how many headers had no place in an MQTT message (not
@@ -134,9 +154,9 @@ fn take_reserved(
     match name {
         PAYLOAD_FORMAT => {
             properties.payload_format = match value {
-                [0] => Some(0),
+                [0 | b'0'] => Some(0),
                 // A Kafka producer may say so wrongly, and subscribers rely on it.
-                [1] if std::str::from_utf8(payload).is_ok() => Some(1),
+                [1 | b'1'] if std::str::from_utf8(payload).is_ok() => Some(1),
                 _ => None,
             };
             properties.payload_format.is_some()
@@ -152,7 +172,7 @@ fn take_reserved(
             true
         }
         EXPIRY => {
-            properties.expiry_s = value.try_into().ok().map(u32::from_be_bytes);
+            properties.expiry_s = read_number(value, u32::from_be_bytes);
             properties.expiry_s.is_some()
         }
         // Ours, and not for subscribers: the publisher, the QoS 2 identity, the topic.

@@ -12,7 +12,8 @@ use mainstem_record::{
 use smallvec::SmallVec;
 
 use crate::{
-    HEADER_ROUTED, HEADER_TOPIC, Message, MessageProperties, QoS, User, UserId,
+    HEADER_ROUTED, HEADER_TOPIC, HeaderFormat, Message, MessageProperties, QoS, User, UserId,
+    header_format::read_number,
     limits::{SHARED_BATCH_BYTES_MAX, SHARED_PAYLOAD_PART},
     properties::{self, Name},
 };
@@ -58,10 +59,20 @@ pub struct Encode<'a> {
     pub qos2: Option<Qos2Id>,
 }
 
-/// The record of a message and its attributes byte.
+/// As [`encode_as`], with binary headers.
 pub fn encode(message: &Encode<'_>) -> (EncodedRecord, u8) {
+    encode_as(HeaderFormat::Binary, message)
+}
+
+/// As [`encode_into_as`], with binary headers.
+pub fn encode_into(message: &Encode<'_>, records: &mut EncodedRecords) -> usize {
+    encode_into_as(HeaderFormat::Binary, message, records)
+}
+
+/// The record of a message and its attributes byte.
+pub fn encode_as(format: HeaderFormat, message: &Encode<'_>) -> (EncodedRecord, u8) {
     let key = message.key.text().map(str::as_bytes);
-    let record = with_headers(message, |headers| {
+    let record = with_headers(format, message, |headers| {
         EncodedRecord::new(key, Some(message.payload), headers.iter().copied())
     });
     let retain = if message.retain { RETAIN_BIT } else { 0 };
@@ -69,19 +80,32 @@ pub fn encode(message: &Encode<'_>) -> (EncodedRecord, u8) {
 }
 
 /// Appends the record of a message to `records`. Returns its size in bytes.
-pub fn encode_into(message: &Encode<'_>, records: &mut EncodedRecords) -> usize {
+pub fn encode_into_as(
+    format: HeaderFormat,
+    message: &Encode<'_>,
+    records: &mut EncodedRecords,
+) -> usize {
     let key = message.key.text().map(str::as_bytes);
-    with_headers(message, |headers| {
+    with_headers(format, message, |headers| {
         records.push(key, Some(message.payload), headers.iter().copied())
     })
 }
 
-fn with_headers<T>(message: &Encode<'_>, write: impl FnOnce(&[Header<'_>]) -> T) -> T {
-    let scratch = properties::binary(message.properties);
-    let identity = message.qos2.map(|id| id.to_header());
+fn with_headers<T>(
+    format: HeaderFormat,
+    message: &Encode<'_>,
+    write: impl FnOnce(&[Header<'_>]) -> T,
+) -> T {
+    let numbers = properties::Numbers::of(message.properties, format);
+    let identity = message.qos2.map(|id| match format {
+        HeaderFormat::Binary => SmallVec::<[u8; 56]>::from_slice(&id.to_header()),
+        HeaderFormat::OpaqueAsText | HeaderFormat::Text => id.to_text_header().into(),
+    });
     let author = message.user.filter(|_| message.retain);
-    let author_id = author.and_then(|author| Some(author.id?.0.to_be_bytes()));
-    let login = author.and(message.login_rights).map(LoginRights::encode);
+    let author_id = author.and_then(|author| author.id);
+    let author_id = author_id.map(|UserId(id)| format.number(id, &id.to_be_bytes()));
+    let login = author.and(message.login_rights);
+    let login = login.map(|rights| format.opaque(&rights.encode()));
     let user = &message.properties.user;
     let names: Vec<Name<'_>> = user
         .iter()
@@ -105,7 +129,7 @@ fn with_headers<T>(message: &Encode<'_>, write: impl FnOnce(&[Header<'_>]) -> T)
     if let Some(login) = &login {
         headers.push((properties::LOGIN.as_bytes(), Some(&login[..])));
     }
-    properties::own_headers(message.properties, &scratch, |name, value| {
+    properties::own_headers(message.properties, &numbers, |name, value| {
         headers.push((name.as_bytes(), Some(value)));
     });
     if let Some(identity) = &identity {
@@ -226,10 +250,10 @@ impl<'a> View<'a> {
             return None;
         }
         let header = |name: &str| self.record.headers.last(name.as_bytes());
-        let id = header(properties::USER_ID).and_then(|id| id.try_into().ok());
+        let id = header(properties::USER_ID).and_then(|id| read_number(id, i64::from_be_bytes));
         Some(User {
             principal: Principal::user(&String::from_utf8_lossy(header(properties::USER)?)),
-            id: id.map(|id| UserId(i64::from_be_bytes(id))),
+            id: id.map(UserId),
         })
     }
 
@@ -238,7 +262,8 @@ impl<'a> View<'a> {
         if !self.is_mqtt {
             return None;
         }
-        LoginRights::decode(self.record.headers.last(properties::LOGIN.as_bytes())?)
+        let value = self.record.headers.last(properties::LOGIN.as_bytes())?;
+        LoginRights::decode(&HeaderFormat::read_opaque(value))
     }
 
     /// The message, and how many headers had no place in it. `topic` is the record's MQTT topic.

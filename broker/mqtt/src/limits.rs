@@ -188,3 +188,6 @@ pub(crate) const AUTHOR_RIGHTS_MAX: usize = 16_384;
 
 /// The sessions that begin to resume in one round of the scheduler.
 pub(crate) const RESUMES_PER_ROUND: usize = 16;
+
+/// How long a will that is due makes the CONNECTs of other client ids wait for it.
+pub(crate) const WILL_HOLDS_CONNECTS: Duration = Duration::from_millis(500);

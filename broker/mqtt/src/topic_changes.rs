@@ -217,8 +217,12 @@ impl TopicChanges {
         }
         let closed = &self.delivery.closed;
         // Another node may have applied the closure first.
-        let since_ms = self.core.env.wall_ms().saturating_sub(CLOCK_SKEW_MS_MAX);
-        let since = TimestampMs(since_ms.max(closed.reopened_ms.load(Ordering::SeqCst)));
+        let now_ms = self.core.env.wall_ms();
+        // The clock may have been set back since a level was reopened.
+        let reopened_ms =
+            Some(closed.reopened_ms.load(Ordering::SeqCst)).filter(|ms| *ms <= now_ms);
+        let since_ms = now_ms.saturating_sub(CLOCK_SKEW_MS_MAX);
+        let since = TimestampMs(since_ms.max(reopened_ms.unwrap_or(since_ms)));
         for id in partitions_of(overflow) {
             closed.set_start(id, levels, None);
             let (watcher, levels) = (self.clone(), levels.to_vec());

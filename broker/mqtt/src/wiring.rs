@@ -7,6 +7,7 @@ use mainstem_broker_mqtt_delayed::Delayed;
 use mainstem_broker_mqtt_retained::Retained;
 use mainstem_broker_mqtt_routes::{Router, warn_if_short};
 use mainstem_broker_security::Security;
+use mainstem_env::Unfinished;
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -71,6 +72,7 @@ impl Mqtt {
             rules: rules.clone(),
             retained: retained.clone(),
             delayed: Arc::new(Delayed::new(core)?),
+            writes_text_headers: false.into(),
         });
         let leader = Arc::new(LeaderAppends {
             core: core.clone(),
@@ -144,6 +146,7 @@ impl Mqtt {
             sessions: sessions.clone(),
             writer: writer.clone(),
             claims: claims.clone(),
+            unpublished: Unfinished::default(),
             will_turns: Semaphore::new(WILLS_AT_ONCE),
             overdue_will_turns: Semaphore::new(WILLS_AT_ONCE),
         });

@@ -7,6 +7,7 @@
 //! backups/data/<cluster>/topics/...      packs, pages and manifests, which backups share
 //! backups/locks/<cluster>/...            see `prune`
 //! backups/pruning/<cluster>/...          see `prune`
+//! backups/writers/<cluster>.json         see `writer`
 //! ```
 
 use std::{
@@ -80,6 +81,36 @@ pub struct BackupInfo {
     pub topics: BTreeSet<String>,
     /// The size of those records.
     pub bytes: u64,
+    /// The records that were corrupt, and that it therefore lacks. In the result of a restore, all that was left out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing: Vec<MissingRange>,
+}
+
+/// Consecutive offsets of a partition whose records a backup or a restore lacks.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MissingRange {
+    /// The name of the topic.
+    pub topic: String,
+    /// The index of the partition.
+    pub partition: i32,
+    /// The first missing offset.
+    pub first_offset: i64,
+    /// The last missing offset.
+    pub last_offset: i64,
+}
+
+/// The records that a restore is told to leave out.
+#[derive(Default)]
+pub(super) struct Exclusions {
+    pub(super) topics: BTreeSet<String>,
+    pub(super) damaged: bool,
+}
+
+/// A backup that has been read and checked.
+pub(super) struct Verified {
+    pub(super) catalog: Catalog,
+    pub(super) partitions: Partitions,
+    pub(super) left_out: Vec<MissingRange>,
 }
 
 /// What makes a backup exist.
@@ -170,6 +201,25 @@ pub(super) async fn keys(store: &dyn Store, prefix: &str) -> Result<Vec<String>,
     }
 }
 
+impl std::fmt::Display for MissingRange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "offsets {} to {} of partition {}-{}",
+            self.first_offset, self.last_offset, self.topic, self.partition
+        )
+    }
+}
+
+// === impl BackupInfo ===
+
+impl BackupInfo {
+    /// Whether it holds all records of all topics.
+    pub(super) fn is_complete(&self) -> bool {
+        self.topics.is_empty() && self.missing.is_empty()
+    }
+}
+
 // === impl Descriptor ===
 
 impl Descriptor {
@@ -219,6 +269,16 @@ impl Descriptor {
         let key = Key::parse(name).ok_or_else(|| self.damaged(name, "not a manifest"))?;
         let loaded = Manifest::load(data, key, None).await;
         loaded.map_err(|error| self.failed(error))
+    }
+
+    /// The packs that one of its manifests lists.
+    async fn stored(&self, data: &dyn Store, name: &str) -> Result<Stored, ArchiveError> {
+        let manifest = self.manifest(data, name).await?;
+        let entries = manifest.all_entries(data).await;
+        Ok(Stored {
+            log_start: manifest.log_start(),
+            entries: entries.map_err(|error| self.failed(error))?,
+        })
     }
 }
 
@@ -281,15 +341,19 @@ impl Archive {
         backup: &Descriptor,
         progress: &mut (dyn FnMut(u64) + Send),
     ) -> Result<(), ArchiveError> {
-        self.read_verified(backup, progress).await.map(drop)
+        let nothing = Exclusions::default();
+        self.read_verified(backup, &nothing, progress)
+            .await
+            .map(drop)
     }
 
-    /// As [`Self::verify`], and returns what the backup holds.
+    /// As [`Self::verify`], and returns what the backup holds without `exclusions`.
     pub(super) async fn read_verified(
         &self,
         backup: &Descriptor,
+        exclusions: &Exclusions,
         progress: &mut (dyn FnMut(u64) + Send),
-    ) -> Result<(Catalog, Partitions), ArchiveError> {
+    ) -> Result<Verified, ArchiveError> {
         let (mut state, mut catalog) = (self.state(backup), None);
         while let Some(line) = state.next_line().await? {
             if let Line::Catalog(found) = line {
@@ -299,20 +363,51 @@ impl Archive {
         let catalog = catalog.ok_or_else(|| backup.damaged(&backup.state, "of another backup"))?;
         let (mut partitions, mut bytes) = (Partitions::new(), 0);
         let data: &dyn Store = &state.data;
+        let mut left_out = Vec::new();
+        let mut leave_out = |missing: MissingRange, cause: Option<ArchiveError>| match cause {
+            Some(error @ ArchiveError::Unavailable(_)) => Err(error),
+            Some(ArchiveError::Damaged { key, problem }) if !exclusions.damaged => {
+                Err(damaged(&key, format!("{problem} ({missing})")))
+            }
+            _ => {
+                left_out.push(missing);
+                Ok(())
+            }
+        };
         for name in &backup.manifests {
-            let manifest = backup.manifest(data, name).await?;
-            let entries = manifest.all_entries(data).await;
-            let entries = entries.map_err(|error| backup.failed(error))?;
-            for entry in &entries {
-                let verified = verify_pack(&self.env, data, std::slice::from_ref(entry)).await;
-                verified.map_err(|error| backup.failed(error))?;
+            let key = Key::parse(name).ok_or_else(|| backup.damaged(name, "not a manifest"))?;
+            let id = key.partition;
+            let whole = catalog.missing(id, catalog.offsets(id));
+            if exclusions.topics.contains(&whole.topic) {
+                leave_out(whole, None)?;
+                continue;
+            }
+            let listed = match backup.stored(data, name).await {
+                Ok(listed) => listed,
+                Err(error) => {
+                    leave_out(whole, Some(error))?;
+                    continue;
+                }
+            };
+            let mut entries = Vec::new();
+            for entry in listed.entries {
                 bytes += entry.bytes;
+                match verify_pack(&self.env, data, std::slice::from_ref(&entry)).await {
+                    Ok(_) => entries.push(entry),
+                    Err(error) => {
+                        let missing = catalog.missing(id, entry.base..entry.end);
+                        leave_out(missing, Some(backup.failed(error)))?;
+                    }
+                }
                 progress(bytes);
             }
-            let log_start = manifest.log_start();
-            partitions.insert(manifest.partition, Stored { log_start, entries });
+            partitions.insert(id, Stored { entries, ..listed });
         }
-        Ok((catalog, partitions))
+        Ok(Verified {
+            catalog,
+            partitions,
+            left_out,
+        })
     }
 
     pub(super) fn state<'a>(&self, backup: &'a Descriptor) -> StateReader<'a> {

@@ -6,6 +6,7 @@
 
 use std::{
     cmp::Ordering,
+    ops::Range,
     sync::{
         Arc,
         atomic::{self, AtomicBool},
@@ -25,7 +26,12 @@ use mainstem_tier::{
 };
 use uuid::Uuid;
 
-use super::{cut::PartitionCut, failed, invalid, jobs::Job, source::Source};
+use super::{
+    cut::PartitionCut,
+    failed, invalid,
+    jobs::Job,
+    source::{Lookup, Source},
+};
 
 /// The size at which a pack is full. It is built in memory.
 const PACK_BYTES: usize = 32 << 20;
@@ -38,6 +44,8 @@ const PACKS_PER_MANIFEST: usize = 4;
 const UNCOMPACTED: u128 = 0;
 /// The tag of a pack that is never reused: it may lack a transaction that commits later.
 const PROVISIONAL: u128 = u128::MAX;
+/// As [`UNCOMPACTED`], for the batch that follows corrupt records. Each backup looks at those records again.
+const BEHIND_CORRUPT: u128 = u128::MAX - 1;
 
 /// What the partitions of one round share.
 pub(super) struct Copier<'a> {
@@ -63,6 +71,8 @@ pub(super) struct Copied {
     /// The topic was deleted, or a compaction may have removed a record before it was read, in favour of
     /// one above the cut.
     pub(super) needs_later_cut: bool,
+    /// The offsets that were left out because they are corrupt.
+    pub(super) corrupt: Vec<Range<Offset>>,
 }
 
 /// A pack that is being filled.
@@ -97,9 +107,9 @@ fn tag_at(record: Option<&PartitionRecord>, offset: Offset) -> u128 {
     compacted.map_or(UNCOMPACTED, |it| it.id.0.as_u128())
 }
 
-/// Drops small packs at the end, which are then copied as one. Like the carry of a binary counter, this
+/// How many small packs at the end are to be copied again as one. Like the carry of a binary counter, this
 /// keeps their number logarithmic however many backups add to them.
-fn drop_small(entries: &mut Vec<Entry>) {
+fn small_at_end(entries: &[Entry]) -> usize {
     let (mut count, mut bytes) = (0, 0);
     for entry in entries.iter().rev() {
         let is_small = entry.bytes < PACK_BYTES as u64 / 2 && tag_of(entry) == UNCOMPACTED;
@@ -108,9 +118,7 @@ fn drop_small(entries: &mut Vec<Entry>) {
         }
         (count, bytes) = (count + 1, bytes + entry.bytes);
     }
-    if count > 1 {
-        entries.truncate(entries.len() - count);
-    }
+    if count > 1 { count } else { 0 }
 }
 
 // === impl Pack ===
@@ -161,12 +169,16 @@ impl Copier<'_> {
         let newest = self.newest(&listing).await?;
         let mut entries = newest.as_ref().map_or_else(Vec::new, |it| it.2.clone());
         self.keep_reusable(&mut entries, record, cut, &listing);
+        if self.is_first_round {
+            Box::pin(self.drop_small_if_sound(id, cut, &mut entries)).await?;
+        }
         while self.is_first_round
             && let Some(last) = entries.last()
             && !Box::pin(self.is_in_log(id, cut, last)).await?
         {
             entries.pop();
         }
+        let mut corrupt = Box::pin(self.still_corrupt(id, cut, &mut entries)).await?;
         let from = entries.last().map_or(Offset::ZERO, |it| it.end);
         let mut seq = listing
             .objects
@@ -175,11 +187,18 @@ impl Copier<'_> {
             .map_or(1, |it| it.seq + 1);
         let mut source = Source::open(self.core, id, cut, from).await?;
         let mut filling: Option<Pack> = None;
+        let mut ranges_passed = 0;
         while let Some(batches) = source.next_batches().await? {
             for (header, bytes) in batches {
-                let tag = match header.base_offset < cut.stable {
-                    true => tag_at(record, header.last_offset()),
-                    false => PROVISIONAL,
+                let passed = source
+                    .corrupt
+                    .partition_point(|range| range.start < header.base_offset);
+                let follows_corrupt = std::mem::replace(&mut ranges_passed, passed) < passed;
+                let tag = match tag_at(record, header.last_offset()) {
+                    _ if header.base_offset >= cut.stable => PROVISIONAL,
+                    UNCOMPACTED if follows_corrupt => BEHIND_CORRUPT,
+                    _ if follows_corrupt => PROVISIONAL,
+                    tag => tag,
                 };
                 if let Some(full) = filling.take_if(|it| !it.takes(tag, &header)) {
                     entries.push(self.put_pack(id, seq, full).await?);
@@ -213,6 +232,7 @@ impl Copier<'_> {
                 it.end > Some(from.max(it.base)) && tag_at(record, it.base) != it.id.0.as_u128()
             })
         });
+        corrupt.extend(source.corrupt);
         self.job.update(|status| status.done += 1);
         Ok(Copied {
             id,
@@ -220,6 +240,7 @@ impl Copier<'_> {
             packs: entries.len(),
             bytes: entries.iter().map(|entry| entry.bytes).sum(),
             needs_later_cut: is_disturbed && from < cut.end(),
+            corrupt,
         })
     }
 
@@ -255,7 +276,10 @@ impl Copier<'_> {
         entries.retain(|entry| entry.end > log_start);
         let is_reusable = |entry: &&Entry| {
             let bounds = [entry.base.max(log_start), entry.end.plus(-1)];
-            let is_current = bounds.iter().all(|it| tag_at(record, *it) == tag_of(entry));
+            let tag = Some(tag_of(entry)).filter(|tag| *tag != BEHIND_CORRUPT);
+            let is_current = bounds
+                .iter()
+                .all(|it| tag_at(record, *it) == tag.unwrap_or(UNCOMPACTED));
             listing.objects.get(&entry.pack) == Some(&entry.pack_range().end)
                 && entry.end <= end
                 && tag_of(entry) != PROVISIONAL
@@ -263,9 +287,53 @@ impl Copier<'_> {
         };
         let count = entries.iter().take_while(is_reusable).count();
         entries.truncate(count);
-        if self.is_first_round && entries.last().is_some_and(|it| it.end < cut.stable) {
-            drop_small(entries);
+    }
+
+    /// Drops the small packs at the end if there is something to add to them, unless they hold records that
+    /// have become corrupt in the log.
+    async fn drop_small_if_sound(
+        &self,
+        id: PartitionId,
+        cut: &PartitionCut,
+        entries: &mut Vec<Entry>,
+    ) -> Result<(), TopicError> {
+        let kept = entries.len() - small_at_end(entries);
+        let Some((first, last)) = entries.get(kept).zip(entries.last()) else {
+            return Ok(());
+        };
+        let offsets = first.base..last.end;
+        if offsets.end < cut.stable
+            && Source::probe(self.core, id, cut, offsets)
+                .await?
+                .0
+                .is_empty()
+        {
+            entries.truncate(kept);
         }
+        Ok(())
+    }
+
+    /// The corrupt ranges between reused packs. If one has been repaired, the packs from there on are dropped.
+    async fn still_corrupt(
+        &self,
+        id: PartitionId,
+        cut: &PartitionCut,
+        entries: &mut Vec<Entry>,
+    ) -> Result<Vec<Range<Offset>>, TopicError> {
+        let (mut corrupt, mut previous_end) = (Vec::new(), Offset::ZERO);
+        for (index, entry) in entries.iter().enumerate() {
+            if tag_of(entry) == BEHIND_CORRUPT {
+                let gap = previous_end..entry.base;
+                let (ranges, has_records) = Source::probe(self.core, id, cut, gap).await?;
+                if has_records {
+                    entries.truncate(index);
+                    break;
+                }
+                corrupt.extend(ranges);
+            }
+            previous_end = entry.end;
+        }
+        Ok(corrupt)
     }
 
     /// Whether the partition has the batch that a pack ends with. It may have lost it in an unclean
@@ -277,8 +345,11 @@ impl Copier<'_> {
         entry: &Entry,
     ) -> Result<bool, TopicError> {
         let found = Source::batch_at(self.core, id, cut, entry.end.plus(-1)).await?;
-        let Some((header, bytes)) = found else {
-            return Ok(false);
+        let (header, bytes) = match found {
+            Lookup::Found(batch) => batch,
+            // The pack may be the last sound copy.
+            Lookup::Corrupt => return Ok(true),
+            Lookup::Absent => return Ok(false),
         };
         let mut expected = Pack::new(UNCOMPACTED, &header, None);
         expected.epoch = entry.epoch;

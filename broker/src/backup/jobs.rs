@@ -100,8 +100,32 @@ impl Broker {
         topics: BTreeSet<String>,
     ) -> Result<JobStatus, TopicError> {
         self.check_super_user(caller)?;
-        let scheduled = false;
-        self.spawn_backup(Some(url), Wanted { topics, scheduled })
+        let wanted = Wanted {
+            topics,
+            scheduled: false,
+            takes_over: false,
+        };
+        self.spawn_backup(Some(url), wanted)
+    }
+
+    /// As [`Broker::start_backup`], also if another machine with this cluster's id has written to the store.
+    /// That machine's backups fail from then on.
+    ///
+    /// # Errors
+    /// As [`Broker::start_backup`].
+    pub fn take_over_backups(
+        &self,
+        caller: &Caller,
+        url: &str,
+        topics: BTreeSet<String>,
+    ) -> Result<JobStatus, TopicError> {
+        self.check_super_user(caller)?;
+        let wanted = Wanted {
+            topics,
+            scheduled: false,
+            takes_over: true,
+        };
+        self.spawn_backup(Some(url), wanted)
     }
 
     pub(super) fn spawn_backup(
@@ -175,6 +199,10 @@ impl Broker {
             let result = stop.run_until_cancelled(work).await;
             let result = result.unwrap_or_else(|| Err(invalid("the node is stopping")));
             match &result {
+                Ok(BackupInfo { id, missing, .. }) if !missing.is_empty() => tracing::error!(
+                    backup = %id, ranges = missing.len(), first = %missing[0],
+                    "{operation} finished without some records"
+                ),
                 Ok(backup) => tracing::info!(backup = %backup.id, "{operation} finished"),
                 Err(error) => tracing::warn!(error = %error.message, "{operation} failed"),
             }

@@ -3,6 +3,8 @@
 //! The whole backup is verified first. Each pack then becomes a sealed segment, which the metadata names when
 //! the topic is created. This node stores the first copy, and repair makes the others.
 
+use std::collections::BTreeSet;
+
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use mainstem_broker_core::{Caller, TopicError};
 use mainstem_metadata::{Command, RestoredSegment, SegmentCopy, SegmentRecord};
@@ -12,8 +14,9 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{
-    Archive, BackupInfo, Begin, Catalog, Descriptor, Line, PARTITIONS_AT_ONCE, Restored,
-    archive::{Partitions, Stored},
+    Archive, ArchiveError, BackupInfo, Begin, Catalog, Descriptor, Line, PARTITIONS_AT_ONCE,
+    Restored,
+    archive::{Exclusions, Partitions, Stored, Verified},
     copy::PACK_OFFSETS_MAX,
     failed, invalid,
     jobs::Job,
@@ -38,6 +41,12 @@ pub struct RestoreFrom {
     /// As [`Begin::without_tier`]. Only topics whose records the backup lacks need it.
     #[serde(default)]
     pub without_tier: bool,
+    /// The topics that are created without their records.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub skip_topics: BTreeSet<String>,
+    /// Whether the records of damaged objects are left out, instead of failing the restore.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_damaged: bool,
 }
 
 impl Stored {
@@ -84,7 +93,29 @@ async fn choose(archive: &Archive, id: Option<Uuid>) -> Result<Descriptor, Topic
             "the newest backup holds only some topics; {CHOOSE}"
         )));
     }
+    let complete = backups
+        .iter()
+        .rev()
+        .find(|backup| backup.info.is_complete());
+    if let Some(complete) = complete.filter(|_| !newest.info.is_complete()) {
+        return Err(invalid(format!(
+            "the newest backup, {}, lacks corrupt records, and the newest complete one is {}; {CHOOSE}",
+            newest.info.id, complete.info.id
+        )));
+    }
     Ok(newest)
+}
+
+/// Says what can be done about a backup that fails its verification.
+fn unverified(error: &ArchiveError, backup: &Descriptor) -> TopicError {
+    let advice = match error {
+        ArchiveError::Unavailable(_) => "",
+        ArchiveError::Damaged { key, .. } if key.ends_with(&backup.state) => {
+            "; choose another backup with --backup"
+        }
+        ArchiveError::Damaged { .. } => "; restore the rest with --skip-damaged or --skip-topics",
+    };
+    invalid(format!("{error}; nothing was restored{advice}"))
 }
 
 impl Broker {
@@ -101,9 +132,25 @@ impl Broker {
         let backup = choose(archive, asked.backup.or(resumed.map(|it| it.backup))).await?;
         job.begin_step("verifying the backup", 0);
         let mut progress = |bytes: u64| job.update(|status| status.bytes = bytes);
-        let read = archive.read_verified(&backup, &mut progress).await;
-        let (mut catalog, partitions) =
-            read.map_err(|error| invalid(format!("{error}; nothing was restored")))?;
+        let exclusions = Exclusions {
+            topics: asked.skip_topics.clone(),
+            damaged: asked.skip_damaged,
+        };
+        let read = archive
+            .read_verified(&backup, &exclusions, &mut progress)
+            .await;
+        let Verified {
+            mut catalog,
+            partitions,
+            left_out,
+        } = read.map_err(|error| unverified(&error, &backup))?;
+        let is_known = |name: &&String| catalog.topics.iter().any(|topic| topic.name == **name);
+        if let Some(name) = asked.skip_topics.iter().find(|name| !is_known(name)) {
+            return Err(invalid(format!("the backup has no topic {name}")));
+        }
+        if resumed.is_some_and(|state| state.backup == catalog.id) {
+            self.check_same_records(&catalog, &partitions)?;
+        }
         let mut notes = Vec::new();
         let has_tiered_records = self.adapt_tiering(&mut catalog, &backup.info, asked, &mut notes);
         let begin = Begin {
@@ -136,7 +183,52 @@ impl Broker {
                 error.message
             ))
         })?;
-        Ok(backup.info)
+        let mut restored = backup.info;
+        restored.missing.extend(left_out);
+        Ok(restored)
+    }
+
+    /// Fails unless the topics that an interrupted restore has created name the packs that are to be restored now.
+    fn check_same_records(
+        &self,
+        catalog: &Catalog,
+        partitions: &Partitions,
+    ) -> Result<(), TopicError> {
+        let image = self.core.image();
+        for id in catalog.partitions(&BTreeSet::new()) {
+            let Some(record) = image
+                .partition(id)
+                .filter(|record| record.manifest().is_none())
+            else {
+                continue;
+            };
+            let entries = partitions
+                .get(&id)
+                .map_or(&[][..], |stored| &stored.entries);
+            let packs: BTreeSet<_> = entries.iter().map(|entry| entry.id).collect();
+            let named: BTreeSet<_> = record.segments.iter().map(|segment| segment.id).collect();
+            let awaits_other = record.segments.iter().any(|segment| {
+                segment.bytes > 0 && segment.complete.is_empty() && !packs.contains(&segment.id)
+            });
+            // Retention and compaction may have removed restored segments.
+            let compacted = record
+                .segments
+                .iter()
+                .filter(|segment| segment.compaction.is_some());
+            let removed_below = compacted
+                .filter_map(|segment| segment.end)
+                .fold(record.log_start, Ord::max);
+            let has_left_out = (entries.iter())
+                .any(|entry| entry.end > removed_below && !named.contains(&entry.id));
+            if awaits_other || has_left_out {
+                return Err(invalid(format!(
+                    "the interrupted restore has other records of partition {}; resume it with the same \
+                     --skip-topics and --skip-damaged, or restore into a new, empty cluster",
+                    self.core.partition_name(id)
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Pauses the tiering of the topics that are to be created with their records, if this node can tier.

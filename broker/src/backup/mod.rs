@@ -6,7 +6,8 @@
 //! so no offset is used again, and group offsets, MQTT cursors and the order of retained messages stay valid.
 //!
 //! A backup in an object store ([`Archive`]) is such a file and the records of topics. `take` writes it, with
-//! `cut`, `causes`, `source` and `copy`; `load` restores it; `schedule` and `prune` keep a series of them.
+//! `cut`, `causes`, `source` and `copy`; `load` restores it; `schedule` and `prune` keep a series of them, and
+//! `writer` keeps clones out.
 
 mod archive;
 mod causes;
@@ -23,9 +24,11 @@ mod schedule;
 mod source;
 mod take;
 mod user_ids;
+mod writer;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::Arc,
     time::Duration,
 };
@@ -43,7 +46,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::{
-    archive::{Archive, ArchiveError, BackupInfo, Descriptor},
+    archive::{Archive, ArchiveError, BackupInfo, Descriptor, MissingRange},
     file::{LINE_BYTES_MAX, Line, Lines},
     jobs::JobStatus,
     load::RestoreFrom,
@@ -132,6 +135,24 @@ impl Catalog {
     /// Whether the cluster has the topic of a store.
     pub fn has(&self, store: Store) -> bool {
         self.stores.get(&store).is_some_and(|count| *count > 0)
+    }
+
+    /// Names the `offsets` of a partition as missing.
+    fn missing(&self, id: PartitionId, offsets: Range<Offset>) -> MissingRange {
+        let topic = self.topics.iter().find(|topic| topic.id == id.topic);
+        MissingRange {
+            topic: topic.map_or_else(|| id.topic.0.to_string(), |topic| topic.name.clone()),
+            partition: id.index.0,
+            first_offset: offsets.start.0,
+            last_offset: offsets.end.0 - 1,
+        }
+    }
+
+    /// All offsets that a partition has used.
+    fn offsets(&self, id: PartitionId) -> Range<Offset> {
+        let topic = self.topics.iter().find(|topic| topic.id == id.topic);
+        let end = topic.and_then(|topic| topic.ends.get(usize::try_from(id.index.0).ok()?));
+        Offset::ZERO..end.map_or(Offset::ZERO, |(end, _)| *end)
     }
 
     /// The partitions of the named topics, or of all if there is no name.

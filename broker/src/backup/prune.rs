@@ -159,7 +159,7 @@ impl<'a> Lock<'a> {
     }
 
     /// Deletes the data that no backup of this cluster needs. If `newest` is scheduled, it first deletes
-    /// the scheduled backups beyond `mainstem.backup.keep`. While it cannot tell what one of the others
+    /// the scheduled backups beyond `mainstem.backup.keep`, except for the newest complete one. While it cannot tell what one of the others
     /// needs, it deletes no data.
     pub(super) async fn prune(&self, newest: Option<&BackupInfo>) -> Result<(), TopicError> {
         let (archive, cluster_id) = (self.archive, self.core.image().cluster_id.clone());
@@ -177,13 +177,20 @@ impl<'a> Lock<'a> {
         if newest.is_some_and(|newest| !backups.iter().any(|it| it.info.id == newest.id)) {
             return Err(invalid("the store does not list the new backup"));
         }
+        let complete = backups
+            .iter()
+            .rev()
+            .find(|backup| backup.info.is_complete());
+        let newest_complete = complete.map(|backup| backup.info.id);
         let (mut kept, mut scheduled) = (Vec::new(), 1);
         for backup in backups.into_iter().rev() {
             if backup.info.scheduled
                 && newest.is_some_and(|it| it.scheduled && it.id != backup.info.id)
             {
                 scheduled += 1;
-                if scheduled > self.core.config.backup.keep {
+                if scheduled > self.core.config.backup.keep
+                    && Some(backup.info.id) != newest_complete
+                {
                     archive.store.delete(&backup.key()).await.map_err(failed)?;
                     continue;
                 }

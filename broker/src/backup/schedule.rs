@@ -6,7 +6,11 @@ use mainstem_broker_core::{TopicError, gauges::count};
 use mainstem_config::TierUrl;
 use prometheus::IntGauge;
 
-use super::{Archive, failed, take::Wanted};
+use super::{
+    Archive, failed,
+    take::Wanted,
+    writer::{Standing, Writer},
+};
 use crate::Broker;
 
 /// The shortest and the longest pause between two looks at the store, and so before a retry.
@@ -18,7 +22,7 @@ struct Schedule {
     age: IntGauge,
     interval: IntGauge,
     archive: Option<Archive>,
-    /// The time of the newest backup of all topics, or else since when one has been wanted.
+    /// The time of the newest complete backup, or else since when one has been wanted.
     since_ms: Option<i64>,
     is_paused: bool,
 }
@@ -28,7 +32,7 @@ pub(crate) fn start(broker: &Broker) -> Result<(), prometheus::Error> {
     let core = &broker.core;
     let age = IntGauge::new(
         "mainstem_backup_age_seconds",
-        "Age of the newest backup of all topics at mainstem.backup.url; 0 unless this node schedules backups",
+        "Age of the newest complete backup of all topics at mainstem.backup.url; 0 unless this node schedules backups",
     )?;
     let interval = IntGauge::new(
         "mainstem_backup_interval_seconds",
@@ -96,15 +100,22 @@ impl Schedule {
             Some(archive) => archive,
             None => self.broker.archive(None)?,
         };
-        let listed = self
-            .archive
-            .insert(archive)
-            .list(Some(&image.cluster_id), None)
-            .await;
+        let archive = self.archive.insert(archive);
+        // The backups of another machine must not pass for this one's.
+        let writer = Writer::new(core, archive);
+        let is_usurped = match writer.standing().await? {
+            Standing::Foreign => return writer.check().await,
+            standing => standing == Standing::Usurped,
+        };
+        let listed = archive.list(Some(&image.cluster_id), None).await;
         let (backups, _) = listed.map_err(failed)?;
         let newest = backups.iter().rev().find(|it| it.info.topics.is_empty());
         let newest_ms = newest.map(|it| it.info.time_ms);
-        self.since_ms = newest_ms.or(self.since_ms);
+        let complete = backups
+            .iter()
+            .rev()
+            .find(|backup| backup.info.is_complete());
+        self.since_ms = complete.map(|backup| backup.info.time_ms).or(self.since_ms);
         let is_paused = image.restore.is_some() && !backups.iter().any(|it| it.after_restore);
         if is_paused && !self.is_paused {
             tracing::warn!(
@@ -116,10 +127,11 @@ impl Schedule {
         // Also if the clock has been set back by that much.
         let is_old =
             |time_ms: i64| core.env.wall_ms().abs_diff(time_ms) >= core.config.backup.interval_ms;
-        if !is_paused && !is_busy && newest_ms.is_none_or(is_old) {
+        if !is_paused && !is_busy && (is_usurped || newest_ms.is_none_or(is_old)) {
             let wanted = Wanted {
                 topics: BTreeSet::new(),
                 scheduled: true,
+                takes_over: false,
             };
             self.broker.spawn_backup(None, wanted)?;
         }

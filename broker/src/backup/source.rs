@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use mainstem_broker_core::{Core, Isolation, TopicError, routing::Reader};
-use mainstem_log::{Chunk, Read};
+use mainstem_log::{Chunk, Read, ReadError};
 use mainstem_record::{
     BatchError, BatchHeader, Batches, Marker, Offset, PartitionId, ProducerId, check_stored, clip,
 };
@@ -30,6 +30,22 @@ pub(super) struct Source<'a> {
     /// The transactions above the last stable offset that are held: by producer and first offset, an
     /// offset after the last record.
     held: BTreeMap<(ProducerId, Offset), Offset>,
+    /// The offsets that it has passed over because no copy of them is sound, in ascending order.
+    pub(super) corrupt: Vec<Range<Offset>>,
+}
+
+/// Why one read has returned nothing.
+enum Unread {
+    /// No copy is sound up to this offset.
+    CorruptUntil(Offset),
+    Unavailable(String),
+}
+
+/// The outcome of a look for one batch.
+pub(super) enum Lookup {
+    Found(Batch),
+    Corrupt,
+    Absent,
 }
 
 impl<'a> Source<'a> {
@@ -41,6 +57,7 @@ impl<'a> Source<'a> {
             reader: None,
             next,
             held: BTreeMap::new(),
+            corrupt: Vec::new(),
         }
     }
 
@@ -50,10 +67,34 @@ impl<'a> Source<'a> {
         id: PartitionId,
         cut: &'a PartitionCut,
         offset: Offset,
-    ) -> Result<Option<Batch>, TopicError> {
+    ) -> Result<Lookup, TopicError> {
         let mut source = Self::new(core, id, cut, offset);
         let batches = source.read(cut.end(), Isolation::ReadUncommitted).await?;
-        Ok(batches.into_iter().next())
+        if source.corrupt.iter().any(|range| range.contains(&offset)) {
+            return Ok(Lookup::Corrupt);
+        }
+        Ok(batches
+            .into_iter()
+            .next()
+            .map_or(Lookup::Absent, Lookup::Found))
+    }
+
+    /// Reads `offsets`. Returns the corrupt ranges among them, and whether they have a record that can be read.
+    pub(super) async fn probe(
+        core: &'a Arc<Core>,
+        id: PartitionId,
+        cut: &'a PartitionCut,
+        offsets: Range<Offset>,
+    ) -> Result<(Vec<Range<Offset>>, bool), TopicError> {
+        let mut source = Self::new(core, id, cut, offsets.start);
+        let mut has_records = false;
+        while source.next < offsets.end {
+            let batches = source.read(offsets.end, Isolation::ReadCommitted).await?;
+            has_records |= batches
+                .iter()
+                .any(|(header, _)| !header.attributes.is_control());
+        }
+        Ok((source.corrupt, has_records))
     }
 
     /// Begins at `from`.
@@ -82,6 +123,7 @@ impl<'a> Source<'a> {
             }
         }
         source.next = from;
+        source.corrupt.clear();
         Ok(source)
     }
 
@@ -132,7 +174,7 @@ impl<'a> Source<'a> {
     }
 
     /// The next batches below `end`, checked, without those that are known to be aborted. It passes over
-    /// what has been deleted.
+    /// what has been deleted, and over what is corrupt.
     async fn read(&mut self, end: Offset, isolation: Isolation) -> Result<Vec<Batch>, TopicError> {
         let (core, id) = (self.core, self.id);
         let deadline = core.env.now() + READ_WAIT_MAX;
@@ -154,7 +196,12 @@ impl<'a> Source<'a> {
             let why = match Box::pin(self.read_once(read, isolation)).await {
                 Ok(chunk) if chunk.next > from => break (from, chunk),
                 Ok(_) => format!("offset {from} cannot be read yet"),
-                Err(why) => why,
+                Err(Unread::CorruptUntil(sound)) => {
+                    self.next = sound.clamp(from.next(), end);
+                    self.note_corrupt(from..self.next);
+                    return Ok(Vec::new());
+                }
+                Err(Unread::Unavailable(why)) => why,
             };
             if core.env.now() >= deadline {
                 return Err(unavailable(core, id, &why));
@@ -162,28 +209,52 @@ impl<'a> Source<'a> {
             core.env.sleep(RETRY_BACKOFF).await;
         };
         let mut batches = Vec::new();
+        self.next = chunk.next.min(end);
+        // The offsets in a corrupt batch cannot be trusted, so the sound batches around it tell its range.
+        let mut sound_until = from;
+        let mut follows_corrupt = false;
         for batch in chunk.batches.iter().cloned().flat_map(Batches::new) {
-            let (header, bytes) = batch.map_err(|error| unavailable(core, id, &error))?;
-            check_stored(&bytes).map_err(|error| unavailable(core, id, &error))?;
+            let Some((header, bytes)) = batch.ok().filter(|(_, bytes)| check_stored(bytes).is_ok())
+            else {
+                follows_corrupt = true;
+                continue;
+            };
+            if std::mem::take(&mut follows_corrupt) {
+                self.note_corrupt(sound_until..header.base_offset.min(end));
+            }
+            sound_until = sound_until.max(header.next_offset());
             let is_within = header.next_offset() > from && header.base_offset < end;
             if is_within && !chunk.is_aborted(&header) {
                 batches.push((header, bytes));
             }
         }
-        self.next = chunk.next.min(end);
+        if follows_corrupt {
+            self.note_corrupt(sound_until..self.next);
+        }
         Ok(batches)
     }
 
-    async fn read_once(&mut self, read: Read, isolation: Isolation) -> Result<Chunk, String> {
+    fn note_corrupt(&mut self, offsets: Range<Offset>) {
+        match self.corrupt.last_mut() {
+            _ if offsets.is_empty() => {}
+            Some(last) if last.end >= offsets.start => last.end = offsets.end,
+            _ => self.corrupt.push(offsets),
+        }
+    }
+
+    async fn read_once(&mut self, read: Read, isolation: Isolation) -> Result<Chunk, Unread> {
         let reader = match self.reader.take().filter(Reader::is_current) {
             Some(reader) => reader,
             None => {
                 let opened = self.core.reader_when_open(self.id).await;
-                opened.map_err(|code| code.to_string())?
+                opened.map_err(|code| Unread::Unavailable(code.to_string()))?
             }
         };
         let chunk = reader.read_isolated(read, isolation).await;
-        let chunk = chunk.map_err(|error| error.to_string())?;
+        let chunk = chunk.map_err(|error| match error {
+            ReadError::Damaged { end, .. } => Unread::CorruptUntil(end),
+            error => Unread::Unavailable(error.to_string()),
+        })?;
         self.reader = Some(reader);
         Ok(chunk)
     }

@@ -10,19 +10,21 @@ use std::{
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use mainstem_broker_core::TopicError;
+use mainstem_metadata::FeatureLevel;
 use mainstem_record::{PartitionId, TopicId};
 use mainstem_replication::Throttle;
 use mainstem_tier::{Key, Store as ObjectStore, Upload, list_partitions};
 use uuid::Uuid;
 
 use super::{
-    Archive, BackupInfo, Catalog, Descriptor, Line, Lines, PARTITIONS_AT_ONCE, Store,
+    Archive, BackupInfo, Catalog, Descriptor, Line, Lines, MissingRange, PARTITIONS_AT_ONCE, Store,
     archive::STATE,
     copy::{Copied, Copier},
     cut::{Cut, PartitionCut},
     failed, invalid,
     jobs::Job,
     prune::Lock,
+    writer::Writer,
 };
 use crate::Broker;
 
@@ -31,11 +33,16 @@ const ROUNDS_MAX: usize = 20;
 /// The packs of one topic. A restore names them all in one metadata command.
 const TOPIC_PACKS_MAX: usize = 30_000;
 
+/// The corrupt ranges of a partition that are named singly. One more range takes in the rest.
+const NAMED_RANGES_MAX: usize = 16;
+
 /// What a backup is to hold.
 pub(super) struct Wanted {
     /// Empty for all.
     pub(super) topics: BTreeSet<String>,
     pub(super) scheduled: bool,
+    /// Whether this cluster becomes the writer of its id's backups although another machine is.
+    pub(super) takes_over: bool,
 }
 
 /// The objects that an attempt has put into the store.
@@ -75,6 +82,28 @@ fn check_size(catalog: &Catalog, copied: &[Copied]) -> Result<(), TopicError> {
     }
 }
 
+/// Names the corrupt records that were left out. Below feature level 4 that is an error, because release 0.3.0
+/// would restore such a backup as a complete one.
+fn missing_ranges(catalog: &Catalog, copied: &[Copied]) -> Result<Vec<MissingRange>, TopicError> {
+    let mut missing = Vec::new();
+    for partition in copied {
+        let (first, rest) =
+            (partition.corrupt).split_at(partition.corrupt.len().min(NAMED_RANGES_MAX));
+        let rest = rest
+            .first()
+            .zip(rest.last())
+            .map(|(first, last)| first.start..last.end);
+        let ranges = first.iter().cloned().chain(rest);
+        missing.extend(ranges.map(|offsets| catalog.missing(partition.id, offsets)));
+    }
+    match missing.first() {
+        Some(range) if catalog.feature_level < Some(FeatureLevel::V4) => Err(invalid(format!(
+            "{range} are corrupt; leave that topic out with --topics"
+        ))),
+        _ => Ok(missing),
+    }
+}
+
 impl Broker {
     /// Takes a backup, and then deletes what is no longer needed.
     pub(super) async fn take_backup(
@@ -91,9 +120,15 @@ impl Broker {
         {
             return Err(invalid(format!("there is no topic {name}")));
         }
+        let writer = Writer::new(&self.core, archive);
+        // A clone would take the writer's lock for a stale one of its own.
+        if !wanted.takes_over {
+            writer.check().await?;
+        }
         let lock = Lock::new(&self.core, archive);
         let locked = async {
             lock.acquire().await?;
+            writer.claim(wanted.takes_over).await?;
             lock.finish_pruning().await?;
             let mut written = Written::default();
             let taken = self.take_rounds(archive, wanted, job, &mut written).await;
@@ -109,6 +144,7 @@ impl Broker {
             }
             let mut backup = taken?;
             backup.sequence = lock.next_sequence().await?;
+            writer.check().await?;
             lock.commit(&backup).await?;
             job.begin_step("pruning", 0);
             if let Err(error) = lock.prune(Some(&backup.info)).await {
@@ -165,6 +201,7 @@ impl Broker {
                 continue;
             }
             check_size(&catalog, &copied)?;
+            let missing = missing_ranges(&catalog, &copied)?;
             let manifests = copied.iter().filter_map(|it| it.manifest);
             return Ok(Descriptor {
                 info: BackupInfo {
@@ -174,6 +211,7 @@ impl Broker {
                     scheduled: wanted.scheduled,
                     topics: wanted.topics.clone(),
                     bytes: copied.iter().map(|it| it.bytes).sum(),
+                    missing,
                 },
                 after_restore: before.restore.is_some(),
                 sequence: 0,

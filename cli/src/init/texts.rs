@@ -57,6 +57,9 @@ ssl.keystore.location = {node}
 # instead of a password. Its user name is the certificate's common name.
 ssl.truststore.location = {ca}
 ssl.principal.mapping.rules = '{COMMON_NAME}'
+
+# Every header that the broker adds to a record is text, which some Kafka frameworks need.
+mqtt.header.format = "text"
 "#
         )
     }

@@ -36,6 +36,10 @@ const BEGIN_WAIT_MAX: Duration = Duration::from_secs(3600);
 /// The warning of every backup to a file, and of every restore from one.
 const NO_RECORDS_WARNING: &str =
     "a backup file holds no records of topics; `mainstem backup --to DIRECTORY` includes them";
+const PARTIAL_BACKUP_ADVICE: &str = "the backup holds all but these corrupt records; keep an older backup \
+    that has them, or give them up with `mainstem topic trim`, after which backups are complete again";
+const PARTIAL_RESTORE_ADVICE: &str = "the cluster is restored without these records, and consumers pass \
+    over them; an older backup may have them, which `mainstem backup verify` shows";
 /// What every restore ends with.
 const OFFSETS_WARNING: &str = "take a new backup now, so that a later restore knows the offsets of this \
     cluster; if another cluster was restored from this backup and then recovered uncleanly, reset \
@@ -59,6 +63,10 @@ pub(crate) struct BackupArguments {
         conflicts_with = "file"
     )]
     topics: Vec<String>,
+    /// With --to, become the writer of this cluster's backups although a machine with the same cluster id has
+    /// written there since, as after this one was put back from a snapshot.
+    #[arg(long, requires = "to")]
+    take_over: bool,
     #[command(subcommand)]
     action: Option<Action>,
     #[command(flatten)]
@@ -71,7 +79,7 @@ enum Action {
     Store(StoreAction),
     /// Show the backup or restore that the node runs, or the result of its last one.
     ///
-    /// Exit codes: 0 it runs or has succeeded, 1 it has failed or there was none, 2 usage error.
+    /// Exit codes: 0 it runs or has succeeded, 1 it has failed or there was none, 2 usage error, 3 it lacks records.
     Status,
 }
 
@@ -87,6 +95,17 @@ pub(crate) struct RestoreArguments {
     /// With --from, the id of the backup [default: the newest].
     #[arg(long, value_name = "ID", conflicts_with = "file")]
     backup: Option<Uuid>,
+    /// With --from, create these topics without their records, separated by commas.
+    #[arg(
+        long,
+        value_name = "NAMES",
+        value_delimiter = ',',
+        conflicts_with = "file"
+    )]
+    skip_topics: Vec<String>,
+    /// With --from, leave out the records in damaged objects, and restore the rest.
+    #[arg(long, conflicts_with = "file")]
+    skip_damaged: bool,
     /// Take over a restore of this backup that was interrupted.
     #[arg(long)]
     resume: bool,
@@ -147,8 +166,14 @@ impl BackupArguments {
                 let body = StartBackup {
                     to: to.clone(),
                     topics: self.topics.iter().cloned().collect(),
+                    take_over: self.take_over,
                 };
-                run_job(&self.options, ("/backup/start", &body), "backed up")
+                run_job(
+                    &self.options,
+                    ("/backup/start", &body),
+                    "backed up",
+                    PARTIAL_BACKUP_ADVICE,
+                )
             }
             _ => Err(CommandError::Usage(
                 "give one of FILE, --to URL, `list`, `status` and `verify`".to_owned(),
@@ -287,8 +312,15 @@ impl RestoreArguments {
                 backup: self.backup,
                 resume: self.resume,
                 without_tier: self.without_tier,
+                skip_topics: self.skip_topics.iter().cloned().collect(),
+                skip_damaged: self.skip_damaged,
             };
-            let code = run_job(&self.options, ("/restore/start", &body), "restored")?;
+            let code = run_job(
+                &self.options,
+                ("/restore/start", &body),
+                "restored",
+                PARTIAL_RESTORE_ADVICE,
+            )?;
             output::warn(OFFSETS_WARNING);
             return Ok(code);
         };

@@ -27,7 +27,7 @@ pub(super) enum StoreAction {
     List(StoreArguments),
     /// Read the backups in a store whole, and check them against their digests. It needs no cluster.
     ///
-    /// Exit codes: 0 no damage, 1 the store cannot be read, 2 usage error, 3 damage found.
+    /// Exit codes: 0 no damage, 1 the store cannot be read, 2 usage error, 3 damage or a partial backup found.
     Verify(StoreArguments),
 }
 
@@ -71,8 +71,12 @@ pub(super) fn store_url(text: &str) -> Result<String, std::io::Error> {
 
 fn describe(backup: &BackupInfo) -> String {
     let topics: Vec<String> = backup.topics.iter().cloned().collect();
+    let missing = match backup.missing.len() {
+        0 => String::new(),
+        count => format!(" missing_ranges={count}"),
+    };
     format!(
-        "id={} time={} cluster={} scheduled={} topics={} bytes={}",
+        "id={} time={} cluster={} scheduled={} topics={} bytes={}{missing}",
         backup.id,
         listing::time(Some(backup.time_ms)),
         escape::value(&backup.cluster_id),
@@ -84,6 +88,17 @@ fn describe(backup: &BackupInfo) -> String {
         },
         backup.bytes,
     )
+}
+
+/// Names the records that `backup` lacks. Returns the exit code for a command that would else end with `code`.
+fn report_missing(backup: &BackupInfo, code: ExitCode) -> ExitCode {
+    for range in &backup.missing {
+        output::warn(&format!("{range} are missing"));
+    }
+    if backup.missing.is_empty() {
+        return code;
+    }
+    ExitCode::from(log_command::DAMAGED)
 }
 
 /// Shows the job that the node runs, or the result of its last one.
@@ -108,14 +123,17 @@ pub(super) fn show_status(options: &ConnectionOptions) -> Result<ExitCode, Comma
         };
         vec![format!("{line} transferred_bytes={}", status.bytes)]
     })?;
+    let code = (status.backup).map_or(code, |backup| report_missing(&backup, code));
     Ok(status.error.map_or(code, |_| ExitCode::FAILURE))
 }
 
-/// Starts a job by a request to `path`, and shows its progress and its result.
+/// Starts a job by a request to `path`, and shows its progress and its result. `advice` follows a result
+/// that lacks records.
 pub(super) fn run_job(
     options: &ConnectionOptions,
     (path, body): (&str, &impl Serialize),
     verb: &str,
+    advice: &str,
 ) -> Result<ExitCode, CommandError> {
     let client = Client::new(options)?;
     let mut status: JobStatus = client.post(path, body)?;
@@ -142,10 +160,15 @@ pub(super) fn run_job(
         backup,
         transferred_bytes: status.bytes,
     };
-    output::show(options, &done, |done| {
+    let code = output::show(options, &done, |done| {
         let (backup, bytes) = (describe(&done.backup), done.transferred_bytes);
         vec![format!("{verb} {backup} transferred_bytes={bytes}")]
-    })
+    })?;
+    let code = report_missing(&done.backup, code);
+    if !done.backup.missing.is_empty() {
+        output::warn(advice);
+    }
+    Ok(code)
 }
 
 async fn inspect(
@@ -225,13 +248,21 @@ impl StoreAction {
                 None => "the store has no backups",
             }));
         }
-        let code = output::show_lines(options, &lines, |line| match line {
+        let mut code = output::show_lines(options, &lines, |line| match line {
+            Line::Backup(backup) if verifies && !backup.missing.is_empty() => {
+                format!("partial {}", describe(backup))
+            }
             Line::Backup(backup) if verifies => format!("good {}", describe(backup)),
             Line::Backup(backup) => describe(backup),
             Line::Damage { damage, id } => {
                 escape::line(&format!("damage id={} {damage}", listing::number(*id)))
             }
         })?;
+        for line in lines.iter().filter(|_| verifies) {
+            if let Line::Backup(backup) = line {
+                code = report_missing(backup, code);
+            }
+        }
         Ok(
             match lines.iter().any(|it| matches!(it, Line::Damage { .. })) {
                 true => ExitCode::from(log_command::DAMAGED),

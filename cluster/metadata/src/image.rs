@@ -3,6 +3,7 @@
 //! A request loads one image and works on it to its end, so it never sees half a change. The maps
 //! share structure (imbl): a new image costs as much as what changed in it, and a clone is cheap.
 
+mod clock;
 mod disk;
 mod gaps;
 mod partition;
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::{
+    clock::{CLOCK_STEPS_MAX, ClockRecord},
     disk::{DiskFault, DiskState},
     gaps::Gaps,
     partition::{
@@ -89,6 +91,10 @@ pub struct Image {
     pub restore: Option<RestoreState>,
     /// The links to other brokers, by name.
     pub links: OrdMap<String, Arc<crate::links::Link>>,
+    /// The steps of the cluster's time.
+    pub clock: ClockRecord,
+    /// For each store of backups, the token that this cluster has found there and the one that replaces it.
+    pub backup_claims: Vector<[Uuid; 2]>,
 }
 
 /// The restore of a backup into this cluster.

@@ -55,10 +55,10 @@ pub use error::{IdentityDamage, MetadataError, ProposeError, StoreError, Unavail
 pub use feature_level::FeatureLevel;
 pub use identity::Identity;
 pub use image::{
-    Assignment, Broker, BrokerAttributes, Compaction, Complete, DiskFault, DiskState, Endpoint,
-    EpochEnd, Gaps, Holdings, Hole, Image, ManifestRef, NO_END, PRESENCE_TOPIC, PartitionRecord,
-    RestoreState, Roles, Route, RouteTarget, SegmentFlush, SegmentRecord, SegmentState,
-    TIER_HOLES_MAX, TierRecord, TierState, Topic, TopicOrigin,
+    Assignment, Broker, BrokerAttributes, CLOCK_STEPS_MAX, ClockRecord, Compaction, Complete,
+    DiskFault, DiskState, Endpoint, EpochEnd, Gaps, Holdings, Hole, Image, ManifestRef, NO_END,
+    PRESENCE_TOPIC, PartitionRecord, RestoreState, Roles, Route, RouteTarget, SegmentFlush,
+    SegmentRecord, SegmentState, TIER_HOLES_MAX, TierRecord, TierState, Topic, TopicOrigin,
 };
 pub use incarnation::{Claim, INCARNATION_FILE, IncarnationFile};
 pub use quorum::{Leadership, QuorumContact, QuorumMember, QuorumStatus};

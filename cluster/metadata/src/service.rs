@@ -487,7 +487,9 @@ pub(crate) async fn open_store(
             check_files(&world, &path)?;
             check_content(&path)?;
         }
-        match crate::store::RocksStore::open(&path, create) {
+        let space = world.fs.space(path.parent().unwrap_or(&path));
+        let disk_bytes = space.map_or(u64::MAX, |space| space.total);
+        match crate::store::RocksStore::open(&path, create, disk_bytes) {
             Ok(store) => Ok(Arc::new(store)),
             Err(damage) => Err(MetadataError::StoreDamaged { path, damage }),
         }

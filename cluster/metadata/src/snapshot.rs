@@ -5,14 +5,14 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use imbl::OrdMap;
+use imbl::{OrdMap, Vector};
 use mainstem_record::{BrokerId, Member, Offset, TopicId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     EpochFloors, FeatureLevel,
     error::StoreError,
-    image::{Broker, Complete, Image, Route, TierState, Topic},
+    image::{Broker, ClockRecord, Complete, Image, Route, TierState, Topic},
     mqtt_routes::RouteTable,
     security::SecurityState,
 };
@@ -70,6 +70,10 @@ struct Form {
     restore: Option<crate::RestoreState>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     links: OrdMap<String, Arc<crate::links::Link>>,
+    #[serde(default, skip_serializing_if = "ClockRecord::is_unused")]
+    clock: ClockRecord,
+    #[serde(default, skip_serializing_if = "Vector::is_empty")]
+    backup_claims: Vector<[uuid::Uuid; 2]>,
 }
 
 /// The bytes of an image.
@@ -95,6 +99,8 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         tier: image.tier.clone(),
         restore: image.restore,
         links: image.links.clone(),
+        clock: image.clock.clone(),
+        backup_claims: image.backup_claims.clone(),
         routes: image
             .routes
             .iter()
@@ -155,6 +161,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
         tier: form.tier,
         restore: form.restore,
         links: form.links,
+        clock: form.clock,
+        backup_claims: form.backup_claims,
         routes,
     })
 }

@@ -74,6 +74,8 @@ impl Service {
     pub const SEAL: Self = Self(6);
     /// Administration and whatever else is small and forwarded.
     pub const ADMIN: Self = Self(7);
+    /// Reads a node's clocks.
+    pub const CLOCK: Self = Self(8);
     /// Raft: parts of snapshots.
     pub const RAFT_SNAPSHOT: Self = Self(DATA_FIRST + 1);
     /// Streams of batches from leaders to followers.

@@ -32,12 +32,14 @@ use tokio::{
     sync::oneshot,
 };
 
-use crate::Env;
+use crate::{Env, Unfinished, UnfinishedWork};
 
 /// This many packets within a period begin the passes.
 const BUSY_PACKETS: usize = 4;
 /// Events that one system call takes.
 const EVENTS_MAX: usize = 1024;
+/// How long [`Pacer::catch_up`] waits for a connection, which may not be reading.
+const HANDLING_WAIT: Duration = Duration::from_millis(500);
 
 /// Paces the reads of the streams that are [given to it](crate::Stream::pace). Its task ends with its last clone.
 #[derive(Clone)]
@@ -47,6 +49,9 @@ pub struct Pacer {
 }
 
 struct Queue {
+    env: Env,
+    /// The sockets that have closed, or that [`Pacer::catch_up`] has found readable, until that is handled.
+    unhandled: Unfinished,
     sockets: OwnedFd,
     /// Held from taking events until their sockets know of them.
     slots: Mutex<Slab<Arc<Mutex<Slot>>>>,
@@ -56,6 +61,8 @@ struct Queue {
 struct Slot {
     readiness: Readiness,
     reader: Option<Waker>,
+    /// Dropped when the reader has read all and asks for more, or with the socket.
+    unhandled: Option<Box<UnfinishedWork>>,
 }
 
 /// What has happened to a socket since it was last read.
@@ -80,6 +87,8 @@ pub(super) struct Registration {
 impl Pacer {
     pub(super) fn start(env: &Env, period: Duration) -> io::Result<Self> {
         let queue = Arc::new(Queue {
+            env: env.clone(),
+            unhandled: Unfinished::default(),
             sockets: epoll::create(CreateFlags::CLOEXEC)?,
             slots: Mutex::default(),
         });
@@ -108,6 +117,13 @@ impl Pacer {
     /// Begins a pass now. When it returns, a read of any paced stream finds what has arrived.
     pub fn pass(&self) {
         self.queue.wake_readers();
+    }
+
+    /// Begins a pass, and waits until the connections have handled what it finds, and the ends that earlier
+    /// passes have found. So a packet of another socket does not overtake them.
+    pub async fn catch_up(&self) {
+        self.queue.wake_and_track(Readiness::Data);
+        self.queue.unhandled.wait(&self.queue.env).await;
     }
 
     pub(super) fn register(&self, socket: &TcpStream) -> io::Result<Registration> {
@@ -160,7 +176,15 @@ impl Queue {
 
     /// Returns how many sockets had an event.
     fn wake_readers(&self) -> usize {
+        self.wake_and_track(Readiness::Closed)
+    }
+
+    /// As [`Queue::wake_readers`]. The sockets with at least the readiness `tracked` count as unhandled.
+    fn wake_and_track(&self, tracked: Readiness) -> usize {
         let slots = self.slots.lock();
+        if slots.is_empty() {
+            return 0;
+        }
         let mut buffer = [MaybeUninit::<Event>::uninit(); EVENTS_MAX];
         let mut count = 0;
         loop {
@@ -180,6 +204,10 @@ impl Queue {
                     true => Readiness::Data,
                     false => Readiness::Closed,
                 });
+                if slot.readiness >= tracked && slot.unhandled.is_none() {
+                    let work = self.unhandled.begin(self.env.now() + HANDLING_WAIT);
+                    slot.unhandled = Some(Box::new(work));
+                }
                 if let Some(reader) = &slot.reader {
                     reader.wake_by_ref();
                 }
@@ -200,6 +228,7 @@ impl Registration {
         if slot.readiness > Readiness::Nothing {
             return Poll::Ready(std::mem::take(&mut slot.readiness));
         }
+        slot.unhandled = None;
         match &mut slot.reader {
             Some(reader) => reader.clone_from(context.waker()),
             None => slot.reader = Some(context.waker().clone()),

@@ -154,6 +154,20 @@ impl Links {
         })
     }
 
+    /// A link as `caller` may see it: without the MQTT topic of a rejected message, unless the caller may
+    /// describe that topic.
+    pub fn shown_to(&self, caller: &Caller, mut link: LinkInfo) -> LinkInfo {
+        let status = &mut link.status;
+        if let Some(topic) = status.named_topic.take()
+            && !self.0.broker.mqtt().admin().may_describe(caller, &topic)
+        {
+            status.last_error =
+                Some("a message was rejected; you may not describe its topic".to_owned());
+            status.blocked_record = (status.blocked_record.as_ref()).map(|_| "(hidden)".to_owned());
+        }
+        link
+    }
+
     /// One link. The caller has checked the right to describe the cluster.
     pub fn show<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<LinkInfo, Error>> {
         Box::pin(async move {

@@ -31,6 +31,9 @@ pub struct Status {
     pub last_error: Option<String>,
     /// The record that `skip` would pass.
     pub blocked_record: Option<String>,
+    /// The MQTT topic of a message that the two fields above name; see [`crate::Links::shown_to`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub named_topic: Option<String>,
     /// The unacknowledged records, and those of its partitions that it has not read yet.
     pub lag_records: Option<u64>,
     /// The age of the first unacknowledged record.

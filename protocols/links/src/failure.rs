@@ -13,6 +13,8 @@ pub(crate) struct Failure {
     pub(crate) is_blocked: bool,
     /// The record that `link skip` would pass.
     pub(crate) record: Option<String>,
+    /// The local MQTT topic that `reason` and `record` name.
+    pub(crate) topic: Option<String>,
 }
 
 impl Failure {
@@ -24,6 +26,7 @@ impl Failure {
             reason,
             is_blocked: false,
             record: None,
+            topic: None,
         }
     }
 
@@ -32,6 +35,14 @@ impl Failure {
         Self {
             is_blocked: true,
             ..Self::retry(reason)
+        }
+    }
+
+    /// Notes that it names the local MQTT topic of a message, which not every operator may see.
+    pub(crate) fn naming(self, topic: &str) -> Self {
+        Self {
+            topic: Some(topic.to_owned()),
+            ..self
         }
     }
 

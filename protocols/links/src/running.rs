@@ -214,6 +214,7 @@ impl Running {
             },
             last_error: errors.reduce(|first, second| format!("{first}; {second}")),
             blocked_record: blocked.and_then(|failure| failure.record.clone()),
+            named_topic: (attempts.last_failure.as_ref()).and_then(|failure| failure.topic.clone()),
             lag_records: lags.map(|(out, inbound)| (out + pending).saturating_add(inbound)),
             // The age of a record that is still at the remote is not known.
             lag_seconds: lags

@@ -26,6 +26,7 @@
 
 mod budget;
 mod counted;
+mod file_limit;
 mod listening;
 mod metrics;
 mod pattern;
@@ -35,6 +36,7 @@ mod proxy;
 mod tls;
 
 pub use budget::{ByteBudget, ByteLease};
+pub use file_limit::FileLimit;
 pub use listening::{Bound, COHORTS, Connection, Handler, ListenerOptions, Listening};
 pub use metrics::{NetMetrics, Traffic};
 pub use pattern::Pattern;

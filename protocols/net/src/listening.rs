@@ -13,7 +13,7 @@ use tokio_util::{
 };
 
 use crate::{
-    IpLimit, NetError, PendingLimit, PendingLogin, ProxyProtocol, TlsAcceptor,
+    FileLimit, IpLimit, NetError, PendingLimit, PendingLogin, ProxyProtocol, TlsAcceptor,
     counted::Counted,
     metrics::{ListenerMetrics, NetMetrics},
     pending::PendingQueue,
@@ -29,6 +29,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const ABORT_GRACE: Duration = Duration::from_secs(1);
 /// By how many a listener may exceed its limit with evicted connections whose tasks have yet to end.
 const EVICTED_MAX: usize = 256;
+/// The same for the limit of files, whose reserve may be small.
+const EVICTED_FILES_MAX: usize = 16;
 
 /// Into how many groups a listener's connections fall, which can be closed one at a time.
 pub const COHORTS: usize = 256;
@@ -84,6 +86,7 @@ pub struct Bound {
     options: ListenerOptions,
     on_rejected_certificate: CertificateCallback,
     pacer: Option<Pacer>,
+    file_limit: Option<FileLimit>,
 }
 
 /// A listener at work. Cheap to clone; it goes on when all clones are dropped, until
@@ -130,6 +133,7 @@ struct Acceptor {
     shared: Arc<Shared>,
     handler: Handler,
     pacer: Option<Pacer>,
+    file_limit: Option<FileLimit>,
     /// The next pause after an error.
     backoff: Duration,
     _accepting: TaskTrackerToken,
@@ -180,6 +184,7 @@ impl Bound {
                 options,
                 on_rejected_certificate: Box::new(|_, _| {}),
                 pacer: None,
+                file_limit: None,
             })
         })
     }
@@ -197,6 +202,11 @@ impl Bound {
         self.pacer = pacer.cloned();
     }
 
+    /// Has the connections count against `limit`.
+    pub fn limit_files(&mut self, limit: Option<&FileLimit>) {
+        self.file_limit = limit.cloned();
+    }
+
     /// Accepts from now on; each connection is served by a task that runs `handler`.
     pub fn serve(self, env: &Env, metrics: &NetMetrics, handler: Handler) -> Listening {
         let Self {
@@ -205,6 +215,7 @@ impl Bound {
             options,
             on_rejected_certificate,
             pacer,
+            file_limit,
         } = self;
         let name = options.name;
         let drain = CancellationToken::new();
@@ -233,6 +244,7 @@ impl Bound {
             shared: Arc::clone(&shared),
             handler,
             pacer,
+            file_limit,
             backoff: BACKOFF_MIN,
             _accepting: shared.accepting.token(),
         };
@@ -381,16 +393,25 @@ impl Shared {
     /// Whether there is room for one more connection, if need be at the cost of one that has not logged in:
     /// otherwise silent connections could keep all clients out.
     fn make_room(&self) -> bool {
-        match self.connections.len().checked_sub(self.connections_max()) {
-            None => true,
-            Some(over) => {
-                over < EVICTED_MAX
-                    && self
-                        .pending
-                        .as_ref()
-                        .is_some_and(PendingQueue::evict_oldest)
-            }
-        }
+        let excess = self.connections.len().checked_sub(self.connections_max());
+        let evicts = || {
+            self.pending
+                .as_ref()
+                .is_some_and(PendingQueue::evict_oldest)
+        };
+        excess.is_none_or(|excess| excess < EVICTED_MAX && evicts())
+    }
+
+    /// As [`Shared::make_room`], for a limit that the listeners share.
+    fn make_room_among(&self, files: &FileLimit) -> bool {
+        let evicts = || {
+            self.pending
+                .as_ref()
+                .is_some_and(PendingQueue::evict_oldest_of_all)
+        };
+        files
+            .excess()
+            .is_none_or(|excess| excess < EVICTED_FILES_MAX && evicts())
     }
 
     /// Counts a connection against `max.connections.per.ip`. `None`: it is rejected.
@@ -463,6 +484,15 @@ impl Acceptor {
             let why = format_args!("the listener's connection limit is reached ({limit})");
             return shared.reject(peer, "limit", why);
         }
+        if let Some(files) = &self.file_limit
+            && !shared.make_room_among(files)
+        {
+            let max = files.max();
+            let why =
+                format_args!("the open file limit allows {max} connections; raise it (ulimit -Hn)");
+            return shared.reject(peer, "limit", why);
+        }
+        let file = self.file_limit.as_ref().map(FileLimit::count);
         shared.metrics.accepted.inc();
         let (pending, eviction) = shared.pending.as_ref().map(PendingQueue::push).unzip();
         let id = shared.metrics.next_id();
@@ -495,7 +525,7 @@ impl Acceptor {
             .await;
             drop(served);
             // Captured, so they are also dropped if the task is.
-            drop((live, admitted, cohort));
+            drop((live, admitted, cohort, file));
         });
         self.env.spawn(listener, task);
     }

@@ -120,6 +120,13 @@ impl PendingQueue {
     pub(crate) fn evict_oldest(&self) -> bool {
         self.limit.queues.lock().evict_oldest(self.index)
     }
+
+    /// Evicts the oldest connection of any listener; `false` if all have logged in.
+    pub(crate) fn evict_oldest_of_all(&self) -> bool {
+        let mut queues = self.limit.queues.lock();
+        let index = queues.listener_of_oldest();
+        index.is_some_and(|index| queues.evict_oldest(index))
+    }
 }
 
 // === impl Queues ===

@@ -49,7 +49,7 @@ pub(super) fn describe_here(core: &Core) -> Option<Quorum> {
     let committed = core.metadata.health().committed;
     let status = core.metadata.status();
     let leader = status.leader.filter(|leader| *leader == core.node_id())?;
-    let now = core.env.wall_ms();
+    let now = core.env.host_wall_ms();
     let replicas = status.members.into_iter().map(|member| {
         let is_leader = member.node == leader;
         let matched = member.matched.filter(|index| *index > 0);

@@ -165,7 +165,10 @@ impl Core {
     pub fn start(deps: BrokerDeps) -> BoxFuture<'static, Result<Arc<Self>, BrokerError>> {
         Box::pin(async move {
             let tier = Tier::open(&deps).await?;
-            let topic_configs = TopicConfigs::new(deps.config.clone(), deps.metadata.clone());
+            let space = deps.env.fs.space(&deps.config.data_dir);
+            let disk_bytes = space.map_or(u64::MAX, |space| space.total);
+            let topic_configs =
+                TopicConfigs::new(deps.config.clone(), deps.metadata.clone(), disk_bytes);
             let topic_configs = Arc::new(topic_configs);
             let listeners = deps.listeners.into_iter();
             let listeners = listeners.map(|(name, (host, port))| (name, Endpoint { host, port }));
@@ -437,6 +440,7 @@ impl Core {
             let text = "other brokers take over this broker's partitions where they can";
             all.insert(0, format!("disk: {}; {text}", fault.name()));
         }
+        all.splice(..0, self.env.clock.fault());
         if self.has_lost_controller() {
             let text = "metadata: no leader; fail-overs and metadata changes have stopped";
             all.insert(0, text.to_owned());

@@ -5,14 +5,23 @@ use std::{sync::Arc, time::Duration};
 use dashmap::DashMap;
 use mainstem_config::{CleanupPolicy, Config, FlushPolicy, TopicConfig, topic_key_of_synonym};
 use mainstem_log::{Flush, PartitionSettings};
-use mainstem_metadata::{Metadata, SegmentFlush, Topic};
+use mainstem_metadata::{Metadata, SegmentFlush, Topic, TopicOrigin};
 use mainstem_record::{BrokerId, Codec, TopicId};
 use mainstem_replication::Policies;
+
+/// The part of the disk that one segment of the broker's own topics takes at most. They have some 30 partitions.
+const INTERNAL_SEGMENT_PART: u64 = 256;
+/// The same for a topic that MQTT has created. It is an eighth of the default disk share.
+const MQTT_SEGMENT_PART: u64 = 40;
+/// No disk makes segments smaller than this.
+const FITTED_SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
 /// Resolves the configs of topics.
 pub(crate) struct TopicConfigs {
     config: Arc<Config>,
     metadata: Metadata,
+    /// The size of this node's disk.
+    disk_bytes: u64,
     /// Resolved configs by topic, with the version of the metadata that they come from.
     resolved: DashMap<TopicId, (u64, Arc<TopicConfig>)>,
 }
@@ -29,10 +38,11 @@ pub(crate) fn flush_of(policy: FlushPolicy) -> SegmentFlush {
 // === impl TopicConfigs ===
 
 impl TopicConfigs {
-    pub(super) fn new(config: Arc<Config>, metadata: Metadata) -> Self {
+    pub(super) fn new(config: Arc<Config>, metadata: Metadata, disk_bytes: u64) -> Self {
         Self {
             config,
             metadata,
+            disk_bytes,
             resolved: DashMap::new(),
         }
     }
@@ -88,6 +98,17 @@ impl TopicConfigs {
         })
     }
 
+    /// The size at which a segment of a topic that no operator has sized is rolled at the latest. Only sealed
+    /// segments are compacted or deleted, so large active ones would fill a small disk.
+    fn segment_bytes_max(&self, topic: &Topic) -> u64 {
+        let part = match topic.origin {
+            TopicOrigin::Internal => INTERNAL_SEGMENT_PART,
+            TopicOrigin::Mqtt if !topic.configs.contains_key("segment.bytes") => MQTT_SEGMENT_PART,
+            _ => return u64::MAX,
+        };
+        (self.disk_bytes / part).max(FITTED_SEGMENT_BYTES_MIN)
+    }
+
     /// Forgets a topic that is gone.
     pub(super) fn forget(&self, topic: TopicId) {
         self.resolved.remove(&topic);
@@ -107,7 +128,7 @@ impl Policies for TopicConfigs {
         };
         PartitionSettings {
             flush,
-            segment_bytes: config.segment_bytes,
+            segment_bytes: config.segment_bytes.min(self.segment_bytes_max(topic)),
             segment_ms: config.segment_ms,
             timestamp_type: config.message_timestamp_type,
             compression: config.compression().unwrap_or_else(|| Codec::None.into()),

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mainstem_env::Timeline;
 use mainstem_record::{Offset, PartitionIndex, ProducerId, TopicId};
 
 use super::store::StoredOffset;
@@ -189,18 +190,18 @@ impl OffsetTable {
         &self,
         retention: &Retention,
         retention_ms: i64,
-        now_ms: i64,
+        time: &Timeline,
     ) -> Vec<(String, PartitionIndex)> {
         let expired = self.filter(|topic, committed| {
-            let commit_ms = committed.stored.commit_ms;
-            let since_ms = match retention {
+            let commit_age_ms = time.age_ms(committed.stored.commit_ms);
+            let age_ms = match retention {
                 Retention::Keep => return false,
-                Retention::SinceCommit => commit_ms,
-                Retention::SinceEmpty(empty_ms) => commit_ms.max(*empty_ms),
+                Retention::SinceCommit => commit_age_ms,
+                Retention::SinceEmpty(empty_ms) => commit_age_ms.min(time.age_ms(*empty_ms)),
                 Retention::Unsubscribed(subscribed) if subscribed.contains(topic) => return false,
-                Retention::Unsubscribed(_) => commit_ms,
+                Retention::Unsubscribed(_) => commit_age_ms,
             };
-            now_ms.saturating_sub(since_ms) >= retention_ms
+            age_ms >= retention_ms
         });
         self.without_pending(expired)
     }
@@ -258,7 +259,7 @@ mod tests {
         table.commit("old", P, committed(1, 100, 0));
         table.commit("new", P, committed(1, 500, 1));
         let expired = |retention: Retention, now_ms| {
-            let places = table.expired(&retention, 1000, now_ms);
+            let places = table.expired(&retention, 1000, &Timeline::at(now_ms));
             places
                 .into_iter()
                 .map(|(topic, _)| topic)

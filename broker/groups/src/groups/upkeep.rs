@@ -67,11 +67,10 @@ impl Coordinator {
             .config
             .offsets_retention_minutes
             .saturating_mul(MINUTE_MS);
-        let now_ms = self.now().wall_ms;
+        let time = self.world.env().timeline();
         let find = || {
             let data = group.data.lock();
-            data.offsets
-                .expired(&data.retention(), retention_ms, now_ms)
+            data.offsets.expired(&data.retention(), retention_ms, &time)
         };
         if !find().is_empty() {
             let _alone = group.order.write().await;

@@ -119,9 +119,12 @@ impl Turn<'_> {
             };
             // A session may outlast its membership, and so a reset of the offsets.
             let now = self.group.core.env.now();
-            for (_, partition) in sources.all.iter().filter(|it| it.1.note_idle(now)) {
-                self.group.write(partition);
-            }
+            let idle = sources
+                .all
+                .iter()
+                .filter(|(_, partition)| partition.note_idle(now));
+            self.group
+                .check_for_reset(idle.map(|(_, partition)| partition.clone()).collect());
             if is_answered || is_last {
                 return;
             }

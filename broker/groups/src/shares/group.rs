@@ -135,6 +135,29 @@ impl Group {
         version
     }
 
+    /// Reads the stored states in the background, and writes those of the `idle` partitions that differ. That
+    /// write fails if the offsets have been reset, so an idle group learns of a reset without writing.
+    pub(super) fn check_for_reset(self: &Arc<Self>, idle: Vec<Arc<SharePartition>>) {
+        if idle.is_empty() {
+            return;
+        }
+        let group = self.clone();
+        self.core.spawn("share group check", async move {
+            let read = group.states.call(&group.id, &Request::Read);
+            // After a failure, a later fetch checks again.
+            let Some(Ok(stored)) = group.core.stop.run_until_cancelled(read).await else {
+                return;
+            };
+            let stored: BTreeMap<_, _> = stored.into_iter().collect();
+            for partition in idle {
+                let own = partition.with_ledger(|ledger| ledger.snapshot(partition.id));
+                if own.is_some_and(|own| own.as_ref() != stored.get(&partition.id)) {
+                    group.write(&partition);
+                }
+            }
+        });
+    }
+
     /// Makes sure that the locks are looked at by `deadline`.
     pub(super) fn schedule(&self, deadline: Duration) {
         let mut state = self.state.lock();
@@ -360,7 +383,7 @@ impl Group {
     /// The first record that is at most so old.
     async fn offset_at(&self, id: PartitionId, age: Duration) -> Result<Option<Offset>, ErrorCode> {
         let age_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
-        let time = TimestampMs(self.core.env.wall_ms().saturating_sub(age_ms).max(0));
+        let time = TimestampMs(self.core.env.timeline().cutoff_ms(age_ms).max(0));
         let topic = UNCHECKED.topic(op::Describe, TopicRef::Id(id.topic))?;
         let (level, query) = (Isolation::ReadUncommitted, OffsetQuery::Timestamp(time));
         let found = (self.core).list_offset((topic, id.index), LeaderEpoch::NONE, level, query);

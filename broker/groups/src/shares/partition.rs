@@ -21,7 +21,7 @@ use super::state::Entry;
 /// The size of a record and of a batch that the first read assumes.
 const FIRST_MEAN_BYTES: (usize, usize) = (128, 16 << 10);
 
-/// How long a partition may be fetched without a write, which shows whether the offsets have been reset.
+/// How long a partition may be fetched without a look at whether its offsets have been reset. A write shows that too.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Below every record.
@@ -167,8 +167,13 @@ impl SharePartition {
 
     /// Notes a fetch. Returns whether the stored state is due to be checked.
     pub(super) fn note_idle(&self, now: Duration) -> bool {
-        let since = *self.state.lock().idle_since.get_or_insert(now);
-        now.saturating_sub(since) >= IDLE_CHECK_INTERVAL
+        let mut state = self.state.lock();
+        let since = state.idle_since.get_or_insert(now);
+        let is_due = now.saturating_sub(*since) >= IDLE_CHECK_INTERVAL;
+        if is_due {
+            *since = now;
+        }
+        is_due
     }
 
     /// Asks for a write. Returns its version, and whether the partition is to be queued for it.

@@ -2,18 +2,23 @@
 //!
 //! The ledger knows only offsets. So it does not matter if compaction or repacking has changed the
 //! batches since an earlier delivery.
+//!
+//! As in Kafka, a member finishes the batch that a producer has made. A batch of MQTT publishes is the broker's
+//! own work, so the member gets exactly what it has asked for, and the batch is cut down to those records.
 
 use std::ops::Range;
 
 use mainstem_broker_core::share::{Available, Ledger, MemberId, count};
 use mainstem_log::Chunk;
-use mainstem_record::{BatchHeader, Offset, PartitionId};
+use mainstem_record::{BatchHeader, Offset, PartitionId, clip};
 
 use super::ShareOutcome;
 
 /// To finish a batch, so many records may be in flight beyond the group's limit. It bounds the size of
 /// a stored state.
 const OVERSHOOT_MAX: usize = 10_000;
+/// No batch of MQTT publishes is larger when it is decompressed.
+const DECOMPRESSED_BYTES_MAX: usize = 512 << 20;
 
 /// One member's acquisition in one partition, over one chunk or several.
 #[derive(Debug)]
@@ -36,6 +41,7 @@ struct Batch {
     offsets: Range<Offset>,
     run: usize,
     bytes: Range<usize>,
+    is_mqtt: bool,
 }
 
 /// A chunk without its markers, empty batches and aborted records.
@@ -65,6 +71,7 @@ impl<'a> Batches<'a> {
                         offsets: header.base_offset..header.next_offset(),
                         run,
                         bytes: at..end,
+                        is_mqtt: header.attributes.is_mqtt(),
                     });
                 }
                 at = end;
@@ -121,6 +128,7 @@ impl Selection {
                 pair[0].offsets.end < goal && pair[0].offsets.end == pair[1].offsets.start
             });
             let last = joined.count();
+            let most = if rest[last].is_mqtt { wanted } else { most };
             let offsets = at..rest[last]
                 .offsets
                 .end
@@ -128,8 +136,8 @@ impl Selection {
                 .min(plus(most));
             ledger.acquire_range(self.id, &offsets, self.member);
             at = offsets.end;
+            self.attach(batches.chunk, &rest[..=last], &offsets);
             self.add(offsets, available.deliveries.saturating_add(1));
-            self.attach(batches.chunk, &rest[..=last]);
             if throttled.is_some() {
                 return false;
             }
@@ -179,14 +187,32 @@ impl Selection {
         }
     }
 
-    /// Adds slices of the chunk for those of `batches` that the response lacks.
-    fn attach(&mut self, chunk: &Chunk, batches: &[Batch]) {
+    /// Adds slices of the chunk for those of `batches` that the response lacks. A batch of MQTT publishes is cut
+    /// down to the `acquired` offsets, because some clients hand all of a batch to the application.
+    fn attach(&mut self, chunk: &Chunk, batches: &[Batch], acquired: &Range<Offset>) {
+        let is_cut = |batch: &Batch| {
+            batch.is_mqtt
+                && (batch.offsets.start < acquired.start || batch.offsets.end > acquired.end)
+        };
+        let joins = |one: &Batch, next: &Batch| {
+            one.run == next.run
+                && one.bytes.end == next.bytes.start
+                && !is_cut(one)
+                && !is_cut(next)
+        };
         let new = &batches[batches.partition_point(|it| it.offsets.end <= self.batches_end)..];
-        for adjacent in new.chunk_by(|a, b| a.run == b.run && a.bytes.end == b.bytes.start) {
+        for adjacent in new.chunk_by(joins) {
             let (first, last) = (&adjacent[0], &adjacent[adjacent.len() - 1]);
-            let slice = chunk.batches[first.run].slice(first.bytes.start..last.bytes.end);
-            self.taken.batches.push(slice);
+            let mut slice = chunk.batches[first.run].slice(first.bytes.start..last.bytes.end);
             self.batches_end = last.offsets.end;
+            // A batch that cannot be decoded is sent whole, and the client reports it as corrupt.
+            if is_cut(first)
+                && let Ok(clipped) = clip(&slice, acquired.clone(), DECOMPRESSED_BYTES_MAX)
+            {
+                slice = clipped.freeze();
+                self.batches_end = last.offsets.end.min(acquired.end);
+            }
+            self.taken.batches.push(slice);
         }
     }
 }

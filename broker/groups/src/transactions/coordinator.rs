@@ -312,8 +312,10 @@ impl Coordinator {
     /// Makes `state` the entry's, and starts or stops the transaction's timeout.
     pub(super) fn install(&self, entry: &Arc<Entry>, state: Arc<State>) {
         let env = &self.core.env;
-        let deadline = (state.status == Status::Ongoing)
-            .then(|| env.now() + Duration::from_millis(state.remaining_ms(env.wall_ms())));
+        let deadline = (state.status == Status::Ongoing).then(|| {
+            let now_ms = env.timeline().now_for(state.started_ms);
+            env.now() + Duration::from_millis(state.remaining_ms(now_ms))
+        });
         self.table.set(entry, state);
         let mut slot = entry.slot();
         // A further partition does not move the deadline, whatever the wall clock has done.

@@ -57,7 +57,7 @@ impl Shared {
     /// Whether it has been silent for longer than a coordinator leaves a transaction open.
     fn is_silent(&self, producer: &ProducerSnapshot) -> bool {
         let timeout_ms = i64::from(self.core.config.transaction.timeout_ms_max);
-        producer.last_seen_ms < self.core.env.wall_ms() - timeout_ms
+        self.core.env.timeline().age_ms(producer.last_seen_ms) > timeout_ms
     }
 
     fn orphan(&self, partition: &Partition, id: ProducerId) -> Option<(Orphan, ProducerSnapshot)> {

@@ -93,10 +93,12 @@ impl Coordinator {
     /// Deletes the ids that have been idle for `transactional.id.expiration.ms`.
     async fn expire(&self) {
         let expiration_ms = self.core.config.transaction.id_expiration_ms;
-        let now_ms = self.core.env.wall_ms();
+        let time = self.core.env.timeline();
         let is_expired = |entry: &Entry| {
             let state = entry.state();
-            state.is_some_and(|state| state.is_expired(now_ms, expiration_ms))
+            state.is_some_and(|state| {
+                state.is_expired(time.now_for(state.updated_ms), expiration_ms)
+            })
         };
         for entry in self.table.select(is_expired) {
             if self.core.stop.is_cancelled() {

@@ -103,11 +103,16 @@ impl<'a> Delay<'a> {
         })
     }
 
+    /// Whether its number is an interval, and not a Unix time.
+    pub fn is_interval(&self) -> bool {
+        self.seconds <= INTERVAL_S_MAX
+    }
+
     /// When it is due, if it is accepted at `now_ms`. `None` if that is more than `seconds_max` ahead, or
     /// so long ago that an interval must have been meant.
     pub fn due_ms(&self, now_ms: i64, seconds_max: i64) -> Option<i64> {
         let ms = self.seconds.checked_mul(1000)?;
-        let delay_ms = match self.seconds <= INTERVAL_S_MAX {
+        let delay_ms = match self.is_interval() {
             true => ms,
             false => ms.checked_sub(now_ms)?,
         };

@@ -138,6 +138,12 @@ impl Delayed {
             .map_err(|why| self.reject(client_id, why))
     }
 
+    /// The [`Envelope::accepted_ms`] of a publish to `name` that arrives now.
+    pub fn accepted_ms(&self, name: &str) -> Option<i64> {
+        let is_stored = self.core.image().feature_level >= FeatureLevel::V4;
+        (is_stored && Delay::parse(name)?.is_interval()).then(|| self.core.env.wall_ms())
+    }
+
     /// The topic `__mqtt_delayed`, and its partition for messages to `target`. Waits until the tables are loaded.
     pub async fn partition_for(
         &self,

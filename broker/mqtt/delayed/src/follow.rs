@@ -184,7 +184,12 @@ impl Follower<'_> {
     }
 
     fn apply(&self, table: &Mutex<Table>, record: &ReplayRecord<'_>) {
-        if table.lock().apply(record.key, record.value).is_none() {
+        let time = self.delayed.core.env.timeline();
+        if table
+            .lock()
+            .apply(record.key, record.value, &time)
+            .is_none()
+        {
             let (partition, offset) = (self.topic.partition_name(self.index), record.offset.0);
             tracing::error!(%partition, offset, "skipped a corrupt record of a delayed message");
         }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! key                       value
-//! DUE-NUMBER, in hex        version, topic, payload, QoS, retain, properties, client id, address,
+//! DUE-NUMBER, in hex        version, [the time of acceptance, in version 2], topic, payload, QoS, retain, properties, client id, address,
 //!                           login rights, [user]
 //! lane-LANE                 version, since, the id and the destination partition of each message
 //! ```
@@ -17,9 +17,12 @@ use mainstem_broker_core::{
 };
 use mainstem_broker_mapping::{MessageProperties, QoS, User, topic};
 use mainstem_broker_mqtt_base::Publish;
+use mainstem_env::Timeline;
 use mainstem_record::{PartitionId, partition_for_key};
 
 const VERSION: u8 = 1;
+/// The version of a message that has the time of its acceptance. From feature level 4.
+const VERSION_ACCEPTED: u8 = 2;
 const LANE_PREFIX: &str = "lane-";
 const LANES: i32 = 256;
 
@@ -50,6 +53,8 @@ pub struct Envelope {
     pub note: Option<LoginRights>,
     /// `None` if it was accepted without security.
     pub user: Option<User>,
+    /// The time from which its delay counts. `None` if it is due at a time of day, and below feature level 4.
+    pub accepted_ms: Option<i64>,
 }
 
 /// The messages of a lane that may be in their topics already.
@@ -113,9 +118,18 @@ impl Envelope {
         (&self.client_id, self.user.as_ref(), self.note.as_ref())
     }
 
+    /// The wall time at which the message `id` is due. A step of the clock does not shorten its delay.
+    pub fn due_ms(&self, id: Id, time: &Timeline) -> i64 {
+        (self.accepted_ms).map_or(id.due_ms, |accepted_ms| time.due_ms(accepted_ms, id.due_ms))
+    }
+
     /// The value of the record in `__mqtt_delayed`.
     pub fn encode(&self) -> Bytes {
-        let (publish, mut writer) = (&self.publish, Writer::new(VERSION));
+        let publish = &self.publish;
+        let mut writer = Writer::new(self.accepted_ms.map_or(VERSION, |_| VERSION_ACCEPTED));
+        if let Some(accepted_ms) = self.accepted_ms {
+            writer.i64(accepted_ms);
+        }
         writer.text(&publish.topic).bytes(&publish.payload);
         writer.u8(publish.qos as u8).u8(u8::from(publish.retain));
         publish.properties.write(&mut writer);
@@ -131,8 +145,14 @@ impl Envelope {
 
     /// The payload shares the memory of `value`.
     pub fn decode(value: &Bytes) -> Option<Self> {
-        let mut reader = Reader::versioned(value, VERSION)?;
+        let mut reader = Reader::new(value);
+        let accepted_ms = match reader.u8()? {
+            VERSION => None,
+            VERSION_ACCEPTED => Some(reader.i64()?),
+            _ => return None,
+        };
         Some(Self {
+            accepted_ms,
             publish: Publish {
                 topic: reader.text()?.to_owned(),
                 payload: value.slice_ref(reader.bytes()?),

@@ -7,6 +7,8 @@ use std::{
 
 use bytes::Bytes;
 
+use mainstem_env::{ClockSteps, Timeline};
+
 use super::records::{Envelope, Id, Intent, Lane};
 
 /// The most messages of one round. A partition remembers this many QoS 2 sequences of a session, so it
@@ -17,18 +19,32 @@ const ROUND_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Default)]
 pub(super) struct Table {
-    /// Each with its lane and its encoded [`Envelope`].
-    messages: BTreeMap<Id, (Lane, Bytes)>,
-    /// None is empty.
-    lanes: BTreeMap<Lane, BTreeSet<Id>>,
+    messages: BTreeMap<Id, Waiting>,
+    /// The messages of each lane by the wall time at which they are due. No lane is empty.
+    lanes: BTreeMap<Lane, BTreeSet<(i64, Id)>>,
+    /// The steps of the clock that those times allow for.
+    steps: ClockSteps,
     /// They may name messages that are gone.
     intents: BTreeMap<Lane, Intent>,
     bytes: usize,
 }
 
+struct Waiting {
+    lane: Lane,
+    due_ms: i64,
+    /// The encoded [`Envelope`].
+    value: Bytes,
+}
+
 impl Table {
     /// Applies the next record of the partition. `None` if it is corrupt.
-    pub(super) fn apply(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<()> {
+    pub(super) fn apply(
+        &mut self,
+        key: &[u8],
+        value: Option<&[u8]>,
+        time: &Timeline,
+    ) -> Option<()> {
+        self.follow_steps(time);
         if let Some(lane) = Lane::of_key(key) {
             self.intents.insert(lane, Intent::decode(value?)?);
             return Some(());
@@ -36,21 +52,53 @@ impl Table {
         let id = Id::parse(key)?;
         self.remove(id);
         if let Some(value) = value.map(Bytes::copy_from_slice) {
-            let lane = Lane::of(&Envelope::decode(&value)?.publish.topic);
-            self.bytes += value.len();
-            self.lanes.entry(lane).or_default().insert(id);
-            self.messages.insert(id, (lane, value));
+            self.insert(id, value, time)?;
         }
         Some(())
     }
 
+    /// Moves the times at which messages are due if the clock has been stepped.
+    pub(super) fn follow_steps(&mut self, time: &Timeline) {
+        if self.steps == *time.steps() {
+            return;
+        }
+        self.steps = time.steps().clone();
+        self.lanes.clear();
+        self.bytes = 0;
+        for (id, waiting) in std::mem::take(&mut self.messages) {
+            self.insert(id, waiting.value, time);
+        }
+    }
+
+    fn insert(&mut self, id: Id, value: Bytes, time: &Timeline) -> Option<()> {
+        let envelope = Envelope::decode(&value)?;
+        let lane = Lane::of(&envelope.publish.topic);
+        let due_ms = envelope.due_ms(id, time);
+        self.bytes += value.len();
+        self.lanes.entry(lane).or_default().insert((due_ms, id));
+        self.messages.insert(
+            id,
+            Waiting {
+                lane,
+                due_ms,
+                value,
+            },
+        );
+        Some(())
+    }
+
     fn remove(&mut self, id: Id) {
-        let Some((lane, value)) = self.messages.remove(&id) else {
+        let Some(Waiting {
+            lane,
+            due_ms,
+            value,
+        }) = self.messages.remove(&id)
+        else {
             return;
         };
         self.bytes -= value.len();
         let ids = self.lanes.entry(lane).or_default();
-        ids.remove(&id);
+        ids.remove(&(due_ms, id));
         if ids.is_empty() {
             self.lanes.remove(&lane);
         }
@@ -62,7 +110,7 @@ impl Table {
     }
 
     pub(super) fn value(&self, id: Id) -> Option<Bytes> {
-        self.messages.get(&id).map(|(_, value)| value.clone())
+        self.messages.get(&id).map(|waiting| waiting.value.clone())
     }
 
     pub(super) fn page(&self, after: Option<Id>, count: usize) -> Vec<(Id, Bytes)> {
@@ -70,13 +118,14 @@ impl Table {
             .messages
             .range((after.map_or(Unbounded, Excluded), Unbounded));
         let first = rest.take(count);
-        first.map(|(id, (_, value))| (*id, value.clone())).collect()
+        first
+            .map(|(id, waiting)| (*id, waiting.value.clone()))
+            .collect()
     }
 
     /// Whether a message waits and may be in its topic already; `None` if it does not wait.
     pub(super) fn is_intended(&self, id: Id) -> Option<bool> {
-        let (lane, _) = self.messages.get(&id)?;
-        let intent = self.intents.get(lane);
+        let intent = self.intents.get(&self.messages.get(&id)?.lane);
         Some(intent.is_some_and(|intent| intent.partitions.contains_key(&id)))
     }
 
@@ -84,7 +133,7 @@ impl Table {
     pub(super) fn deadlines(&self) -> Vec<(Lane, i64)> {
         let lanes = self.lanes.iter();
         lanes
-            .filter_map(|(lane, ids)| Some((*lane, ids.first()?.due_ms)))
+            .filter_map(|(lane, ids)| Some((*lane, ids.first()?.0)))
             .collect()
     }
 
@@ -99,7 +148,9 @@ impl Table {
             }
         }
         let ids = self.lanes.get(&lane).into_iter().flatten();
-        let due = ids.take_while(|id| id.due_ms <= now_ms);
+        let due = ids
+            .take_while(|(due_ms, _)| *due_ms <= now_ms)
+            .map(|(_, id)| id);
         let (mut round, mut bytes) = (Vec::new(), 0);
         for (id, value) in due.take(ROUND_MESSAGES_MAX).filter_map(with_value) {
             bytes += value.len();
@@ -108,6 +159,8 @@ impl Table {
                 break;
             }
         }
+        // A repeated round has the order of its intent.
+        round.sort_by_key(|(id, _)| *id);
         (round, None)
     }
 }
@@ -139,6 +192,7 @@ mod tests {
             address: [127, 0, 0, 1].into(),
             note: None,
             user: None,
+            accepted_ms: Some(0),
         };
         KeyValue {
             value: Some(envelope.encode()),
@@ -147,7 +201,10 @@ mod tests {
     }
 
     fn apply(table: &mut Table, record: &KeyValue) {
-        assert_eq!(table.apply(&record.key, record.value.as_deref()), Some(()));
+        assert_eq!(
+            table.apply(&record.key, record.value.as_deref(), &Timeline::at(0)),
+            Some(())
+        );
     }
 
     #[test]
@@ -189,9 +246,12 @@ mod tests {
         let (mut table, KeyValue { key, value }) = (Table::default(), message(1));
         let value = value.expect("a value");
         for end in 0..value.len() {
-            assert_eq!(table.apply(&key, Some(&value[..end])), None);
+            assert_eq!(
+                table.apply(&key, Some(&value[..end]), &Timeline::at(0)),
+                None
+            );
         }
-        assert_eq!(table.apply(b"1-7", Some(&value)), None);
+        assert_eq!(table.apply(b"1-7", Some(&value), &Timeline::at(0)), None);
         assert_eq!(table.totals(), (0, 0));
     }
 }

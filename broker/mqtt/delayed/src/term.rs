@@ -12,7 +12,7 @@ use mainstem_broker_core::{
     coordinator::{Batch, InternalTopic, KeyValue, StateLog},
 };
 use mainstem_broker_mqtt_base::{PublishError, limits::RETRY_PAUSE};
-use mainstem_env::BoxFuture;
+use mainstem_env::{BoxFuture, Timeline};
 use mainstem_log::Qos2Id;
 use mainstem_record::{LeaderEpoch, Offset, PartitionIndex};
 use parking_lot::Mutex;
@@ -75,7 +75,9 @@ impl Term {
         let (mut rounds, mut busy) = (FuturesUnordered::new(), BTreeSet::new());
         loop {
             applied.borrow_and_update();
-            let (now_ms, deadlines) = (env.wall_ms(), self.table.lock().deadlines());
+            let time = env.timeline();
+            self.table.lock().follow_steps(&time);
+            let (now_ms, deadlines) = (time.now_ms(), self.table.lock().deadlines());
             let mut sleep_ms = None;
             for (lane, due_ms) in deadlines {
                 if due_ms > now_ms {
@@ -124,8 +126,10 @@ impl Term {
     }
 
     /// The encoded messages of a lane's next round, and the intent of an unfinished earlier round.
-    pub fn next_round(&self, lane: Lane, now_ms: i64) -> (Vec<(Id, Bytes)>, Option<Intent>) {
-        self.table.lock().next_round(lane, now_ms)
+    pub fn next_round(&self, lane: Lane, time: &Timeline) -> (Vec<(Id, Bytes)>, Option<Intent>) {
+        let mut table = self.table.lock();
+        table.follow_steps(time);
+        table.next_round(lane, time.now_ms())
     }
 
     /// Stores an intent. Returns the ids of its messages, without those that were cancelled before it.

@@ -157,11 +157,11 @@ impl Retained {
     /// Tells the messages that count from those that wait for the sweep: expired ones, and those of
     /// deleted Kafka topics. While presence is on, only the broker's count under `$presence`.
     pub(super) fn liveness(&self) -> impl Fn(&str, &Slot) -> bool + use<> {
-        let (image, now_ms) = (self.core.image(), self.core.env.wall_ms());
+        let (image, time) = (self.core.image(), self.core.env.timeline());
         let core = self.core.clone();
         move |name: &str, slot: &Slot| {
             let stored_in = image.topic_by_id(slot.place.partition.topic);
-            slot.deadline_ms.is_none_or(|deadline| deadline > now_ms)
+            !slot.has_expired(&time)
                 && stored_in
                     .is_some_and(|it| it.is_presence() || !is_reserved_for_presence(&core, name))
         }

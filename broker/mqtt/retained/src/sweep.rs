@@ -118,10 +118,9 @@ impl Retained {
         };
         let mut after: Option<Arc<str>> = None;
         loop {
-            let now_ms = self.core.env.wall_ms();
+            let time = self.core.env.timeline();
             let is_obsolete = |_: &str, slot: &Slot| {
-                slot.deadline_ms.is_some_and(|deadline| deadline <= now_ms)
-                    || deleted.contains(&slot.place.partition.topic)
+                slot.has_expired(&time) || deleted.contains(&slot.place.partition.topic)
             };
             let selection = self
                 .index

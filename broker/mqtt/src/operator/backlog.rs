@@ -127,7 +127,7 @@ impl Count<'_> {
             !rights.may_read(name, Some(&topic.name))
                 || mapping::is_misrouted(&core.image(), name, &topic.name)
         });
-        if qos == QoS::AtMostOnce || is_denied || message.is_expired(core.env.wall_ms()) {
+        if qos == QoS::AtMostOnce || is_denied || message.has_expired(&core.env.timeline()) {
             return;
         }
         self.backlog.messages += 1;

@@ -12,6 +12,7 @@ use mainstem_broker_mapping::topic;
 use mainstem_broker_mqtt_delayed::{Envelope, Id};
 use mainstem_broker_security::MqttRights;
 use mainstem_env::BoxFuture;
+use mainstem_env::Timeline;
 
 use super::{
     MqttAdmin,
@@ -42,12 +43,13 @@ impl Item for Delayed {
 }
 
 impl Delayed {
-    fn of(id: Id, envelope: Envelope) -> Self {
+    fn of(id: Id, envelope: Envelope, time: &Timeline) -> Self {
+        let due_at_ms = envelope.due_ms(id, time);
         let publish = envelope.publish;
         Self {
             id: id.to_string(),
             topic: publish.topic,
-            due_at_ms: id.due_ms,
+            due_at_ms,
             qos: publish.qos as u8,
             retain: publish.retain,
             payload_bytes: publish.payload.len(),
@@ -86,7 +88,8 @@ impl MqttAdmin {
                     let name = &envelope.publish.topic;
                     let is_listed =
                         filter.is_none_or(|it| topic::matches(it, name)) && sight.shows(name);
-                    let item = || is_listed.then(|| Delayed::of(id, envelope));
+                    let item =
+                        || is_listed.then(|| Delayed::of(id, envelope, &parts.core.env.timeline()));
                     collector.examine(&id.to_string(), item)
                 });
                 if !has_room || after.is_none() {

@@ -36,12 +36,15 @@ pub(super) fn incomplete(parts: &Parts, is_complete: bool) -> Vec<Unreachable> {
 
 impl Retained {
     pub(super) fn of(parts: &Parts, entry: &RetainedEntry) -> Self {
+        let time = parts.core.env.timeline();
+        let deadline_ms = entry.message.deadline_ms;
         Self {
             topic: entry.topic.to_string(),
             qos: entry.message.qos as u8,
             payload_bytes: entry.message.payload.len(),
             published_at_ms: entry.timestamp.0,
-            expires_at_ms: entry.message.deadline_ms,
+            expires_at_ms: deadline_ms
+                .map(|deadline_ms| time.due_ms(entry.timestamp.0, deadline_ms)),
             withheld: parts.is_withheld(entry),
         }
     }
@@ -138,7 +141,7 @@ impl MqttAdmin {
                 qos: message.qos as u8,
                 retain: true,
                 properties: Properties {
-                    expiry_seconds: message.expiry_remaining_s(parts.core.env.wall_ms()),
+                    expiry_seconds: message.seconds_left(&parts.core.env.timeline()),
                     ..message.properties.clone().into()
                 },
             })

@@ -4,6 +4,7 @@ use std::{ops::Bound, sync::Arc, time::Duration};
 
 use mainstem_broker_core::Core;
 use mainstem_broker_mqtt_base::PublishError;
+use mainstem_env::Timeline;
 
 use crate::{
     delivery::Deliverer,
@@ -38,6 +39,7 @@ pub(crate) enum Scope {
 pub(crate) struct View {
     pub(crate) entry: Arc<SessionEntry>,
     node: i32,
+    time: Timeline,
 }
 
 /// Describes this node's sessions to operators, and ends them on request.
@@ -84,7 +86,8 @@ impl View {
             online: state.online,
             expiry_seconds: state.expiry_s,
             offline_since_ms,
-            expires_at_ms: offline_since_ms.and_then(|since| Some(since + expiry_ms?)),
+            expires_at_ms: offline_since_ms
+                .and_then(|since| Some(self.time.due_ms(since, since + expiry_ms?))),
             subscriptions: state.subscriptions.len(),
             in_flight,
             awaiting_release: state.inbound.len(),
@@ -144,7 +147,11 @@ impl SessionAdmin {
             Some(Arc::new(SessionEntry::new(0, client_id.into(), state)))
         })?;
         let (is_over, node) = (entry.state.lock().is_over(), self.core.node_id().0);
-        (!is_over).then_some(View { entry, node })
+        (!is_over).then_some(View {
+            entry,
+            node,
+            time: self.core.env.timeline(),
+        })
     }
 
     /// The next client ids from `from` on, in order; none at the end. No session of this node within `scope`

@@ -22,6 +22,11 @@ pub(super) struct VisibleTopics<'a> {
 }
 
 impl MqttAdmin {
+    /// Whether listings may name this MQTT topic to `caller`.
+    pub fn may_describe(&self, caller: &Caller, topic: &str) -> bool {
+        self.sight(caller).shows(topic)
+    }
+
     pub(super) fn sight(&self, caller: &Caller) -> VisibleTopics<'_> {
         let parts = &*self.0;
         let rights = parts.rules.as_ref().map(|rules| rules.compile(caller));

@@ -6,6 +6,7 @@
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use mainstem_broker_core::{Core, ErrorCode, core::leads_since, routing::Reader};
+use mainstem_broker_mapping::HeaderFormat;
 use mainstem_log::{Ack, Append, AppendError, Partition, Read, ReadError};
 use mainstem_record::{
     Batches, EncodedRecord, LeaderEpoch, Offset, PartitionId, RecordView, TimestampMs, records,
@@ -207,7 +208,8 @@ impl<'a> Term<'a> {
     }
 
     fn learn(&mut self, record: &RecordView<'_>) -> ControlFlow<()> {
-        let stamp = record.headers.last(HEADER).and_then(Stamp::decode);
+        let stamp = record.headers.last(HEADER).map(HeaderFormat::read_opaque);
+        let stamp = stamp.and_then(|value| Stamp::decode(&value));
         let stamp = stamp.filter(|stamp| stamp.source == self.source.topic);
         self.next = stamp.map_or(self.next, |stamp| stamp.next);
         if let Some(client) = record.key.and_then(|key| std::str::from_utf8(key).ok()) {
@@ -291,8 +293,9 @@ impl<'a> Term<'a> {
         }
         let (source, next) = (self.source.topic, self.next);
         let now = TimestampMs(self.core.env.wall_ms());
+        let format = HeaderFormat::of(self.core);
         let encode = |Output { client, id, value }: Output| {
-            let stamp = Stamp { source, next, id }.encode();
+            let stamp = format.opaque(&Stamp { source, next, id }.encode());
             let headers = [(HEADER, Some(&stamp[..]))];
             let record = EncodedRecord::new(Some(client.as_bytes()), value.as_deref(), headers);
             (record, now)
@@ -316,9 +319,28 @@ impl<'a> Term<'a> {
     async fn tick(&mut self, reader: &Reader) -> Result<(), Interrupted> {
         let (core, target) = (self.core, self.target.id());
         self.end_lost(reader).await?;
+        let partitions = self
+            .reporter
+            .sessions
+            .store
+            .partition_count()
+            .unsigned_abs() as usize;
+        let evicted = self
+            .ledger
+            .offline_beyond(core.config.mqtt.presence_bytes_max / partitions);
+        if !evicted.is_empty() {
+            tracing::warn!(
+                clients = evicted.len(),
+                "presence forgets offline clients early, because they exceed mqtt.presence.max.bytes"
+            );
+        }
+        for client in evicted {
+            self.ledger.forget(client);
+            self.append_if_full().await?;
+        }
         if core.env.now() >= self.next_expiry {
             let retention_ms = core.config.mqtt.presence_retention_ms;
-            let since_ms = core.env.wall_ms().saturating_sub(retention_ms);
+            let since_ms = core.env.timeline().cutoff_ms(retention_ms);
             for client in self.ledger.offline_since(since_ms) {
                 self.ledger.forget(client);
                 self.append_if_full().await?;

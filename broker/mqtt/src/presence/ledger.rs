@@ -13,6 +13,9 @@ use crate::mqtt_api::{Presence, PresenceEvent};
 /// The reason of a connection whose node has not reported its end.
 const NODE_LOST: &str = "node_lost";
 
+/// What an offline client counts beside its id, in bytes.
+const CLIENT_OVERHEAD_BYTES: usize = 64;
+
 /// A record that is to be appended.
 #[derive(Debug)]
 pub(super) struct Output {
@@ -36,6 +39,8 @@ pub(super) struct Ledger {
     clients: BTreeMap<String, Last>,
     /// The number of open connections at each node.
     open: BTreeMap<Member, usize>,
+    /// What the offline clients count against `mqtt.presence.max.bytes`.
+    offline_bytes: usize,
     /// The offset, and so the `seq`, of the next record.
     pub(super) next_seq: i64,
     outputs: Vec<Output>,
@@ -118,6 +123,24 @@ impl Ledger {
         old.map(|(client, _)| client.clone()).collect()
     }
 
+    /// If the offline clients take more than `bytes_max`, the longest absent ones that make up the excess
+    /// and a tenth of the limit.
+    pub(super) fn offline_beyond(&self, bytes_max: usize) -> Vec<String> {
+        if self.offline_bytes <= bytes_max {
+            return Vec::new();
+        }
+        let offline = self.clients.iter().filter(|(_, last)| last.open.is_none());
+        let mut offline: Vec<_> = offline.map(|(client, last)| (last.at_ms, client)).collect();
+        offline.sort_unstable();
+        let mut excess = self.offline_bytes - bytes_max + bytes_max / 10;
+        let oldest = offline.into_iter().take_while(|(_, client)| {
+            let is_needed = excess > 0;
+            excess = excess.saturating_sub(client.len() + CLIENT_OVERHEAD_BYTES);
+            is_needed
+        });
+        oldest.map(|(_, client)| client.clone()).collect()
+    }
+
     /// The size of what [`Ledger::take`] would return.
     pub(super) fn output_bytes(&self) -> usize {
         self.output_bytes
@@ -155,17 +178,20 @@ impl Ledger {
 
     /// Replaces or removes the last record of a client, and returns the former one.
     fn set(&mut self, client: &str, last: Option<Last>) -> Option<Last> {
-        if let Some(open) = last.as_ref().filter(|last| last.open.is_some()) {
-            *self.open.entry(open.id.owner).or_default() += 1;
+        let bytes = client.len() + CLIENT_OVERHEAD_BYTES;
+        match &last {
+            Some(last) if last.open.is_some() => *self.open.entry(last.id.owner).or_default() += 1,
+            Some(_) => self.offline_bytes += bytes,
+            None => {}
         }
         let former = match (last, self.clients.get_mut(client)) {
             (Some(last), Some(known)) => std::mem::replace(known, last),
             (Some(last), None) => self.clients.insert(client.to_owned(), last)?,
             (None, _) => self.clients.remove(client)?,
         };
-        if former.open.is_some()
-            && let Entry::Occupied(mut count) = self.open.entry(former.id.owner)
-        {
+        if former.open.is_none() {
+            self.offline_bytes -= bytes;
+        } else if let Entry::Occupied(mut count) = self.open.entry(former.id.owner) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
                 count.remove();

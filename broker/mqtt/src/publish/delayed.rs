@@ -42,6 +42,7 @@ impl Publisher {
             },
             client_id: from.client_id.into(),
             address: from.address,
+            accepted_ms: self.delayed.accepted_ms(&publish.topic),
             user: (self.rules.as_ref()).map(|rules| rules.author_of(from.user).clone()),
         };
         self.check_fits(&envelope)?;

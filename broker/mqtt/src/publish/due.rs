@@ -121,8 +121,9 @@ impl Round<'_> {
                 "the users are not loaded".to_owned(),
             ));
         }
-        let now_ms = self.publisher.core.env.wall_ms();
-        let (due, earlier) = self.term.next_round(self.lane, now_ms);
+        let time = self.publisher.core.env.timeline();
+        let now_ms = time.now_ms();
+        let (due, earlier) = self.term.next_round(self.lane, &time);
         let (mut planned, mut finished) = (Vec::new(), Vec::new());
         for (id, value) in due {
             let Some(envelope) = Envelope::decode(&value) else {

@@ -11,6 +11,8 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use mainstem_broker_core::{
     Caller, Core, LoginRights,
     routing::{
@@ -18,7 +20,8 @@ use mainstem_broker_core::{
         wire::{Guard, Item, Routed},
     },
 };
-use mainstem_broker_mapping::{Encode, RecordKey, User, UserId, encode, topic};
+use mainstem_broker_mapping::HeaderFormat;
+use mainstem_broker_mapping::{Encode, RecordKey, User, UserId, encode_as, topic};
 use mainstem_broker_mqtt_base::{
     Publish, PublishError, Rejection, append_error, is_reserved_for_presence,
 };
@@ -46,6 +49,8 @@ pub struct Publisher {
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) retained: Arc<Retained>,
     pub(crate) delayed: Arc<Delayed>,
+    /// Set once the cluster has reached feature level 4, which saves each publish a look at the metadata.
+    pub(crate) writes_text_headers: AtomicBool,
 }
 
 /// In whose name a message is appended.
@@ -412,6 +417,18 @@ impl Publisher {
         PublishError::Transient(format!("partition {name}: {reason}"))
     }
 
+    /// Which headers of a new record are text.
+    pub(crate) fn header_format(&self) -> HeaderFormat {
+        if self.writes_text_headers.load(Ordering::Relaxed) {
+            return HeaderFormat::at_level_4(self.core.config.mqtt.header_format);
+        }
+        let format = HeaderFormat::of(&self.core);
+        if format > HeaderFormat::Binary {
+            self.writes_text_headers.store(true, Ordering::Relaxed);
+        }
+        format
+    }
+
     /// The append of a publish, if the topic takes a record of its size.
     pub(crate) fn append_of(
         &self,
@@ -421,17 +438,20 @@ impl Publisher {
         qos2: Option<Qos2Id>,
         ack: Ack,
     ) -> Result<Append, PublishError> {
-        let (record, attributes) = encode(&Encode {
-            key: destination.key(&publish.topic),
-            payload: &publish.payload,
-            qos: publish.qos,
-            retain: publish.retain,
-            properties: &publish.properties,
-            client_id,
-            user: self.rules.as_ref().map(|rules| rules.author_of(user)),
-            login_rights,
-            qos2,
-        });
+        let (record, attributes) = encode_as(
+            self.header_format(),
+            &Encode {
+                key: destination.key(&publish.topic),
+                payload: &publish.payload,
+                qos: publish.qos,
+                retain: publish.retain,
+                properties: &publish.properties,
+                client_id,
+                user: self.rules.as_ref().map(|rules| rules.author_of(user)),
+                login_rights,
+                qos2,
+            },
+        );
         if !destination.takes(record.size_bytes()) {
             return Err(Rejection::TooLarge.into());
         }

@@ -268,7 +268,7 @@ impl Group {
     ) -> Option<Advance> {
         state.rewind_follower();
         let deliverer = &*self.deliverer;
-        let now_ms = deliverer.core.env.wall_ms();
+        let time = deliverer.core.env.timeline();
         let id = match &source {
             Source::Tail(tail) => tail.partition(),
             Source::Read(id, _) => *id,
@@ -287,7 +287,7 @@ impl Group {
                 && !in_progress.excludes(id, offset, candidate.transaction);
             if is_due && fate == Fate::Shed {
                 shed += 1;
-            } else if is_due && candidate.message.is_expired(now_ms) {
+            } else if is_due && candidate.message.has_expired(&time) {
                 expired += 1;
             } else if is_due {
                 match members.assign(ledger, id, candidate.clone()) {

@@ -116,7 +116,7 @@ impl Authenticator {
         else {
             return Err(Failure::DeniedByService);
         };
-        if expires_at_ms.is_some_and(|end| end <= self.0.core.env.wall_ms()) {
+        if expires_at_ms.is_some_and(|end| end <= self.0.core.env.host_wall_ms()) {
             return Err(Failure::Expired);
         }
         // It may have been stored during the call.

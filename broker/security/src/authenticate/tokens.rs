@@ -136,7 +136,7 @@ impl Tokens {
             }
             _ => self.verify_by_keys(token).await?,
         }
-        token.verify_claims(&self.0.expected, self.0.source.env.wall_ms())
+        token.verify_claims(&self.0.expected, self.0.source.env.host_wall_ms())
     }
 
     async fn verify_by_keys(&self, token: &Jwt<'_>) -> Result<(), Failure> {

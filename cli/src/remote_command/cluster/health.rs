@@ -16,7 +16,7 @@ pub(super) fn run(options: &ConnectionOptions) -> Result<ExitCode, CommandError>
         Verdict::Impaired => ("impaired", 4),
     };
     output::show(options, &health, |health| {
-        let reasons = health.reasons.iter();
+        let reasons = health.reasons.iter().chain(&health.notes);
         let reasons = reasons.map(|reason| format!("  {}", escape::line(reason)));
         std::iter::once(verdict.to_owned()).chain(reasons).collect()
     })?;

@@ -7,7 +7,9 @@
 //! state.
 
 mod assignments;
+mod backup_stores;
 mod brokers;
+mod clock;
 mod copies;
 mod decommission;
 mod gateways;
@@ -174,6 +176,12 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
             partition,
             segments,
         } => tier::drop_local(image, *partition, segments),
+        Command::RecordClock {
+            expected_steps,
+            stepped_from_ms,
+            now_ms,
+        } => clock::record(image, *expected_steps, *stepped_from_ms, *now_ms),
+        Command::ClaimBackupStore { held, next } => Ok(backup_stores::claim(image, *held, *next)),
         Command::MarkTierStore => Ok(tier::mark_store(image)),
         Command::ForgetTieredTopic { id } => Ok(tier::forget_topic(image, *id)),
         Command::RestoreTopic { topic } => restore::topic(image, topic),

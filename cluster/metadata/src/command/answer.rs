@@ -110,6 +110,10 @@ pub enum Applied {
         /// One for each change, in order.
         results: Vec<Result<(), ApplyError>>,
     },
+    /// [`Command::RecordClock`].
+    ClockRecorded,
+    /// [`Command::ClaimBackupStore`].
+    BackupStoreClaimed,
 }
 
 /// The segment that a seal opened.

@@ -450,6 +450,24 @@ pub enum Command {
         /// The proposer's wall time.
         now_ms: i64,
     },
+    /// Records the cluster's time, and a step of it. Answers [`Applied::ClockRecorded`].
+    RecordClock {
+        /// The number of steps that the proposer knows. With another number nothing changes, so a step that
+        /// several nodes have seen is recorded once.
+        expected_steps: u64,
+        /// The time before the step; `None` if there was no step.
+        stepped_from_ms: Option<i64>,
+        /// The time in milliseconds since the Unix epoch.
+        now_ms: i64,
+    },
+    /// Records the token that this cluster is about to write into a store of backups. Answers
+    /// [`Applied::BackupStoreClaimed`].
+    ClaimBackupStore {
+        /// The token that the store has, if it is this cluster's. It stays valid until the next claim.
+        held: Option<Uuid>,
+        /// The token that replaces it.
+        next: Uuid,
+    },
 }
 
 // === impl Command ===
@@ -460,6 +478,7 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
+            Self::RecordClock { .. } | Self::ClaimBackupStore { .. } => FeatureLevel::V4,
             Self::SetDiskState { .. }
             | Self::MarkCorrupt { .. }
             | Self::ReportLoss { .. }

@@ -48,7 +48,8 @@ fn memory_store_passes_the_suite_of_openraft() {
 fn rocksdb_store_passes_the_suite_of_openraft() {
     let builder = Builder(|| {
         let dir = tempfile::tempdir().expect("dir");
-        let store = crate::store::RocksStore::open(&dir.path().join("db"), true).expect("open");
+        let store =
+            crate::store::RocksStore::open(&dir.path().join("db"), true, u64::MAX).expect("open");
         (dir, Arc::new(store) as Arc<dyn Store>)
     });
     within_sync(&Env::real(), || Suite::test_all(builder).expect("suite"));

@@ -280,7 +280,7 @@ mod on_disk {
             .await
             .expect("make");
         let path = dir.path().join(STORE_DIR);
-        let store = crate::store::RocksStore::open(&path, true).expect("make");
+        let store = crate::store::RocksStore::open(&path, true, u64::MAX).expect("make");
         store.close().expect("close");
         let metadata = start(dir.path()).await.expect("start");
         let known = Identity::load_or_create(&Env::real(), dir.path(), 1).await;

@@ -176,7 +176,7 @@ mod tests {
     #[test]
     fn rocksdb_behaves() {
         let dir = tempfile::tempdir().expect("dir");
-        behaves(&RocksStore::open(&dir.path().join("db"), true).expect("open"));
+        behaves(&RocksStore::open(&dir.path().join("db"), true, u64::MAX).expect("open"));
     }
 
     #[cfg(feature = "rocksdb")]
@@ -184,15 +184,15 @@ mod tests {
     fn rocksdb_keeps_what_was_written() {
         let dir = tempfile::tempdir().expect("dir");
         let path = dir.path().join("db");
-        let store = RocksStore::open(&path, true).expect("make");
+        let store = RocksStore::open(&path, true, u64::MAX).expect("make");
         store.append(&entries(1..9)).expect("append");
         store.put(Key::Vote, b"v", Durability::Synced).expect("put");
         assert!(
-            RocksStore::open(&path, false).is_err(),
+            RocksStore::open(&path, false, u64::MAX).is_err(),
             "one process at a time"
         );
         store.close().expect("close");
-        let store = RocksStore::open(&path, false).expect("open");
+        let store = RocksStore::open(&path, false, u64::MAX).expect("open");
         assert_eq!(
             store.read(0, u64::MAX, usize::MAX).expect("read"),
             entries(1..9)
@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn rocksdb_is_not_made_anew() {
         let dir = tempfile::tempdir().expect("dir");
-        assert!(RocksStore::open(&dir.path().join("db"), false).is_err());
+        assert!(RocksStore::open(&dir.path().join("db"), false, u64::MAX).is_err());
         // RocksDB leaves its own text log behind, but nothing that could pass for a database.
         assert!(!dir.path().join("db/CURRENT").exists());
     }

@@ -26,11 +26,14 @@ const SNAPSHOT: &str = "snapshot";
 /// In [`META`]: the number of synced writes, big-endian.
 const SYNCED_WRITES: &[u8] = b"synced";
 
-/// Bytes of changes kept in memory, per column family. The log is trimmed after snapshots, so it
-/// mostly dies here and never becomes a table file.
-const WRITE_BUFFER_BYTES: usize = 16 * 1024 * 1024;
-/// Bytes of write-ahead log before RocksDB writes out what holds it back.
-const WAL_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// Bytes of write-ahead log before RocksDB writes out what holds it back. RocksDB allocates them at once, so a
+/// small disk gets less.
+const WAL_BYTES: std::ops::RangeInclusive<u64> = (2 << 20)..=(64 << 20);
+/// The part of the disk that the write-ahead log takes within those bounds.
+const WAL_PART: u64 = 64;
+/// The part of those bytes that each column family keeps in memory. The log is trimmed after snapshots, so it
+/// mostly dies there and never becomes a table file.
+const WRITE_BUFFER_PART: u64 = 4;
 /// RocksDB's own log files that are kept, and the bytes of each.
 const INFO_LOGS_MAX: usize = 3;
 const INFO_LOG_BYTES_MAX: usize = 1024 * 1024;
@@ -49,16 +52,20 @@ pub(crate) struct RocksStore {
 // === impl RocksStore ===
 
 impl RocksStore {
-    /// Opens the database in `path`; makes it, and what is missing in it, only if `create`.
+    /// Opens the database in `path`; makes it, and what is missing in it, only if `create`. `disk_bytes` is the
+    /// size of its disk.
     ///
     /// # Errors
     /// It is not there, damaged, incomplete or open in another process.
-    pub(crate) fn open(path: &Path, create: bool) -> Result<Self, StoreError> {
+    pub(crate) fn open(path: &Path, create: bool, disk_bytes: u64) -> Result<Self, StoreError> {
         let synced = SyncPoint::read(path)?;
+        let wal_bytes = (disk_bytes / WAL_PART).clamp(*WAL_BYTES.start(), *WAL_BYTES.end());
         let mut options = options(synced);
+        options.set_max_total_wal_size(wal_bytes);
+        options.set_manifest_preallocation_size((wal_bytes / 16) as usize);
         options.create_if_missing(create);
         options.create_missing_column_families(create);
-        let db = DB::open_cf_descriptors(&options, path, families()).map_err(engine)?;
+        let db = DB::open_cf_descriptors(&options, path, families(wal_bytes)).map_err(engine)?;
         let sync_point = SyncPoint::open(path, recovered_writes(&db, synced)?, synced)?;
         Ok(Self {
             db: RwLock::new(Some(db)),
@@ -76,8 +83,13 @@ impl RocksStore {
         const LOG_FILE_IS_ERROR: bool = false;
         let synced = SyncPoint::read(path)?;
         let options = options(synced);
-        let db = DB::open_cf_descriptors_read_only(&options, path, families(), LOG_FILE_IS_ERROR)
-            .map_err(engine)?;
+        let db = DB::open_cf_descriptors_read_only(
+            &options,
+            path,
+            families(*WAL_BYTES.end()),
+            LOG_FILE_IS_ERROR,
+        )
+        .map_err(engine)?;
         recovered_writes(&db, synced)?;
         Ok(Self {
             db: RwLock::new(Some(db)),
@@ -139,16 +151,15 @@ fn options(synced: Option<u64>) -> Options {
         // short passes.
         None => DBRecoveryMode::TolerateCorruptedTailRecords,
     });
-    options.set_max_total_wal_size(WAL_BYTES_MAX);
     options.set_keep_log_file_num(INFO_LOGS_MAX);
     options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
     options
 }
 
-fn families() -> [ColumnFamilyDescriptor; 3] {
+fn families(wal_bytes: u64) -> [ColumnFamilyDescriptor; 3] {
     [LOG, META, SNAPSHOT].map(|name| {
         let mut options = Options::default();
-        options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+        options.set_write_buffer_size((wal_bytes / WRITE_BUFFER_PART) as usize);
         options.set_compression_type(DBCompressionType::None);
         ColumnFamilyDescriptor::new(name, options)
     })

@@ -205,7 +205,7 @@ fn reject(link: &Running, arrival: &mut Arrival, rejection: Rejection) -> Result
         Rejection::NotAuthorized | Rejection::Quota => {
             let user = &link.caller.principal;
             let reason = format!("the local {user} cannot publish to {topic}: {rejection}");
-            return Err(Failure::blocked_at(name_of(topic), reason));
+            return Err(Failure::blocked_at(name_of(topic), reason).naming(topic));
         }
     };
     arrival.content = Err((why, topic.clone()));

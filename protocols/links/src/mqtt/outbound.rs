@@ -13,6 +13,7 @@ use std::{
 use bytes::BytesMut;
 use mainstem_broker::{Message, USER_PROPERTIES_MAX};
 use mainstem_broker_mapping::topic;
+use mainstem_env::Timeline;
 use mainstem_mqtt::{
     codec::{Ack, AckKind, PacketId, PropertyWriter, PublishOut, QoS, ReasonCode},
     properties_down,
@@ -166,13 +167,13 @@ impl<'a> Outbound<'a> {
 
     /// Takes at most [`Outbound::room`] records, and appends the PUBLISH of those that are due to `out`.
     pub(super) fn publish(&mut self, records: Vec<Arc<Outgoing>>, out: &mut BytesMut) {
-        let now_ms = self.link.remote.env.wall_ms();
+        let time = self.link.remote.env.timeline();
         self.held.extend(records);
         while self.has_due()
             && let Some(record) = self.held.pop_front()
         {
             let encoded = match &record.body {
-                Body::Message(message) => self.encode(message, now_ms, out),
+                Body::Message(message) => self.encode(message, &time, out),
                 Body::Record(_) => Err(Skip::Invalid),
             };
             let awaits = match (encoded, self.terms.qos) {
@@ -195,9 +196,9 @@ impl<'a> Outbound<'a> {
         }
     }
 
-    fn encode(&self, message: &Message, now_ms: i64, out: &mut BytesMut) -> Result<(), Skip> {
+    fn encode(&self, message: &Message, time: &Timeline, out: &mut BytesMut) -> Result<(), Skip> {
         let (spec, terms) = (&self.link.remote.spec, &self.terms);
-        if message.is_expired(now_ms) {
+        if message.has_expired(time) {
             return Err(Skip::Expired);
         }
         let name = rename(&message.topic, &spec.local_prefix, &spec.remote_prefix);
@@ -231,7 +232,7 @@ impl<'a> Outbound<'a> {
             topic: &name,
             topic_alias: None,
             packet_id: PacketId::new(self.next_id).filter(|_| terms.qos != QoS::AtMostOnce),
-            expiry_secs: message.expiry_remaining_s(now_ms),
+            expiry_secs: message.seconds_left(time),
             subscription_ids: &[],
             properties: &properties,
             payload: &message.payload,
@@ -345,5 +346,5 @@ fn topic_of(record: &Outgoing) -> &str {
 fn rejected(record: &Outgoing, how: &str) -> Failure {
     let (topic, source) = (topic_of(record), &record.source);
     let reason = format!("the message to {topic} ({source}) is blocked; the remote {how}");
-    Failure::blocked_at(source, reason)
+    Failure::blocked_at(source, reason).naming(topic)
 }

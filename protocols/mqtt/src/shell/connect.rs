@@ -43,6 +43,9 @@ use crate::codec::{
 /// default. It acknowledges QoS 2 messages beyond that, and drops them.
 const BRIDGE_WINDOW: u16 = 20;
 
+/// The longest client id while presence is on. Every node keeps each id in memory long after its connection.
+const PRESENCE_CLIENT_ID_BYTES_MAX: usize = 1024;
+
 /// A client that was let in; its CONNACK waits in the output.
 pub(crate) struct Opened {
     pub(crate) peer: Peer,
@@ -269,10 +272,23 @@ async fn enter(
         ));
     }
     let caller = &identity.caller;
+    if caller.client_id.len() > PRESENCE_CLIENT_ID_BYTES_MAX
+        && context.broker.core().wants_presence()
+    {
+        let what = "with presence, a client id may have at most 1024 bytes";
+        return Err(DecodeError::new(
+            ReasonCode::CLIENT_IDENTIFIER_NOT_VALID,
+            what,
+        ));
+    }
     let meter = context.broker.quotas().connect(caller).map_err(|_| {
         let what = "the max_connections quota is reached";
         DecodeError::new(ReasonCode::QUOTA_EXCEEDED, what)
     })?;
+    if let Some(pacer) = &context.pacer {
+        // The same program may just have closed another connection, whose will must not follow its birth message.
+        Box::pin(pacer.catch_up()).await;
+    }
     let granted = grant(context, connect);
     let request = ConnectRequest {
         client_id: (*caller.client_id).to_owned(),

@@ -47,7 +47,7 @@ pub(crate) fn write(
     output: &mut Output,
 ) -> Result<(), Unsent> {
     let message = &*send.delivery.message;
-    let expiry_secs = (message.deadline_ms).and_then(|_| message.expiry_remaining_s(env.wall_ms()));
+    let expiry_secs = (message.deadline_ms).and_then(|_| message.seconds_left(&env.timeline()));
     if expiry_secs == Some(0) && !send.resumed {
         return Err(Unsent::Expired);
     }

@@ -103,7 +103,7 @@ impl Guard {
             return Poll::Pending;
         };
         loop {
-            let left_ms = expires_at_ms.saturating_sub(env.wall_ms());
+            let left_ms = expires_at_ms.saturating_sub(env.host_wall_ms());
             if left_ms <= 0 {
                 return Poll::Ready(End::TokenExpired);
             }

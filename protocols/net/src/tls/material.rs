@@ -191,7 +191,7 @@ impl Material {
 
     pub(super) fn expires_in_s(&self) -> i64 {
         let expires_s = self.identity.as_ref().map_or(0, |it| it.expires_s);
-        expires_s - self.env.wall_ms() / 1000
+        expires_s - self.env.host_wall_ms() / 1000
     }
 
     /// Such a certificate is still served: clients decide, and a node that does not start helps none.
@@ -506,7 +506,7 @@ impl Contents {
 
 impl TimeProvider for WallClock {
     fn current_time(&self) -> Option<UnixTime> {
-        let ms = u64::try_from(self.0.wall_ms()).ok()?;
+        let ms = u64::try_from(self.0.host_wall_ms()).ok()?;
         Some(UnixTime::since_unix_epoch(Duration::from_millis(ms)))
     }
 }

@@ -311,7 +311,7 @@ impl Shared {
         let own = chain.first().ok_or_else(unparsable)?;
         let subject = subject::of_certificate(own).ok_or_else(unparsable)?;
         // A resumed session was verified when it began.
-        let now_s = self.env.wall_ms() / 1000;
+        let now_s = self.env.host_wall_ms() / 1000;
         self.configs.load().check_expiry(chain, now_s)?;
         let registration = self.live.register(CertificateId::of_chain(chain)?);
         // The CRL may have changed during the handshake.

@@ -11,6 +11,7 @@
 use std::collections::{HashMap, HashSet};
 
 use bytes::BytesMut;
+use mainstem_env::Timeline;
 use mainstem_record::{
     BatchError, BatchHeader, ControlType, Offset, ProducerEpoch, ProducerId, RecordView, Records,
     RetainedBatch, TimestampMs, control_type, records,
@@ -33,7 +34,8 @@ pub(crate) struct Filter {
     /// Producers of which a transactional batch was met since their last marker.
     unfinished: HashSet<ProducerId>,
     /// Now, and the horizon of what is met for the first time, in milliseconds since the Unix epoch.
-    now_ms: i64,
+    time: Timeline,
+    delete_retention_ms: i64,
     horizon_ms: i64,
     decompressed_bytes_max: usize,
     /// Which records of the batch at hand stay.
@@ -45,9 +47,9 @@ pub(crate) struct Filter {
 pub(super) struct NewestBatches(Option<HashMap<ProducerId, (ProducerEpoch, Option<Offset>)>>);
 
 /// When a compaction runs, and how much it may unpack.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) struct FilterOptions {
-    pub(super) now_ms: i64,
+    pub(super) time: Timeline,
     pub(super) delete_retention_ms: i64,
     pub(super) decompressed_bytes_max: usize,
 }
@@ -117,8 +119,12 @@ impl Filter {
             clean_end,
             newest,
             unfinished: HashSet::new(),
-            now_ms: options.now_ms,
-            horizon_ms: options.now_ms.saturating_add(options.delete_retention_ms),
+            time: options.time.clone(),
+            delete_retention_ms: options.delete_retention_ms,
+            horizon_ms: options
+                .time
+                .now_ms()
+                .saturating_add(options.delete_retention_ms),
             decompressed_bytes_max: options.decompressed_bytes_max,
             stays: Vec::new(),
         }
@@ -179,7 +185,7 @@ impl Filter {
                 fate.is_empty_marker = !self.unfinished.remove(&id);
                 let passed = header
                     .delete_horizon()
-                    .is_some_and(|at| at.0 <= self.now_ms);
+                    .is_some_and(|at| self.has_passed(at.0));
                 fate.goes = is_whole && fate.is_empty_marker && passed;
             }
         } else if header.attributes.is_transactional() {
@@ -224,8 +230,14 @@ impl Filter {
             .is_none_or(|newest| record.offset >= newest && !planted(Bug::NewestDropped));
         let outlived = || {
             let at = header.delete_horizon();
-            at.is_some_and(|at| at.0 <= self.now_ms) || planted(Bug::TombstoneEarly)
+            at.is_some_and(|at| self.has_passed(at.0)) || planted(Bug::TombstoneEarly)
         };
         is_newest && (record.value.is_some() || !outlived())
+    }
+
+    /// Whether a delete horizon has passed, without counting the steps of the clock since it was set.
+    fn has_passed(&self, horizon_ms: i64) -> bool {
+        let set_ms = horizon_ms.saturating_sub(self.delete_retention_ms);
+        horizon_ms <= self.time.now_for(set_ms)
     }
 }

@@ -150,7 +150,7 @@ impl Log {
             alarm: Arc::new(alarm),
             damages: Arc::new(Damages::new(metrics.damaged_segments.clone())),
             checkpoint: checkpoint.clone(),
-            producer_expiry: ProducerExpiry::new(expiry_ms(&options)),
+            producer_expiry: ProducerExpiry::new(env.clock.clone(), expiry_ms(&options)),
             env,
             options,
             files,

@@ -262,8 +262,27 @@ impl Qos2Id {
         value
     }
 
-    /// Reads the value of a header; `None` if it has another length.
+    /// The text form of [`Qos2Id::to_header`]: the same bytes in lower-case hexadecimal.
+    pub fn to_text_header(&self) -> [u8; 2 * QOS2_HEADER_BYTES] {
+        let mut text = [0; 2 * QOS2_HEADER_BYTES];
+        for (digits, byte) in text.as_chunks_mut().0.iter_mut().zip(self.to_header()) {
+            *digits = [byte >> 4, byte & 0xf].map(|digit| b"0123456789abcdef"[usize::from(digit)]);
+        }
+        text
+    }
+
+    /// Reads either form of the header's value; `None` if it is neither.
     pub fn from_header(value: &[u8]) -> Option<Self> {
+        if value.len() == 2 * QOS2_HEADER_BYTES {
+            let text = std::str::from_utf8(value).ok()?;
+            return Some(Self {
+                session: u128::from_str_radix(text.get(..32)?, 16)
+                    .ok()?
+                    .to_be_bytes(),
+                epoch: u32::from_str_radix(text.get(32..40)?, 16).ok()?,
+                sequence: u64::from_str_radix(text.get(40..)?, 16).ok()?,
+            });
+        }
         let (session, rest) = value.split_first_chunk::<16>()?;
         let (epoch, rest) = rest.split_first_chunk::<4>()?;
         let sequence: [u8; 8] = rest.try_into().ok()?;

@@ -5,21 +5,32 @@ use std::sync::{
     atomic::{AtomicI64, Ordering},
 };
 
+use mainstem_env::{Clock, Timeline};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::ProducerState;
 
 /// The expiry in force for all partitions of a log. Clones share it.
-#[derive(Debug, Clone)]
-pub(crate) struct ProducerExpiry(Arc<AtomicI64>);
+#[derive(Clone)]
+pub(crate) struct ProducerExpiry {
+    clock: Arc<dyn Clock>,
+    expiry_ms: Arc<AtomicI64>,
+}
+
+impl std::fmt::Debug for ProducerExpiry {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.expiry_ms.fmt(f)
+    }
+}
 
 impl ProducerExpiry {
-    pub(crate) fn new(expiry_ms: i64) -> Self {
-        Self(Arc::new(AtomicI64::new(expiry_ms)))
+    pub(crate) fn new(clock: Arc<dyn Clock>, expiry_ms: i64) -> Self {
+        let expiry_ms = Arc::new(AtomicI64::new(expiry_ms));
+        Self { clock, expiry_ms }
     }
 
     pub(crate) fn set(&self, expiry_ms: i64) {
-        self.0.store(expiry_ms, Ordering::Relaxed);
+        self.expiry_ms.store(expiry_ms, Ordering::Relaxed);
     }
 
     /// Locks a partition's state to check or record a producer's batch. The state takes the expiry
@@ -29,9 +40,18 @@ impl ProducerExpiry {
         state: &'a Mutex<ProducerState>,
     ) -> MutexGuard<'a, ProducerState> {
         let mut state = state.lock();
+        let expiry_ms = self.expiry_ms.load(Ordering::Relaxed);
+        let time = self.clock.timeline();
         state
             .producers
-            .set_expiry_ms(self.0.load(Ordering::Relaxed));
+            .set_expiry_ms(expiry_ms.saturating_add(skipped_ms(&time, expiry_ms)));
+        state.qos2.skipped_ms = skipped_ms(&time, state.qos2.expiry_ms());
         state
     }
+}
+
+/// The wall time that steps of the clock have skipped within the last `age_ms`.
+fn skipped_ms(time: &Timeline, age_ms: i64) -> i64 {
+    let unstepped_ms = time.now_ms().saturating_sub(age_ms);
+    unstepped_ms.saturating_sub(time.cutoff_ms(age_ms))
 }

@@ -54,6 +54,8 @@ pub(crate) struct Qos2 {
     places: u64,
     /// Of transient sessions.
     expiry_ms: i64,
+    /// The wall time that steps of the clock have skipped, by which the expiry is longer.
+    pub(super) skipped_ms: i64,
     sweep_at: usize,
     /// The records of evicted sessions are below this offset.
     evicted_below: Offset,
@@ -104,6 +106,7 @@ impl Qos2 {
             map: HashMap::new(),
             places: 0,
             expiry_ms,
+            skipped_ms: 0,
             sweep_at: SWEEP_AT_MIN,
             evicted_below: Offset::ZERO,
         }
@@ -116,6 +119,10 @@ impl Qos2 {
     /// How many sessions are remembered.
     pub(crate) fn len(&self) -> usize {
         self.map.len()
+    }
+
+    fn wall_expiry_ms(&self) -> i64 {
+        self.expiry_ms.saturating_add(self.skipped_ms)
     }
 
     /// Whether a session may have been evicted. Persistent ones go last and do not expire, so once one of
@@ -139,7 +146,7 @@ impl Qos2 {
     /// Whether the publish was appended before.
     pub(crate) fn check(&self, id: &Qos2Id, now_ms: i64) -> Result<bool, AppendError> {
         match self.map.get(&id.session) {
-            Some(session) if !session.is_expired(&id.session, now_ms, self.expiry_ms) => {
+            Some(session) if !session.is_expired(&id.session, now_ms, self.wall_expiry_ms()) => {
                 if id.epoch < session.epoch {
                     return Err(AppendError::InvalidProducerEpoch);
                 }
@@ -211,7 +218,7 @@ impl Qos2 {
         if self.map.len() < self.sweep_at {
             return;
         }
-        let expiry_ms = self.expiry_ms;
+        let expiry_ms = self.wall_expiry_ms();
         self.map
             .retain(|id, session| !session.is_expired(id, now_ms, expiry_ms));
         if self.map.len() >= SESSIONS_MAX {

@@ -30,6 +30,15 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-peers",
         ],
     ),
+    (
+        "mainstem-clock",
+        &[
+            "mainstem-env",
+            "mainstem-record",
+            "mainstem-peers",
+            "mainstem-metadata",
+        ],
+    ),
     // Machines of the seal protocol: what is committed is metadata's to decide.
     (
         "mainstem-replication",
@@ -244,6 +253,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "mainstem-mosquitto",
             "mainstem-import",
             "mainstem-cli",
+            "mainstem-clock",
             "mainstem-env",
             "mainstem-record",
             "mainstem-config",

@@ -7,6 +7,7 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use mainstem_config::TopicConfig;
+use mainstem_env::Timeline;
 use mainstem_log::{
     CompactError, CompactOptions, Compaction, Partition, ReadError, Replacement, SegmentInfo,
 };
@@ -15,7 +16,7 @@ use mainstem_metadata::{
 };
 use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 
-use super::{age_ms, dated, metrics::CleanerMetrics, repack::Repacker};
+use super::{age_ms, dated, disk_share::DiskShare, metrics::CleanerMetrics, repack::Repacker};
 use crate::core::Core;
 
 /// How long a partition is left alone after a compaction that came to nothing: the first time, and at
@@ -26,14 +27,14 @@ const POSTPONED_MAX: Duration = Duration::from_secs(3600);
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Waits for `log.cleaner.backoff.ms`, which may change meanwhile, or until an upload waits for a
-/// repack. `false`: the node stops.
-async fn back_off(core: &Core, repacker: &Repacker) -> bool {
+/// repack or the disk share for a trim. `false`: the node stops.
+async fn back_off(core: &Core, repacker: &Repacker, share: &DiskShare) -> bool {
     let (began, configured) = (core.env.now(), core.config.storage.cleaner_backoff_ms);
     loop {
         let backoff = Duration::from_millis(core.in_force("log.cleaner.backoff.ms", configured));
         let left = backoff.saturating_sub(core.env.now().saturating_sub(began));
         let goes_on = super::wait(core, left.min(PAUSE)).await;
-        if !goes_on || repacker.take_awaited() || left <= PAUSE {
+        if !goes_on || repacker.take_awaited() || share.awaits_trim() || left <= PAUSE {
             return goes_on;
         }
     }
@@ -43,6 +44,7 @@ async fn back_off(core: &Core, repacker: &Repacker) -> bool {
 pub(super) struct Cleaner {
     core: Arc<Core>,
     metrics: CleanerMetrics,
+    share: Arc<DiskShare>,
     /// Partitions whose last compaction failed on their content, each with the segment whose repair it
     /// waits for, if the log knows that one to be corrupt.
     uncleanable: HashMap<PartitionId, Option<SegmentId>>,
@@ -79,10 +81,11 @@ struct Dirty {
 // === impl Cleaner ===
 
 impl Cleaner {
-    pub(super) fn new(core: &Arc<Core>, metrics: CleanerMetrics) -> Self {
+    pub(super) fn new(core: &Arc<Core>, metrics: CleanerMetrics, share: Arc<DiskShare>) -> Self {
         Self {
             core: core.clone(),
             metrics,
+            share,
             uncleanable: HashMap::new(),
             postponed: HashMap::new(),
         }
@@ -97,7 +100,7 @@ impl Cleaner {
                 () = core.stop.cancelled() => return,
                 worked = async { self.round().await | repacker.round().await } => worked,
             };
-            if !worked && !back_off(&core, &repacker).await {
+            if !worked && !back_off(&core, &repacker, &self.share).await {
                 return;
             }
         }
@@ -137,21 +140,28 @@ impl Cleaner {
     }
 
     async fn trim_all(&mut self) {
+        let mut for_share = self.share.take_trims();
         for partition in self.core.led_partitions() {
             let id = partition.id();
-            if let Some(trim) = self.core.due_trim(&partition)
+            let share = for_share.remove(&id);
+            if let Some(trim) = self.core.due_trim(&partition, share)
                 && !self.is_postponed(id)
                 && self.core.prepare_trim(id, trim)
             {
                 match self.core.trim(&partition, trim).await {
-                    Ok(true) => {
+                    Ok(Some(bytes)) => {
                         self.postponed.remove(&id);
+                        if share.is_some() {
+                            self.share.report(&self.core, &partition, bytes);
+                        }
                     }
-                    Ok(false) => self.postpone(id),
+                    // The first batch is larger than the excess, which the share will find grown.
+                    Ok(None) if share.is_some() => {}
+                    Ok(None) => self.postpone(id),
                     Err(error) => {
                         tracing::warn!(
                             partition = %self.core.partition_name(id), %error,
-                            "failed to trim a segment for retention.bytes; will retry"
+                            "failed to trim a segment; will retry"
                         );
                         // The operator is about to make room, or to lower the limit further.
                         if error != CompactError::Io(std::io::ErrorKind::StorageFull) {
@@ -238,9 +248,9 @@ impl Cleaner {
             if !config.cleanup.compact || topic.is_tiered() {
                 continue;
             }
-            let now = self.core.env.wall_ms();
+            let time = self.core.env.timeline();
             let mut segments = dated(partition.segments());
-            let Some(all) = dirty(&segments, record, &config, now) else {
+            let Some(all) = dirty(&segments, record, &config, &time) else {
                 continue;
             };
             dirtiest = dirtiest.max(all.ratio);
@@ -250,7 +260,7 @@ impl Cleaner {
             // What could not be replaced in the end is not worth the work.
             segments.truncate(self.core.replication.compactable(id));
             self.core.keep_read(id, &mut segments);
-            let Some(mut dirty) = dirty(&segments, record, &config, now) else {
+            let Some(mut dirty) = dirty(&segments, record, &config, &time) else {
                 continue;
             };
             dirty.is_overdue |= partition.has_many_aborted();
@@ -334,7 +344,7 @@ fn dirty(
     segments: &[SegmentInfo],
     record: &PartitionRecord,
     config: &TopicConfig,
-    now_ms: i64,
+    time: &Timeline,
 ) -> Option<Dirty> {
     let first = first_dirty(record)?;
     let (mut clean_bytes, mut dirty_bytes) = (0, 0);
@@ -345,8 +355,7 @@ fn dirty(
             clean_bytes += segment.bytes;
             continue;
         }
-        if config.min_compaction_lag_ms > 0
-            && age_ms(segment, now_ms) < config.min_compaction_lag_ms
+        if config.min_compaction_lag_ms > 0 && age_ms(segment, time) < config.min_compaction_lag_ms
         {
             break;
         }
@@ -361,7 +370,7 @@ fn dirty(
         first,
         end,
         ratio: dirty_bytes as f64 / all as f64,
-        is_overdue: now_ms.saturating_sub(oldest_ms) > config.max_compaction_lag_ms,
+        is_overdue: time.age_ms(oldest_ms) > config.max_compaction_lag_ms,
     })
 }
 

@@ -1,12 +1,15 @@
 //! The share of the disk that the topics created by MQTT may take together.
 //!
 //! It is the only policy that deletes records before a topic's own retention does. So it yields to
-//! what an operator sets, and reports each deletion.
+//! what an operator sets, and reports each deletion. The largest topics lose their oldest records, so a
+//! chatty topic costs a quiet one nothing, and no topic loses its newest.
 
 use std::collections::BTreeMap;
 
 use mainstem_log::Partition;
 use mainstem_metadata::{Topic, TopicOrigin};
+use mainstem_record::{PartitionId, SegmentId, TopicId};
+use parking_lot::Mutex;
 use prometheus::{IntCounter, Registry};
 
 use super::spans::{self, Span};
@@ -14,8 +17,53 @@ use crate::core::Core;
 
 const RETENTION_BYTES: &str = "retention.bytes";
 
+/// A topic that is over its limit is brought this part below it, so that it is not rewritten at each check.
+const HEADROOM_PART: u64 = 10;
+/// A segment goes whole if that takes no more than this part of what the partition may keep.
+const OVERSHOOT_PART: u64 = 4;
+
 pub(crate) struct DiskShare {
     deleted_bytes: IntCounter,
+    /// The trims that the cleaner has yet to take.
+    trims: Mutex<BTreeMap<PartitionId, ShareTrim>>,
+}
+
+/// A request to remove the first batches of a partition's oldest segment.
+#[derive(Clone, Copy)]
+pub(super) struct ShareTrim {
+    pub(super) segment: SegmentId,
+    /// The most bytes that may go.
+    pub(super) excess: u64,
+}
+
+/// The largest size to which topics of these `sizes` can be cut so that they fit into `budget` together.
+fn size_limit(mut sizes: Vec<u64>, mut budget: u64) -> u64 {
+    sizes.sort_unstable();
+    let mut left = sizes.len() as u64;
+    for size in sizes {
+        if size > budget / left {
+            return budget / left;
+        }
+        budget -= size;
+        left -= 1;
+    }
+    u64::MAX
+}
+
+/// How many of the oldest spans go whole so that about `kept` bytes stay, and the bytes that are then still
+/// too many. The newest span with records never goes whole, unless nothing is to stay.
+fn whole_spans(chain: &[Span], kept: u64) -> (usize, u64) {
+    let mut bytes: u64 = chain.iter().map(|span| span.bytes).sum();
+    let goes = |span: &&Span| {
+        let after = bytes - span.bytes;
+        let goes = bytes > kept && after >= kept - kept / OVERSHOOT_PART;
+        if goes {
+            bytes = after;
+        }
+        goes
+    };
+    let count = chain.iter().take_while(goes).count();
+    (count, bytes.saturating_sub(kept))
 }
 
 /// The percentage of the disk that `topic` shares with others, if it does.
@@ -78,10 +126,13 @@ impl DiskShare {
              within their share of the disk.",
         )?;
         registry.register(Box::new(deleted_bytes.clone()))?;
-        Ok(Self { deleted_bytes })
+        Ok(Self {
+            deleted_bytes,
+            trims: Mutex::default(),
+        })
     }
 
-    /// The oldest segments go first. An active one is sealed for it: many such topics may have no other.
+    /// Cuts the largest topics down to one size, at which all fit into the share.
     ///
     /// A tiered topic loses no record: its segments are dropped once the store has them. They count as
     /// freed at once, so an outage of the store costs the other topics nothing.
@@ -92,23 +143,62 @@ impl DiskShare {
         let budget = space.total / 100 * u64::from(core.config.mqtt.created_topics_disk_percent);
         let mut partitions = core.led_partitions();
         partitions.retain(|it| is_tiered_member(core, it).is_some());
-        let used: u64 = partitions.iter().map(Partition::size_bytes).sum();
-        if used <= budget {
-            return;
+        let mut sizes: BTreeMap<TopicId, u64> = BTreeMap::new();
+        for partition in &partitions {
+            *sizes.entry(partition.id().topic).or_default() += partition.size_bytes();
         }
-        let chains = partitions.iter().map(|it| spans::of_log(it.segments()));
-        let chains: Vec<_> = chains.collect();
-        let counts = spans::oldest_first(&chains, used - budget);
-        for ((partition, chain), count) in partitions.iter().zip(&chains).zip(counts) {
-            let Some(last) = chain.iter().take(count).next_back() else {
+        let limit = size_limit(sizes.values().copied().collect(), budget);
+        for partition in &partitions {
+            let Some(&size) = sizes
+                .get(&partition.id().topic)
+                .filter(|size| **size > limit)
+            else {
                 continue;
             };
-            match is_tiered_member(core, partition) {
-                Some(true) => core.release_local(partition.id(), last.base),
-                Some(false) => self.delete_through(core, partition, *last).await,
-                None => {}
-            }
+            // Each partition keeps the same part of its records.
+            let kept =
+                u128::from(limit - limit / HEADROOM_PART) * u128::from(partition.size_bytes());
+            let kept = u64::try_from(kept / u128::from(size)).unwrap_or(u64::MAX);
+            self.shrink(core, partition, kept).await;
         }
+    }
+
+    /// Frees all but about `kept` bytes of a partition.
+    async fn shrink(&self, core: &Core, partition: &Partition, kept: u64) {
+        let chain = spans::of_log(partition.segments());
+        let (mut count, mut excess) = whole_spans(&chain, kept);
+        let is_tiered = is_tiered_member(core, partition) == Some(true);
+        let mut trimmed = chain.get(count).filter(|_| excess > 0);
+        // A trim writes what stays of the segment before it frees anything. Half of the room is left for others.
+        let room = core.room_for_trim().unwrap_or(0) / 2;
+        if trimmed.is_some() && (is_tiered || room == 0) {
+            count += 1;
+            trimmed = None;
+        }
+        match chain.iter().take(count).next_back() {
+            Some(last) if is_tiered => core.release_local(partition.id(), last.base),
+            Some(last) => self.delete_through(core, partition, *last).await,
+            None => {}
+        }
+        let Some(&span) = trimmed else { return };
+        excess = excess.max(span.bytes.saturating_sub(room));
+        if core.seal(partition, span).await.is_some()
+            && let Some(oldest) = partition.segments().first()
+            && oldest.base == span.base
+        {
+            let segment = oldest.id;
+            self.trims
+                .lock()
+                .insert(partition.id(), ShareTrim { segment, excess });
+        }
+    }
+
+    pub(super) fn awaits_trim(&self) -> bool {
+        !self.trims.lock().is_empty()
+    }
+
+    pub(super) fn take_trims(&self) -> BTreeMap<PartitionId, ShareTrim> {
+        std::mem::take(&mut self.trims.lock())
     }
 
     async fn delete_through(&self, core: &Core, partition: &Partition, last: Span) {
@@ -121,14 +211,46 @@ impl DiskShare {
         let doomed = segments.filter(|segment| segment.end.is_some_and(|it| it <= end));
         let bytes: u64 = doomed.map(|segment| segment.bytes).sum();
         if core.delete_below(partition, end).await && bytes > 0 {
-            self.deleted_bytes.inc_by(bytes);
-            tracing::warn!(
-                partition = %core.partition_name(partition.id()),
-                bytes,
-                log_start = end.0,
-                "deleted records before the topic's retention, because the topics that MQTT created \
-                 exceed mqtt.created.topics.disk.percent; set the topic's retention.bytes to exempt it"
-            );
+            self.report(core, partition, bytes);
         }
+    }
+
+    /// Counts and logs `bytes` that the share has deleted.
+    pub(super) fn report(&self, core: &Core, partition: &Partition, bytes: u64) {
+        self.deleted_bytes.inc_by(bytes);
+        tracing::warn!(
+            partition = %core.partition_name(partition.id()),
+            bytes,
+            log_start = partition.ends().log_start.0,
+            "deleted records before the topic's retention, because the topics that MQTT created \
+             exceed mqtt.created.topics.disk.percent; set the topic's retention.bytes to exempt it"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mainstem_record::Offset;
+
+    use super::*;
+
+    #[test]
+    fn small_topics_keep_all_and_the_large_ones_share_the_rest() {
+        assert_eq!(size_limit(vec![500, 1, 300, 9], 210), 100);
+        assert_eq!(size_limit(vec![500, 1], 501), u64::MAX);
+        assert_eq!(size_limit(Vec::new(), 0), u64::MAX);
+    }
+
+    #[test]
+    fn a_segment_goes_whole_only_if_most_of_what_may_stay_does() {
+        let span = |bytes| Span {
+            base: Offset::ZERO,
+            end: None,
+            bytes,
+            newest_ms: None,
+        };
+        assert_eq!(whole_spans(&[10, 10, 10, 65].map(span), 80), (2, 0));
+        assert_eq!(whole_spans(&[10, 100, 0].map(span), 80), (1, 20));
+        assert_eq!(whole_spans(&[100].map(span), 1), (0, 99));
     }
 }

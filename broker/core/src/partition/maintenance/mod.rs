@@ -21,6 +21,7 @@ use std::{
 };
 
 use mainstem_config::TopicConfig;
+use mainstem_env::Timeline;
 use mainstem_log::SegmentInfo;
 use mainstem_record::{Offset, PartitionId};
 
@@ -34,11 +35,17 @@ use crate::{core::Core, tier::upload::LocalReader};
 
 /// How often segments are looked at for their age; retention has its own, configured interval.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// How often the disk share is checked at least. A small disk can fill between two checks of retention.
+const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Starts retention and compaction, which run until the node stops.
 pub fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
-    let cleaner = Cleaner::new(core, CleanerMetrics::register(&core.registry)?);
-    let share = DiskShare::register(&core.registry)?;
+    let share = Arc::new(DiskShare::register(&core.registry)?);
+    let cleaner = Cleaner::new(
+        core,
+        CleanerMetrics::register(&core.registry)?,
+        share.clone(),
+    );
     core.spawn("retention", keep_retention(core.clone(), share));
     core.spawn("segment age", keep_age(core.clone()));
     let repacker = Repacker::new(core, RepackMetrics::register(&core.registry)?);
@@ -74,10 +81,10 @@ async fn keep_age(core: Arc<Core>) {
                 continue;
             };
             let config = core.topic_config(topic);
-            let now = core.env.wall_ms();
+            let time = core.env.timeline();
             // The log tells of full ones by itself, if there is room to listen.
             let due = partition.segments().into_iter().find(|segment| {
-                let age_ms = now.saturating_sub(segment.created_wall_ms);
+                let age_ms = time.age_ms(segment.created_wall_ms);
                 let is_due = age_ms >= age_max_ms(&config, segment)
                     || segment.bytes >= config.segment_bytes
                     || repack::is_roll_due(&image, &config, segment, age_ms);
@@ -111,14 +118,25 @@ fn age_max_ms(config: &TopicConfig, segment: &SegmentInfo) -> i64 {
     age_max_ms.saturating_sub_unsigned(jitter)
 }
 
-async fn keep_retention(core: Arc<Core>, share: DiskShare) {
+async fn keep_retention(core: Arc<Core>, share: Arc<DiskShare>) {
     let interval = Duration::from_millis(core.config.storage.retention_check_ms);
-    while wait(&core, interval).await {
+    let mut due = core.env.now() + interval;
+    while wait(
+        &core,
+        SHARE_CHECK_INTERVAL.min(due.saturating_sub(core.env.now())),
+    )
+    .await
+    {
+        if core.env.now() < due {
+            share.enforce(&core).await;
+            continue;
+        }
         core.apply_retention().await;
         share.enforce(&core).await;
         if let Err(error) = core.log.empty_trash().await {
             tracing::warn!(%error, "failed to empty the trash directory");
         }
+        due = core.env.now() + interval;
     }
 }
 
@@ -145,8 +163,8 @@ fn dated(mut segments: Vec<SegmentInfo>) -> Vec<SegmentInfo> {
 }
 
 /// The age of the newest record of a segment; 0 if it is unknown.
-fn age_ms(segment: &SegmentInfo, now_ms: i64) -> i64 {
-    now_ms.saturating_sub(segment.newest_ms.unwrap_or(now_ms))
+fn age_ms(segment: &SegmentInfo, time: &Timeline) -> i64 {
+    segment.newest_ms.map_or(0, |newest| time.age_ms(newest))
 }
 
 impl Core {

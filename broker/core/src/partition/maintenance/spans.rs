@@ -3,6 +3,7 @@
 use std::{cmp::Reverse, collections::BinaryHeap};
 
 use mainstem_config::TopicConfig;
+use mainstem_env::Timeline;
 use mainstem_log::SegmentInfo;
 use mainstem_metadata::PartitionRecord;
 use mainstem_record::{Offset, TimestampMs};
@@ -81,11 +82,11 @@ pub(crate) fn of_chain(record: &PartitionRecord, segments: Vec<SegmentInfo>) -> 
 ///
 /// As in Kafka, a span is removed for size only if those after it still reach the limit. So its own size,
 /// and that of older ones, need not be known.
-pub(crate) fn expired(spans: &[Span], limits: Limits, now_ms: i64) -> usize {
+pub(crate) fn expired(spans: &[Span], limits: Limits, time: &Timeline) -> usize {
     let mut after: u64 = spans.iter().map(|span| span.bytes).sum();
     let is_expired = |span: &&Span| {
         after -= span.bytes;
-        let age_ms = span.newest_ms.map(|newest| now_ms.saturating_sub(newest));
+        let age_ms = span.newest_ms.map(|newest| time.age_ms(newest));
         let is_too_old = limits.ms >= 0 && age_ms > Some(limits.ms);
         let is_too_much = u64::try_from(limits.bytes).is_ok_and(|limit| after >= limit);
         match span.end {
@@ -155,7 +156,7 @@ mod tests {
 
     fn count(spans: &[Span], ms: i64, bytes: i64, start: i64) -> usize {
         let start = Offset(start);
-        expired(spans, Limits { ms, bytes, start }, 1000)
+        expired(spans, Limits { ms, bytes, start }, &Timeline::at(1000))
     }
 
     #[test]

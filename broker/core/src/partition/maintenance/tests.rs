@@ -54,7 +54,8 @@ async fn configure(core: &Core, id: PartitionId, configs: &[(&str, &str)]) {
 fn cleaner(core: &Arc<Core>) -> Cleaner {
     let registry = prometheus::Registry::new();
     let metrics = CleanerMetrics::register(&registry).expect("metrics");
-    Cleaner::new(core, metrics)
+    let share = super::disk_share::DiskShare::register(&registry).expect("metrics");
+    Cleaner::new(core, metrics, Arc::new(share))
 }
 
 /// Offset, key and value of all records that are left in sealed segments.

@@ -11,6 +11,7 @@ use std::{
 
 use mainstem_broker_core::codec::{Reader, Writer};
 use mainstem_broker_mapping::topic;
+use mainstem_env::Timeline;
 use mainstem_record::{Offset, PartitionId, TimestampMs, TopicId};
 
 use self::{deletions::Deletions, origins::Origins};
@@ -28,6 +29,15 @@ pub(super) struct Slot {
     /// The size of that record.
     pub(super) bytes: usize,
     pub(super) deadline_ms: Option<i64>,
+}
+
+impl Slot {
+    /// Whether the message's expiry interval has passed.
+    pub(super) fn has_expired(&self, time: &Timeline) -> bool {
+        let now_ms = || time.now_for(self.place.timestamp.0);
+        self.deadline_ms
+            .is_some_and(|deadline| deadline <= now_ms())
+    }
 }
 
 /// A topic whose last record in `__mqtt_retained` is not the one that counts. Compaction keeps the

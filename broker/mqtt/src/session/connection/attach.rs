@@ -32,6 +32,7 @@ impl Connections {
         user_id: Option<UserId>,
         mut request: ConnectRequest,
     ) -> Result<Connected, ConnectError> {
+        self.wills.unpublished.wait(&self.core.env).await;
         if !request.clean_start {
             // A fleet that returns waits here, and not in the scheduler's queue ahead of live messages. A turn
             // lasts one round of the scheduler, so a session that waits for its partition holds up no other.

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::Ordering;
 
-use mainstem_broker_mapping::{Encode, QoS, encode_into};
+use mainstem_broker_mapping::{Encode, QoS, encode_into_as};
 use mainstem_broker_mqtt_base::Publish;
 use mainstem_broker_security::PublishKind;
 use mainstem_log::{Ack, Append, BURST_BYTES_MAX};
@@ -43,6 +43,7 @@ impl Session {
             return 1;
         }
         let partition = destination.partition_index(&first.topic);
+        let format = self.connections.publisher.header_format();
         let mut records = None;
         // The topic that was checked last, and where it goes.
         let mut last: Option<(&str, Destination)> = None;
@@ -71,7 +72,8 @@ impl Session {
                 login_rights: None,
                 qos2: None,
             };
-            if !own.takes(encode_into(&message, records)) || records.size_bytes() > BURST_BYTES_MAX
+            if !own.takes(encode_into_as(format, &message, records))
+                || records.size_bytes() > BURST_BYTES_MAX
             {
                 records.pop();
                 break;

@@ -239,7 +239,7 @@ impl CatchUp<'_> {
             (Found::Matched(..), _) if !job.matcher.is_current(&state) => {}
             // The follower reports a loss when it gets there.
             (Found::Matched(read, _), ReadPurpose::Count(_)) => {
-                state.inbox.push_counted(&read, core.env.wall_ms());
+                state.inbox.push_counted(&read, &core.env.timeline());
             }
             (Found::Matched(read, lost), _) => {
                 may_continue = read.deliveries.is_empty() && lost.is_none();
@@ -272,9 +272,8 @@ impl CatchUp<'_> {
         let core = &self.deliverer.core;
         let (id, from) = (read.partition, read.range.start);
         let image = core.image();
-        // Only a message needs the time.
-        let now_ms = read.deliveries.first().map_or(0, |_| core.env.wall_ms());
-        let Some(counts) = state.inbox.push_read(&image, job.stream, read, now_ms) else {
+        let time = core.env.timeline();
+        let Some(counts) = state.inbox.push_read(&image, job.stream, read, &time) else {
             return Vec::new();
         };
         let delivered = &self.deliverer.metrics.catch_up_delivered;

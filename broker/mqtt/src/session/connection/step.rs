@@ -135,7 +135,7 @@ impl Session {
 
     fn step(&self, window: usize, bytes_max: usize) -> Step {
         let env = &self.connections.core.env;
-        let now_ms = env.wall_ms();
+        let time = env.timeline();
         let mut guard = self.entry.state.lock();
         let state = &mut *guard;
         if state.epoch != self.epoch || !state.online {
@@ -148,9 +148,7 @@ impl Session {
             return Step::Wait(None);
         }
         let window = state.inbox.ask(window);
-        let skipped = state
-            .inbox
-            .trim_backlog(state.subscriptions_version, now_ms);
+        let skipped = state.inbox.trim_backlog(state.subscriptions_version, &time);
         if skipped > 0 {
             return Step::Skipped(skipped);
         }
@@ -175,7 +173,7 @@ impl Session {
             state.inbox.set_waiting(true);
             return Step::Wait(until);
         }
-        let (mut deliveries, expired) = state.inbox.take(window, bytes_max, now_ms);
+        let (mut deliveries, expired) = state.inbox.take(window, bytes_max, &time);
         let taken = deliveries.len();
         let has_replays = state.inbox.replay_filters().len() > 0;
         let rules = self.connections.rules.as_ref();

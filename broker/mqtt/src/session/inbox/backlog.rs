@@ -11,6 +11,7 @@ use std::{
     collections::{BTreeMap, BinaryHeap, VecDeque},
 };
 
+use mainstem_env::Timeline;
 use mainstem_record::{Offset, PartitionId};
 
 use super::{Inbox, MatchedRange, delivery::Delivery, stream::DeliveryStream};
@@ -227,7 +228,7 @@ impl Inbox {
 
     /// Skips what is known to be beyond the limits, and returns how many messages that is.
     /// `version` is that of the session's subscriptions.
-    pub(crate) fn trim_backlog(&mut self, version: u64, now_ms: i64) -> u64 {
+    pub(crate) fn trim_backlog(&mut self, version: u64, time: &Timeline) -> u64 {
         let Some(backlog) = &mut self.backlog else {
             return 0;
         };
@@ -241,7 +242,7 @@ impl Inbox {
         }
         let mut skipped = 0;
         if let Some(age_ms) = backlog.limits.age_ms {
-            let oldest_ms = now_ms.saturating_sub(age_ms);
+            let oldest_ms = time.cutoff_ms(age_ms);
             self.own.queue.remove(|_, delivery| {
                 let is_old = delivery.token.is_from_own_follower()
                     && delivery.message.timestamp_ms < oldest_ms;
@@ -280,7 +281,7 @@ impl Inbox {
     }
 
     /// Counts the messages that the session has read ahead.
-    pub(crate) fn push_counted(&mut self, read: &MatchedRange, now_ms: i64) {
+    pub(crate) fn push_counted(&mut self, read: &MatchedRange, time: &Timeline) {
         let Some(backlog) = &mut self.backlog else {
             return;
         };
@@ -296,7 +297,7 @@ impl Inbox {
         };
         for delivery in &read.deliveries {
             let is_due = self.own.follower.will_deliver(read.partition, delivery);
-            if is_due && !delivery.message.is_expired(now_ms) {
+            if is_due && !delivery.message.has_expired(time) {
                 counted.entries.push_back(Entry::of(delivery));
                 backlog.size.add(delivery.message.payload.len());
             }

@@ -50,7 +50,7 @@ impl Matcher {
         let partition = request.partition;
         let image = deliverer.core.image();
         let how = deliverer.scan_in(&image, partition)?;
-        let now_ms = deliverer.core.env.wall_ms();
+        let time = deliverer.core.env.timeline();
         let mut scratch = Scratch::default();
         let mut payloads = Payloads::default();
         let mut deliver = |scanned: &Scanned<'_>| {
@@ -81,7 +81,7 @@ impl Matcher {
             }
             let found = deliver(scanned).or_else(|| deliver(&scanned.named(&scanned.alias()?)));
             if let Some(delivery) = found {
-                room -= usize::from(!delivery.message.is_expired(now_ms));
+                room -= usize::from(!delivery.message.has_expired(&time));
                 deliveries.push(delivery);
             }
             ControlFlow::Continue(())

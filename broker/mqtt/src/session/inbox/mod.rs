@@ -35,6 +35,7 @@ use std::{
 
 use mainstem_broker_follower::{LogFollower, TailPosition};
 use mainstem_broker_mapping::QoS;
+use mainstem_env::Timeline;
 use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, TopicId};
 use rustc_hash::FxHashMap;
@@ -249,9 +250,9 @@ impl Inbox {
         &mut self,
         window: usize,
         bytes_max: usize,
-        now_ms: i64,
+        time: &Timeline,
     ) -> (Vec<Delivery>, u64) {
-        let mut batch = Batch::new(window, bytes_max.min(self.flow.batch_bytes_max()), now_ms);
+        let mut batch = Batch::new(window, bytes_max.min(self.flow.batch_bytes_max()), time);
         if !self.is_replays_turn {
             self.own.queue.take(&mut batch);
         }

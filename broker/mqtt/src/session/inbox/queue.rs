@@ -9,6 +9,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use mainstem_broker_mapping::{Message, QoS};
+use mainstem_env::Timeline;
 use mainstem_record::{Offset, PartitionId};
 
 use super::{
@@ -49,7 +50,7 @@ pub(super) struct Batch {
     window: usize,
     count_max: usize,
     bytes_max: usize,
-    now_ms: i64,
+    time: Timeline,
     pub(super) bytes: usize,
     pub(super) taken: Vec<Delivery>,
     pub(super) expired: Vec<Token>,
@@ -58,12 +59,12 @@ pub(super) struct Batch {
 // === impl Batch ===
 
 impl Batch {
-    pub(super) fn new(window: usize, bytes_max: usize, now_ms: i64) -> Self {
+    pub(super) fn new(window: usize, bytes_max: usize, time: &Timeline) -> Self {
         Self {
             window,
             count_max: window.max(DELIVERIES_PER_CALL_MAX),
             bytes_max,
-            now_ms,
+            time: time.clone(),
             bytes: 0,
             taken: Vec::new(),
             expired: Vec::new(),
@@ -268,7 +269,7 @@ impl DeliveryQueue {
                 break;
             };
             unpin(&mut self.bytes, &delivery);
-            if delivery.message.is_expired(batch.now_ms) {
+            if delivery.message.has_expired(&batch.time) {
                 batch.expired.push(delivery.token);
                 continue;
             }

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use mainstem_broker_follower::ReadRequest;
 use mainstem_broker_mapping::Message;
+use mainstem_env::Timeline;
 use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId};
 
@@ -78,11 +79,11 @@ impl Inbox {
         image: &Image,
         id: StreamId,
         read: MatchedRange,
-        now_ms: i64,
+        time: &Timeline,
     ) -> Option<ReadCounts> {
         let spare = self.flow.spare();
         let (stream, retained) = self.stream_and_retained(id)?;
-        let counts = stream.push_read(image, read, now_ms, spare, retained);
+        let counts = stream.push_read(image, read, time, spare, retained);
         // What a read has queued is a backlog, also if the follower has reached the tail with it.
         if id.is_none() && counts.as_ref().is_some_and(|counts| counts.queued > 0) {
             self.hold_backlog();

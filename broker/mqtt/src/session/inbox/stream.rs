@@ -4,6 +4,7 @@
 use std::{collections::VecDeque, ops::Range, time::Duration};
 
 use mainstem_broker_follower::{Fate, LogFollower, NextRead, ReadRequest, TailPosition};
+use mainstem_env::Timeline;
 use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, TopicId};
 
@@ -123,7 +124,7 @@ impl DeliveryStream {
         &mut self,
         image: &Image,
         read: MatchedRange,
-        now_ms: i64,
+        time: &Timeline,
         mut spare: usize,
         mut retained: Option<&mut PendingRetained>,
     ) -> Option<ReadCounts> {
@@ -134,7 +135,7 @@ impl DeliveryStream {
             expired: 0,
         };
         let enqueue = |delivery: Delivery, fate| {
-            if delivery.message.is_expired(now_ms) {
+            if delivery.message.has_expired(time) {
                 counts.expired += 1;
             } else if fate == Fate::Shed {
                 counts.shed += 1;

@@ -162,6 +162,7 @@ impl Keeper {
         let mut is_done = true;
         loop {
             let mut wanted = Vec::new();
+            let time = self.core.env.timeline();
             {
                 let known = part.known.lock();
                 let step = known.table.due_after(from.as_ref()).take(SCAN_STEP);
@@ -171,8 +172,10 @@ impl Keeper {
                 };
                 from = Bound::Excluded(last.clone());
                 for (_, client) in step {
-                    let is_kept = known.session(client).is_some_and(|it| keeping.keeps(it));
-                    if is_kept && self.sessions.entries.get(client).is_none() {
+                    let is_wanted = |stored| keeping.keeps(stored) && stored.is_due(&time);
+                    if known.session(client).is_some_and(is_wanted)
+                        && self.sessions.entries.get(client).is_none()
+                    {
                         wanted.push(client.clone());
                     }
                 }
@@ -187,9 +190,8 @@ impl Keeper {
     }
 
     async fn adopt_due(self: &Arc<Self>, client: &Arc<str>) -> bool {
-        let now_ms = self.core.env.wall_ms();
-        let is_due = |stored: &Stored| stored.due().is_some_and(|due| due <= now_ms);
-        match self.adopt(client, is_due).await {
+        let time = self.core.env.timeline();
+        match self.adopt(client, |stored| stored.is_due(&time)).await {
             Ok(Some(entry)) => self.record_offline(&entry).await,
             Ok(None) => {}
             Err(code) => {

@@ -17,6 +17,7 @@ use mainstem_broker_core::{
     routing::wire::Claim,
 };
 use mainstem_broker_mapping::User;
+use mainstem_env::Timeline;
 use mainstem_record::Member;
 
 use crate::session::records::{
@@ -244,6 +245,14 @@ impl Stored {
     /// When it needs an entry: when it expires, or [`ALWAYS`]. `None`: not before its client connects.
     pub(crate) fn due(&self) -> Option<i64> {
         self.indexed().due
+    }
+
+    /// Whether the session needs an entry now. After a step of the clock, that is later than [`Stored::due`].
+    pub(crate) fn is_due(&self, time: &Timeline) -> bool {
+        let head = self.value(SESSION).and_then(SessionHead::decode);
+        let since_ms = head.and_then(|head| head.offline_since_ms);
+        let now_ms = since_ms.map_or_else(|| time.now_ms(), |since_ms| time.now_for(since_ms));
+        self.due().is_some_and(|due| due <= now_ms)
     }
 
     fn indexed(&self) -> Indexed {

@@ -12,6 +12,7 @@ use mainstem_broker_mqtt_base::{
 };
 use mainstem_broker_mqtt_routes::Router;
 use mainstem_broker_security::PublishKind;
+use mainstem_env::Unfinished;
 use tokio::sync::Semaphore;
 
 use super::{
@@ -40,6 +41,8 @@ pub(crate) struct Wills {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) writer: Arc<SessionWriter>,
     pub(crate) claims: Arc<Claims>,
+    /// The wills that are due. A CONNECT waits for them, since it may be the same device under a new client id.
+    pub(crate) unpublished: Unfinished,
     pub(crate) will_turns: Semaphore,
     /// Apart, so that the wills of a partition that is down do not keep others waiting.
     pub(crate) overdue_will_turns: Semaphore,

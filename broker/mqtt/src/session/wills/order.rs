@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Wills;
 use crate::{
-    limits::WILL_RETRY_FOR,
+    limits::{WILL_HOLDS_CONNECTS, WILL_RETRY_FOR},
     session::state::{SessionEntry, due_wills::DueWill, order::Pending},
     types::Will,
 };
@@ -49,6 +49,8 @@ impl Wills {
         state.order.pending = Some(pending.clone());
         let epoch = state.epoch;
         drop(state);
+        let unpublished =
+            (will.as_ref()).map(|_| self.unpublished.begin(due_at + WILL_HOLDS_CONNECTS));
         let done = pending.done.clone().drop_guard();
         let (wills, entry) = (self.clone(), entry.clone());
         self.sessions.spawn_ending("mqtt will", async move {
@@ -63,6 +65,7 @@ impl Wills {
             }
             let Some(due) = will else { return };
             let is_over = wills.publish_will(&entry, &due, due_at).await;
+            drop(unpublished);
             if is_over {
                 Box::pin(wills.delete_due_will(&entry, &due)).await;
             }

@@ -273,7 +273,7 @@ impl Service {
     fn cached(&self, key: &Key) -> Option<Answer> {
         let env = &self.0.core.env;
         let get = |cache: &Mutex<Cache>| cache.lock().get(key, env.now()).cloned();
-        let allowed = || get(&self.0.allowed).filter(|it| !it.is_expired(env.wall_ms()));
+        let allowed = || get(&self.0.allowed).filter(|it| !it.is_expired(env.host_wall_ms()));
         let answer = get(&self.0.denied).or_else(allowed)?;
         self.0.metrics.cache_hits.inc();
         Some(answer)
@@ -281,7 +281,7 @@ impl Service {
 
     fn remember(&self, key: Key, answer: &Answer, bytes: usize) {
         let env = &self.0.core.env;
-        let is_denial = *answer == Answer::Deny || answer.is_expired(env.wall_ms());
+        let is_denial = *answer == Answer::Deny || answer.is_expired(env.host_wall_ms());
         let cache = match is_denial {
             true => {
                 // An overlapping call may have been allowed.

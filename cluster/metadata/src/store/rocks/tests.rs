@@ -25,7 +25,7 @@ const UNSYNCED: Writes = |store| {
 /// The files that a killed process leaves, with one entry and a vote before `last`.
 fn crashed(last: Writes, damage: Damage) -> tempfile::TempDir {
     let live = tempfile::tempdir().expect("dir");
-    let store = RocksStore::open(live.path(), true).expect("create");
+    let store = RocksStore::open(live.path(), true, u64::MAX).expect("create");
     store.append(&[(1, b"entry".to_vec())]).expect("append");
     store.put(Key::Vote, b"v", Durability::Synced).expect("put");
     last(&store);
@@ -46,13 +46,13 @@ fn a_torn_unsynced_tail_is_dropped_and_the_store_goes_on() {
     for (name, damage) in TAIL_DAMAGE {
         let dir = crashed(UNSYNCED, damage);
         drop(RocksStore::open_to_read(dir.path()).expect(name));
-        let store = RocksStore::open(dir.path(), false).expect(name);
+        let store = RocksStore::open(dir.path(), false, u64::MAX).expect(name);
         assert_eq!(store.get(Key::Committed).expect("get"), None, "{name}");
         assert_eq!(store.get(Key::Vote).expect("get"), Some(b"v".to_vec()));
         assert_eq!(store.last().expect("last"), Some(b"entry".to_vec()));
         store.append(&[(2, b"next".to_vec())]).expect("append");
         drop(store);
-        let store = RocksStore::open(dir.path(), false).expect(name);
+        let store = RocksStore::open(dir.path(), false, u64::MAX).expect(name);
         assert_eq!(store.last().expect("last"), Some(b"next".to_vec()));
     }
 }
@@ -60,7 +60,7 @@ fn a_torn_unsynced_tail_is_dropped_and_the_store_goes_on() {
 #[test]
 fn garbage_after_the_last_record_is_dropped() {
     let dir = crashed(|_| {}, |wal| wal.extend([1, 2, 3, 4, 2, 0, 1, 9, 9]));
-    let store = RocksStore::open(dir.path(), false).expect("open");
+    let store = RocksStore::open(dir.path(), false, u64::MAX).expect("open");
     assert_eq!(store.get(Key::Vote).expect("get"), Some(b"v".to_vec()));
 }
 
@@ -114,7 +114,7 @@ fn without_a_valid_sync_point_only_an_intact_log_opens() {
 
         let intact = crashed(UNSYNCED, |_| {});
         lose(&intact.path().join(sync_point::FILE));
-        drop(RocksStore::open(intact.path(), false).expect("open"));
+        drop(RocksStore::open(intact.path(), false, u64::MAX).expect("open"));
         assert_eq!(SyncPoint::read(intact.path()).expect("read"), Some(2));
     }
 }

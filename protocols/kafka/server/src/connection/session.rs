@@ -68,7 +68,7 @@ impl Session {
         mechanism: SaslMechanism,
         login: &Login,
     ) -> i64 {
-        let left_ms = |at_ms: i64| at_ms.saturating_sub(context.env.wall_ms()).max(1);
+        let left_ms = |at_ms: i64| at_ms.saturating_sub(context.env.host_wall_ms()).max(1);
         let token_ms = login.expires_at_ms.map(left_ms);
         let configured_ms = i64::try_from(context.config.security.reauth_ms_max).ok();
         let configured_ms = configured_ms.filter(|ms| *ms > 0);

@@ -134,7 +134,8 @@ impl Log {
     pub(crate) fn scrub_is_due(&self) -> bool {
         let options = &self.tools().options;
         let place = *self.scrub_state().place.lock();
-        let age_ms = self.tools().env.wall_ms() - place.passed_wall_ms;
+        // A pass under a clock that was far ahead must not put off the next one.
+        let age_ms = (self.tools().env.wall_ms() - place.passed_wall_ms).abs();
         let interval_ms = i64::try_from(options.scrub_interval.as_millis()).unwrap_or(i64::MAX);
         options.scrub_bytes_per_second > 0 && (place.after.is_some() || age_ms >= interval_ms)
     }

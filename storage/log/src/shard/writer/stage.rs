@@ -223,7 +223,7 @@ impl Writer {
     fn stage_mqtt(&mut self, core: &Core, work: MqttWork, caller: Caller) {
         if let MqttRecords::One(_, Some(id)) = &work.records {
             let end = self.staged_end();
-            let mut dedupe = self.shared.dedupe.lock();
+            let mut dedupe = core.producer_expiry.lock(&self.shared.dedupe);
             match dedupe.qos2.check(id, core.wall_ms) {
                 Ok(false) => {
                     if let Some(from) = work.searched_to

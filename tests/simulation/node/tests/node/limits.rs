@@ -202,6 +202,11 @@ fn topics_that_mqtt_made_stay_within_their_part_of_the_disk() {
             let value = "v".repeat(VALUE_BYTES);
             let bytes = batch(std::slice::from_ref(&value), None, node.env.wall_ms());
             let (mut device, _) = Mqtt::connect(&node, "device", true).await.unwrap();
+            device
+                .publish(("quiet/x", 1, 1), "command", false)
+                .await
+                .unwrap();
+            assert_eq!(device.receive().await, Ok(Packet::PubAck(1)));
             for round in 0..64 {
                 kafka.send_batch("kept", -1, bytes.clone()).await.unwrap();
                 assert_eq!(kafka.produced().await, Ok((NONE, round)));
@@ -213,24 +218,22 @@ fn topics_that_mqtt_made_stay_within_their_part_of_the_disk() {
             world.clock().sleep(Duration::from_secs(3)).await;
             assert_eq!(kafka.read_all("kept").await.unwrap().len(), 64);
             let mut bytes = 0;
-            let mut is_gone = Vec::new();
             for number in 0..8 {
                 let made = format!("made{number}");
                 let start = kafka.log_start(&made).await.unwrap();
                 bytes += u64::try_from(8 - start).unwrap() * VALUE_BYTES as u64;
-                is_gone.push(start > 0);
+                assert!(
+                    (1..8).contains(&start),
+                    "{made} keeps only its newest: {start}"
+                );
             }
             let budget = TOTAL_BYTES / 5;
             assert!(bytes <= budget, "{bytes} of {budget}");
             assert!(
-                bytes > budget / 2,
+                bytes >= budget / 2,
                 "no more than needed: {bytes} of {budget}"
             );
-            assert!(
-                is_gone.is_sorted_by(|a, b| a >= b),
-                "oldest first: {is_gone:?}"
-            );
-            assert!(is_gone[0] && !is_gone[7]);
+            assert_eq!(kafka.read_all("quiet").await.unwrap().len(), 1);
         });
     }
 }

@@ -12,6 +12,7 @@
 
 mod actors;
 mod chaos;
+mod clocks;
 mod cluster;
 mod crashes;
 mod disk;

@@ -9,6 +9,7 @@ use std::{
 use bytes::Bytes;
 use mainstem_broker_follower::{Begin, NextRead, StartAt, TopicTails};
 use mainstem_broker_mapping::{Message, MessageProperties};
+use mainstem_env::Timeline;
 use mainstem_record::{PartitionIndex, TopicId};
 use proptest::prelude::*;
 use uuid::Uuid;
@@ -240,7 +241,7 @@ impl World {
                 }
                 self.inbox.forget_handed();
                 let granted = self.inbox.ask(window.into());
-                let (taken, _) = self.inbox.take(granted, usize::MAX, 0);
+                let (taken, _) = self.inbox.take(granted, usize::MAX, &Timeline::at(0));
                 let acked = taken
                     .iter()
                     .filter(|delivery| delivery.qos > QoS::AtMostOnce)
@@ -313,7 +314,8 @@ impl World {
                     range: request.from..Offset(end),
                     deliveries: self.found(request.from.0..end),
                 };
-                self.inbox.push_read(&Image::default(), None, read, 0);
+                self.inbox
+                    .push_read(&Image::default(), None, read, &Timeline::at(0));
             }
             ReadPurpose::Reload(records) => {
                 for record in records.iter().take(count.into()) {
@@ -448,7 +450,7 @@ fn qos_0_passes_a_full_window_unless_its_topic_waits_there() {
     let mut found = [2, 3, 6].map(delivery).into();
     world.push_live(&mut found);
     let mut take = |window| {
-        let (taken, _) = world.inbox.take(window, usize::MAX, 0);
+        let (taken, _) = world.inbox.take(window, usize::MAX, &Timeline::at(0));
         Vec::from_iter(taken.iter().map(|delivery| delivery.token.offset.0))
     };
     assert_eq!(take(0), [6]);
@@ -461,7 +463,7 @@ fn what_is_not_sent_before_the_next_call_is_let_go() {
     world.apply(Step::Read(1));
     world.apply(Step::Append(3));
     world.apply(Step::Follow(3));
-    let (taken, _) = world.inbox.take(2, usize::MAX, 0);
+    let (taken, _) = world.inbox.take(2, usize::MAX, &Timeline::at(0));
     assert_eq!(taken.len(), 3);
     assert_eq!(world.inbox.positions()[0].1, Offset(1));
     world.inbox.forget_handed();
@@ -485,7 +487,7 @@ fn live_messages_wait_instead_of_replacing_retained_ones_unnoticed() {
                 ..delivery(offset)
             };
             inbox.push_live(&Image::default(), &tail, &mut vec![live]);
-            assert_eq!(inbox.take(1, usize::MAX, 0).0.len(), 1);
+            assert_eq!(inbox.take(1, usize::MAX, &Timeline::at(0)).0.len(), 1);
         }
         let is_held = |inbox: &mut Inbox| {
             let (pending, follower) = inbox.retained_and_follower();
@@ -512,7 +514,7 @@ fn what_is_in_flight_is_above_no_position_while_the_dispatcher_is_at_it() {
     follow_live(&mut inbox, &position);
     position.begin(Offset(3));
     inbox.push_live(&Image::default(), &position, &mut vec![delivery(2)]);
-    let (taken, _) = inbox.take(10, usize::MAX, 0);
+    let (taken, _) = inbox.take(10, usize::MAX, &Timeline::at(0));
     inbox.sent(1, &taken[0]);
     assert_eq!(inbox.inflight_count(), 1);
     assert_eq!(inbox.positions(), [(partition(), Offset(3))]);

@@ -4,6 +4,7 @@ use super::{
     Step::{Append, Follow, Read, Resubscribe, Send, Stall, Take},
     *,
 };
+use mainstem_env::Timeline;
 
 fn after(steps: &[Step]) -> World {
     let mut world = World::new();
@@ -50,7 +51,7 @@ fn a_higher_qos_repeats_nothing() {
     let waiting = [Read(1), Append(2), Follow(2)];
     let passing = [Resubscribe(QoS::AtMostOnce), Append(1), Follow(1)];
     let mut world = after(&[waiting, passing].concat());
-    let (passed, _) = world.inbox.take(0, usize::MAX, 0);
+    let (passed, _) = world.inbox.take(0, usize::MAX, &Timeline::at(0));
     assert_eq!(passed.last().unwrap().token.offset, Offset(2));
     world.apply(Stall);
     world.apply(Resubscribe(QoS::ExactlyOnce));

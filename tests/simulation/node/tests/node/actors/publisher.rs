@@ -152,6 +152,11 @@ impl Publisher {
         }
     }
 
+    /// Everything is there and in order, perhaps with repeats.
+    pub(crate) fn check_at_least_once(&self, records: &Records) {
+        check_order(&self.name, &own(records, &self.name), &self.sent, 1);
+    }
+
     /// What every subscriber has to get.
     pub(crate) fn sent(&self) -> &[String] {
         &self.sent

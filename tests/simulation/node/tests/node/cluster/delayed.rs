@@ -3,6 +3,7 @@
 
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
 
+use futures_util::future::join_all;
 use mainstem_record::Batches;
 use mainstem_simulation::{Fault, Seeds, SimFs};
 
@@ -61,9 +62,7 @@ impl Device {
         finished.expect("everything is answered when all is well");
     }
 
-    async fn check(&self, door: &Door) {
-        let records = read(door, self.topic).await;
-        self.publisher.check(&records);
+    async fn check_times(&self, door: &Door) {
         let times = loop {
             match timestamps(door, self.topic).await {
                 Ok(times) => break times,
@@ -102,6 +101,32 @@ async fn timestamps(door: &Door, topic: &str) -> Result<BTreeMap<i64, i64>, Gone
     }
 }
 
+/// The devices publish until the run stops. Returns the fewest messages of any. `checks_times` needs clocks
+/// that agree with the devices'.
+pub(super) async fn work(run: &Run, door: &Door, checks_times: bool) -> usize {
+    let seed = run.nodes.borrow().world.seed();
+    let mut devices = DEVICES.map(|device| Device::new(device, seed));
+    join_all(
+        devices
+            .iter_mut()
+            .map(|device| Box::pin(device.live(door, &run.stops))),
+    )
+    .await;
+    door.clients.sleep(FINISHES).await;
+    for (host, _, node) in run.nodes.borrow().living() {
+        let waiting = node.metric("mainstem_mqtt_delayed_messages");
+        assert!(waiting < 1.0, "{waiting} messages still wait at {host:?}");
+    }
+    for device in &devices {
+        device.publisher.check(&read(door, device.topic).await);
+        if checks_times {
+            Box::pin(device.check_times(door)).await;
+        }
+    }
+    let counts = devices.iter().map(|device| device.sent_after_ms.len());
+    counts.min().unwrap_or(0)
+}
+
 fn run(seed: u64) {
     mainstem_simulation::run(seed, |world| async move {
         let run = Run::with_configs(&world, seed, |count, flags| {
@@ -109,32 +134,16 @@ fn run(seed: u64) {
         });
         run.begin().await;
         let env = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;
-        let door = run.nodes.borrow().cluster_door(env.clone());
+        let door = run.nodes.borrow().cluster_door(env);
         let hosts = run.nodes.borrow().hosts();
         let mut steps = steps(&world, &hosts, FAULTS, is_always(seed));
         steps.retain(|step| !matches!(step.fault, Fault::Drift(..) | Fault::Jump(..)));
-        let mut devices = DEVICES.map(|device| Device::new(device, seed));
-        let [one, two, three] = &mut devices;
-        tokio::join!(
+        let (.., messages) = tokio::join!(
             Box::pin(run.happen(steps)),
             Box::pin(run.watch(is_always(seed))),
-            Box::pin(one.live(&door, &run.stops)),
-            Box::pin(two.live(&door, &run.stops)),
-            Box::pin(three.live(&door, &run.stops)),
+            Box::pin(work(&run, &door, true)),
         );
-        env.sleep(FINISHES).await;
-        for (host, _, node) in run.nodes.borrow().living() {
-            let waiting = node.metric("mainstem_mqtt_delayed_messages");
-            assert!(waiting < 1.0, "{waiting} messages still wait at {host:?}");
-        }
-        for device in &devices {
-            assert!(
-                device.sent_after_ms.len() >= MESSAGES_MIN,
-                "{}",
-                device.topic
-            );
-            Box::pin(device.check(&door)).await;
-        }
+        assert!(messages >= MESSAGES_MIN, "{messages} messages");
     });
 }
 

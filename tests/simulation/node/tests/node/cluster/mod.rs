@@ -3,6 +3,7 @@
 //! more, all is well again within a limit. An operator changes the cluster meanwhile.
 
 mod clients;
+mod combined;
 mod delayed;
 mod hints;
 mod mishaps;

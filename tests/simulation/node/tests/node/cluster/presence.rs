@@ -14,7 +14,7 @@ use mainstem_broker_core::{
 use mainstem_log::Read;
 use mainstem_metadata::PRESENCE_TOPIC;
 use mainstem_record::{Offset, PartitionId, PartitionIndex};
-use mainstem_simulation::{Dice, Seeds, SimFs};
+use mainstem_simulation::{Dice, Seeds, SimFs, World};
 use parking_lot::Mutex;
 
 use super::{HEALS, LOOK, Run, clients::PATIENCE, is_always, steps, until_well};
@@ -201,6 +201,50 @@ async fn plant_stale_event(node: &Node, devices: &[Device], history: &History) {
     ticket.expect("a leader").await.expect("stored");
 }
 
+fn devices(world: &World) -> Vec<Device> {
+    let device = |number: u64| Device {
+        id: format!("device-{number}"),
+        dice: world.dice(9000 + number),
+        attempts: 0,
+        accepted: Vec::new(),
+        present: None,
+    };
+    (0..DEVICES).map(device).collect()
+}
+
+/// Waits until the promise holds at some node, after all has become well.
+async fn settle(
+    run: &Run,
+    door: &Door,
+    devices: &mut [Device],
+) -> Result<(Arc<Node>, History), String> {
+    let env = &door.clients;
+    env.sleep(SETTLES).await;
+    let node: Arc<Node> = run.nodes.borrow().living().remove(0).2;
+    let deadline = env.now() + HEALS;
+    loop {
+        for device in &mut *devices {
+            device.probe(door).await;
+        }
+        match Box::pin(check(&node, devices)).await {
+            Err(_) if env.now() < deadline => env.sleep(LOOK * 4).await,
+            checked => return Ok((node, checked?)),
+        }
+    }
+}
+
+/// The devices come and go, and the promise is checked once the run has stopped.
+pub(super) async fn work(run: &Run, door: &Door) {
+    let mut devices = devices(&run.nodes.borrow().world);
+    futures_util::future::join_all(devices.iter_mut().map(|device| device.live(door))).await;
+    while !run.stops.get() {
+        door.clients.sleep(LOOK).await;
+    }
+    if let Err(breach) = Box::pin(settle(run, door, &mut devices)).await {
+        panic!("{breach}");
+    }
+}
+
 /// One seed; every third has gateways. Returns the records, or the breach of the promise.
 fn run(seed: u64, plants: bool) -> Result<History, String> {
     mainstem_simulation::run(seed, |world| async move {
@@ -217,14 +261,7 @@ fn run(seed: u64, plants: bool) -> Result<History, String> {
         let env = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;
         let door = run.nodes.borrow().cluster_door(env.clone());
         let hosts = run.nodes.borrow().hosts();
-        let device = |number: u64| Device {
-            id: format!("device-{number}"),
-            dice: world.dice(9000 + number),
-            attempts: 0,
-            accepted: Vec::new(),
-            present: None,
-        };
-        let mut devices: Vec<Device> = (0..DEVICES).map(device).collect();
+        let mut devices = devices(&world);
         let is_over = Cell::new(false);
         let faults = async {
             Box::pin(run.inject(steps(&world, &hosts, FAULTS, is_always(seed)))).await;
@@ -239,18 +276,7 @@ fn run(seed: u64, plants: bool) -> Result<History, String> {
         let lives = futures_util::future::join_all(devices.iter_mut().map(|it| it.live(&door)));
         tokio::join!(faults, supervise, lives);
         until_well(&run.nodes, HEALS).await;
-        env.sleep(SETTLES).await;
-        let node: Arc<Node> = run.nodes.borrow().living().remove(0).2;
-        let deadline = env.now() + HEALS;
-        let history = loop {
-            for device in &mut devices {
-                device.probe(&door).await;
-            }
-            match Box::pin(check(&node, &devices)).await {
-                Err(_) if env.now() < deadline => env.sleep(LOOK * 4).await,
-                checked => break checked?,
-            }
-        };
+        let (node, history) = Box::pin(settle(&run, &door, &mut devices)).await?;
         if plants {
             Box::pin(plant_stale_event(&node, &devices, &history)).await;
             env.sleep(PATIENCE).await;

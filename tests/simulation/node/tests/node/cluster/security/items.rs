@@ -36,7 +36,7 @@ pub(super) struct Item {
     pub(super) password: Option<String>,
 }
 
-pub(super) fn caller(user: &str) -> Caller {
+pub(in crate::cluster) fn caller(user: &str) -> Caller {
     Caller {
         principal: Principal::user(user),
         ..Caller::anonymous(Protocol::Admin, SocketAddr::from(([10, 9, 0, 1], 1)), "c")
@@ -60,7 +60,7 @@ pub(super) fn allow_read(principal: String, name: &str) -> Acl {
 }
 
 /// Runs `work` in the node's process, so that it stops and dies with it. `None`: no answer in time.
-pub(super) async fn ask<T, F>(
+pub(in crate::cluster) async fn ask<T, F>(
     node: &Node,
     limit: Duration,
     work: impl FnOnce(Broker) -> F,

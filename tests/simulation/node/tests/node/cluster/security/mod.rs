@@ -17,8 +17,9 @@ use std::{
 use mainstem_env::Clock as _;
 use mainstem_simulation::{Dice, HostId, LinkOptions, Seeds, World};
 
+pub(super) use self::items::{ask, caller};
 use self::{
-    items::{Item, Kind, ROLE, allow_read, ask, caller, logs_in, security},
+    items::{Item, Kind, ROLE, allow_read, logs_in, security},
     ledger::{Entry, Status},
 };
 use super::{FLAGS, HEALS, Run, steps, until_well};

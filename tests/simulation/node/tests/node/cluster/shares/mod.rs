@@ -18,6 +18,7 @@ use kafka_protocol::messages::{
 use mainstem_record::TopicId;
 use mainstem_simulation::{Seeds, SimFs};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use self::worker::Worker;
 use super::{
@@ -46,7 +47,7 @@ const RECORDS_MIN: usize = 50;
 /// The resource type of a group's configs.
 const GROUP_RESOURCE: i8 = 32;
 
-const FLAGS: &[(&str, &str)] = &[
+pub(super) const FLAGS: &[(&str, &str)] = &[
     ("group.share.delivery.count.limit", "10"),
     ("group.share.min.record.lock.duration.ms", "1000"),
     ("group.share.record.lock.duration.ms", "3000"),
@@ -71,7 +72,7 @@ struct Job {
 type Jobs = RefCell<BTreeMap<i64, Job>>;
 
 #[derive(Debug, Default)]
-struct Totals {
+pub(super) struct Totals {
     accepted: usize,
     exhausted: usize,
     repeated: usize,
@@ -89,7 +90,12 @@ async fn begin(run: &Run, door: &Door, device: &mut Publisher) -> TopicId {
         .with_resource_name(text(GROUP))
         .with_configs(vec![config]);
     let request = IncrementalAlterConfigsRequest::default().with_resources(vec![group]);
-    let mut kafka = Kafka::connect(door).await.unwrap();
+    let mut kafka = loop {
+        // A node may have yet to join.
+        if let Ok(kafka) = Kafka::connect(door).await {
+            break kafka;
+        }
+    };
     let response = kafka.call(1, &request).await.unwrap();
     assert_eq!(response.responses[0].error_code, NONE);
     door.clients.sleep(LOOK * 2).await;
@@ -133,6 +139,40 @@ fn check(records: &Records, jobs: &BTreeMap<i64, Job>, totals: &mut Totals) {
     }
 }
 
+/// Devices publish and workers work until the run stops. Then every record must be accounted for.
+pub(super) async fn work(run: &Run, door: &Door) -> Totals {
+    Box::pin(work_and_tell(run, door, &Notify::new())).await
+}
+
+/// As [`work`]. `has_begun` is notified when the topic and the group's configs exist.
+async fn work_and_tell(run: &Run, door: &Door, has_begun: &Notify) -> Totals {
+    let (world, env) = (run.nodes.borrow().world.clone(), &door.clients);
+    let mut devices =
+        [("one", 1), ("two", 2)].map(|(id, qos)| Publisher::new(id, TOPIC, qos, world.seed()));
+    let topic = Box::pin(begin(run, door, &mut devices[0])).await;
+    has_begun.notify_one();
+    let (jobs, is_done) = (Jobs::default(), Cell::new(false));
+    let workers = (0..WORKERS).map(|number| {
+        let worker = Worker::new(number, topic, world.dice(9000 + number), &jobs);
+        Box::pin(worker.live(door, &is_done))
+    });
+    let publishing = async {
+        let [one, two] = &mut devices;
+        tokio::join!(
+            Box::pin(go_on(env, &run.stops, async || one.live(door, 8).await)),
+            Box::pin(go_on(env, &run.stops, async || two.live(door, 8).await)),
+        );
+        let records = Box::pin(finish(run, door, &mut devices)).await;
+        is_done.set(true);
+        records
+    };
+    let (records, _) = tokio::join!(Box::pin(publishing), join_all(workers));
+    devices.iter().for_each(|device| device.check(&records));
+    let mut totals = Totals::default();
+    check(&records, &jobs.borrow(), &mut totals);
+    totals
+}
+
 /// Every third seed goes through two gateways.
 fn run(seed: u64, totals: &Mutex<Totals>) {
     mainstem_simulation::run(seed, |world| async move {
@@ -146,38 +186,25 @@ fn run(seed: u64, totals: &Mutex<Totals>) {
         });
         run.begin().await;
         let env = world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env;
-        let door = run.nodes.borrow().cluster_door(env.clone());
+        let door = run.nodes.borrow().cluster_door(env);
         let hosts = run.nodes.borrow().hosts();
         let steps = steps(&world, &hosts, FAULTS, is_always(seed));
-        let mut devices =
-            [("one", 1), ("two", 2)].map(|(id, qos)| Publisher::new(id, TOPIC, qos, seed));
-        let topic = Box::pin(begin(&run, &door, &mut devices[0])).await;
-        let (jobs, is_done) = (Jobs::default(), Cell::new(false));
-        let workers = (0..WORKERS).map(|number| {
-            let worker = Worker::new(number, topic, world.dice(9000 + number), &jobs);
-            Box::pin(worker.live(&door, &is_done))
-        });
-        let publishing = async {
-            let happening = async {
+        let has_begun = Notify::new();
+        let happening = async {
+            has_begun.notified().await;
+            let faults = async {
                 run.inject(steps).await;
                 until_well(&run.nodes, HEALS).await;
                 run.stops.set(true);
             };
-            let [one, two] = &mut devices;
-            tokio::join!(
-                Box::pin(happening),
-                Box::pin(run.watch(is_always(seed))),
-                Box::pin(go_on(&env, &run.stops, async || one.live(&door, 8).await)),
-                Box::pin(go_on(&env, &run.stops, async || two.live(&door, 8).await)),
-            );
-            let records = Box::pin(finish(&run, &door, &mut devices)).await;
-            is_done.set(true);
-            records
+            tokio::join!(Box::pin(faults), Box::pin(run.watch(is_always(seed))));
         };
-        let (records, _) = tokio::join!(Box::pin(publishing), join_all(workers));
-        devices.iter().for_each(|device| device.check(&records));
+        let working = Box::pin(work_and_tell(&run, &door, &has_begun));
+        let ((), own) = tokio::join!(happening, working);
         let mut totals = totals.lock();
-        check(&records, &jobs.borrow(), &mut totals);
+        totals.accepted += own.accepted;
+        totals.exhausted += own.exhausted;
+        totals.repeated += own.repeated;
         let image = run.nodes.borrow().living()[0].2.broker.image();
         totals.epochs += image.topic(TOPIC).unwrap().partitions[0].epoch().0;
     });

@@ -42,7 +42,12 @@ pub(super) async fn write_through_outage(
 }
 
 /// Outages and faults of single requests, for so long.
-pub(super) async fn disturb(world: &World, store: &SimStore, hosts: &[HostId], lasts: Duration) {
+pub(in crate::cluster) async fn disturb(
+    world: &World,
+    store: &SimStore,
+    hosts: &[HostId],
+    lasts: Duration,
+) {
     let (clock, mut dice) = (world.clock(), world.dice(8201));
     let mut chance = |max: u16| [0, max / 4, max][dice.index(3)];
     store.set_chances(Chances {

@@ -16,6 +16,7 @@ use mainstem_env::Clock as _;
 use mainstem_simulation::{HostId, Seeds, SimFs, World};
 use parking_lot::Mutex;
 
+pub(super) use self::faults::disturb;
 use self::{audit::Audit, clients::Clients};
 use super::{
     FAULTS_COMPARED, HEALS, Run, compare_histories, is_always, steps, until_well,
@@ -41,7 +42,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 const CACHE_BYTES: u64 = 128 << 10;
 
 /// Keys of all nodes.
-const FLAGS: &[(&str, &str)] = &[
+pub(super) const FLAGS: &[(&str, &str)] = &[
     ("remote.log.storage.system.enable", "true"),
     ("remote.log.manager.task.interval.ms", "300"),
     ("remote.log.manager.task.retry.backoff.max.ms", "1000"),
@@ -53,7 +54,7 @@ const FLAGS: &[(&str, &str)] = &[
 ];
 
 /// A leader is fenced before its connections time out, so a commit that it has sent can still arrive.
-const CLUSTER_FLAGS: &[(&str, &str)] = &[
+pub(super) const CLUSTER_FLAGS: &[(&str, &str)] = &[
     ("mainstem.tier.url", "file:///simulated"),
     ("broker.session.timeout.ms", "1500"),
     // The scrub must take no fault of a request for damage.
@@ -103,7 +104,7 @@ async fn happen(world: &World, run: &Run, store: &SimStore, lasts: Duration) {
     let steps = steps(world, &hosts, lasts, is_always(world.seed()));
     tokio::join!(
         Box::pin(run.inject(steps)),
-        faults::disturb(world, store, &hosts, lasts),
+        disturb(world, store, &hosts, lasts),
         faults::ambush(world, run, store, lasts),
     );
     until_well(&run.nodes, HEALS).await;

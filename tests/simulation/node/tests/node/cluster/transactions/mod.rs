@@ -60,7 +60,7 @@ impl Clients {
             ],
             publisher: Publisher::new("device", TOPICS[0], 2, dice.next_u64()),
             readers: TOPICS.map(Reader::new),
-            subscriber: Subscriber::new("watcher", &TOPICS.map(|topic| (topic, 1))),
+            subscriber: Subscriber::new("inspector", &TOPICS.map(|topic| (topic, 1))),
         }
     }
 

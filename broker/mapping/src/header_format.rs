@@ -1,0 +1,110 @@
+//! The binary and the text forms of the headers that the broker writes.
+//!
+//! Some Kafka frameworks decode every header as UTF-8, and drop a record if that fails. So each binary header
+//! has a text form too. No text form can be taken for a binary one, and readers accept both.
+
+use std::borrow::Cow;
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use mainstem_broker_core::Core;
+use mainstem_config::NumberHeaders;
+use mainstem_metadata::FeatureLevel;
+
+/// The value of a header that holds a number. It needs no allocation.
+pub(crate) type ShortValue = smallvec::SmallVec<[u8; 24]>;
+
+/// Which of the broker's headers are written as text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HeaderFormat {
+    /// None, as feature level 3 requires.
+    Binary,
+    /// Those whose content only the broker reads.
+    OpaqueAsText,
+    /// All of them.
+    Text,
+}
+
+impl HeaderFormat {
+    /// The format in which a node writes now.
+    pub fn of(core: &Core) -> Self {
+        if core.image().feature_level < FeatureLevel::V4 {
+            return Self::Binary;
+        }
+        Self::at_level_4(core.config.mqtt.header_format)
+    }
+
+    /// The format from feature level 4, given `mqtt.header.format`.
+    pub fn at_level_4(numbers: NumberHeaders) -> Self {
+        match numbers {
+            NumberHeaders::Binary => Self::OpaqueAsText,
+            NumberHeaders::Text => Self::Text,
+        }
+    }
+
+    /// The value of an opaque header whose `binary` form begins with a control character. Its text is base64.
+    pub fn opaque(self, binary: &[u8]) -> Vec<u8> {
+        match self {
+            Self::Binary => binary.to_vec(),
+            Self::OpaqueAsText | Self::Text => STANDARD.encode(binary).into_bytes(),
+        }
+    }
+
+    /// The binary form of a value that [`HeaderFormat::opaque`] has returned.
+    pub fn read_opaque(value: &[u8]) -> Cow<'_, [u8]> {
+        STANDARD
+            .decode(value)
+            .map_or(Cow::Borrowed(value), Cow::Owned)
+    }
+
+    /// The value of a header that holds a `number`, given its `binary` form. The text is decimal, with a leading
+    /// zero where it would have the length of the binary form.
+    pub(crate) fn number(self, number: i64, binary: &[u8]) -> ShortValue {
+        if self < Self::Text {
+            return binary.into();
+        }
+        let mut text = number.to_string();
+        if text.len() == binary.len() {
+            text = format!("{number:0width$}", width = binary.len() + 1);
+        }
+        text.as_bytes().into()
+    }
+}
+
+/// Reads either form of a number whose binary form has `N` bytes.
+pub(crate) fn read_number<T: std::str::FromStr, const N: usize>(
+    value: &[u8],
+    from_binary: fn([u8; N]) -> T,
+) -> Option<T> {
+    match value.try_into() {
+        Ok(binary) => Some(from_binary(binary)),
+        Err(_) => std::str::from_utf8(value).ok()?.parse().ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_of_every_length_round_trip_in_both_forms() {
+        for format in [HeaderFormat::Binary, HeaderFormat::Text] {
+            for seconds in [0, 60, 3600, 86_400, 0x3336_3030, u32::MAX] {
+                let value = format.number(seconds.into(), &seconds.to_be_bytes());
+                assert_eq!(read_number(&value, u32::from_be_bytes), Some(seconds));
+            }
+            for id in [-1, -1_234_567, 12_345_678, i64::MAX] {
+                let value = format.number(id, &id.to_be_bytes());
+                assert_eq!(read_number(&value, i64::from_be_bytes), Some(id));
+            }
+        }
+        assert_eq!(*HeaderFormat::Text.number(3600, &[0; 4]), *b"03600");
+    }
+
+    #[test]
+    fn opaque_values_round_trip_in_both_forms() {
+        for format in [HeaderFormat::Binary, HeaderFormat::OpaqueAsText] {
+            let binary = [0, 65, 65, 255];
+            assert_eq!(*HeaderFormat::read_opaque(&format.opaque(&binary)), binary);
+        }
+    }
+}

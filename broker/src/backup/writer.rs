@@ -1,0 +1,148 @@
+//! The one writer of a cluster id's backups in a store.
+//!
+//! A cloned machine has the id and the metadata of the original. If both wrote backups, a restore would
+//! return the data of whichever wrote last. So the store holds a **token**, which each backup replaces, first
+//! in the metadata and then in the store. Once one machine has done so, the other does not know the token.
+//!
+//! The clone may be first. The store therefore also lists the processes that have written, and a process
+//! that finds itself succeeded while it still runs knows that its successor is a copy.
+
+use std::sync::Arc;
+
+use mainstem_broker_core::{Core, TopicError};
+use mainstem_metadata::{Command, FeatureLevel, Image};
+use mainstem_tier::StoreError;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::{Archive, failed, invalid};
+
+/// The processes that the store lists.
+const PROCESSES_MAX: usize = 32;
+const OBJECT_BYTES_MAX: u64 = 4096;
+
+/// The contents of `backups/writers/<cluster>.json`.
+#[derive(Default, Serialize, Deserialize)]
+struct WriterObject {
+    token: Uuid,
+    /// The registrations of the brokers that have written, oldest first.
+    processes: Vec<Uuid>,
+}
+
+/// How this cluster relates to the backups under its id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    /// This cluster has written them, or nobody has.
+    Writer,
+    /// A copy of this running node has written the newest.
+    Usurped,
+    /// Another machine with this cluster's id writes them.
+    Foreign,
+}
+
+/// Reads and replaces the token in one store.
+pub(super) struct Writer<'a> {
+    core: &'a Arc<Core>,
+    archive: &'a Archive,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(core: &'a Arc<Core>, archive: &'a Archive) -> Self {
+        Self { core, archive }
+    }
+
+    pub(super) async fn standing(&self) -> Result<Standing, TopicError> {
+        Ok(self.read().await?.1)
+    }
+
+    /// Fails if another machine writes the backups.
+    pub(super) async fn check(&self) -> Result<(), TopicError> {
+        match self.standing().await? {
+            Standing::Foreign => Err(foreign()),
+            Standing::Writer | Standing::Usurped => Ok(()),
+        }
+    }
+
+    /// Replaces the token, which needs the store's lock. Without `takes_over`, it fails as [`Self::check`] does.
+    pub(super) async fn claim(&self, takes_over: bool) -> Result<(), TopicError> {
+        if self.core.image().feature_level < FeatureLevel::V4 {
+            return Ok(());
+        }
+        let (found, standing) = self.read().await?;
+        let process = self.process(&self.core.image());
+        let held = found.as_ref().map(|object| object.token);
+        let mut processes = found.unwrap_or_default().processes;
+        match standing {
+            Standing::Writer => processes.retain(|other| *other != process),
+            Standing::Foreign if !takes_over => return Err(foreign()),
+            Standing::Foreign | Standing::Usurped => {
+                tracing::warn!(
+                    "taking the backups back from another machine with this cluster's id; \
+                     the backups that it has written hold its data"
+                );
+                processes.clear();
+            }
+        }
+        processes.push(process);
+        processes.drain(..processes.len().saturating_sub(PROCESSES_MAX));
+        let token = Uuid::from_bytes(self.core.env.random_uuid());
+        let command = Command::ClaimBackupStore {
+            held: held.filter(|_| standing == Standing::Writer),
+            next: token,
+        };
+        self.core.metadata.propose(command).await?;
+        let bytes = serde_json::to_vec(&WriterObject { token, processes }).map_err(failed)?;
+        let written = self.archive.store.put(&self.key(), bytes.into()).await;
+        written.map_err(failed)
+    }
+
+    async fn read(&self) -> Result<(Option<WriterObject>, Standing), TopicError> {
+        if self.core.image().feature_level < FeatureLevel::V4 {
+            return Ok((None, Standing::Writer));
+        }
+        let bytes = match self
+            .archive
+            .store
+            .get(&self.key(), 0..OBJECT_BYTES_MAX)
+            .await
+        {
+            Err(StoreError::NotFound) => return Ok((None, Standing::Writer)),
+            read => read.map_err(failed)?,
+        };
+        // A corrupt object names nobody, so an operator has to say who writes.
+        let object: WriterObject = serde_json::from_slice(&bytes).unwrap_or_default();
+        let standing_in = |image: &Image| {
+            if (image.backup_claims.iter()).any(|tokens| tokens.contains(&object.token)) {
+                Standing::Writer
+            } else if object.processes.contains(&self.process(image)) {
+                Standing::Usurped
+            } else {
+                Standing::Foreign
+            }
+        };
+        let standing = match standing_in(&self.core.image()) {
+            Standing::Writer => Standing::Writer,
+            // Another broker may just have replaced the token.
+            _ => standing_in(&*self.core.newest_image().await?),
+        };
+        Ok((Some(object), standing))
+    }
+
+    fn key(&self) -> String {
+        format!("backups/writers/{}.json", self.core.image().cluster_id)
+    }
+
+    /// The request by which this process has registered. A copy of its data directory registers by another.
+    fn process(&self, image: &Image) -> Uuid {
+        let broker = image.brokers.get(&self.core.node_id());
+        broker.map_or_else(Uuid::max, |broker| broker.request)
+    }
+}
+
+fn foreign() -> TopicError {
+    invalid(
+        "another machine with this cluster's id writes the backups in this store, or this cluster was \
+         put back from a snapshot; give a clone a store of its own, or make this cluster the writer \
+         with `mainstem backup --to URL --take-over`",
+    )
+}

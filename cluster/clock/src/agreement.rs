@@ -1,0 +1,106 @@
+//! The time that several clocks agree on. Pure.
+//!
+//! A clock is represented by its *origin*: the wall time that it would have shown when this node's
+//! monotonic clock showed 0. Origins stay the same while time passes, so readings of different moments
+//! can be compared.
+
+/// Clocks that differ by at most this many milliseconds agree.
+pub(crate) const TOLERANCE_MS: u64 = 2_000;
+
+/// The clocks of one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Reading {
+    /// The origin of the host's wall clock.
+    pub(crate) host_ms: i64,
+    /// The origin of the cluster's time at that node; `None` while the node is starting.
+    pub(crate) cluster_ms: Option<i64>,
+    /// The number of recorded steps that the node has taken.
+    pub(crate) steps: u64,
+}
+
+pub(crate) fn agree(one_ms: i64, other_ms: i64) -> bool {
+    one_ms.abs_diff(other_ms) <= TOLERANCE_MS
+}
+
+/// The first of `origins` that more than half of them agree with.
+fn majority(origins: &[i64]) -> Option<i64> {
+    origins.iter().copied().find(|candidate| {
+        let agreeing = origins.iter().filter(|other| agree(*candidate, **other));
+        2 * agreeing.count() > origins.len()
+    })
+}
+
+/// The origin that most hosts agree on, if there is one. The own host's is preferred.
+pub(crate) fn of_hosts(own_ms: i64, others: &[Reading]) -> Option<i64> {
+    let others = others.iter().map(|reading| reading.host_ms);
+    majority(&Vec::from_iter(std::iter::once(own_ms).chain(others)))
+}
+
+/// The origins of the cluster's time at those of `others` that run, and have taken `steps` steps.
+fn running(others: &[Reading], steps: u64) -> Vec<i64> {
+    let current = others.iter().filter(|reading| reading.steps == steps);
+    current.filter_map(|reading| reading.cluster_ms).collect()
+}
+
+/// Whether the other nodes' time is at `origin_ms` without a further step. Then only this node has fallen
+/// out of line, as one does whose machine was suspended.
+pub(crate) fn others_are_at(origin_ms: i64, others: &[Reading], steps: u64) -> bool {
+    majority(&running(others, steps)).is_some_and(|theirs| agree(theirs, origin_ms))
+}
+
+/// The origin with which a node starts. `seen_ms` is that of the last time in the metadata.
+///
+/// Where clocks disagree the earliest counts: it deletes nothing, and its correction is a recorded step.
+pub(crate) fn at_start(own_ms: i64, others: &[Reading], steps: u64, seen_ms: Option<i64>) -> i64 {
+    let running = running(others, steps);
+    if let Some(origin_ms) = majority(&running).or_else(|| running.iter().copied().min()) {
+        return origin_ms;
+    }
+    let hosts = others.iter().map(|reading| reading.host_ms);
+    let origin_ms = of_hosts(own_ms, others).unwrap_or_else(|| hosts.fold(own_ms, i64::min));
+    // Hosts that boot in the past have stepped back, which the first comparison then records.
+    origin_ms.max(seen_ms.unwrap_or(i64::MIN))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const WRONG: i64 = 700_000_000;
+
+    fn node(host_ms: i64, cluster_ms: Option<i64>) -> Reading {
+        Reading {
+            host_ms,
+            cluster_ms,
+            steps: 0,
+        }
+    }
+
+    #[test]
+    fn only_a_majority_of_hosts_moves_the_time() {
+        let (right, wrong) = (node(5, Some(5)), node(WRONG, Some(5)));
+        assert_eq!(of_hosts(WRONG, &[]), Some(WRONG), "a single node");
+        assert_eq!(of_hosts(WRONG, &[right, right]), Some(5));
+        assert_eq!(of_hosts(9, &[wrong, right]), Some(9));
+        assert_eq!(of_hosts(WRONG, &[right]), None);
+        assert_eq!(of_hosts(5, &[wrong, wrong]), Some(WRONG));
+    }
+
+    #[test]
+    fn a_starting_node_prefers_running_nodes_then_most_hosts_then_the_earliest() {
+        assert_eq!(at_start(WRONG, &[node(WRONG, Some(5))], 0, None), 5);
+        let starting = [node(5, None), node(WRONG, None)];
+        assert_eq!(at_start(WRONG, &starting, 0, None), WRONG);
+        assert_eq!(at_start(WRONG, &starting[..1], 0, None), 5);
+        assert_eq!(at_start(5, &[], 1, Some(WRONG)), WRONG);
+        assert_eq!(at_start(WRONG, &[], 1, Some(5)), WRONG, "was switched off");
+    }
+
+    #[test]
+    fn nodes_that_have_taken_a_further_step_do_not_stand_in_for_its_record() {
+        let others = [node(WRONG, Some(WRONG)); 2];
+        assert!(others_are_at(WRONG, &others, 0));
+        assert!(!others_are_at(WRONG, &others, 1));
+        assert!(!others_are_at(WRONG, &[], 0));
+    }
+}

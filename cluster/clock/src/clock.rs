@@ -1,0 +1,143 @@
+//! The clock that shows the cluster's time.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicI64, Ordering},
+    },
+    time::Duration,
+};
+
+use mainstem_env::{BoxFuture, Clock, ClockSteps, Timeline};
+use parking_lot::{Mutex, RwLock};
+
+use crate::agreement::agree;
+
+/// The host's wall clock is compared with the monotonic clock again once it has moved this far.
+const RECHECK_MS: i64 = 100;
+
+/// Shows the host's wall time while that agrees with the cluster's, and else goes on by the monotonic clock.
+pub struct ClusterClock {
+    host: Arc<dyn Clock>,
+    /// The cluster's time when the monotonic clock showed 0.
+    origin_ms: AtomicI64,
+    /// The host's wall time when it last agreed. It saves most readers a look at the monotonic clock.
+    agreed_at_ms: AtomicI64,
+    /// Saves readers the lock of `steps` while there is none.
+    has_steps: AtomicBool,
+    steps: RwLock<ClockSteps>,
+    fault: Mutex<Option<String>>,
+    /// The number of recorded steps that the origin includes; `None` until the time is known. The lock is
+    /// held while the origin changes, so other nodes are told a matching pair.
+    steps_taken: Mutex<Option<u64>>,
+}
+
+// === impl ClusterClock ===
+
+impl ClusterClock {
+    /// A clock that starts at the time of `host`. A [`crate::Timekeeper`] sets it.
+    pub(crate) fn new(host: Arc<dyn Clock>) -> Self {
+        let origin_ms = host.wall_ms().saturating_sub(millis(host.now()));
+        Self {
+            host,
+            origin_ms: AtomicI64::new(origin_ms),
+            agreed_at_ms: AtomicI64::new(i64::MIN),
+            has_steps: AtomicBool::new(false),
+            steps: RwLock::default(),
+            fault: Mutex::new(None),
+            steps_taken: Mutex::new(None),
+        }
+    }
+
+    pub(crate) fn monotonic_ms(&self) -> i64 {
+        millis(self.host.now())
+    }
+
+    pub(crate) fn origin_ms(&self) -> i64 {
+        self.origin_ms.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn host_origin_ms(&self) -> i64 {
+        self.host.wall_ms().saturating_sub(self.monotonic_ms())
+    }
+
+    /// The cluster's time and the number of recorded steps that it includes, unless the node is starting.
+    pub(crate) fn settled(&self) -> Option<(i64, u64)> {
+        let steps_taken = self.steps_taken.lock();
+        steps_taken.map(|count| (self.wall_ms(), count))
+    }
+
+    /// As [`Self::set_origin`], together with the `steps` that have led there: no reader sees one without the other.
+    pub(crate) fn step(&self, origin_ms: i64, steps_taken: u64, steps: ClockSteps) {
+        let mut published = self.steps.write();
+        self.has_steps
+            .store(!steps.as_slice().is_empty(), Ordering::Release);
+        *published = steps;
+        self.set_origin(origin_ms, steps_taken);
+    }
+
+    pub(crate) fn set_origin(&self, origin_ms: i64, steps_taken: u64) {
+        let mut taken = self.steps_taken.lock();
+        self.origin_ms.store(origin_ms, Ordering::Release);
+        self.agreed_at_ms.store(i64::MIN, Ordering::Release);
+        *taken = Some(steps_taken);
+    }
+
+    /// Returns the fault that it replaces.
+    pub(crate) fn replace_fault(&self, fault: Option<String>) -> Option<String> {
+        std::mem::replace(&mut self.fault.lock(), fault)
+    }
+}
+
+impl Clock for ClusterClock {
+    #[inline]
+    fn now(&self) -> Duration {
+        self.host.now()
+    }
+
+    fn wall_ms(&self) -> i64 {
+        let host_ms = self.host.wall_ms();
+        let moved_ms = host_ms.saturating_sub(self.agreed_at_ms.load(Ordering::Acquire));
+        if (0..RECHECK_MS).contains(&moved_ms) {
+            return host_ms;
+        }
+        let cluster_ms = self.origin_ms().saturating_add(self.monotonic_ms());
+        if !agree(host_ms, cluster_ms) {
+            return cluster_ms;
+        }
+        self.agreed_at_ms.store(host_ms, Ordering::Release);
+        host_ms
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        self.host.sleep(duration)
+    }
+
+    fn host_wall_ms(&self) -> i64 {
+        self.host.wall_ms()
+    }
+
+    fn timeline(&self) -> Timeline {
+        // In this order: the flag is set before the time of the first step.
+        let now_ms = self.wall_ms();
+        if !self.has_steps.load(Ordering::Acquire) {
+            return Timeline::at(now_ms);
+        }
+        let steps = self.steps.read();
+        Timeline::new(self.wall_ms(), steps.clone())
+    }
+
+    fn fault(&self) -> Option<String> {
+        self.fault.lock().clone()
+    }
+}
+
+impl std::fmt::Debug for ClusterClock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ClusterClock")
+    }
+}
+
+fn millis(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}

@@ -1,0 +1,115 @@
+//! The calls by which nodes read each other's clocks.
+//!
+//! ```text
+//! CLOCK call  (empty)  ->  u8 version, i64 the host's wall time,
+//!                          and unless the node is starting: i64 the cluster's time, u64 steps taken
+//! ```
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::{Buf, BufMut, Bytes};
+use mainstem_env::{BoxFuture, Clock, Env};
+use mainstem_metadata::QuorumMember;
+use mainstem_peers::{CallError, Handler, PeerIdentity, Peers, Rejection, Service};
+use mainstem_record::BrokerId;
+use tokio::sync::mpsc;
+
+use crate::{ClusterClock, agreement::Reading};
+
+const VERSION: u8 = 1;
+/// The most nodes that one node asks. Voters come first.
+const ASKED_MAX: usize = 7;
+const ANSWER_WAIT: Duration = Duration::from_secs(10);
+/// How long the other nodes are waited for once a majority of the voters has answered.
+const STRAGGLER_WAIT: Duration = Duration::from_millis(250);
+
+/// Answers the calls of other nodes.
+pub(crate) struct ClockService(pub(crate) Arc<ClusterClock>);
+
+impl Handler for ClockService {
+    fn call<'a>(
+        &'a self,
+        _: &'a PeerIdentity,
+        _: Bytes,
+    ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
+        let mut answer = vec![VERSION];
+        answer.put_i64(self.0.host_wall_ms());
+        if let Some((cluster_ms, steps)) = self.0.settled() {
+            answer.put_i64(cluster_ms);
+            answer.put_u64(steps);
+        }
+        Box::pin(std::future::ready(Ok(answer.into())))
+    }
+}
+
+/// Reads the clocks of other `members`. Returns `None` unless a majority of the voters has answered, so
+/// that nodes which are cut off decide nothing.
+pub(crate) async fn read_clocks(
+    env: &Env,
+    peers: &Peers,
+    clock: &Arc<ClusterClock>,
+    mut members: Vec<QuorumMember>,
+) -> Option<Vec<Reading>> {
+    let voters = members.iter().filter(|member| member.voter).count();
+    members.retain(|member| member.node != peers.node());
+    let other_voters = members.iter().filter(|member| member.voter).count();
+    let mut answered_voters = voters - other_voters;
+    members.sort_by_key(|member| (!member.voter, member.gateway, member.node));
+    members.truncate(ASKED_MAX.max(other_voters));
+
+    let (sender, mut answers) = mpsc::channel(members.len().max(1));
+    for member in members {
+        let (peers, clock, sender) = (peers.clone(), clock.clone(), sender.clone());
+        env.spawn("read clock", async move {
+            if let Ok(reading) = read_clock(&peers, &clock, member.node).await {
+                // The round may be over.
+                let _ = sender.send((member.voter, reading)).await;
+            }
+        });
+    }
+    drop(sender);
+
+    let mut readings = Vec::new();
+    while 2 * answered_voters <= voters {
+        let (is_voter, reading) = answers.recv().await?;
+        answered_voters += usize::from(is_voter);
+        readings.extend(reading);
+    }
+    while let Ok(Some((_, reading))) = env.timeout(STRAGGLER_WAIT, answers.recv()).await {
+        readings.extend(reading);
+    }
+    Some(readings)
+}
+
+/// Returns `None` for a node of a release that does not tell its time. Such a node abstains.
+async fn read_clock(
+    peers: &Peers,
+    clock: &ClusterClock,
+    node: BrokerId,
+) -> Result<Option<Reading>, CallError> {
+    let sent_ms = clock.monotonic_ms();
+    let answer = peers.call(node, Service::CLOCK, Bytes::new(), ANSWER_WAIT);
+    let answer = match answer.await {
+        Err(CallError::NoService) => return Ok(None),
+        answer => answer?,
+    };
+    let received_ms = clock.monotonic_ms();
+    // The other clock was read at some moment of the call. A slow call must not look like skew.
+    let origin_of = |time_ms: i64| {
+        let earliest_ms = time_ms.saturating_sub(received_ms);
+        let latest_ms = time_ms.saturating_sub(sent_ms);
+        clock.origin_ms().clamp(earliest_ms, latest_ms)
+    };
+    Ok(decode(answer, origin_of))
+}
+
+fn decode(mut answer: Bytes, origin_of: impl Fn(i64) -> i64) -> Option<Reading> {
+    if answer.try_get_u8().ok()? != VERSION {
+        return None;
+    }
+    Some(Reading {
+        host_ms: origin_of(answer.try_get_i64().ok()?),
+        cluster_ms: answer.try_get_i64().ok().map(origin_of),
+        steps: answer.try_get_u64().unwrap_or(0),
+    })
+}

@@ -1,0 +1,319 @@
+//! Keeps a node's [`ClusterClock`] at the time that most hosts agree on.
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_env::{Clock, ClockStep, ClockSteps, Env};
+use mainstem_metadata::{CLOCK_STEPS_MAX, Command, FeatureLevel, Image, Metadata};
+use mainstem_peers::{Peers, Service};
+use prometheus::{Gauge, IntCounter, Registry};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    ClusterClock,
+    agreement::{self, Reading, agree},
+    exchange::{ClockService, read_clocks},
+};
+
+/// How often the host's wall clock is looked at, and how often clocks are compared while it disagrees.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often clocks are compared while the host's agrees.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a cluster whose clock has ever been stepped records the time. It must stay below the time by
+/// which a [`mainstem_env::Timeline`] lets a timestamp follow its period.
+const RECORD_INTERVAL: Duration = Duration::from_secs(600);
+/// The pause of a starting node between two attempts to reach a majority.
+const START_PAUSE: Duration = Duration::from_millis(100);
+/// How long a node that stops may take to record a step that has just happened.
+const STOP_WAIT: Duration = Duration::from_secs(2);
+
+/// The handle of the task that sets a node's clock.
+#[derive(Debug)]
+pub struct Timekeeper {
+    /// The node's surroundings, with the host's own clock.
+    host: Env,
+    clock: Arc<ClusterClock>,
+    peers: Option<Peers>,
+    stop: CancellationToken,
+    stopped: parking_lot::Mutex<Option<oneshot::Receiver<()>>>,
+}
+
+/// The state of that task.
+struct Keeping {
+    host: Env,
+    clock: Arc<ClusterClock>,
+    peers: Option<Peers>,
+    metadata: Metadata,
+    /// The number of the metadata's steps that the clock has taken.
+    steps_taken: u64,
+    /// The steps below feature level 4, which only this process knows. They precede the metadata's.
+    unrecorded: Vec<ClockStep>,
+    skew_seconds: Gauge,
+    steps_total: IntCounter,
+}
+
+// === impl Timekeeper ===
+
+impl Timekeeper {
+    /// Creates the clock, and tells other nodes the time from now on. Call it before the metadata starts,
+    /// since nodes that start together wait for each other's answers.
+    pub fn new(host: &Env, peers: Option<Peers>) -> Self {
+        let clock = Arc::new(ClusterClock::new(host.clock.clone()));
+        if let Some(peers) = &peers {
+            peers.serve(Service::CLOCK, Arc::new(ClockService(clock.clone())));
+        }
+        Self {
+            host: host.clone(),
+            clock,
+            peers,
+            stop: CancellationToken::new(),
+            stopped: parking_lot::Mutex::new(None),
+        }
+    }
+
+    /// Waits until a majority of the voters has told its time, and returns the clock, which is then kept.
+    ///
+    /// # Errors
+    /// A metric cannot be registered.
+    pub async fn start(
+        &self,
+        metadata: &Metadata,
+        registry: &Registry,
+    ) -> Result<Arc<ClusterClock>, prometheus::Error> {
+        let skew_seconds = Gauge::new(
+            "mainstem_clock_skew_seconds",
+            "How far this host's wall clock is ahead of the cluster's time; 0 while it is within 2 seconds.",
+        )?;
+        let steps_total = IntCounter::new(
+            "mainstem_clock_steps_total",
+            "Steps of the cluster's time, by more than 2 seconds, that this node has taken.",
+        )?;
+        registry.register(Box::new(skew_seconds.clone()))?;
+        registry.register(Box::new(steps_total.clone()))?;
+        let mut keeping = Keeping {
+            host: self.host.clone(),
+            clock: self.clock.clone(),
+            peers: self.peers.clone(),
+            metadata: metadata.clone(),
+            steps_taken: 0,
+            unrecorded: Vec::new(),
+            skew_seconds,
+            steps_total,
+        };
+        let others = keeping.settle().await;
+        keeping.follow_hosts(&others).await;
+        let running = self.host.start("clock", keeping.run(self.stop.clone()));
+        *self.stopped.lock() = Some(running);
+        Ok(self.clock.clone())
+    }
+
+    /// Stops the task, after it has recorded a step that has just happened. Call it before the metadata closes.
+    pub async fn close(&self) {
+        self.stop.cancel();
+        let stopped = self.stopped.lock().take();
+        if let Some(stopped) = stopped {
+            // The runtime may have dropped the task.
+            let _ = stopped.await;
+        }
+    }
+}
+
+impl Drop for Timekeeper {
+    fn drop(&mut self) {
+        self.stop.cancel();
+    }
+}
+
+// === impl Keeping ===
+
+impl Keeping {
+    async fn read_others(&self) -> Option<Vec<Reading>> {
+        let Some(peers) = &self.peers else {
+            return Some(Vec::new());
+        };
+        let members = self.metadata.status().members;
+        read_clocks(&self.host, peers, &self.clock, members).await
+    }
+
+    /// Sets the clock for the first time, and returns the readings that it was set by.
+    async fn settle(&mut self) -> Vec<Reading> {
+        loop {
+            let others = self.read_others().await;
+            let image = self.metadata.image();
+            let steps = image.clock.steps_total;
+            // A node that has taken more steps shows that the image here is stale.
+            let is_current =
+                |others: &Vec<Reading>| others.iter().all(|other| other.steps <= steps);
+            if let Some(others) = others.filter(is_current) {
+                let monotonic_ms = self.clock.monotonic_ms();
+                let seen_ms = image
+                    .clock
+                    .seen_ms
+                    .map(|ms| ms.saturating_sub(monotonic_ms));
+                let own_ms = self.clock.host_origin_ms();
+                let origin_ms = agreement::at_start(own_ms, &others, steps, seen_ms);
+                self.steps_taken = steps;
+                self.step_to(origin_ms, &image);
+                return others;
+            }
+            self.host.sleep(START_PAUSE).await;
+        }
+    }
+
+    async fn run(mut self, stop: CancellationToken) {
+        stop.run_until_cancelled(self.keep()).await;
+        if self.skew_ms().is_some() {
+            let host = self.host.clone();
+            // The step is lost if there is no majority any more.
+            let _ = host.timeout(STOP_WAIT, self.compare()).await;
+        }
+    }
+
+    /// Returns when the metadata has stopped.
+    async fn keep(&mut self) {
+        let mut changes = self.metadata.changes();
+        let mut next_comparison = self.host.now() + COMPARE_INTERVAL;
+        let mut next_record = self.host.now() + RECORD_INTERVAL;
+        loop {
+            let mut look = self.host.sleep(LOOK_INTERVAL);
+            while !self.take_recorded_steps() {
+                tokio::select! {
+                    biased;
+                    () = &mut look => break,
+                    changed = changes.changed() => if changed.is_err() { return },
+                }
+            }
+            if self.skew_ms().is_some() || self.host.now() >= next_comparison {
+                self.compare().await;
+                next_comparison = self.host.now() + COMPARE_INTERVAL;
+            }
+            self.report_skew();
+            if self.host.now() >= next_record {
+                if self.steps_taken > 0 && self.metadata.leadership().borrow().leads {
+                    self.record(None, self.clock.wall_ms()).await;
+                }
+                next_record = self.host.now() + RECORD_INTERVAL;
+            }
+        }
+    }
+
+    async fn compare(&mut self) {
+        if let Some(others) = self.read_others().await {
+            self.follow_hosts(&others).await;
+        }
+    }
+
+    /// Moves the clock to the time that most hosts agree on. Without a majority it runs on as it is.
+    async fn follow_hosts(&mut self, others: &[Reading]) {
+        self.take_recorded_steps();
+        let Some(target_ms) = agreement::of_hosts(self.clock.host_origin_ms(), others) else {
+            return;
+        };
+        let origin_ms = self.clock.origin_ms();
+        let can_record = self.metadata.image().feature_level >= FeatureLevel::V4;
+        if agree(origin_ms, target_ms)
+            || (can_record && agreement::others_are_at(target_ms, others, self.steps_taken))
+        {
+            self.clock.set_origin(target_ms, self.steps_taken);
+            return;
+        }
+        let monotonic_ms = self.clock.monotonic_ms();
+        let step = ClockStep {
+            from_ms: origin_ms.saturating_add(monotonic_ms),
+            to_ms: target_ms.saturating_add(monotonic_ms),
+        };
+        if can_record {
+            self.record(Some(step.from_ms), step.to_ms).await;
+            self.take_recorded_steps();
+            return;
+        }
+        if self.unrecorded.len() == CLOCK_STEPS_MAX {
+            self.unrecorded.remove(0);
+        }
+        self.unrecorded.push(step);
+        self.step_to(target_ms, &self.metadata.image());
+        self.report_step(step);
+    }
+
+    async fn record(&self, stepped_from_ms: Option<i64>, now_ms: i64) {
+        let command = Command::RecordClock {
+            expected_steps: self.steps_taken,
+            stepped_from_ms,
+            now_ms,
+        };
+        if let Err(error) = self.metadata.propose(command).await {
+            tracing::debug!(%error, "failed to record the time; will retry");
+        }
+    }
+
+    /// Takes the steps that are new in the metadata. Returns whether there were any.
+    fn take_recorded_steps(&mut self) -> bool {
+        let image = self.metadata.image();
+        let new = image.clock.steps_total.saturating_sub(self.steps_taken);
+        if new == 0 {
+            return false;
+        }
+        let mut origin_ms = self.clock.origin_ms();
+        let known = image.clock.steps.len();
+        let first_new = known.saturating_sub(usize::try_from(new).unwrap_or(known));
+        for &(from_ms, to_ms) in image.clock.steps.iter().skip(first_new) {
+            // A node that has started after the step is at the new time already.
+            let now_ms = origin_ms.saturating_add(self.clock.monotonic_ms());
+            if now_ms.abs_diff(from_ms) < now_ms.abs_diff(to_ms) {
+                origin_ms = origin_ms.saturating_add(to_ms.saturating_sub(from_ms));
+            }
+            self.report_step(ClockStep { from_ms, to_ms });
+        }
+        self.steps_taken = image.clock.steps_total;
+        self.step_to(origin_ms, &image);
+        true
+    }
+
+    /// Sets the clock, with the steps of `image`.
+    fn step_to(&self, origin_ms: i64, image: &Image) {
+        let recorded = image.clock.steps.iter();
+        let recorded = recorded.map(|&(from_ms, to_ms)| ClockStep { from_ms, to_ms });
+        let steps: Vec<_> = self.unrecorded.iter().copied().chain(recorded).collect();
+        let is_truncated = steps.len() >= CLOCK_STEPS_MAX;
+        self.clock.step(
+            origin_ms,
+            self.steps_taken,
+            ClockSteps::new(steps, is_truncated),
+        );
+    }
+
+    fn report_step(&self, step: ClockStep) {
+        self.steps_total.inc();
+        tracing::warn!(
+            step_seconds = step.to_ms.saturating_sub(step.from_ms) / 1000,
+            "the clock was stepped; the step does not age stored data"
+        );
+    }
+
+    /// How far the host's wall clock is ahead of the cluster's time, if they disagree.
+    fn skew_ms(&self) -> Option<i64> {
+        let host_ms = self.clock.host_origin_ms();
+        let cluster_ms = self.clock.origin_ms();
+        (!agree(host_ms, cluster_ms)).then(|| host_ms.saturating_sub(cluster_ms))
+    }
+
+    fn report_skew(&self) {
+        let skew_ms = self.skew_ms();
+        self.skew_seconds.set(skew_ms.unwrap_or(0) as f64 / 1000.0);
+        let fault = skew_ms.map(|skew_ms| {
+            let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
+            let seconds = skew_ms.unsigned_abs().saturating_add(500) / 1000;
+            format!("clock: the host's clock is {seconds} s {direction} the cluster's time")
+        });
+        match (self.clock.replace_fault(fault), skew_ms) {
+            (None, Some(skew_ms)) => tracing::warn!(
+                skew_seconds = skew_ms / 1000,
+                "the host's clock disagrees with the cluster's time, which this node goes on using"
+            ),
+            (Some(_), None) => {
+                tracing::info!("the host's clock agrees with the cluster's time again")
+            }
+            _ => {}
+        }
+    }
+}

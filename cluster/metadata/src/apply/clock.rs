@@ -1,0 +1,62 @@
+//! The command that records the cluster's time and its steps.
+
+use super::security;
+use crate::{
+    command::{Applied, ApplyError},
+    image::{CLOCK_STEPS_MAX, Image},
+};
+
+/// [`Command::RecordClock`](crate::Command::RecordClock).
+pub(super) fn record(
+    image: &mut Image,
+    expected_steps: u64,
+    stepped_from_ms: Option<i64>,
+    now_ms: i64,
+) -> Result<Applied, ApplyError> {
+    if image.clock.steps_total != expected_steps {
+        return Ok(Applied::ClockRecorded);
+    }
+    if let Some(from_ms) = stepped_from_ms {
+        // A ban keeps the time that it has left.
+        let bans = image.security.bans.iter();
+        let moved = bans.filter_map(|(target, until_ms)| {
+            let left_ms = (*until_ms)?.saturating_sub(from_ms);
+            Some((target.clone(), Some(now_ms.saturating_add(left_ms))))
+        });
+        let moved: Vec<_> = moved.collect();
+        if !moved.is_empty() {
+            security::alter_bans(image, &moved, &[], i64::MIN)?;
+        }
+        if image.clock.steps.len() == CLOCK_STEPS_MAX {
+            image.clock.steps.pop_front();
+        }
+        image.clock.steps.push_back((from_ms, now_ms));
+        image.clock.steps_total += 1;
+    }
+    image.clock.seen_ms = Some(now_ms);
+    Ok(Applied::ClockRecorded)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{FeatureLevel, security::BanTarget, snapshot};
+
+    #[test]
+    fn a_step_is_recorded_once_moves_the_ends_of_bans_and_outlasts_a_snapshot() {
+        let mut image = Image {
+            version: 1,
+            feature_level: FeatureLevel::V4,
+            ..Image::default()
+        };
+        let banned = BanTarget::User("mallory".into());
+        security::alter_bans(&mut image, &[(banned.clone(), Some(150))], &[], 100).expect("ban");
+        for _proposer in 0..2 {
+            record(&mut image, 0, Some(110), 9_000).expect("recorded");
+        }
+        assert_eq!(Vec::from_iter(image.clock.steps.clone()), [(110, 9_000)]);
+        assert_eq!(image.security.bans[&banned], Some(9_040));
+        let bytes = snapshot::encode(&image).expect("encode");
+        assert_eq!(snapshot::decode(&bytes).expect("decode"), image);
+    }
+}

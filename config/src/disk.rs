@@ -1,0 +1,26 @@
+//! The defaults that shrink on a small disk.
+
+use crate::node::Config;
+
+/// By default, all journals together take at most this part of the disk.
+const JOURNALS_PART: u64 = 32;
+/// By default, the reserve of free space is at most this part of the disk.
+const RESERVE_PART: u64 = 16;
+
+impl Config {
+    /// Lowers the journals and the reserve to suit a disk of `disk_bytes`, unless their keys were set.
+    pub fn fit_to_disk(&mut self, disk_bytes: u64) {
+        let is_default = |name: &str| self.configured_value_of(name).is_none();
+        let fits_journals =
+            is_default("mainstem.journal.total.bytes") && is_default("mainstem.journal.bytes");
+        let fits_reserve = is_default("mainstem.low.space.bytes");
+        let storage = &mut self.storage;
+        if fits_journals {
+            storage.journal_total_bytes_max =
+                (storage.journal_total_bytes_max).min(disk_bytes / JOURNALS_PART);
+        }
+        if fits_reserve {
+            storage.low_space_bytes = storage.low_space_bytes.min(disk_bytes / RESERVE_PART);
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! A wrong wall clock deletes nothing, and time that has really passed still counts.
+
+use std::{cell::RefCell, time::Duration};
+
+use mainstem_env::Clock as _;
+use mainstem_simulation::{HostId, SimFs, World};
+
+use crate::{
+    cluster::until_well,
+    kafka::{Kafka, NONE},
+    mqtt::{Mqtt, Packet},
+    node::{self, Door},
+    nodes::Nodes,
+    world::CLIENTS,
+};
+
+const DAY_MS: i64 = 86_400_000;
+/// Every check of an age has run several times by then.
+const CHECKS: Duration = Duration::from_secs(45);
+const STARTS: Duration = Duration::from_secs(30);
+const ONE: HostId = HostId(1);
+const TOPIC: &str = "meter";
+const FLAGS: &[(&str, &str)] = &[
+    ("log.retention.check.interval.ms", "500"),
+    ("offsets.retention.check.interval.ms", "500"),
+    ("mqtt.emqx.topics", "true"),
+];
+
+/// What is left of the data that [`Site::fill`] has written.
+#[derive(Debug, PartialEq, Eq)]
+struct Left {
+    record: bool,
+    offset: bool,
+    session: bool,
+    delayed_message: bool,
+}
+
+const ALL: Left = Left {
+    record: true,
+    offset: true,
+    session: true,
+    delayed_message: true,
+};
+
+const NOTHING: Left = Left {
+    record: false,
+    offset: false,
+    session: false,
+    delayed_message: false,
+};
+
+struct Site {
+    world: World,
+    nodes: RefCell<Nodes>,
+    door: Door,
+}
+
+impl Site {
+    async fn start(world: &World, count: u16, flags: &[(&str, &str)]) -> Self {
+        let flags = [FLAGS, flags].concat();
+        let configs = match count {
+            1 => vec![node::config(&flags)],
+            _ => node::configs(count, &flags),
+        };
+        let nodes = Nodes::new(world, configs);
+        let door = nodes.cluster_door(world.process_on(CLIENTS, &SimFs::new(), 1 << 30).env);
+        let site = Self {
+            world: world.clone(),
+            nodes: RefCell::new(nodes),
+            door,
+        };
+        site.start_all().await;
+        if count > 1 {
+            until_well(&site.nodes, STARTS).await;
+        }
+        site
+    }
+
+    async fn start_all(&self) {
+        let hosts = self.nodes.borrow().hosts();
+        for host in hosts {
+            self.nodes.borrow_mut().start(host);
+        }
+        self.world.clock().sleep(STARTS).await;
+    }
+
+    fn kill_all(&self) {
+        let hosts = self.nodes.borrow().hosts();
+        for host in hosts {
+            self.nodes.borrow_mut().kill(host);
+        }
+    }
+
+    async fn jump(&self, host: HostId, days: i64) {
+        self.world.host_clock(host).jump(days * DAY_MS);
+        self.world.clock().sleep(CHECKS).await;
+    }
+
+    /// Writes one of each thing that is gone within a week.
+    async fn fill(&self) {
+        let (mut device, _) = Mqtt::connect(&self.door, "device", false).await.unwrap();
+        for topic in ["meter/1", "$delayed/86400/later/1"] {
+            device
+                .publish((topic, 1, 1), "reading", false)
+                .await
+                .unwrap();
+            assert_eq!(device.receive().await, Ok(Packet::PubAck(1)));
+        }
+        device.disconnect().await.unwrap();
+        loop {
+            let mut kafka = Kafka::connect(&self.door).await.unwrap();
+            if kafka.commit("group", TOPIC, 1).await == Ok(NONE) {
+                break;
+            }
+        }
+        self.world.clock().sleep(CHECKS).await;
+    }
+
+    async fn left(&self) -> Left {
+        let mut leader = Kafka::leading(&self.door, TOPIC, &[]).await.unwrap();
+        let committed = loop {
+            let mut kafka = Kafka::connect(&self.door).await.unwrap();
+            if let Ok(Ok(committed)) = kafka.committed("group", TOPIC).await {
+                break committed;
+            }
+        };
+        let (device, session) = Mqtt::connect(&self.door, "device", false).await.unwrap();
+        drop(device);
+        Left {
+            record: leader.log_start(TOPIC).await.unwrap() == 0,
+            offset: committed == 1,
+            session,
+            delayed_message: self.metric("mainstem_mqtt_delayed_messages").contains(&1),
+        }
+    }
+
+    /// A metric of each node, rounded down.
+    fn metric(&self, name: &str) -> Vec<i64> {
+        let living = self.nodes.borrow().living();
+        living
+            .iter()
+            .map(|(.., node)| node.metric(name) as i64)
+            .collect()
+    }
+}
+
+#[test]
+fn a_node_that_learns_the_time_keeps_its_data_also_after_a_restart() {
+    mainstem_simulation::run(1, |world| async move {
+        world.host_clock(ONE).jump(-30 * DAY_MS);
+        let site = Site::start(&world, 1, &[]).await;
+        site.fill().await;
+        site.jump(ONE, 30).await;
+        assert_eq!(site.metric("mainstem_clock_steps_total"), [1]);
+        site.kill_all();
+        site.start_all().await;
+        site.jump(ONE, 0).await;
+        assert_eq!(site.left().await, ALL);
+        let node = site.nodes.borrow().living().remove(0).2;
+        assert_eq!(node.env.wall_ms(), world.clock().wall_ms());
+    });
+}
+
+#[test]
+fn a_node_that_is_held_at_level_3_keeps_its_data_while_it_runs() {
+    mainstem_simulation::run(2, |world| async move {
+        let site = Site::start(&world, 1, &[("mainstem.feature.level.max", "3")]).await;
+        site.fill().await;
+        site.jump(ONE, 30).await;
+        let left = site.left().await;
+        assert!(left.record && left.offset && left.session, "{left:?}");
+    });
+}
+
+#[test]
+fn time_without_power_counts_with_and_without_an_earlier_step() {
+    for (count, earlier_days) in [(1, 0), (1, 30), (3, 0)] {
+        mainstem_simulation::run(3, |world| async move {
+            let site = Site::start(&world, count, &[]).await;
+            site.fill().await;
+            site.jump(ONE, earlier_days).await;
+            site.kill_all();
+            for host in 1..=count {
+                world.host_clock(HostId(host)).jump(30 * DAY_MS);
+            }
+            site.start_all().await;
+            site.jump(ONE, 0).await;
+            assert_eq!(site.left().await, NOTHING);
+        });
+    }
+}
+
+#[test]
+fn one_clock_of_three_is_overruled_and_reported_also_when_its_node_starts() {
+    for (seed, days) in [(4, 8), (5, -30)] {
+        mainstem_simulation::run(seed, |world| async move {
+            let site = Site::start(&world, 3, &[]).await;
+            site.fill().await;
+            for (index, host) in (1..=3).map(HostId).enumerate() {
+                site.jump(host, days).await;
+                site.nodes.borrow_mut().kill(host);
+                site.start_all().await;
+                let mut skews = vec![0; 3];
+                skews[index] = days * DAY_MS / 1000;
+                assert_eq!(site.metric("mainstem_clock_skew_seconds"), skews);
+                let node = site.nodes.borrow().living().remove(index).2;
+                assert!(node.broker.degraded()[0].starts_with("clock: "));
+                assert!(node.env.wall_ms().abs_diff(world.clock().wall_ms()) < 100);
+                assert_eq!(node.env.host_wall_ms(), world.host_clock(host).wall_ms());
+                site.jump(host, -days).await;
+            }
+            until_well(&site.nodes, STARTS).await;
+            assert_eq!(site.left().await, ALL);
+            assert_eq!(site.metric("mainstem_clock_steps_total"), [0; 3]);
+        });
+    }
+}
+
+#[test]
+fn a_cluster_whose_clocks_are_all_set_follows_them_and_keeps_its_data() {
+    mainstem_simulation::run(6, |world| async move {
+        let site = Site::start(&world, 3, &[]).await;
+        site.fill().await;
+        for host in 1..=3 {
+            site.jump(HostId(host), 30).await;
+        }
+        assert_eq!(site.metric("mainstem_clock_steps_total"), [1; 3]);
+        site.kill_all();
+        site.start_all().await;
+        site.jump(ONE, 0).await;
+        assert_eq!(site.metric("mainstem_clock_skew_seconds"), [0; 3]);
+        assert_eq!(site.left().await, ALL);
+    });
+}

@@ -1,0 +1,51 @@
+//! Clocks that are wrong by far more than any retention. The clients' clock stays right.
+
+use std::time::Duration;
+
+use mainstem_env::Clock as _;
+use mainstem_simulation::{HostId, World};
+
+use super::Run;
+
+const DAY_MS: i64 = 86_400_000;
+/// How far all nodes' clocks are ahead for a while.
+const AHEAD_MS: i64 = 30 * DAY_MS;
+/// The nodes have recorded a step by then.
+const RECORDED: Duration = Duration::from_secs(3);
+
+/// Sets all clocks ahead while the cluster is well. A step that no node has recorded before all of them lose
+/// their power cannot be told from a month without power.
+pub(super) async fn step_all_ahead(run: &Run, hosts: &[HostId]) {
+    let world = run.nodes.borrow().world.clone();
+    for host in hosts {
+        world.host_clock(*host).jump(AHEAD_MS);
+    }
+    world.clock().sleep(RECORDED).await;
+}
+
+/// Sets one clock after another further ahead, and in between sets all clocks right, one by one.
+pub(super) async fn disturb(world: &World, hosts: &[HostId], lasts: Duration) {
+    const PARTS: u32 = 5;
+    let mut dice = world.dice(9510);
+    let part_ms = u64::try_from((lasts / PARTS).as_millis()).expect("short");
+    let correction = dice.below(PARTS.into());
+    for part in 0..PARTS.into() {
+        if part == correction {
+            for host in hosts {
+                world.host_clock(*host).jump(-AHEAD_MS);
+                world
+                    .clock()
+                    .sleep(Duration::from_millis(dice.below(300)))
+                    .await;
+            }
+        }
+        let clock = world.host_clock(hosts[dice.index(hosts.len())]);
+        let by_ms = [8, 45, 400][dice.index(3)] * DAY_MS;
+        clock.jump(by_ms);
+        world
+            .clock()
+            .sleep(Duration::from_millis(dice.below(part_ms)))
+            .await;
+        clock.jump(-by_ms);
+    }
+}
