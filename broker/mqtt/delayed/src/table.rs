@@ -153,14 +153,17 @@ impl Table {
             .map(|(_, id)| id);
         let (mut round, mut bytes) = (Vec::new(), 0);
         for (id, value) in due.take(ROUND_MESSAGES_MAX).filter_map(with_value) {
+            // A repeated round has the order of its intent, which is that of the ids. A step back of the clock
+            // gives a later message a lower id, so the round ends there.
+            if round.last().is_some_and(|(last, _)| *last > id) {
+                break;
+            }
             bytes += value.len();
             round.push((id, value));
             if bytes >= ROUND_BYTES_MAX {
                 break;
             }
         }
-        // A repeated round has the order of its intent.
-        round.sort_by_key(|(id, _)| *id);
         (round, None)
     }
 }
@@ -169,6 +172,7 @@ impl Table {
 mod tests {
     use mainstem_broker_core::coordinator::KeyValue;
     use mainstem_broker_mapping::{MessageProperties, QoS};
+    use mainstem_env::ClockStep;
     use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 
     use super::*;
@@ -239,6 +243,25 @@ mod tests {
         assert_eq!(table.next_round(lane, 999).1, Some(intent));
         apply(&mut table, &id(11).tombstone());
         assert_eq!(round(&table, 12), [5, 12]);
+    }
+
+    #[test]
+    fn a_message_from_after_a_step_back_follows_the_earlier_ones() {
+        let (from_ms, to_ms) = (90_000_000, 1_000);
+        let steps = ClockSteps::new(vec![ClockStep { from_ms, to_ms }], false);
+        let (mut table, time) = (Table::default(), Timeline::new(to_ms + 100, steps));
+        let due = [from_ms - 10, to_ms + 10];
+        for due_ms in due {
+            let KeyValue { key, value } = message(due_ms);
+            let mut envelope = Envelope::decode(&value.expect("a value")).expect("valid");
+            envelope.accepted_ms = Some(due_ms);
+            table.apply(&key, Some(&envelope.encode()), &time);
+        }
+        for due_ms in due {
+            let (round, _) = table.next_round(Lane::of("a"), time.now_ms());
+            assert_eq!(Vec::from_iter(round.iter().map(|it| it.0)), [id(due_ms)]);
+            table.apply(&id(due_ms).tombstone().key, None, &time);
+        }
     }
 
     #[test]
