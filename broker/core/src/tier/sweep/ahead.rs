@@ -15,13 +15,16 @@ use crate::tier::{
     upload::{Failure, View, Worker},
 };
 
-/// Whether the metadata has sealed exactly this segment, or has deleted its offsets.
+/// Whether the metadata has sealed exactly this segment, has repacked its offsets, or has deleted them. A
+/// segment whose upload has timed out can be in the store, and be repacked before the next attempt.
 fn is_known(record: &PartitionRecord, entry: &Entry) -> bool {
     let digest = entry.digest.to_be_bytes();
     entry.end <= record.log_start
         || record.segments.iter().any(|segment| {
-            (segment.id, segment.end) == (entry.id, Some(entry.end))
-                && segment.digest.is_none_or(|it| it == digest)
+            let is_same = (segment.id, segment.end) == (entry.id, Some(entry.end))
+                && segment.digest.is_none_or(|it| it == digest);
+            let covers = segment.base <= entry.base && segment.end >= Some(entry.end);
+            is_same || (covers && segment.compaction.is_some())
         })
 }
 

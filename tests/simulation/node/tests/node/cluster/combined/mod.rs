@@ -183,8 +183,11 @@ async fn basics(run: &Run, door: &Door) {
     Box::pin(clients.check(&door)).await;
 }
 
-async fn transact(run: &Run, door: &Door) {
+async fn transact(run: &Run, door: &Door, has_operator: bool) {
     let mut clients = transactions::Clients::new(&run.nodes.borrow().world);
+    if has_operator {
+        clients.allow_gaps();
+    }
     Box::pin(clients.begin(door)).await;
     Box::pin(clients.live(door, &run.stops)).await;
     Box::pin(clients.check(door)).await;
@@ -199,7 +202,9 @@ fn clients<'a>(
 ) -> Option<LocalBoxFuture<'a, ()>> {
     Some(match feature {
         Feature::Basics => basics(run, door).boxed_local(),
-        Feature::Transactions => transact(run, door).boxed_local(),
+        Feature::Transactions => {
+            transact(run, door, features.contains(&Feature::Operator)).boxed_local()
+        }
         Feature::ShareGroups => shares::work(run, door).map(drop).boxed_local(),
         Feature::Presence => presence::work(run, door).boxed_local(),
         Feature::Delayed => {
@@ -253,6 +258,12 @@ fn run(seed: u64) -> BTreeMap<String, u64> {
 
 fn count(run: &Run, what: &'static str) {
     *run.report.borrow_mut().operations.entry(what).or_default() += 1;
+}
+
+/// In this seed a segment is repacked after its upload has timed out, and then its partition gets another leader.
+#[test]
+fn a_repacked_segment_does_not_put_the_store_ahead() {
+    run(142);
 }
 
 #[test]
