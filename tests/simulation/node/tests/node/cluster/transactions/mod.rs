@@ -64,6 +64,13 @@ impl Clients {
         }
     }
 
+    /// Lets the readers pass the gap of an unclean recovery. Every committed record is still expected.
+    pub(super) fn allow_gaps(&mut self) {
+        for reader in &mut self.readers {
+            reader.may_meet_gaps = true;
+        }
+    }
+
     /// Creates the topics and the subscriptions, before any fault.
     pub(super) async fn begin(&mut self, door: &Door) {
         let beginning = async {
@@ -106,6 +113,7 @@ impl Clients {
         for ((topic, reader), committed) in TOPICS.iter().zip(&mut self.readers).zip(&mut committed)
         {
             let mut late = Reader::new(topic);
+            late.may_meet_gaps = reader.may_meet_gaps;
             for reader in [&mut *reader, &mut late] {
                 let ended = env.timeout(FINISHES, reader.live(door, true)).await;
                 assert!(ended.is_ok(), "{topic}: a transaction hangs");

@@ -13,6 +13,8 @@ use crate::{
 
 /// The pause between two fetches; shorter than most transactions.
 const POLL: Duration = Duration::from_millis(100);
+/// An unclean recovery skips more offsets than this.
+const RECOVERY_GAP_MIN: i64 = 1 << 31;
 /// `isolation_level` of Fetch.
 pub(crate) const READ_COMMITTED: i8 = 1;
 
@@ -25,6 +27,8 @@ pub(crate) struct Reader {
     pub(crate) next: i64,
     /// What an application would have got.
     pub(crate) records: Records,
+    /// Whether an operator may remove a dead node, whose unclean recovery leaves a gap.
+    pub(crate) may_meet_gaps: bool,
 }
 
 // === impl Reader ===
@@ -42,6 +46,7 @@ impl Reader {
             start,
             next: start,
             records: Records::new(),
+            may_meet_gaps: false,
         }
     }
 
@@ -93,7 +98,9 @@ impl Reader {
         for (header, batch) in batches.map_while(Result::ok) {
             let (next, producer) = (header.next_offset().0, header.producer_id.0);
             let base = header.base_offset.0.max(self.start);
-            assert_eq!(base, self.next, "{}: a gap", self.topic);
+            if !(self.may_meet_gaps && base - self.next >= RECOVERY_GAP_MIN) {
+                assert_eq!(base, self.next, "{}: a gap", self.topic);
+            }
             assert!(next <= end, "{}: {next} is above {end}", self.topic);
             self.next = next;
             let begun = listed.extract_if(.., |aborted| aborted.first_offset < next);
