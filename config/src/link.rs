@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::{node::Config, table::section, value::OPTIONAL_PATH};
+use crate::{node::Config, table::section, value::{OPTIONAL_PATH, ints}};
 
 section! {
     /// What concerns links to other brokers.
@@ -10,6 +10,9 @@ section! {
         /// The only directory from which links read passwords, certificates and keys. Every broker
         /// needs the same files. Empty: `link-secrets` in the data directory.
         "mainstem.link.secrets.dir" => secrets_dir: Option<PathBuf> = None, String, OPTIONAL_PATH;
+        /// The most bytes of messages that one link sets aside. A link that has reached it blocks.
+        "mainstem.link.set.aside.max.bytes" => set_aside_bytes_max: usize = 64 << 20, Long,
+            ints(1024, 4 << 30);
     }
     also {}
 }

@@ -183,6 +183,9 @@ section! {
         /// Whether `$queue/FILTER` is a shared subscription and `$delayed/SECONDS/TOPIC` a delayed
         /// publish, as in EMQX. Set the same value on every node.
         "mqtt.emqx.topics" => emqx_topics: bool = false, Boolean, BOOLEAN;
+        /// Whether presence names the reason of a disconnect in EMQX's words, such as `normal` and
+        /// `takenover`. Set the same value on every node.
+        "mqtt.emqx.reasons" => emqx_reasons: bool = false, Boolean, BOOLEAN;
         /// The maximum number of delayed messages that wait in the cluster.
         "mqtt.delayed.max.messages" => delayed_messages_max: usize = 1_000_000, Int, int_from(0);
         /// The maximum bytes of delayed messages that wait in the cluster. Every node holds them in

@@ -24,7 +24,7 @@ const TRANSPORT: &str = "transport";
 const IPV6_ONLY: &str = "ipv6.only";
 
 /// The settings beside `transport` and `ipv6.only`, each with the broker key whose syntax it has.
-const SETTINGS: [(&str, &str); 19] = [
+const SETTINGS: [(&str, &str); 20] = [
     ("listen", "mqtt.listen"),
     ("allow.anonymous", "mqtt.allow.anonymous"),
     ("allow.plaintext", "insecure"),
@@ -33,6 +33,7 @@ const SETTINGS: [(&str, &str); 19] = [
     ("proxy.trusted.addresses", "mqtt.proxy.trusted.addresses"),
     ("provider", "mqtt.tls.provider"),
     ("ciphers", "mqtt.tls.ciphers"),
+    ("min.version", "mqtt.tls.min.version"),
     ("psk.file", "mqtt.tls.psk.file"),
     ("client.auth", "mqtt.ssl.client.auth"),
     ("user.from", "mqtt.tls.user.from"),

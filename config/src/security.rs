@@ -131,6 +131,9 @@ section! {
         "mainstem.auth.http.headers.file" => http_headers_file: Option<PathBuf> = None, String, OPTIONAL_PATH;
         /// The PEM file of the CAs that vouch for it; empty: the system's.
         "mainstem.auth.http.ca.file" => http_ca_file: Option<PathBuf> = None, String, OPTIONAL_PATH;
+        /// Whether the service is also asked about MQTT clients without a user name, and may replace a
+        /// client id with `clientid_override`, as in EMQX.
+        "mainstem.auth.http.nameless" => http_nameless: bool = false, Boolean, BOOLEAN;
         /// Milliseconds that one call of the login service may take.
         "mainstem.auth.http.timeout.ms" => http_timeout_ms: u64 = 5_000, Long, ints(1, 3_600_000);
         /// The maximum number of calls in flight from this node. Further logins wait.

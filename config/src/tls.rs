@@ -143,6 +143,9 @@ section! {
         /// The TLS 1.2 cipher suites of the provider `openssl`; empty: those of Mosquitto.
         "mqtt.tls.ciphers" => mqtt_ciphers: Option<String> = None, String,
             Allowed::Matching(has_no_nul, "an OpenSSL cipher list, or empty");
+        /// The lowest version of TLS that the provider `openssl` accepts.
+        "mqtt.tls.min.version" => mqtt_version_min: String = "TLSv1.2".to_owned(), String,
+            Allowed::OneOf(&["TLSv1.2", "TLSv1.3"]);
         /// The file with the pre-shared keys of the provider `openssl`, one `IDENTITY:HEX` on each
         /// line. The identity is the client's user name.
         "mqtt.tls.psk.file" => mqtt_psk_file: Option<PathBuf> = None, String,
@@ -226,3 +229,11 @@ impl Setting for BTreeMap<String, SecurityProtocol> {
         entries.collect::<Vec<_>>().join(",")
     }
 }
+
+impl TlsConfig {
+    /// Whether `mqtt.tls.min.version` rules TLS 1.2 out.
+    pub fn needs_tls_1_3(&self) -> bool {
+        self.mqtt_version_min.eq_ignore_ascii_case("TLSv1.3")
+    }
+}
+

@@ -7,7 +7,7 @@ use std::{
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use mainstem_config::{
-    CONFIG_VARIABLE, Config, ConfigError, ConfigErrors, HOME, Loaded, Place, Problem, Sources,
+    CONFIG_VARIABLE, Config, ConfigError, ConfigErrors, FileSource, HOME, Loaded, Place, Problem, Sources,
     expand_home, load_file, load_in_detail,
 };
 use mainstem_net::PrincipalMapper;
@@ -40,7 +40,8 @@ pub fn config_from_environment() -> Option<PathBuf> {
 
 /// The layers with a file, if it can be read.
 pub fn load(file: Option<&Path>, sources: Sources) -> Loaded {
-    match file.map(load_file).transpose() {
+    let read = |path| load_file(path).and_then(reject_mosquitto);
+    match file.map(read).transpose() {
         Ok(file) => check_mapping_rules(load_in_detail(Sources { file, ..sources })),
         Err(errors) => Loaded {
             config: Err(errors),
@@ -49,6 +50,28 @@ pub fn load(file: Option<&Path>, sources: Sources) -> Loaded {
             listener_keys: Vec::new(),
         },
     }
+}
+
+/// Fails for a configuration file of Mosquitto, with the command that converts it.
+fn reject_mosquitto(file: FileSource) -> Result<FileSource, ConfigErrors> {
+    const USUAL_OPTIONS: &str =
+        "acl_file allow_anonymous connection include_dir listener log_dest password_file persistence pid_file";
+    let is_option = |line: &str| {
+        let mut words = line.split_ascii_whitespace();
+        let name = words.next().unwrap_or_default();
+        USUAL_OPTIONS.split(' ').any(|usual| usual == name)
+            && words.next().is_some_and(|value| !value.starts_with('='))
+    };
+    let Some(index) = file.contents.lines().position(is_option) else {
+        return Ok(file);
+    };
+    let place = Place::File {
+        path: file.path,
+        line: index + 1,
+    };
+    let reason = "this is a configuration of Mosquitto; convert it with \
+                  `mainstem import mosquitto FILE --out DIR`";
+    Err(rejection("", Some(&place), reason.to_owned()))
 }
 
 fn rejection(key: &str, place: Option<&Place>, reason: String) -> ConfigErrors {

@@ -119,6 +119,7 @@ impl Setup {
             openssl: (provider == TlsProvider::Openssl).then(|| OpensslOptions {
                 ciphers: tls.mqtt_ciphers.clone(),
                 psk_file: tls.mqtt_psk_file.clone(),
+                needs_tls_1_3: tls.needs_tls_1_3(),
             }),
         };
         let mapping_rules = tls.principal_mapping_rules.clone();

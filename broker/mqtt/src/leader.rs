@@ -20,6 +20,7 @@ use mainstem_record::{Offset, PartitionId};
 
 use crate::{
     delivery::Deliverer,
+    links::LINK_CLIENT_PREFIX,
     metrics::MqttMetrics,
     rules::Rules,
     session::store::{Sessions, admission::Admission, fence::Fence},
@@ -132,7 +133,9 @@ impl LeaderAppends {
             if let Some(pending) = pending {
                 pending.cancel();
             }
-            if error == AppendError::InvalidProducerEpoch {
+            // A link's next owner gets the message from the remote again.
+            let is_of_link = guard.client.starts_with(LINK_CLIENT_PREFIX);
+            if error == AppendError::InvalidProducerEpoch && !is_of_link {
                 let count = match &item.payload {
                     Payload::Burst { records, .. } => records.len() as u64,
                     Payload::Record { .. } | Payload::Records(_) => 1,
@@ -162,6 +165,7 @@ impl Appender for LeaderAppends {
     fn is_unverifiable(&self, item: &Item) -> bool {
         let is_publish = !matches!(item.payload, Payload::Records(_));
         let guard = item.guard.as_ref();
+        let guard = guard.filter(|guard| !guard.client.starts_with(LINK_CLIENT_PREFIX));
         is_publish && guard.is_some_and(|guard| self.sessions.is_offline(&guard.client))
     }
 

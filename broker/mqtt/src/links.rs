@@ -15,7 +15,7 @@ use mainstem_broker_core::{
     core::leads_since,
 };
 use mainstem_broker_mapping::{Message, first_offset};
-use mainstem_broker_mqtt_base::is_readable;
+use mainstem_broker_mqtt_base::{PublishError, is_readable};
 use mainstem_broker_mqtt_retained::{Retained, RetainedEntry};
 use mainstem_broker_mqtt_routes::Router;
 use mainstem_broker_security::MqttRights;
@@ -32,6 +32,11 @@ use crate::{
 
 /// What the client id of a link's inbound messages begins with. No client may have such an id.
 pub const LINK_CLIENT_PREFIX: &str = "$link/";
+
+/// The internal topic of the messages that links have set aside. From feature level 4.
+pub const SET_ASIDE_TOPIC: &str = "__link_set_aside";
+/// The partitions of [`SET_ASIDE_TOPIC`]. A link's name decides which one it uses.
+pub const SET_ASIDE_PARTITIONS: i32 = 4;
 
 /// The kind of a checkpoint's key.
 const CHECKPOINT: u8 = 20;
@@ -213,7 +218,28 @@ impl LinkView {
             let filters: Vec<&str> = self.filters.iter().map(|filter| &**filter).collect();
             let partitions = partitions.into_iter().collect();
             self.retained.join(&filters, partitions).await
+                && self.retained.join_last_values(&filters, |_| true).await
         })
+    }
+
+    /// Whether every record of `topic` counts as a retained message, with or without RETAIN.
+    pub fn retains_last_values(&self, topic: &Topic) -> bool {
+        self.retained.retains_last_values(topic)
+    }
+
+    /// The place of the record of one MQTT topic's retained message, unless a link of this name has stored it.
+    ///
+    /// # Errors
+    /// The message cannot be read now.
+    pub async fn retained_place(
+        &self,
+        topic: &str,
+    ) -> Result<Option<(PartitionId, Offset)>, PublishError> {
+        let names = [Arc::from(topic)];
+        let page = self.retained.page_of_any(&names, None, 1).await?;
+        let mut entries = page.entries.iter();
+        let found = entries.find(|entry| *entry.publisher != *self.caller.client_id);
+        Ok(found.map(|entry| (entry.partition, entry.offset)))
     }
 
     /// The retained messages after the topic `after`, without those that a link of this name has stored;

@@ -280,7 +280,7 @@ impl Broker {
         });
         let stores = Store::ALL.map(|store| (store, store.partition_count(&self.core)));
         let optional =
-            [Store::Delayed, Store::Shares].map(|it| (it, it.partition_count(&self.core)));
+            [Store::Delayed, Store::Shares, Store::SetAside].map(|it| (it, it.partition_count(&self.core)));
         let optional = optional.into_iter().filter(|(_, count)| *count > 0);
         let groups = image.group_configs.clone().into_iter();
         let routes = image.mqtt_routes.with_closures();

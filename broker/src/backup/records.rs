@@ -38,6 +38,9 @@ pub enum Store {
     Delayed,
     /// How far Kafka's share groups have got. Only a cluster that has had one has this topic.
     Shares,
+    /// The messages that links have set aside. Only a cluster that has had one has this topic.
+    #[serde(rename = "set_aside")]
+    SetAside,
 }
 
 /// Bytes, which JSON holds in base64.
@@ -106,6 +109,7 @@ impl Store {
             Self::Retained => mqtt::RETAINED_TOPIC,
             Self::Delayed => mqtt::DELAYED_TOPIC,
             Self::Shares => STATE_TOPIC,
+            Self::SetAside => crate::SET_ASIDE_TOPIC,
         }
     }
 
@@ -139,6 +143,7 @@ impl Store {
             Self::Offsets => matches!(key, [0, 0 | 1, ..]) || is_share_group_key(key),
             Self::Sessions => mqtt::is_portable(key),
             Self::Delayed => mqtt::is_delayed_message(key),
+            Self::SetAside => true,
         }
     }
 }

@@ -168,13 +168,14 @@ impl Broker {
             InternalTopic::create(&self.core, mqtt::DELAYED_TOPIC, mqtt::DELAYED_PARTITIONS)
                 .await?;
         }
-        self.create_share_states(catalog).await?;
+        for store in [Store::Shares, Store::SetAside] {
+            self.create_store(catalog, store).await?;
+        }
         Ok(Restored { run, warnings })
     }
 
-    /// The state of a group is found by its partition, so the topic needs as many as it had.
-    async fn create_share_states(&self, catalog: &Catalog) -> Result<(), TopicError> {
-        let store = Store::Shares;
+    /// The records of a group or a link are found by their partition, so the topic needs as many as it had.
+    async fn create_store(&self, catalog: &Catalog, store: Store) -> Result<(), TopicError> {
         match catalog.stores.get(&store) {
             Some(count) => InternalTopic::create(&self.core, store.topic_name(), *count)
                 .await
@@ -375,7 +376,7 @@ impl Broker {
                 Store::Sessions => mqtt::restored_session(&key, value, users, now),
                 Store::Retained => mqtt::restored_retained(&value, users),
                 Store::Delayed => mqtt::restored_delayed(value, users),
-                Store::Shares => Some(value.into()),
+                Store::Shares | Store::SetAside => Some(value.into()),
             };
             let (key, value) = (key.into(), Some(value?));
             Some(KeyValue { key, value })

@@ -242,6 +242,8 @@ impl Broker {
             Store::Retained,
             Store::Delayed,
             Store::Shares,
+            // After the sessions, in which a link's position passes only messages that are stored here by then.
+            Store::SetAside,
         ] {
             for partition in 0..store.partition_count(&self.core) {
                 for chunk in self.chunks(store, partition).await? {

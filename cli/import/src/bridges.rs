@@ -18,16 +18,13 @@ const DEFAULT_KEEP_ALIVE_S: u16 = 60;
 const NAME_CHARS_MAX: usize = 60;
 
 /// Options with the value with which a bridge behaves as a link does.
-const AS_IT_IS: [(&str, &str); 9] = [
+const AS_IT_IS: [(&str, &str); 6] = [
     ("bridge_insecure", "false"),
     ("bridge_require_ocsp", "false"),
     ("bridge_tls_version", "tlsv1.2"),
     ("cleansession", "false"),
     ("local_cleansession", "false"),
-    ("notifications", "false"),
-    ("round_robin", "false"),
     ("start_type", "automatic"),
-    ("try_private", "true"),
 ];
 
 /// Never `Debug`: it holds passwords and keys.
@@ -41,6 +38,19 @@ pub(super) struct Bridges {
 
 /// A `connection` line, and the lines up to the next one.
 struct Section<'a>(&'a [Line]);
+
+/// The words of a `topic` line up to a comment. Quotes let the pattern have spaces, and `""` is empty.
+/// `None` if the closing quote is missing.
+fn topic_words(value: &str) -> Option<impl Iterator<Item = &str>> {
+    let (pattern, rest) = match value.strip_prefix('"') {
+        Some(quoted) => quoted.split_once('"')?,
+        None => value.split_once([' ', '\t']).unwrap_or((value, "")),
+    };
+    let others = rest.split_ascii_whitespace();
+    let others = others.take_while(|word| !word.starts_with('#'));
+    let others = others.map(|word| if word == "\"\"" { "" } else { word });
+    Some([pattern].into_iter().chain(others))
+}
 
 // === impl Bridges ===
 
@@ -72,7 +82,8 @@ impl Bridges {
         has_security: bool,
     ) -> Result<Result<(), String>, Failure> {
         let connection = &section.0[0];
-        let name = self.unused_name(&connection.text.value);
+        let name = self.unused_name(connection.word());
+        let known = self.links.len();
         let mut common = self.remote(section, &name)?;
         let local_user = section.text(&["local_username"]);
         common.local_user = has_security.then(|| local_user.unwrap_or_else(|| SUPER_USER.into()));
@@ -92,7 +103,7 @@ impl Bridges {
         for (number, mut spec) in specs.into_iter().enumerate() {
             let name = self.unused_name(&name);
             if number > 0 {
-                spec.client_id = None;
+                (spec.client_id, spec.state_topic) = (None, None);
             }
             let others = self.links.iter().map(|(name, spec)| (name.as_str(), spec));
             let checked = validate(&name, &spec).and_then(|()| check_loops(&name, &spec, others));
@@ -100,6 +111,17 @@ impl Bridges {
                 return Ok(Err(why));
             }
             self.links.push((name, spec));
+        }
+        if common.state_topic.is_some() {
+            self.notes.push(connection.note(
+                "its notifications are published at the remote, and not to this node's own clients",
+            ));
+        }
+        if self.links.iter().skip(known).any(|(_, spec)| !spec.out.is_empty()) {
+            self.notes.push(connection.note(
+                "a message that the remote rejects is not dropped: it is set aside with the later ones \
+                 of its topic, until `mainstem link retry`",
+            ));
         }
         if let Some(user) = &common.local_user {
             let rights = match user.as_str() {
@@ -137,7 +159,17 @@ impl Bridges {
             || flag(section.take(&["bridge_tls_use_os_certs"]))? == Some(true);
         let keep_alive = section.take(&["keepalive_interval"]).map(Line::number);
         let client_id = section.text(&["remote_clientid", "clientid"]);
+        let client_id = client_id.unwrap_or_else(|| section.default_client_id());
+        let packet_bytes_max = section.take(&["bridge_max_packet_size"]).map(Line::number);
+        let protocol = section.protocol()?;
         Ok(LinkSpec {
+            on_reject: Some("set-aside".to_owned()),
+            // Mosquitto accepts certificates that rustls does not.
+            tls_provider: is_tls.then(|| "openssl".to_owned()),
+            max_packet_size: packet_bytes_max.transpose()?.filter(|bytes| *bytes > 0),
+            state_topic: section.state_topic(&client_id)?,
+            round_robin: flag(section.take(&["round_robin"]))? == Some(true),
+            no_bridge_bit: flag(section.take(&["try_private"]))? == Some(false) && protocol != "5",
             url: section.url(is_tls)?,
             user: section.text(&["remote_username", "username"]),
             password_file,
@@ -155,8 +187,8 @@ impl Bridges {
                 .filter(|_| is_tls)
                 .into_iter()
                 .collect(),
-            protocol: Some(section.protocol()?.to_owned()),
-            client_id: Some(client_id.unwrap_or_else(|| section.default_client_id())),
+            protocol: Some(protocol.to_owned()),
+            client_id: Some(client_id),
             keep_alive: Some(keep_alive.transpose()?.unwrap_or(DEFAULT_KEEP_ALIVE_S)),
             no_retain: flag(section.take(&["bridge_outgoing_retain"]))? == Some(false),
             ..LinkSpec::default()
@@ -216,7 +248,7 @@ impl<'a> Section<'a> {
             line.leave_out("without bridge_cafile, the link trusts the system's CAs");
         }
         for (name, value) in AS_IT_IS {
-            for line in self.all(&[name]).iter().filter(|it| it.text.value == value) {
+            for line in self.all(&[name]).iter().filter(|it| it.word() == value) {
                 line.carry_over();
             }
         }
@@ -225,7 +257,22 @@ impl<'a> Section<'a> {
     fn default_client_id(&self) -> String {
         let system = rustix::system::uname();
         let host = system.nodename().to_string_lossy();
-        format!("{host}.{}", self.0[0].text.value)
+        format!("{host}.{}", self.0[0].word())
+    }
+
+    /// The topic of the bridge's notifications at the remote, which are on by default.
+    fn state_topic(&self, client_id: &str) -> Result<Option<String>, Failure> {
+        if flag(self.take(&["notifications"]))? == Some(false) {
+            return Ok(None);
+        }
+        if let Some(line) = self.take(&["notifications_local_only"])
+            && line.flag()?
+        {
+            line.leave_out("a link publishes its state only at the remote; see `mainstem link show`");
+            return Ok(None);
+        }
+        let usual = || format!("$SYS/broker/connection/{client_id}/state");
+        Ok(Some(self.text(&["notification_topic"]).unwrap_or_else(usual)))
     }
 
     /// As in Mosquitto, the last colon of an address comes before its port.
@@ -248,7 +295,7 @@ impl<'a> Section<'a> {
         let Some(line) = self.take(&["bridge_protocol_version"]) else {
             return Ok("3.1.1");
         };
-        match line.text.value.as_str() {
+        match line.word() {
             "mqttv50" => return Ok("5"),
             "mqttv311" => {}
             "mqttv31" => line.leave_out("the link uses MQTT 3.1.1"),
@@ -261,20 +308,20 @@ impl<'a> Section<'a> {
     fn topics(&self, common: &LinkSpec) -> Result<Vec<LinkSpec>, Failure> {
         let mut specs: Vec<LinkSpec> = Vec::new();
         for line in self.all(&["topic"]) {
-            let mut words = line.text.words();
+            let words = topic_words(&line.text.value);
+            let mut words = words.ok_or_else(|| line.bad("the closing quote is missing"))?;
             let [pattern, direction, qos, local, remote] =
                 ["", "out", "0", "", ""].map(|default| words.next().unwrap_or(default));
             let direction = direction.to_ascii_lowercase();
             if !["out", "in", "both"].contains(&&*direction) || !["0", "1", "2"].contains(&qos) {
                 return Err(line.bad("expected a pattern, then out, in or both, then a QoS"));
             }
-            if pattern.is_empty() {
-                line.leave_out("a link cannot rename a single topic");
-                continue;
+            if pattern.is_empty() && (local.is_empty() || remote.is_empty()) {
+                return Err(line.bad("an empty pattern needs a local and a remote topic"));
             }
             match qos {
-                "2" => line.leave_out("the link carries these topics at QoS 1"),
-                _ => line.carry_over(),
+                "1" => line.carry_over(),
+                _ => line.leave_out("the link carries these topics at QoS 1"),
             }
             let is_same = |it: &LinkSpec| it.local_prefix == local && it.remote_prefix == remote;
             let place = specs.iter().position(is_same).unwrap_or_else(|| {

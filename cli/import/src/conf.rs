@@ -161,6 +161,11 @@ impl Line {
         Failure(self.note(text))
     }
 
+    /// The value of an option of which Mosquitto reads only the first word.
+    pub(super) fn word(&self) -> &str {
+        self.text.words().next().unwrap_or_default()
+    }
+
     pub(super) fn flag(&self) -> Result<bool, Failure> {
         match self.text.words().next() {
             Some("true" | "1") => Ok(true),

@@ -145,7 +145,7 @@ impl<'a> Listener<'a> {
 
     fn protocol(&self) -> &'a str {
         self.take("protocol")
-            .map_or("mqtt", |it| it.text.value.as_str())
+            .map_or("mqtt", Line::word)
     }
 
     fn key(&self, setting: &str) -> String {
@@ -182,7 +182,7 @@ impl<'a> Listener<'a> {
         let gains_passwords = source.has_passwords
             && !(self.allows_anonymous || names_users || checks_passwords(self.conf, self.number)?);
         let domain = self.conf.all(&["socket_domain"]);
-        let is_ipv6 = |it: &&Line| it.listener == self.number && it.text.value == "ipv6";
+        let is_ipv6 = |it: &&Line| it.listener == self.number && it.word() == "ipv6";
         let is_ipv6_only = domain.iter().any(is_ipv6) && !self.host.contains(':');
         let problems = [
             (self.port == 0, "left out, because it is a Unix socket"),
@@ -228,7 +228,7 @@ impl<'a> Listener<'a> {
     fn bound_host(&self, settings: &mut Settings) -> &'a str {
         let is_ipv4_only = self
             .take("socket_domain")
-            .is_some_and(|it| it.text.value == "ipv4");
+            .is_some_and(|it| it.word() == "ipv4");
         if self.line.is_none() {
             self.note(settings, "it listens on 127.0.0.1, and not on ::1");
         } else if self.host.is_empty() && !is_ipv4_only {
@@ -303,6 +303,11 @@ impl<'a> Listener<'a> {
         settings.set(&self.key("provider"), "openssl");
         if let Some(line) = self.take("ciphers") {
             settings.set(&self.key("ciphers"), line.text.value.as_str());
+        }
+        match self.take("tls_version").map(|line| (line, line.word())) {
+            None | Some((_, "tlsv1.2")) => {}
+            Some((_, "tlsv1.3")) => settings.set(&self.key("min.version"), "TLSv1.3"),
+            Some((line, _)) => line.leave_out("the listener needs TLS 1.2 or later"),
         }
         let needs_certificate = self.has("certfile") && self.is_set("require_certificate")?;
         for (name, setting, is_used) in [

@@ -101,7 +101,7 @@ impl Settings {
             }
         }
         for (name, value) in AS_IT_IS {
-            for line in conf.all(&[name]).iter().filter(|it| it.text.value == value) {
+            for line in conf.all(&[name]).iter().filter(|it| it.word() == value) {
                 line.carry_over();
             }
         }
@@ -159,7 +159,7 @@ impl Settings {
         }
         if let Some(line) = conf.take(&["persistent_client_expiration"]) {
             let bad = || line.bad("expected a number and one of s, h, d, w, m and y");
-            let seconds = seconds(&line.text.value).ok_or_else(bad)?;
+            let seconds = seconds(line.word()).ok_or_else(bad)?;
             if seconds > 0 {
                 self.set("mqtt.max.session.expiry.interval", seconds);
                 self.set("mqtt.persistent.client.expiration", seconds);

@@ -2,6 +2,10 @@
 
 use super::{BadLines, for_each_line};
 
+/// The options in which Mosquitto reads quotes as a part of the value. Elsewhere it fails on them.
+const VERBATIM: &str = "bridge_alpn clientid local_clientid local_password local_username notification_topic \
+                        password remote_clientid remote_password remote_username topic username";
+
 /// A line of `mosquitto.conf`. Never `Debug`: the value may be a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ConfLine {
@@ -9,7 +13,7 @@ pub struct ConfLine {
     pub line: usize,
     /// The option.
     pub name: String,
-    /// The rest of the line, without quotes around it.
+    /// The rest of the line. Quotes around it stay only in names, passwords and topics.
     pub value: String,
 }
 
@@ -28,10 +32,14 @@ pub fn parse_conf(file: &[u8]) -> Result<Vec<ConfLine>, BadLines> {
         let (name, value) = parts
             .filter(|(name, _)| is_name(name))
             .ok_or("expected an option and its value")?;
+        let mut value = value.trim_ascii();
+        if !VERBATIM.split(' ').any(|option| option == name) {
+            value = unquoted(value);
+        }
         lines.push(ConfLine {
             line,
             name: name.to_owned(),
-            value: unquoted(value.trim_ascii()).to_owned(),
+            value: value.to_owned(),
         });
         Ok(())
     })?;
@@ -49,9 +57,12 @@ fn unquoted(text: &str) -> &str {
 // === impl ConfLine ===
 
 impl ConfLine {
-    /// The words of the value, each without quotes around it.
+    /// The words of the value up to a comment, each without quotes around it.
     pub fn words(&self) -> impl Iterator<Item = &str> {
-        self.value.split_ascii_whitespace().map(unquoted)
+        let mut words = self.value.split_ascii_whitespace();
+        let first = words.next();
+        let others = words.take_while(|word| !word.starts_with('#'));
+        first.into_iter().chain(others).map(unquoted)
     }
 }
 
@@ -71,6 +82,15 @@ mod tests {
             words("\u{feff}# a\r\n\tlistener\t1883\t\"::1\" \r\n\r\nacl_file  '/a b'\r\n"),
             words("listener 1883 ::1\nacl_file /a b\n")
         );
+    }
+
+    #[test]
+    fn a_comment_ends_the_words_but_not_a_password() {
+        assert_eq!(words("listener 1883 # MQTT"), words("listener 1883"));
+        for password in ["\"quoted\"", "a # b"] {
+            let lines = parse_conf(format!("remote_password {password}").as_bytes());
+            assert_eq!(lines.expect("a good file")[0].value, password);
+        }
     }
 
     #[test]

@@ -137,7 +137,7 @@ impl Summary {
     fn show(&self, options: &ConnectionOptions, verb: &str) -> Result<ExitCode, CommandError> {
         let [users, offsets, sessions, retained] =
             Store::ALL.map(|store| self.counts.get(&store).copied().unwrap_or(0));
-        let optional = [(Store::Delayed, "delayed"), (Store::Shares, "shares")];
+        let optional = [(Store::Delayed, "delayed"), (Store::Shares, "shares"), (Store::SetAside, "set_aside")];
         let optional = optional
             .map(|(store, name)| {
                 let count = self.counts.get(&store);
@@ -234,9 +234,11 @@ impl BackupArguments {
             copy(Store::Shares)?;
             catalog = client.post("/backup/catalog", &())?;
         }
-        // Nor does it know this one. Its records name no offsets, so they may be newer.
-        if catalog.has(Store::Delayed) {
-            copy(Store::Delayed)?;
+        // Nor does it know these. Their records depend on no offsets, so they may be newer.
+        for store in [Store::Delayed, Store::SetAside] {
+            if catalog.has(store) {
+                copy(store)?;
+            }
         }
         write(Some(Line::Catalog(catalog)))?;
         write(None)?;

@@ -78,10 +78,10 @@ type Entry = (String, Map<String, Value>);
 
 /// The users of a file, in its order. The error names the first that is bad.
 pub(super) fn parse(file: &[u8], scheme: &Scheme) -> Result<Vec<EmqxUser>, String> {
-    let text = std::str::from_utf8(file).map_err(|_| {
-        "the file is not UTF-8; expected EMQX's CSV or JSON, not the archive of `emqx ctl data export`"
-    })?;
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let text = decode(file).ok_or(
+        "the file is not UTF-8; expected EMQX's CSV or JSON, not the archive of `emqx ctl data export`",
+    )?;
+    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     let entries = match text.trim_start().starts_with(['[', '{']) {
         true => json_entries(text)?,
         false => csv_entries(text)?,
@@ -102,6 +102,18 @@ pub(super) fn parse(file: &[u8], scheme: &Scheme) -> Result<Vec<EmqxUser>, Strin
     users.collect()
 }
 
+/// The text of a file in UTF-8, or in the UTF-16 that spreadsheets call Unicode text.
+fn decode(file: &[u8]) -> Option<String> {
+    let unit = match file {
+        [0xFF, 0xFE, ..] => u16::from_le_bytes,
+        [0xFE, 0xFF, ..] => u16::from_be_bytes,
+        _ => return String::from_utf8(file.to_vec()).ok(),
+    };
+    let (pairs, rest) = file.as_chunks();
+    let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
+    String::from_utf16(&units).ok().filter(|_| rest.is_empty())
+}
+
 fn json_entries(text: &str) -> Result<Vec<Entry>, String> {
     let list = match serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))? {
         Value::Object(mut export) => export.remove("auth_mnesia"),
@@ -119,36 +131,42 @@ fn json_entries(text: &str) -> Result<Vec<Entry>, String> {
     entries.collect()
 }
 
+/// Spreadsheets separate fields by commas, semicolons or tabs, and may add a line `sep=;` and empty rows.
 fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
-    let lines = (1_usize..).zip(text.lines());
-    let mut lines = lines.filter(|(_, line)| !line.trim().is_empty());
-    let Some((_, header)) = lines.next() else {
-        return Ok(Vec::new());
-    };
-    let names = csv_fields(header).filter(|names| names.contains(&"user_id"));
-    let names = names.ok_or("expected the header user_id,password_hash,salt,is_superuser")?;
-    let entries = lines.map(|(number, line)| {
-        let values = csv_fields(line).filter(|values| values.len() == names.len());
-        let expected = || {
-            format!(
-                "line {number}: expected {} fields without commas",
-                names.len()
-            )
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    let delimiter = text.bytes().find(|byte| b",;\t".contains(byte));
+    let mut reader = csv::ReaderBuilder::new()
+        .delimiter(delimiter.unwrap_or(b','))
+        .has_headers(false)
+        .flexible(true)
+        .trim(csv::Trim::All)
+        .from_reader(text.as_bytes());
+    let (mut names, mut entries) = (None::<csv::StringRecord>, Vec::new());
+    for row in reader.records() {
+        let row = row.map_err(|error| format!("invalid CSV: {error}"))?;
+        let number = row.position().map_or(0, |position| {
+            // The position lies before the blank lines that precede the row.
+            let rest = text.bytes().skip(usize::try_from(position.byte()).unwrap_or(0));
+            position.line() + rest.take_while(|byte| *byte == b'\n').count() as u64
+        });
+        if row.iter().all(str::is_empty) || (names.is_none() && row.get(0) == Some("sep=")) {
+            continue;
+        }
+        let Some(names) = &names else {
+            if !row.iter().any(|name| name == "user_id") {
+                return Err("expected the header user_id,password_hash,salt,is_superuser".into());
+            }
+            names = Some(row);
+            continue;
         };
-        let pairs = names.iter().zip(values.ok_or_else(expected)?);
-        let fields = pairs.map(|(name, value)| ((*name).to_owned(), Value::from(value)));
-        Ok((format!("line {number}"), fields.collect()))
-    });
-    entries.collect()
-}
-
-/// `None` if a field has a quotation mark other than those around it.
-fn csv_fields(line: &str) -> Option<Vec<&str>> {
-    let fields = line.split(',').map(str::trim).map(|field| {
-        let inner = field.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
-        Some(inner.unwrap_or(field)).filter(|it| !it.contains('"'))
-    });
-    fields.collect()
+        if row.len() != names.len() {
+            return Err(format!("line {number}: expected {} fields", names.len()));
+        }
+        let pairs = names.iter().zip(&row);
+        let fields = pairs.map(|(name, value)| (name.to_owned(), Value::from(value)));
+        entries.push((format!("line {number}"), fields.collect()));
+    }
+    Ok(entries)
 }
 
 /// The user, and whether it is a super user.
@@ -196,8 +214,9 @@ fn user_of(fields: &Map<String, Value>, scheme: &Scheme) -> Result<(ImportedUser
     };
     user.check()?;
     let flag = fields.get("is_superuser");
+    let is_true = |text: &str| text.eq_ignore_ascii_case("true") || text == "1";
     let is_superuser =
-        flag.is_some_and(|it| *it == true || *it == "true" || *it == "1" || *it == 1);
+        flag.is_some_and(|it| *it == true || *it == 1 || it.as_str().is_some_and(is_true));
     Ok((user, is_superuser))
 }
 

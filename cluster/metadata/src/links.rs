@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mainstem_record::{Offset, PartitionId};
 use serde::{Deserialize, Serialize};
 
-use crate::{Applied, ApplyError, Image};
+use crate::{Applied, ApplyError, FeatureLevel, Image};
 
 /// The links of a cluster.
 pub const LINKS_MAX: usize = 100;
@@ -76,12 +76,52 @@ pub struct LinkSpec {
     /// MQTT: whether it sends every message without RETAIN.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_retain: bool,
-    /// Kafka: `PLAIN`, `SCRAM-SHA-256` or `SCRAM-SHA-512`.
+    /// Kafka: `PLAIN`, `SCRAM-SHA-256`, `SCRAM-SHA-512` or `OAUTHBEARER`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sasl_mechanism: Option<String>,
     /// Kafka: whether it creates missing topics.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub create_topics: bool,
+    /// `block` or `set-aside`: what becomes of a message that the remote rejects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub on_reject: Option<String>,
+    /// `rustls` or `openssl`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_provider: Option<String>,
+    /// MQTT: the size of the largest packet that the remote takes, in bytes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_packet_size: Option<u32>,
+    /// MQTT: the topic at the remote that holds 1 while the link is connected, and otherwise 0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state_topic: Option<String>,
+    /// MQTT: whether the link takes the URL's hosts in turn, instead of preferring the first.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub round_robin: bool,
+    /// MQTT 3.1.1: whether the link logs in as an ordinary client, without the bridge bit.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub no_bridge_bit: bool,
+    /// MQTT 5: the properties that the link does not send.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub drop_properties: Vec<String>,
+}
+
+impl LinkSpec {
+    /// The lowest feature level at which every node understands these options.
+    pub fn feature_level(&self) -> FeatureLevel {
+        let needs_level_4 = self.on_reject.is_some()
+            || self.tls_provider.is_some()
+            || self.max_packet_size.is_some()
+            || self.state_topic.is_some()
+            || self.round_robin
+            || self.no_bridge_bit
+            || !self.drop_properties.is_empty()
+            || self.sasl_mechanism.as_deref() == Some("OAUTHBEARER");
+        if needs_level_4 {
+            FeatureLevel::V4
+        } else {
+            FeatureLevel::V3
+        }
+    }
 }
 
 /// One link.
@@ -149,7 +189,7 @@ pub(crate) fn alter(image: &mut Image, change: &AlterLink) -> Result<Applied, Ap
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Command, FeatureLevel, apply, snapshot};
+    use crate::{Command, apply, snapshot};
 
     fn change(name: &str, expected: Option<u64>, revision: u64) -> Command {
         Command::AlterLink(AlterLink {

@@ -148,6 +148,7 @@ fn check_files(
     }
     for (key, is_set) in [
         ("mqtt.tls.ciphers", tls.mqtt_ciphers.is_some()),
+        ("mqtt.tls.min.version", tls.needs_tls_1_3()),
         ("mqtt.tls.psk.file", tls.mqtt_psk_file.is_some()),
     ] {
         if is_set && tls.mqtt_provider != TlsProvider::Openssl {

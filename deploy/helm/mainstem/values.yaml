@@ -36,6 +36,8 @@ brokers:
   updateStrategy: RollingUpdate
   # A broker whose pod is deleted keeps running until the others are online and in sync, for at most this long. 0: no wait.
   syncWaitSeconds: 300
+  # After that, a voter keeps running for at most this long while the other voters are no majority.
+  majorityWaitSeconds: 86400
   # A rolling update pauses this long after each pod is ready. Kubernetes before 1.34 ignores it.
   minReadySeconds: 30
   # Kubernetes rejects changes to these after the installation: resize the claims themselves.
@@ -100,6 +102,9 @@ tls:
   # More names and addresses for the generated certificate, such as those of a load balancer.
   extraDnsNames: []
   extraIpAddresses: []
+  # Another certificate for the MQTT listeners, such as a public one. Keys: `tls.crt` and `tls.key`.
+  # The listeners are then named `devicestls` and `deviceswss`.
+  mqttExistingSecret: ""
 
 tiering:
   # s3://BUCKET/PREFIX switches tiered storage on.
@@ -130,7 +135,7 @@ serviceMonitor:
   labels: {}
 
 # 5 s for Services to drop the pod, and 35 s for the node to hand over. Raise it with `mainstem.drain.ms`.
-# Brokers get `brokers.syncWaitSeconds` more.
+# Brokers get `brokers.syncWaitSeconds` and `brokers.majorityWaitSeconds` more.
 terminationGracePeriodSeconds: 40
 
 podSecurityContext:
@@ -146,6 +151,9 @@ securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
+
+# More ports of the pods and of the clients' Services, for named listeners in `config`: [{name: legacy, port: 8884}].
+extraPorts: []
 
 # Added to every node, for example to mount the CA of client certificates.
 extraEnv: []

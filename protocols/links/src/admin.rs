@@ -28,6 +28,7 @@ use crate::{
 };
 
 mod remote_starts;
+mod set_aside;
 
 /// How long the check of a remote may take. The node that asks waits 10 s.
 const PROBE_WAIT: Duration = Duration::from_secs(9);
@@ -56,6 +57,8 @@ pub(crate) enum Request {
     Probe(String, Box<LinkSpec>, Vec<String>),
     /// The ends of the remote topics of `--in`.
     Ends(String, Box<LinkSpec>),
+    /// From feature level 4.
+    SetAside(set_aside::Order),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -64,6 +67,8 @@ pub(crate) enum Answer {
     Skipped(String),
     Reachable,
     Ends(BTreeMap<String, RemoteStart>),
+    /// The number of set-aside messages that an order concerns.
+    Count(usize),
 }
 
 impl Responder for Supervisor {
@@ -96,7 +101,8 @@ impl Responder for Supervisor {
                         || Error::Conflict(format!("link {name} is not blocked at a record"));
                     skipped.map(Answer::Skipped).ok_or_else(free)
                 }
-                Request::Probe(name, spec, known) => probe(self.core(), &name, &spec, &known).await,
+                Request::Probe(name, spec, known) => probe(&self, &name, &spec, &known).await,
+                Request::SetAside(order) => order.carry_out(&self).await,
                 Request::Ends(name, spec) => remote_starts::answer(self.core(), &name, &spec).await,
             }
         })
@@ -104,14 +110,21 @@ impl Responder for Supervisor {
 }
 
 async fn probe(
-    core: &Core,
+    supervisor: &Supervisor,
     name: &str,
     spec: &LinkSpec,
     known: &[String],
 ) -> Result<Answer, Error> {
+    let core = supervisor.core();
+    // The check creates a session, after which the link could not tell that the remote had lost one.
+    let on_new_session = || {
+        if let Some(link) = supervisor.running_now(name) {
+            link.feeds.begin_refill();
+        }
+    };
     let remote = Remote::new(core, name, spec);
     let probe: BoxFuture<'_, _> = match Kind::of(spec) {
-        Kind::Mqtt => Box::pin(mqtt::probe(&remote, known)),
+        Kind::Mqtt => Box::pin(mqtt::probe(&remote, known, on_new_session)),
         Kind::Kafka => Box::pin(kafka::probe(&remote)),
     };
     let reason = match core.env.timeout(PROBE_WAIT, probe).await {
@@ -146,6 +159,11 @@ impl Links {
         Box::pin(self.0.close())
     }
 
+    /// A line for each link of this node that has records and makes no progress.
+    pub fn faults(&self) -> Vec<String> {
+        self.0.faults()
+    }
+
     /// All links, by name. The caller has checked the right to describe the cluster.
     pub fn list(&self) -> BoxFuture<'_, Vec<LinkInfo>> {
         Box::pin(async move {
@@ -165,6 +183,15 @@ impl Links {
                 Some("a message was rejected; you may not describe its topic".to_owned());
             status.blocked_record = (status.blocked_record.as_ref()).map(|_| "(hidden)".to_owned());
         }
+        let (broker, is_mqtt) = (&self.0.broker, Kind::of(&link.options) == Kind::Mqtt);
+        status.set_aside_topics.retain(|held| {
+            if is_mqtt {
+                return broker.mqtt().admin().may_describe(caller, &held.topic);
+            }
+            // The name has a record's key behind the topic.
+            let topic = held.topic.split('/').next().unwrap_or_default();
+            broker.core().rights(caller).topic(op::Read, topic).is_ok()
+        });
         link
     }
 
@@ -364,6 +391,10 @@ impl Links {
             return Err(Error::Invalid(NEEDS_USER.to_owned()));
         }
         let image = self.0.broker.image();
+        if image.feature_level < spec.feature_level() {
+            let early = "an option of this link needs feature level 4: upgrade every node first";
+            return Err(Error::Conflict(early.to_owned()));
+        }
         let others = image.links.iter().map(|(name, it)| (&**name, &it.spec));
         loops::check_loops(name, spec, others).map_err(Error::Invalid)?;
         let selection = Selection::new(&self.0.broker, name, spec);

@@ -19,6 +19,19 @@ pub enum State {
     Paused,
     /// It retries something that an operator has to fix.
     Blocked,
+    /// It is logged in and has records, but its position has stood still for a minute.
+    Stalled,
+}
+
+/// The messages of one topic that a link has set aside.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct SetAsideTopic {
+    /// The local MQTT topic. For a Kafka link: the topic, and a slash and the key if the records have one.
+    pub topic: String,
+    /// The number of messages.
+    pub messages: u64,
+    /// Why the remote has rejected the first of them.
+    pub reason: String,
 }
 
 /// What the node that runs a link knows of it. The figures are `None` if that node did not answer,
@@ -44,6 +57,18 @@ pub struct Status {
     pub received: Option<u64>,
     /// Those that it has skipped, by reason.
     pub skipped: BTreeMap<String, u64>,
+    /// The host and port at which the link is logged in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
+    /// For how long the link has had records without getting on, from a minute on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stalled_seconds: Option<u64>,
+    /// The number of messages that are set aside, if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub set_aside: Option<u64>,
+    /// The first 100 topics of those messages.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub set_aside_topics: Vec<SetAsideTopic>,
 }
 
 /// A link.
@@ -73,6 +98,7 @@ impl State {
             Self::Connecting => "connecting",
             Self::Paused => "paused",
             Self::Blocked => "blocked",
+            Self::Stalled => "stalled",
         }
     }
 }

@@ -3,14 +3,15 @@
 //! ```text
 //! format 1, the link's id, per partition the next offset to send, how far the retained messages are
 //! sent, per remote partition the position, the session at the remote and its subscriptions,
-//! per local topic what is unsent
+//! per local topic what is unsent,
+//! and from feature level 4 the retained messages that the remote has, and the Kafka producer
 //! ```
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
 
 use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
-use mainstem_record::{Offset, PartitionId, TopicId, murmur2};
+use mainstem_record::{BrokerId, Incarnation, Member, Offset, PartitionId, TopicId, murmur2};
 use uuid::Uuid;
 
 const FORMAT: u8 = 1;
@@ -49,6 +50,7 @@ pub(crate) enum RetainedSent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RemotePosition {
     pub(crate) offset: i64,
+    /// The leader epoch of the record before `offset`, or -1. A lower number is a hash of that record's timestamp.
     pub(crate) epoch: i32,
     pub(crate) topic_id: u128,
     pub(crate) source: Source,
@@ -72,12 +74,37 @@ pub(crate) struct Received {
     session: u32,
 }
 
+/// Which of the site's retained messages an MQTT remote has got.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct RemoteCopies {
+    /// A hash of the host and port of the last login; `None` before the first.
+    pub(crate) address: Option<u32>,
+    /// A hash of each filter whose retained messages are sent, with the prefixes.
+    pub(crate) filters: BTreeSet<u32>,
+}
+
+/// The producer id that the owners of a Kafka link share.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SharedProducer {
+    /// A hash of the ids of this cluster and of the remote one.
+    pub(crate) clusters: u32,
+    pub(crate) id: i64,
+    /// No owner uses this epoch or a higher one before it has raised this.
+    pub(crate) unused_epoch: u16,
+    /// The nodes that have used the id, and may still run.
+    pub(crate) owners: Vec<Member>,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
     pub(crate) link_id: u64,
     pub(crate) sent: Sent,
     pub(crate) received: Received,
     pub(crate) backlogs: BTreeMap<TopicId, Backlog>,
+    /// `None` below feature level 4.
+    pub(crate) copies: Option<RemoteCopies>,
+    /// Stored only together with `copies`.
+    pub(crate) producer: Option<SharedProducer>,
 }
 
 impl Source {
@@ -92,6 +119,11 @@ impl Source {
     pub(crate) fn is_elsewhere(self, other: Self) -> bool {
         self.url != other.url && self.cluster != other.cluster
     }
+
+    /// The hash of the remote cluster's id.
+    pub(crate) fn cluster(self) -> u32 {
+        self.cluster
+    }
 }
 
 // === impl Received ===
@@ -101,11 +133,61 @@ impl Received {
     pub(crate) fn in_session(mut self, url: &str, client_id: &str) -> Self {
         let session = murmur2(format!("{url} {client_id}").as_bytes()).cast_unsigned();
         if std::mem::replace(&mut self.session, session) != session {
-            for qos in self.subscribed.values_mut() {
-                *qos = QOS_UNKNOWN;
-            }
+            self.doubt_subscriptions();
         }
         self
+    }
+
+    pub(crate) fn doubt_subscriptions(&mut self) {
+        for qos in self.subscribed.values_mut() {
+            *qos = QOS_UNKNOWN;
+        }
+    }
+}
+
+// === impl RemoteCopies ===
+
+impl RemoteCopies {
+    fn write(&self, writer: &mut Writer) {
+        writer.optional(self.address, |writer, address| {
+            writer.u32(address);
+        });
+        writer.varint(self.filters.len() as u64);
+        for filter in &self.filters {
+            writer.u32(*filter);
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            address: reader.optional(Reader::u32)?,
+            filters: reader.list(Reader::u32)?.into_iter().collect(),
+        })
+    }
+}
+
+// === impl SharedProducer ===
+
+impl SharedProducer {
+    fn write(&self, writer: &mut Writer) {
+        writer.u32(self.clusters).i64(self.id).u16(self.unused_epoch);
+        writer.varint(self.owners.len() as u64);
+        for owner in &self.owners {
+            writer.u32(owner.broker.0.cast_unsigned());
+            writer.varint(owner.incarnation.0);
+        }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            clusters: reader.u32()?,
+            id: reader.i64()?,
+            unused_epoch: reader.u16()?,
+            owners: reader.list(|reader| {
+                let broker = BrokerId(reader.u32()?.cast_signed());
+                Some(Member::new(broker, Incarnation(reader.varint()?)))
+            })?,
+        })
     }
 }
 
@@ -145,6 +227,10 @@ impl Checkpoint {
             };
             writer.raw(id.0.as_bytes()).text(name);
             writer.varint(backlog.unsent).u8(backlog.is_read.into());
+        }
+        if let Some(copies) = &self.copies {
+            copies.write(&mut writer);
+            writer.optional(self.producer.as_ref(), |writer, it| it.write(writer));
         }
         writer.finish()
     }
@@ -186,8 +272,15 @@ impl Checkpoint {
             };
             Some((TopicId(id), backlog))
         })?;
+        let (mut copies, mut producer) = (None, None);
+        if !reader.rest().is_empty() {
+            copies = Some(RemoteCopies::read(&mut reader)?);
+            producer = reader.optional(SharedProducer::read)?;
+        }
         Some(Self {
             link_id,
+            copies,
+            producer,
             backlogs: backlogs.into_iter().collect(),
             sent: Sent {
                 offsets: offsets.into_iter().collect(),
@@ -228,7 +321,20 @@ mod tests {
             .backlogs
             .insert(TopicId(Uuid::from_u128(3)), backlog);
         let bytes = checkpoint.encode();
-        assert_eq!(Checkpoint::decode(&bytes), Some(checkpoint));
+        assert_eq!(Checkpoint::decode(&bytes), Some(checkpoint.clone()));
         assert!((0..bytes.len()).all(|cut| Checkpoint::decode(&bytes[..cut]).is_none()));
+        checkpoint.copies = Some(RemoteCopies {
+            address: Some(1),
+            filters: [2, 3].into(),
+        });
+        checkpoint.producer = Some(SharedProducer {
+            clusters: 4,
+            id: 5,
+            unused_epoch: 6,
+            owners: vec![Member::new(BrokerId(7), Incarnation(8))],
+        });
+        let longer = checkpoint.encode();
+        assert!(longer.starts_with(&bytes));
+        assert_eq!(Checkpoint::decode(&longer), Some(checkpoint));
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct Decoder<'a> {
     bytes: usize,
     /// The MQTT topic of the present record.
     mqtt_topic: String,
+    /// Whether each record is a retained message, as in a topic of last values and in presence.
+    is_retained: bool,
 }
 
 impl<'a> Decoder<'a> {
@@ -42,7 +44,10 @@ impl<'a> Decoder<'a> {
         from: Source,
         end: Offset,
     ) -> Self {
+        let stored_in = image.topic_by_id(from.partition.topic);
+        let of_mqtt = selection.view.as_ref().zip(stored_in);
         Self {
+            is_retained: of_mqtt.is_some_and(|(view, topic)| view.retains_last_values(topic)),
             selection,
             image,
             topic: from.topic,
@@ -162,7 +167,8 @@ impl<'a> Decoder<'a> {
             && marks.publisher() != Some(self.selection.caller.client_id.as_bytes());
         is_wanted.then(|| {
             let batch = &Bytes::new();
-            let (message, _) = marks.message(&self.mqtt_topic, &mapping::Source { batch });
+            let (mut message, _) = marks.message(&self.mqtt_topic, &mapping::Source { batch });
+            message.retain |= self.is_retained;
             Body::Message(Arc::new(message))
         })
     }

@@ -4,9 +4,9 @@
 //! A link follows the log as a session does, but needs whole records and no dispatcher's messages. So it moves
 //! the tails of its partitions itself, and its follower reads all that they pass.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::{Arc, atomic::{AtomicBool, Ordering}}, time::Duration};
 
-use mainstem_broker::{Image, Isolation, LinkView};
+use mainstem_broker::{Image, Isolation};
 use mainstem_broker_core::routing::Reader;
 use mainstem_broker_follower::{Begin, LogFollower, NextRead, StartAt, TailPosition, TopicTails};
 use mainstem_log::{Read, ReadError};
@@ -16,17 +16,18 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
-    checkpoint::{Backlog, Checkpoint, RetainedSent},
+    checkpoint::{Backlog, Checkpoint},
     decode::Decoder,
     metrics::{Counters, Skip},
     outbox::{Item, Outbox, Progress, Source},
+    refill::{Refill, send_initial},
     selection::Selection,
 };
 
 /// The bytes of one read.
 const READ_BYTES: usize = 256 << 10;
 /// The pause after a read that has failed.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+pub(crate) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// A Kafka link that has caught up reads nothing for this long. Each read becomes a request, which costs
 /// both clusters far more than a record does.
 const REST: Duration = Duration::from_millis(15);
@@ -64,6 +65,9 @@ pub(crate) struct Feeds {
     counters: Counters,
     state: Mutex<State>,
     readable: Arc<Notify>,
+    pub(crate) refill: Refill,
+    /// Whether the retained messages from before the link's start are in the outbox, or sent.
+    has_read_initial: AtomicBool,
 }
 
 /// The records from `from` to `next` cannot be had.
@@ -142,7 +146,10 @@ impl Feeds {
         for (id, next) in &checkpoint.sent.offsets {
             follower.park_at(*id, *next);
         }
+        let copies = checkpoint.copies.clone();
         let feeds = Self {
+            refill: Refill::new(selection.view.as_ref(), &link.spec, copies),
+            has_read_initial: AtomicBool::new(false),
             selection,
             link,
             counters,
@@ -181,15 +188,21 @@ impl Feeds {
 
     /// Never returns.
     pub(crate) async fn run(&self, outbox: &Outbox) {
-        if let Some(view) = &self.selection.view {
-            Box::pin(self.read_retained(view, outbox)).await;
-        }
         let core = &self.selection.core;
+        let refresh = || self.refresh(&core.image());
+        Box::pin(send_initial(&self.selection, &self.link.starts, outbox, refresh)).await;
+        self.has_read_initial.store(true, Ordering::Relaxed);
         let (mut changes, mut opened) = (core.metadata.changes(), core.opened_partitions());
         let mut may_rest = false;
         loop {
             changes.borrow_and_update();
             opened.borrow_and_update();
+            if outbox.has_room() && self.refill.due_at().is_some_and(|at| at <= core.env.now()) {
+                refresh();
+                let positions = self.positions();
+                Box::pin(self.refill.read_page(&self.selection, &positions, outbox)).await;
+                tokio::task::yield_now().await;
+            }
             let image = core.image();
             self.refresh(&image);
             let has_room = outbox.has_room();
@@ -208,6 +221,10 @@ impl Feeds {
                 Err(is_held) => is_held,
             };
             drop(image);
+            let refill_at = self.refill.due_at().filter(|_| has_room);
+            if refill_at.is_some_and(|at| at <= core.env.now()) {
+                continue;
+            }
             if std::mem::take(&mut may_rest) && has_room {
                 core.env.sleep(REST).await;
                 continue;
@@ -218,49 +235,31 @@ impl Feeds {
                 () = self.readable.notified(), if has_room => {}
                 Ok(()) = changes.changed() => {}
                 Ok(()) = opened.changed() => {}
-                () = async { core.env.sleep(RETRY_PAUSE).await }, if is_held => {}
+                () = async { core.env.sleep(RETRY_PAUSE).await }, if is_held || refill_at.is_some() => {}
             }
         }
     }
 
-    /// A message that is retained at or after the start comes with the log, in its order.
-    async fn read_retained(&self, view: &LinkView, outbox: &Outbox) {
-        let core = &self.selection.core;
-        let mut after = match outbox.sent().retained {
-            RetainedSent::Nothing => None,
-            RetainedSent::Through(topic) => Some(topic),
-            RetainedSent::All => return,
-        };
-        let partitions: Vec<_> = self.link.starts.iter().map(|(id, _)| *id).collect();
-        while !partitions.is_empty() && !view.knows_retained(partitions.clone()).await {
-            core.env.sleep(RETRY_PAUSE).await;
-        }
-        let mut is_left = !partitions.is_empty();
-        while is_left {
-            self.refresh(&core.image());
-            if core.env.timeout(RETRY_PAUSE, outbox.room()).await.is_err() {
-                continue;
-            }
-            let Some(page) = view.retained(after.clone()).await else {
-                core.env.sleep(RETRY_PAUSE).await;
-                continue;
-            };
-            let image = core.image();
-            let earlier = page.records.into_iter();
-            let earlier = earlier.filter(|it| it.offset < self.start(it.partition));
-            let items = earlier.filter_map(|it| {
-                let source = Source {
-                    topic: image.topic_by_id(it.partition.topic)?.name.as_str().into(),
-                    partition: it.partition,
-                    offset: it.offset,
-                };
-                Some(Item::Retained(source, it.message))
-            });
-            outbox.push(items.collect());
-            (is_left, after) = (page.next.is_some(), page.next);
-            tokio::task::yield_now().await;
-        }
-        outbox.push(vec![Item::Reached(Progress::Retained(RetainedSent::All))]);
+    /// The next offset that the link reads in each partition, sorted.
+    fn positions(&self) -> Vec<(PartitionId, Offset)> {
+        let state = self.state.lock();
+        let position = |id: &PartitionId| Some((*id, state.follower.position(*id)?));
+        state.feeds.keys().filter_map(position).collect()
+    }
+
+    /// Whether the link has yet to put the retained message of a local topic into the outbox. `place` is that
+    /// of its record.
+    pub(crate) fn owes_retained(&self, name: &str, (id, offset): (PartitionId, Offset)) -> bool {
+        let next = self.state.lock().follower.position(id);
+        self.refill.owes(name)
+            || next.is_none_or(|next| offset >= next)
+            || (offset < self.start(id) && !self.has_read_initial.load(Ordering::Relaxed))
+    }
+
+    /// The remote may have lost the link's retained messages, so they are sent again.
+    pub(crate) fn begin_refill(&self) {
+        self.refill.begin();
+        self.readable.notify_one();
     }
 
     /// Follows the partitions of `image`, each by the way in which it can be read now.

@@ -6,23 +6,28 @@
 //! ```text
 //!   admin.rs       an operator's changes and questions      spec.rs    the options and their checks
 //!   supervisor.rs  which links run at this node             remote.rs  TCP, TLS and secrets
-//!   running.rs     one link: attempts, back-off, checkpoints, state
-//!   loops.rs       what keeps links from copying in a circle
+//!   running.rs     one link: attempts and checkpoints       condition.rs  its state for operators
+//!   ownership.rs   whether this node may still act for it   loops.rs   what keeps links from copying in a circle
 //!
 //!   log ─► feeds.rs, decode.rs ─► outbox.rs ─► mqtt/ or kafka/ ─► remote
-//!                                     ▲ acknowledgements ◄────────────┘
+//!                                  ▲ ▲ ▲ acknowledgements ◄────────────┘
+//!           refill.rs ─────────────┘ └─► set_aside/
 //! ```
 //!
 //! Invariants:
-//! - I-LINK-1: a position passes only records that the remote has acknowledged, or that are skipped and
-//!   counted (`outbox.rs`).
+//! - I-LINK-1: a position passes only records that the remote has acknowledged, that are set aside durably,
+//!   or that are skipped and counted (`outbox.rs`).
 //! - I-LINK-2: each connection sends from the first unacknowledged record on, in the order of each partition.
 //! - I-LINK-3: an inbound message is acknowledged only when it is durable here (`mqtt/inbound.rs`).
 //! - I-LINK-4: what a link has stored never leaves by it (`decode.rs`).
+//! - I-LINK-5: nothing of a former owner is stored behind something of a later one (`ownership.rs`).
+//! - I-LINK-6: a message is confirmed only after all earlier ones of its MQTT topic, so the remote's last
+//!   message of a topic is the newest (`mqtt/window.rs`, `set_aside/`).
 
 mod admin;
 pub mod api;
 mod checkpoint;
+mod condition;
 mod decode;
 mod failure;
 mod feeds;
@@ -31,11 +36,14 @@ mod loops;
 mod metrics;
 mod mqtt;
 mod outbox;
+mod ownership;
 mod pace;
 pub mod planted;
+mod refill;
 mod remote;
 mod running;
 mod selection;
+mod set_aside;
 mod spec;
 mod supervisor;
 

@@ -47,7 +47,7 @@ pub(crate) enum Passed {
 }
 
 /// Stored marks depend on it, so it must not change.
-fn fold(state: u64, bytes: &[u8]) -> u64 {
+pub(crate) fn fold(state: u64, bytes: &[u8]) -> u64 {
     let mix = |state: u64, word: u64| {
         let product = (state ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         product ^ (product >> 29)

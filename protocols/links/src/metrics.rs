@@ -25,11 +25,13 @@ pub(crate) enum Skip {
     Operator,
     /// It has passed the link before.
     Loop,
+    /// It is the remote's copy of a retained message whose newer value the link has yet to send.
+    Stale,
 }
 
 pub(crate) struct Metrics {
-    /// Up, paused, blocked, and the lag in records and in seconds.
-    gauges: [IntGaugeVec; 5],
+    /// Up, paused, blocked, stalled, the records that are set aside, and the lag in records and in seconds.
+    gauges: [IntGaugeVec; 7],
     sent: IntCounterVec,
     received: IntCounterVec,
     skipped: IntCounterVec,
@@ -52,7 +54,7 @@ pub(crate) struct Counters {
 
 impl Skip {
     /// In the order of the variants.
-    const LABELS: [&str; 8] = [
+    const LABELS: [&str; 9] = [
         "retention",
         "corrupt",
         "too_large",
@@ -61,6 +63,7 @@ impl Skip {
         "not_authorized",
         "operator",
         "loop",
+        "stale",
     ];
 }
 
@@ -85,6 +88,14 @@ impl Metrics {
                 gauge(
                     "mainstem_link_blocked",
                     "Whether the link waits for an operator to fix a rejection.",
+                )?,
+                gauge(
+                    "mainstem_link_stalled",
+                    "Whether the link has had records for a minute without getting on.",
+                )?,
+                gauge(
+                    "mainstem_link_set_aside_records",
+                    "Records that the link has set aside, because the remote has rejected them or an earlier one.",
                 )?,
                 gauge(
                     "mainstem_link_lag_records",
@@ -139,9 +150,11 @@ impl Metrics {
     pub(crate) fn show(&self, link: &str, status: &Status) {
         let is = |state| Some(u64::from(status.state == state));
         let values = [
-            is(State::Connected),
+            is(State::Connected).max(is(State::Stalled)),
             is(State::Paused),
             is(State::Blocked),
+            Some(u64::from(status.stalled_seconds.is_some())),
+            Some(status.set_aside.unwrap_or(0)),
             status.lag_records,
             status.lag_seconds,
         ];
@@ -186,6 +199,11 @@ impl Counters {
     pub(crate) fn overtaking(&self, count: u64, record: &dyn Display) {
         self.overtaking.inc_by(count);
         tracing::warn!(link = %self.link, count, %record, "messages may have overtaken a rejected one");
+    }
+
+    /// `record` is the first of its topic that is set aside.
+    pub(crate) fn set_aside(&self, record: &dyn Display, reason: &str) {
+        tracing::warn!(link = %self.link, %record, reason, "link set a rejected message aside");
     }
 
     /// A topic that the link reads is deleted.

@@ -1,24 +1,20 @@
 //! The way to a link's remote: names, TCP, TLS, and the secrets that a login needs.
 
+mod tls;
+
 use std::{
     io,
     path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
 
 use mainstem_broker::Core;
 use mainstem_env::{Env, Stream};
-use rustls::{
-    ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
-};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsConnector;
 
+use self::tls::{Identity, TlsClient};
 use crate::{LinkSpec, failure::Failure, spec::Url};
 
 /// How long one host may take to resolve, to connect and to finish TLS.
@@ -43,7 +39,7 @@ pub(crate) struct Remote {
     pub(crate) client_id: String,
     has_tls: bool,
     secrets_dir: PathBuf,
-    /// Counts the calls of [`Remote::connect_any`], so that a broken host is not always the first.
+    /// The place of the host behind that of the last login, where `--round-robin` goes on.
     turn: AtomicUsize,
 }
 
@@ -62,30 +58,31 @@ impl Remote {
         }
     }
 
-    /// Connects to the first of the URL's hosts that answers.
-    pub(crate) async fn connect_any(&self) -> Result<Box<dyn Io>, Failure> {
-        let first = self.turn.fetch_add(1, Ordering::Relaxed);
-        let mut failure = Failure::blocked("the link's URL is invalid");
-        for step in 0..self.hosts.len() {
-            let host = &self.hosts[first.wrapping_add(step) % self.hosts.len()];
-            match self.connect(host).await {
-                Ok(stream) => return Ok(stream),
-                Err(last) => failure = last,
-            }
-        }
-        Err(failure)
+    /// The places of the URL's hosts, in the order in which the next login tries them.
+    pub(crate) fn next_order(&self) -> impl Iterator<Item = usize> + use<> {
+        let count = self.hosts.len();
+        let first = match self.spec.round_robin {
+            true => self.turn.load(Ordering::Relaxed),
+            false => 0,
+        };
+        (first..first + count).map(move |place| place % count)
+    }
+
+    /// A login at the host in this place has succeeded.
+    pub(crate) fn note_login(&self, place: usize) {
+        self.turn.store(place + 1, Ordering::Relaxed);
     }
 
     /// Connects to `host:port`, with TLS if the URL says so.
     pub(crate) async fn connect(&self, address: &str) -> Result<Box<dyn Io>, Failure> {
         let tls = match self.has_tls {
-            true => Some(Box::pin(self.tls_config()).await?),
+            true => Some(Box::pin(self.tls_client()).await?),
             false => None,
         };
         let connecting = Box::pin(async {
             let stream = self.connect_tcp(address).await?;
             match tls {
-                Some(config) => handshake(config, address, stream).await,
+                Some(client) => client.handshake(address, stream).await,
                 None => Ok(Box::new(stream) as Box<dyn Io>),
             }
         });
@@ -155,7 +152,20 @@ impl Remote {
         all.ok_or_else(|| Failure::blocked(format!("{file} holds no certificate in PEM")))
     }
 
-    async fn tls_config(&self) -> Result<ClientConfig, Failure> {
+    /// The link's own certificate chain and key, if it has them.
+    async fn identity(&self) -> Result<Option<Identity>, Failure> {
+        let Some((cert, key)) = self.spec.cert.as_ref().zip(self.spec.key.as_ref()) else {
+            return Ok(None);
+        };
+        let chain = self.certificates(cert).await?;
+        let der = PrivateKeyDer::from_pem_slice(&self.secret(key).await?);
+        let der = der.map_err(|_| {
+            Failure::blocked(format!("{key} holds no unencrypted private key in PEM"))
+        })?;
+        Ok(Some((chain, der)))
+    }
+
+    async fn tls_client(&self) -> Result<TlsClient, Failure> {
         let authorities = match &self.spec.ca {
             Some(file) => self.certificates(file).await?,
             None => {
@@ -164,54 +174,12 @@ impl Remote {
                 loaded.unwrap_or_default()
             }
         };
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(authorities);
-        if roots.is_empty() {
-            return Err(Failure::blocked("no CA certificate is usable; check --ca"));
+        let (identity, alpn) = (self.identity().await?, self.spec.alpn.clone());
+        if self.spec.tls_provider.as_deref() != Some("openssl") {
+            return TlsClient::rustls(authorities, identity, &alpn);
         }
-        #[expect(
-            deprecated,
-            reason = "ring has no post-quantum key exchange, which we forgo"
-        )]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let builder = ClientConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .map_err(Failure::blocked)?
-            .with_root_certificates(roots);
-        let mut config = match self.spec.cert.as_ref().zip(self.spec.key.as_ref()) {
-            None => builder.with_no_client_auth(),
-            Some((cert, key)) => {
-                let chain = self.certificates(cert).await?;
-                let der = PrivateKeyDer::from_pem_slice(&self.secret(key).await?);
-                let der = der.map_err(|_| {
-                    Failure::blocked(format!("{key} holds no unencrypted private key in PEM"))
-                })?;
-                let with_key = builder.with_client_auth_cert(chain, der);
-                with_key.map_err(|error| Failure::blocked(format!("{cert} and {key}: {error}")))?
-            }
-        };
-        let protocols = self.spec.alpn.iter();
-        config.alpn_protocols = protocols.map(|name| name.clone().into_bytes()).collect();
-        Ok(config)
-    }
-}
-
-async fn handshake(
-    config: ClientConfig,
-    address: &str,
-    stream: Box<dyn Stream>,
-) -> Result<Box<dyn Io>, Failure> {
-    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
-    let name = name.map_err(|_| Failure::blocked(format!("{host} is no name for TLS")))?;
-    let connector = TlsConnector::from(Arc::new(config));
-    match connector.connect(name, stream).await {
-        Ok(stream) => Ok(Box::new(stream)),
-        Err(error) => Err(match error.get_ref().and_then(|it| it.downcast_ref()) {
-            Some(rustls::Error::InvalidCertificate(why)) => Failure::blocked(format!(
-                "the certificate of {address} is not trusted: {why}; check --ca and the host's name"
-            )),
-            _ => Failure::retry(format!("the TLS handshake with {address} failed: {error}")),
-        }),
+        let build = move || TlsClient::openssl(&authorities, identity.as_ref(), &alpn);
+        let built = self.env.blocking("link tls", build).await;
+        built.ok_or_else(|| Failure::retry("the node is stopping"))?
     }
 }

@@ -2,14 +2,15 @@
 
 use std::{collections::BTreeMap, fmt::Display, sync::Arc, time::Duration};
 
-use mainstem_broker::{Broker, Caller};
+use mainstem_broker::{Broker, Caller, FeatureLevel};
 use mainstem_metadata::links::Link;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::{
     api::{State, Status},
-    checkpoint::{Checkpoint, Received},
+    checkpoint::{Checkpoint, Received, SharedProducer},
+    condition::{Condition, Moment},
     failure::Failure,
     feeds::Feeds,
     kafka,
@@ -17,31 +18,19 @@ use crate::{
     metrics::{Counters, Metrics, Skip},
     mqtt,
     outbox::Outbox,
+    ownership::Ownership,
     pace::Pace,
     remote::Remote,
     selection::Selection,
+    set_aside::SetAside,
     spec::{self, Kind},
 };
 pub(crate) use crate::{checkpoint::RemotePosition, spec::Start};
 
-const BACK_OFF_MIN: Duration = Duration::from_secs(1);
-const BACK_OFF_MAX: Duration = Duration::from_secs(60);
-/// A connection that lasts this long has worked, even if it had nothing to copy.
-const PROVEN_AFTER: Duration = Duration::from_secs(10);
+pub(crate) const BACK_OFF_MIN: Duration = Duration::from_secs(1);
+pub(crate) const BACK_OFF_MAX: Duration = Duration::from_secs(60);
 /// How often changed positions are stored. A failover repeats what was acknowledged since.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// What the attempts have come to.
-#[derive(Default)]
-struct Attempts {
-    /// Of the present connection: when it began, and the link's progress then.
-    connected: Option<(Duration, u64)>,
-    last_failure: Option<Failure>,
-    /// The inbound record that an operator has skipped.
-    skip: Option<String>,
-    /// Of a Kafka link, while it fetches.
-    inbound_lag: Option<u64>,
-}
 
 pub(crate) struct Running {
     pub(crate) name: String,
@@ -49,17 +38,24 @@ pub(crate) struct Running {
     pub(crate) broker: Broker,
     /// The link's local user.
     pub(crate) caller: Caller,
-    pub(crate) outbox: Outbox,
+    pub(crate) ownership: Arc<Ownership>,
+    pub(crate) outbox: Arc<Outbox>,
+    pub(crate) set_aside: SetAside,
     pub(crate) pace: Pace,
     pub(crate) marker: Marker,
     pub(crate) link: Arc<Link>,
     pub(crate) selection: Arc<Selection>,
-    feeds: Feeds,
+    pub(crate) feeds: Feeds,
     pub(crate) counters: Counters,
     received: Mutex<Received>,
     /// The last checkpoint that is known to be durable. Held during a write.
     stored: tokio::sync::Mutex<Checkpoint>,
-    attempts: Mutex<Attempts>,
+    pub(crate) producer: Mutex<Option<SharedProducer>>,
+    condition: Mutex<Condition>,
+    /// The inbound record that an operator has skipped.
+    inbound_skip: Mutex<Option<String>>,
+    /// The records that a Kafka remote has for the link, while it fetches.
+    inbound_lag: Mutex<Option<u64>>,
     /// Ends the back-off.
     retry: Notify,
 }
@@ -69,6 +65,7 @@ impl Running {
         broker: &Broker,
         name: &str,
         link: Arc<Link>,
+        ownership: Arc<Ownership>,
         checkpoint: Checkpoint,
         counters: Counters,
     ) -> Self {
@@ -77,8 +74,20 @@ impl Running {
         let remote = Remote::new(broker.core(), name, &link.spec);
         let received = checkpoint.received.clone();
         let received = received.in_session(&link.spec.url, &remote.client_id);
+        let outbox = Outbox::new(selection.clone(), &link.spec, counters.clone(), sent);
+        let outbox = Arc::new(outbox);
         Self {
             name: name.to_owned(),
+            set_aside: SetAside::new(
+                broker.core(),
+                name,
+                link.clone(),
+                ownership.clone(),
+                outbox.clone(),
+                counters.clone(),
+            ),
+            ownership,
+            producer: Mutex::new(checkpoint.producer.clone()),
             remote,
             pace: Pace::new(&broker.core().env, &link.spec),
             broker: broker.clone(),
@@ -90,13 +99,15 @@ impl Running {
                 counters.clone(),
                 &checkpoint,
             ),
-            outbox: Outbox::new(selection.clone(), &link.spec, counters.clone(), sent),
+            outbox,
             link,
             selection,
             counters,
             received: Mutex::new(received),
             stored: tokio::sync::Mutex::new(checkpoint),
-            attempts: Mutex::default(),
+            condition: Mutex::default(),
+            inbound_skip: Mutex::default(),
+            inbound_lag: Mutex::default(),
             retry: Notify::new(),
         }
     }
@@ -114,6 +125,7 @@ impl Running {
         };
         let gauges = async {
             loop {
+                self.watch_progress();
                 metrics.show(&self.name, &self.status());
                 env.sleep(CHECKPOINT_INTERVAL).await;
             }
@@ -121,6 +133,7 @@ impl Running {
         tokio::select! {
             biased;
             () = self.feeds.run(&self.outbox) => {}
+            () = self.set_aside.run() => {}
             () = self.attempt_forever(), if !self.link.paused => {}
             () = checkpoints => {}
             () = gauges => {}
@@ -129,12 +142,13 @@ impl Running {
 
     async fn attempt_forever(&self) {
         let env = &self.remote.env;
-        let (mut back_off, mut caution) = (BACK_OFF_MIN, mqtt::Caution::default());
+        let (mut back_off, mut memory) = (BACK_OFF_MIN, mqtt::Memory::default());
+        self.set_aside.loaded().await;
         loop {
             let failure = tokio::select! {
                 biased;
                 failure = self.selection.revoked() => failure,
-                failure = self.attempt(&mut caution) => failure,
+                failure = self.attempt(&mut memory) => failure,
             };
             self.outbox.rewind();
             // An attempt without a user does not reach the remote, so it needs no back-off.
@@ -150,42 +164,70 @@ impl Running {
         }
     }
 
-    async fn attempt(&self, caution: &mut mqtt::Caution) -> Failure {
+    async fn attempt(&self, memory: &mut mqtt::Memory) -> Failure {
         match (self.selection.check(), Kind::of(&self.link.spec)) {
             (Err(failure), _) => failure,
-            (Ok(()), Kind::Mqtt) => Box::pin(mqtt::run(self, caution)).await,
+            (Ok(()), Kind::Mqtt) => Box::pin(mqtt::run(self, memory)).await,
             (Ok(()), Kind::Kafka) => Box::pin(kafka::run(self)).await,
+        }
+    }
+
+    fn moment(&self) -> Moment {
+        Moment {
+            now: self.remote.env.now(),
+            copied: self.counters.progress(),
         }
     }
 
     /// Records the end of an attempt. Returns whether its connection had worked.
     fn note(&self, failure: Failure) -> bool {
-        let mut attempts = self.attempts.lock();
-        let has_worked = self.has_worked(&attempts);
-        if has_worked || attempts.last_failure.as_ref() != Some(&failure) {
+        let mut condition = self.condition.lock();
+        let has_worked = condition.has_worked(self.moment());
+        if has_worked || condition.last_failure.as_ref() != Some(&failure) {
             let (link, reason, record) = (&self.name, &failure.reason, failure.record.as_deref());
             match failure.is_blocked {
                 true => tracing::warn!(%link, %reason, record, "link is blocked; retrying"),
                 false => tracing::warn!(%link, %reason, "link is disconnected; retrying"),
             }
         }
-        attempts.inbound_lag = None;
-        (attempts.connected, attempts.last_failure) = (None, Some(failure));
+        self.inbound_lag(None);
+        condition.end(failure);
         has_worked
     }
 
-    fn has_worked(&self, attempts: &Attempts) -> bool {
-        attempts.connected.is_some_and(|(since, progress)| {
-            self.counters.progress() > progress || self.remote.env.now() >= since + PROVEN_AFTER
-        })
+    /// Notes whether each direction has records, and how far it has got.
+    fn watch_progress(&self) {
+        let now = self.remote.env.now();
+        let has_records = self.outbox.backlog(0).0 > 0 || self.feeds.unread() > Some(0);
+        let is_waiting = has_records && !self.link.paused && !self.outbox.is_paced(now);
+        let outbound = is_waiting.then(|| self.outbox.first_sequence());
+        let lag = self.inbound_lag.lock().filter(|lag| *lag > 0);
+        let inbound = lag.map(|lag| lag.wrapping_add(self.counters.received.get() << 32));
+        let mut condition = self.condition.lock();
+        let was_stalled = condition.stalled_for(now.saturating_sub(CHECKPOINT_INTERVAL));
+        condition.outbound.observe(outbound, now);
+        condition.inbound.observe(inbound, now);
+        if was_stalled.is_none() && condition.stalled_for(now).is_some() {
+            tracing::warn!(link = %self.name, "link has records and makes no progress");
+        }
     }
 
-    /// The rejection that holds the link up. That of a record outlasts the next login.
-    fn blocked_by<'a>(&self, attempts: &'a Attempts) -> Option<&'a Failure> {
-        attempts.last_failure.as_ref().filter(|failure| {
-            let is_retried = failure.record.is_some() && !self.has_worked(attempts);
-            failure.is_blocked && (attempts.connected.is_none() || is_retried)
-        })
+    /// The link's state, and the failure that explains it.
+    fn state(&self) -> (State, Option<Failure>) {
+        if self.link.paused {
+            return (State::Paused, None);
+        }
+        if let Some(obstacle) = self.set_aside.obstacle() {
+            return (State::Blocked, Some(obstacle));
+        }
+        let condition = self.condition.lock();
+        let (state, failure) = condition.state(self.moment());
+        // A node of an earlier release cannot read the state `stalled`.
+        let is_known = self.broker.image().feature_level >= FeatureLevel::V4;
+        match state {
+            State::Stalled if !is_known => (State::Blocked, failure.cloned()),
+            state => (state, failure.cloned()),
+        }
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -193,28 +235,28 @@ impl Running {
         let (pending, since_ms) = self.outbox.backlog(self.link.created_ms);
         let now_ms = self.remote.env.wall_ms();
         let age_ms = since_ms.map_or(0, |since| now_ms.saturating_sub(since).max(0));
-        let attempts = self.attempts.lock();
-        let blocked = self.blocked_by(&attempts);
         let spec = &self.link.spec;
         let inbound = match Kind::of(spec) {
             _ if spec.inbound.is_empty() => Some(0),
-            Kind::Kafka => attempts.inbound_lag,
+            Kind::Kafka => *self.inbound_lag.lock(),
             // MQTT does not tell what the remote holds, so the lag is that of `--out`.
             Kind::Mqtt => (!spec.out.is_empty()).then_some(0),
         };
         let lags = unread.zip(inbound);
-        let failure = attempts.last_failure.as_ref().map(|it| it.reason.clone());
-        let errors = failure.into_iter().chain(self.counters.deletion());
+        let (state, cause) = self.state();
+        let (set_aside, set_aside_topics) = self.set_aside.summary();
+        let condition = self.condition.lock();
+        let stalled_seconds = condition.stalled_for(self.remote.env.now()).map(|it| it.as_secs());
+        let stall = stalled_seconds.filter(|_| state == State::Stalled);
+        let stall = stall.map(|seconds| format!("the link has made no progress for {seconds} s"));
+        let failure = cause.as_ref().or(condition.last_failure.as_ref());
+        let reason = failure.map(|failure| failure.reason.clone());
+        let errors = stall.into_iter().chain(reason).chain(self.counters.deletion());
         Status {
-            state: match (blocked, attempts.connected) {
-                _ if self.link.paused => State::Paused,
-                (Some(_), _) => State::Blocked,
-                (None, Some(_)) => State::Connected,
-                (None, None) => State::Connecting,
-            },
+            state,
             last_error: errors.reduce(|first, second| format!("{first}; {second}")),
-            blocked_record: blocked.and_then(|failure| failure.record.clone()),
-            named_topic: (attempts.last_failure.as_ref()).and_then(|failure| failure.topic.clone()),
+            blocked_record: cause.as_ref().and_then(|cause| cause.record.clone()),
+            named_topic: failure.and_then(|failure| failure.topic.clone()),
             lag_records: lags.map(|(out, inbound)| (out + pending).saturating_add(inbound)),
             // The age of a record that is still at the remote is not known.
             lag_seconds: lags
@@ -223,20 +265,26 @@ impl Running {
             sent: Some(self.counters.sent.get()),
             received: Some(self.counters.received.get()),
             skipped: self.counters.skipped(),
+            address: condition.address.clone(),
+            stalled_seconds,
+            set_aside: Some(set_aside).filter(|count| *count > 0),
+            set_aside_topics,
         }
     }
 
-    /// Passes the record at which the link is blocked, and returns its name.
+    /// Passes the record at which the link is blocked or stalled, and returns its name.
     pub(crate) fn skip(&self) -> Option<String> {
-        let mut attempts = self.attempts.lock();
-        let record = self.blocked_by(&attempts)?.record.clone()?;
+        let record = self.state().1?.record?;
         match self.outbox.find(&record) {
             Some(sequence) => self.outbox.skip(sequence, Skip::Operator),
-            None => attempts.skip = Some(record.clone()),
+            None => *self.inbound_skip.lock() = Some(record.clone()),
         }
-        if let Some(failure) = &mut attempts.last_failure {
+        let mut condition = self.condition.lock();
+        condition.delay = None;
+        if let Some(failure) = &mut condition.last_failure {
             (failure.is_blocked, failure.record) = (false, None);
         }
+        self.outbox.set_aside_work.notify_one();
         self.retry.notify_one();
         Some(record)
     }
@@ -248,13 +296,18 @@ impl Running {
         sent.offsets.retain(|id, _| image.partition(*id).is_some());
         let mut backlogs = self.feeds.backlogs();
         self.outbox.add_unsent(&mut backlogs);
+        let is_level_4 = image.feature_level >= FeatureLevel::V4;
         let checkpoint = Checkpoint {
+            copies: is_level_4.then(|| self.feeds.refill.copies(&self.outbox)),
+            producer: self.producer.lock().clone(),
             backlogs,
             link_id: self.link.id,
             sent,
             received: self.received.lock().clone(),
         };
         if checkpoint != *stored {
+            // A node that has got the partition back must not overwrite what another has stored meanwhile.
+            self.ownership.epoch()?;
             let store = self.broker.mqtt().link_store();
             let saved = store.save(&self.name, Some(checkpoint.encode())).await;
             saved.map_err(|code| Failure::retry(format!("failed to store positions: {code}")))?;
@@ -266,13 +319,39 @@ impl Running {
 
 /// What transports report and ask.
 impl Running {
-    /// The remote has accepted the login.
-    pub(crate) fn connected(&self) {
-        let mut attempts = self.attempts.lock();
-        attempts.connected = Some((self.remote.env.now(), self.counters.progress()));
-        if self.blocked_by(&attempts).is_none() {
-            tracing::info!(link = %self.name, "link connected");
+    /// The remote at `address` has accepted the login.
+    pub(crate) fn connected(&self, address: &str) {
+        let (mut condition, moment) = (self.condition.lock(), self.moment());
+        condition.connected = Some(moment);
+        condition.address = Some(address.to_owned());
+        if condition.blocked_by(moment).is_none() {
+            tracing::info!(link = %self.name, address, "link connected");
         }
+    }
+
+    /// An MQTT remote has accepted a login, with or without the link's session.
+    pub(crate) fn note_session(&self, address: &str, is_present: bool) {
+        if !is_present {
+            self.feeds.begin_refill();
+        }
+        if self.feeds.refill.note_login(address) {
+            self.received.lock().doubt_subscriptions();
+            self.feeds.begin_refill();
+        }
+    }
+
+    /// The remote denies a part of `--in`, or with `None` no longer does.
+    pub(crate) fn note_denial(&self, denial: Option<Failure>) {
+        let mut condition = self.condition.lock();
+        if let Some(Failure { reason, .. }) = denial.as_ref().filter(|_| denial != condition.denial) {
+            tracing::warn!(link = %self.name, %reason, "link is denied its inbound topics; retrying");
+        }
+        condition.denial = denial;
+    }
+
+    /// A message has to be sent again on the same connection, or with `None` has passed.
+    pub(crate) fn note_delay(&self, delay: Option<Failure>) {
+        self.condition.lock().delay = delay;
     }
 
     /// Inbound records are durable here.
@@ -287,19 +366,19 @@ impl Running {
 
     /// Whether an operator has skipped this inbound record; true only once.
     pub(crate) fn take_skip(&self, record: &str) -> bool {
-        let skip = &mut self.attempts.lock().skip;
+        let skip = &mut *self.inbound_skip.lock();
         skip.take_if(|skipped| *skipped == *record).is_some()
     }
 
     /// The records that the remote has for this link, if that is known.
     pub(crate) fn inbound_lag(&self, records: Option<u64>) {
-        self.attempts.lock().inbound_lag = records;
+        *self.inbound_lag.lock() = records;
     }
 
     /// A position has moved by this many offsets since the last [`Running::inbound_lag`].
     pub(crate) fn inbound_passed(&self, offsets: u64) {
-        let mut attempts = self.attempts.lock();
-        attempts.inbound_lag = attempts.inbound_lag.map(|it| it.saturating_sub(offsets));
+        let mut lag = self.inbound_lag.lock();
+        *lag = lag.map(|lag| lag.saturating_sub(offsets));
     }
 
     pub(crate) fn remote_position(&self, topic: &str, partition: i32) -> Option<RemotePosition> {

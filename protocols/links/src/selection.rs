@@ -163,6 +163,21 @@ impl Selection {
         }
     }
 
+    /// Whether `--out` names a record. One that was set aside before an `alter` may no longer match.
+    pub(crate) fn names(&self, record: &Outgoing) -> bool {
+        match &record.body {
+            Body::Message(message) => self.sends(&message.topic),
+            Body::Record(_) => self.topics.contains(&*record.source.topic),
+        }
+    }
+
+    /// Whether a local MQTT topic matches `--out`.
+    pub(crate) fn sends(&self, name: &str) -> bool {
+        let filters = self.view.as_ref().map(LinkView::filters);
+        let mut filters = filters.unwrap_or_default().iter();
+        filters.any(|filter| mainstem_broker_mapping::topic::matches(filter, name))
+    }
+
     /// After [`Selection::check`]: whether the user may read this record.
     pub(crate) fn allows(&self, record: &Outgoing) -> Result<bool, Failure> {
         match (&self.view, &record.body) {

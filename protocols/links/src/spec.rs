@@ -19,7 +19,13 @@ const ITEMS_MAX: usize = 256;
 const TEXT_BYTES_MAX: usize = 1024;
 /// The highest `max_inflight`.
 const INFLIGHT_MAX: u16 = 10_000;
-const SASL_MECHANISMS: [&str; 3] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"];
+const SASL_MECHANISMS: [&str; 4] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", OAUTHBEARER];
+pub(crate) const OAUTHBEARER: &str = "OAUTHBEARER";
+/// The lowest `max_packet_size`.
+const PACKET_BYTES_MIN: u32 = 128;
+/// The values of `drop_properties`.
+const PROPERTIES: &str = "all mainstem-link origin-time-ms user content-type payload-format \
+                          response-topic correlation-data message-expiry";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -128,6 +134,11 @@ pub(crate) fn merged(
     serde_json::from_value(Value::Object(options))
 }
 
+/// Whether a message that the remote rejects is set aside, instead of blocking the link.
+pub(crate) fn sets_aside(spec: &LinkSpec) -> bool {
+    spec.on_reject.as_deref() == Some("set-aside")
+}
+
 /// `names` as one side calls them.
 pub(crate) fn prefixed(prefix: &str, names: &[String]) -> Vec<String> {
     names.iter().map(|name| format!("{prefix}{name}")).collect()
@@ -175,16 +186,19 @@ pub fn validate(name: &str, spec: &LinkSpec) -> Result<(), String> {
 }
 
 fn check_sizes(spec: &LinkSpec, url: &Url) -> Result<(), String> {
-    let lists = [&spec.out, &spec.inbound, &spec.alpn, &url.hosts];
+    let lists = [&spec.out, &spec.inbound, &spec.alpn, &url.hosts, &spec.drop_properties];
     if lists.iter().any(|list| list.len() > ITEMS_MAX) {
         return Err(format!(
             "an option of a link has at most {ITEMS_MAX} values"
         ));
     }
     let files = [&spec.password_file, &spec.ca, &spec.cert, &spec.key];
-    let names = [&spec.user, &spec.local_user, &spec.client_id, &spec.from];
+    let names = [&spec.user, &spec.local_user, &spec.client_id, &spec.from, &spec.state_topic];
     let prefixes = [&spec.local_prefix, &spec.remote_prefix];
-    let mut texts = (lists.into_iter().flatten())
+    // An empty filter stands for the single topic that the prefixes name.
+    let filters = spec.out.iter().chain(&spec.inbound);
+    let mut texts = (filters.filter(|filter| !filter.is_empty()))
+        .chain(spec.alpn.iter().chain(&url.hosts))
         .chain(files.into_iter().chain(names).flatten())
         .chain(prefixes.into_iter().filter(|prefix| !prefix.is_empty()));
     let is_fit = |text: &String| {
@@ -216,6 +230,13 @@ fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
         || spec.no_retain;
     let (mechanism, protocol) = (spec.sasl_mechanism.as_deref(), spec.protocol.as_deref());
     let (has_user, has_password) = (spec.user.is_some(), spec.password_file.is_some());
+    let has_token = mechanism == Some(OAUTHBEARER);
+    let is_v3 = protocol == Some("3.1.1");
+    let also_needs_mqtt = spec.max_packet_size.is_some()
+        || spec.state_topic.is_some()
+        || spec.round_robin
+        || !spec.drop_properties.is_empty();
+    let is_property = |name: &String| PROPERTIES.split(' ').any(|known| known == name);
     let prefixes = [&spec.local_prefix, &spec.remote_prefix];
     let rates = [spec.max_messages_per_second, spec.max_bytes_per_second];
     #[rustfmt::skip]
@@ -224,7 +245,7 @@ fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
         (needs_tls && !url.has_tls, "--ca, --cert and --alpn need mqtts:// or kafkas://"),
         (spec.cert.is_some() != spec.key.is_some(), "--cert and --key go together"),
         (spec.alpn.iter().any(|it| it.len() > 255), "--alpn has at most 255 bytes"),
-        (has_password && !has_user, "--password-file needs --user"),
+        (has_password && !has_user && !has_token, "--password-file needs --user"),
         (!is_mqtt && has_user && !has_password, "--user of a Kafka link needs --password-file"),
         (prefixes.iter().any(|it| it.contains(['+', '#'])), "a prefix has no wildcard"),
         (rates.contains(&Some(0)), "a rate must be above 0"),
@@ -232,14 +253,31 @@ fn check_rules(spec: &LinkSpec, url: &Url) -> Result<(), String> {
             "--protocol, --qos, --keep-alive, --max-inflight and --no-retain are for MQTT links"),
         (is_mqtt && (mechanism.is_some() || spec.create_topics),
             "--sasl-mechanism and --create-topics are for Kafka links"),
-        (mechanism.is_some() && !has_user, "--sasl-mechanism needs --user"),
+        (mechanism.is_some() && !has_user && !has_token, "--sasl-mechanism needs --user"),
+        (has_token && !has_password, "OAUTHBEARER needs --password-file, which holds the token"),
         (mechanism.is_some_and(|it| !SASL_MECHANISMS.contains(&it)),
-            "--sasl-mechanism must be PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512"),
+            "--sasl-mechanism must be PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER"),
         (!matches!(protocol, None | Some("5" | "3.1.1")), "--protocol must be 5 or 3.1.1"),
         (spec.qos > Some(2), "--qos must be 0, 1 or 2"),
         (spec.keep_alive == Some(0), "--keep-alive must be above 0"),
         (spec.max_inflight.is_some_and(|it| !(1..=INFLIGHT_MAX).contains(&it)),
             "--max-inflight must be from 1 to 10000"),
+        (!is_mqtt && also_needs_mqtt,
+            "--max-packet-size, --state-topic, --round-robin and --drop-properties are for MQTT links"),
+        (!matches!(spec.on_reject.as_deref(), None | Some("block" | "set-aside")),
+            "--on-reject must be block or set-aside"),
+        (!matches!(spec.tls_provider.as_deref(), None | Some("rustls" | "openssl")),
+            "--tls-provider must be rustls or openssl"),
+        (spec.tls_provider.is_some() && !url.has_tls, "--tls-provider needs mqtts:// or kafkas://"),
+        (spec.max_packet_size.is_some_and(|it| it < PACKET_BYTES_MIN),
+            "--max-packet-size must be at least 128"),
+        (spec.state_topic.as_deref().is_some_and(|it| !topic::is_safe_name(it)),
+            "--state-topic must be an MQTT topic without a wildcard"),
+        (spec.no_bridge_bit && !is_v3, "--no-bridge-bit needs --protocol 3.1.1"),
+        (!spec.drop_properties.is_empty() && is_v3, "--drop-properties needs --protocol 5"),
+        (!spec.drop_properties.iter().all(is_property),
+            "--drop-properties takes all, mainstem-link, origin-time-ms, user, content-type, \
+             payload-format, response-topic, correlation-data and message-expiry"),
     ];
     match mistakes.into_iter().find(|(is_made, _)| *is_made) {
         Some((_, mistake)) => Err(mistake.to_owned()),
@@ -287,6 +325,10 @@ mod tests {
             (json!({"ca": "ca.pem"}), "mqtts://"),
             (json!({"user": "u", "password_file": "../x"}), "secrets.dir"),
             (json!({"from": "soon"}), "--from"),
+            (json!({"out": [""], "local_prefix": "a"}), "not an MQTT filter"),
+            (json!({"on_reject": "drop"}), "--on-reject"),
+            (json!({"state_topic": "a/#"}), "--state-topic"),
+            (json!({"drop_properties": ["time"]}), "origin-time-ms"),
         ];
         for (mut options, expected) in cases {
             let map = options.as_object_mut().unwrap();

@@ -4,22 +4,22 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mainstem_broker::{Broker, Image, LinkStore};
 use mainstem_metadata::links::Link;
-use mainstem_record::LeaderEpoch;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::{checkpoint::Checkpoint, metrics::Metrics, running::Running, selection::Selection};
+use crate::{checkpoint::Checkpoint, metrics::Metrics, ownership::Ownership, running::Running, selection::Selection, set_aside};
 
 /// How often a node with links checks that it is not fenced, and retries a load.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a link that stops waits for its last checkpoint.
 const SAVE_WAIT: Duration = Duration::from_secs(2);
+/// How long one attempt to clean up after a removed link may take.
+const DELETE_WAIT: Duration = Duration::from_secs(10);
 
 /// A link that has been started here.
 struct Task {
     link: Arc<Link>,
-    /// This node has led its partition without a break since this epoch.
-    since: LeaderEpoch,
+    ownership: Arc<Ownership>,
     stop: CancellationToken,
     ended: oneshot::Receiver<()>,
 }
@@ -127,16 +127,14 @@ impl Supervisor {
     async fn end_outdated(&self, tasks: &mut BTreeMap<String, Task>) {
         let image = self.broker.image();
         let mut ending = Vec::new();
-        for (name, mut task) in std::mem::take(tasks) {
-            let term = self.store.term(&name, Some(task.since));
+        for (name, task) in std::mem::take(tasks) {
             let present = image
                 .links
                 .get(&name)
                 .filter(|link| link.id == task.link.id);
-            let present = present.zip(term).filter(|_| self.is_active(&image));
+            let present = present.filter(|_| task.ownership.epoch().is_ok() && self.is_active(&image));
             match present {
-                Some((link, epoch)) if link.revision == task.link.revision => {
-                    task.since = epoch;
+                Some(link) if link.revision == task.link.revision => {
                     tasks.insert(name, task);
                 }
                 _ => {
@@ -162,10 +160,11 @@ impl Supervisor {
                 continue;
             };
             let stop = self.stop.child_token();
-            let run = self.clone().run(name.clone(), link.clone(), stop.clone());
+            let ownership = Arc::new(Ownership::new(&self.broker, name, since));
+            let run = self.clone().run(name.clone(), link.clone(), ownership.clone(), stop.clone());
             let task = Task {
                 link: link.clone(),
-                since,
+                ownership,
                 stop,
                 ended: self.broker.core().env.start("link", Box::pin(run)),
             };
@@ -173,24 +172,49 @@ impl Supervisor {
         }
     }
 
-    /// Deletes the checkpoints of removed links.
+    /// Deletes the set-aside messages and the checkpoints of removed links.
     async fn delete_orphans(&self, image: &Image, tasks: &BTreeMap<String, Task>) {
+        let core = self.broker.core();
         for name in self.store.names() {
             let is_used = image.links.contains_key(&name) || tasks.contains_key(&name);
-            if !is_used && self.store.term(&name, None).is_some() {
-                let deleted = self.store.save(&name, None);
-                // It is tried again for as long as the checkpoint is there.
-                let _ = self.broker.core().env.timeout(SAVE_WAIT, deleted).await;
-            }
+            let Some(since) = self.store.term(&name, None).filter(|_| !is_used) else {
+                continue;
+            };
+            let deleted = async {
+                let guard = Ownership::new(&self.broker, &name, since).guard().ok()?;
+                set_aside::clear(core, &name, guard.as_ref()).await.ok()?;
+                self.store.save(&name, None).await.ok()
+            };
+            // It is tried again for as long as the checkpoint is there.
+            let _ = core.env.timeout(DELETE_WAIT, Box::pin(deleted)).await;
         }
     }
 
-    async fn run(self: Arc<Self>, name: String, link: Arc<Link>, stop: CancellationToken) {
+    /// The link of this name, if it runs here.
+    pub(crate) fn running_now(&self, name: &str) -> Option<Arc<Running>> {
+        self.running.borrow().get(name).cloned()
+    }
+
+    /// A line for each link of this node that has records and makes no progress.
+    pub(crate) fn faults(&self) -> Vec<String> {
+        let all: Vec<_> = self.running.borrow().values().cloned().collect();
+        let faults = all.iter().filter_map(|link| {
+            let status = link.status();
+            let (seconds, state) = (status.stalled_seconds?, status.state.name());
+            Some(format!(
+                "link {} has records and has made no progress for {seconds} s; its state is {state}",
+                link.name
+            ))
+        });
+        faults.collect()
+    }
+
+    async fn run(self: Arc<Self>, name: String, link: Arc<Link>, ownership: Arc<Ownership>, stop: CancellationToken) {
         let Some(checkpoint) = stop.run_until_cancelled(self.load(&name, link.id)).await else {
             return;
         };
         let counters = self.metrics.counters(&name);
-        let running = Running::new(&self.broker, &name, link, checkpoint, counters);
+        let running = Running::new(&self.broker, &name, link, ownership, checkpoint, counters);
         let running = Arc::new(running);
         self.running
             .send_modify(|all| drop(all.insert(name, running.clone())));

@@ -44,7 +44,7 @@ pub use pending::{PendingLimit, PendingLogin};
 pub use per_ip::IpLimit;
 pub use proxy::ProxyProtocol;
 pub use tls::{
-    CertificateSubject, ClientCertificate, OpensslOptions, Password, PrincipalMapper, RuleError,
+    CertificateSubject, ClientCertificate, OpensslClient, OpensslOptions, Password, PrincipalMapper, RuleError,
     Tls, TlsAcceptor, TlsError, TlsFiles, own_certificate,
 };
 

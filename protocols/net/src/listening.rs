@@ -499,12 +499,14 @@ impl Acceptor {
         let cohort = shared.cohorts[(id % COHORTS as u64) as usize]
             .lock()
             .clone();
+        let mut pending = pending.unwrap_or_default();
+        pending.listener_port = shared.port;
         let connection = Connection {
             stream,
             peer,
             id,
             drain: CancellationToken::clone(&cohort),
-            pending: pending.unwrap_or_default(),
+            pending,
         };
         tracing::debug!(listener, %peer, connection = connection.id, "accepted");
         let live = shared.metrics.live();

@@ -24,6 +24,8 @@ pub struct PendingLogin {
     pub certificate_user: Option<String>,
     /// The names in that certificate, whether or not they decide its user.
     pub certificate: Option<Box<CertificateSubject>>,
+    /// The port of the listener that has accepted it.
+    pub listener_port: u16,
     /// `None` on a listener without a limit.
     _place: Option<Arc<Place>>,
 }

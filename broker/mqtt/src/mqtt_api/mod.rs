@@ -435,6 +435,15 @@ pub struct Presence {
     pub ipaddress: IpAddr,
     /// The protocol level: 3, 4 or 5.
     pub proto_ver: u8,
+    /// The port of the listener. A record of release 0.3.0 lacks this key and the next two.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sockport: Option<u16>,
+    /// Always `mqtt`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<String>,
+    /// The protocol name in CONNECT: `MQTT`, or `MQIsdp` for level 3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub proto_name: Option<String>,
     /// When the connection began.
     pub connected_at: i64,
     /// The keep alive in force, in seconds.

@@ -138,7 +138,7 @@ impl<'a> Term<'a> {
             since: target.epoch(),
             source: reporter.sessions.store.partition_id(target.id().index),
             target,
-            ledger: Ledger::default(),
+            ledger: Ledger::new(reporter.core.config.mqtt.emqx_reasons),
             next: Offset::ZERO,
             worth_recording: Offset::ZERO,
             next_tick: Duration::ZERO,

@@ -45,9 +45,36 @@ pub(super) struct Ledger {
     pub(super) next_seq: i64,
     outputs: Vec<Output>,
     output_bytes: usize,
+    /// The value of `mqtt.emqx.reasons`.
+    has_emqx_reasons: bool,
+}
+
+/// EMQX's word for the reason of a disconnect. `None` if it has the same word, or no such reason.
+fn emqx_reason(reason: &str) -> Option<&'static str> {
+    Some(match reason {
+        "client" => "normal",
+        "client_with_will" => "disconnect_with_will_message",
+        "connection_lost" => "tcp_closed",
+        "keep_alive" => "keepalive_timeout",
+        "taken_over" => "takenover",
+        "user_removed" | "token_expired" => "not_authorized",
+        "malformed" => "frame_error",
+        "packet_too_large" => "frame_too_large",
+        "receive_maximum" => "receive_maximum_exceeded",
+        "topic_alias" => "topic_alias_invalid",
+        "internal" => "internal_error",
+        _ => return None,
+    })
 }
 
 impl Ledger {
+    pub(super) fn new(has_emqx_reasons: bool) -> Self {
+        Self {
+            has_emqx_reasons,
+            ..Self::default()
+        }
+    }
+
     /// Takes a record that is in the partition already.
     pub(super) fn load(
         &mut self,
@@ -163,6 +190,10 @@ impl Ledger {
 
     fn push(&mut self, id: ConnectionId, mut record: Presence, at_ms: i64) {
         record.seq = self.next_seq;
+        let reason = record.reason.as_deref().filter(|_| self.has_emqx_reasons);
+        if let Some(word) = reason.and_then(emqx_reason) {
+            record.reason = Some(word.to_owned());
+        }
         let (client, value) = (record.clientid.clone(), record.to_json());
         let open = (record.event == PresenceEvent::Connected).then(|| Box::new(record));
         self.set(&client, Some(Last { id, at_ms, open }));

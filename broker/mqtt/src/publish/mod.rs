@@ -243,6 +243,19 @@ impl Publisher {
         self.append_for(None, None, Some(order), sender, publish)
     }
 
+    /// As [`Publisher::append_in`]. With the `guard` of a link, the message is stored only while this node owns
+    /// that link.
+    pub fn append_guarded<'a>(
+        &'a self,
+        guard: Option<&'a Guard>,
+        order: &'a mut AppendOrder,
+        sender: Sender<'a>,
+        publish: Publish,
+    ) -> BoxFuture<'a, Result<MessageTicket, PublishError>> {
+        let claim = guard.map(|guard| guard as &dyn SessionClaim);
+        self.append_for(claim, None, Some(order), sender, publish)
+    }
+
     /// As [`Publisher::append`]. A message of a `session` is stored only while this node owns that,
     /// and one with an identity only `once`, at the destination that its rights were checked for.
     pub(crate) fn append_for<'a>(

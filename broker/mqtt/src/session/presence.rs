@@ -86,6 +86,10 @@ impl ConnectionEvents {
         let link = state.link.as_ref()?;
         let (arrival, principal) = (link.arrival?, &state.caller.principal);
         let (owner, number) = (self.core.me(), self.sessions.next_number());
+        let protocol_name = match arrival.protocol_level {
+            3 => "MQIsdp",
+            _ => "MQTT",
+        };
         let record = Presence {
             event: PresenceEvent::Connected,
             node: owner.broker.0,
@@ -95,6 +99,9 @@ impl ConnectionEvents {
             username: (!principal.is_anonymous()).then(|| principal.name().to_owned()),
             ipaddress: state.caller.address.ip().to_canonical(),
             proto_ver: arrival.protocol_level,
+            sockport: link.listener_port,
+            protocol: Some("mqtt".to_owned()),
+            proto_name: Some(protocol_name.to_owned()),
             connected_at: link.connected_at_ms,
             keepalive: Some(link.info.keep_alive_s),
             clean_start: Some(arrival.clean_start),

@@ -99,6 +99,14 @@ impl Authenticator {
             && users.id_of(name).is_none()
     }
 
+    /// With `mainstem.auth.http.nameless`, the service decides on an MQTT client without a user name.
+    pub(super) async fn ask_nameless(&self, attempt: Attempt<'_>) -> Result<Login, Failure> {
+        let is_asked = self.0.core.config.security.http_nameless
+            && attempt.caller.protocol == Protocol::Mqtt;
+        let service = self.0.service.as_ref().filter(|_| is_asked);
+        Box::pin(self.ask(service.ok_or(Failure::BadName)?, attempt)).await
+    }
+
     pub(super) async fn ask(
         &self,
         service: &Service,
@@ -108,10 +116,12 @@ impl Authenticator {
         self.login_by(attempt.name, answer.await?)
     }
 
+    /// An empty `name` is the anonymous user, with the rights of the answer.
     fn login_by(&self, name: &str, answer: Answer) -> Result<Login, Failure> {
         let Answer::Allow {
             rights,
             expires_at_ms,
+            client_id,
         } = answer
         else {
             return Err(Failure::DeniedByService);
@@ -120,9 +130,17 @@ impl Authenticator {
             return Err(Failure::Expired);
         }
         // It may have been stored during the call.
-        if !self.is_free(name) {
+        if !name.is_empty() && !self.is_free(name) {
             return Err(Failure::CredentialChanged);
         }
+        let client_id = client_id.filter(|_| self.0.core.config.security.http_nameless);
+        if client_id.as_deref().is_some_and(|id| id.contains(char::is_control)) {
+            return Err(Failure::Malformed);
+        }
+        let user = match name {
+            "" => Login::anonymous(),
+            name => login_of(name, None),
+        };
         let rights = LoginRights {
             is_of_service: true,
             ..rights.map(Arc::unwrap_or_clone).unwrap_or_default()
@@ -131,7 +149,8 @@ impl Authenticator {
             expires_at_ms,
             rights: self.storable(Some(Arc::new(rights)))?,
             is_of_service: true,
-            ..login_of(name, None)
+            client_id,
+            ..user
         })
     }
 

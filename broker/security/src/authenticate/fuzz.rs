@@ -83,7 +83,8 @@ pub fn login_answer(body: &[u8]) -> Result<&'static str, String> {
     let Answer::Allow { rights, .. } = Answer::parse(ResponseMode::Emqx, 200, body)? else {
         return Ok("deny");
     };
-    assert!(body.contains(&b'\\') || body.windows(7).any(|word| word == b"\"allow\""));
+    let is_escaped = body.contains(&b'\\') || body.contains(&b'%');
+    assert!(is_escaped || body.windows(5).any(|word| word == b"allow"));
     let Some(rights) = rights else {
         return Ok("allow");
     };

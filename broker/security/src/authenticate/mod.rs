@@ -71,6 +71,8 @@ pub struct Login {
     pub rights: Option<Arc<LoginRights>>,
     /// Whether the login service has checked it.
     pub is_of_service: bool,
+    /// The id that the login service gives an MQTT client in place of its own.
+    pub client_id: Option<Arc<str>>,
 }
 
 /// Why a login has failed, as far as the client may know.
@@ -144,6 +146,7 @@ impl Login {
             expires_at_ms: None,
             rights: None,
             is_of_service: false,
+            client_id: None,
         }
     }
 
@@ -206,16 +209,19 @@ impl Authenticator {
             let is_token = self.is_token(name, password);
             let (method, login) = match name {
                 _ if is_token => ("token", self.check_token(&mut caller, name, password).await),
-                Some(name) => {
+                _ => {
                     let attempt = Attempt {
                         caller: &caller,
-                        name,
+                        name: name.unwrap_or_default(),
                         password,
                         certificate,
                     };
-                    ("password", self.check_password("password", attempt).await)
+                    let login = match name {
+                        Some(_) => self.check_password("password", attempt).await,
+                        None => self.ask_nameless(attempt).await,
+                    };
+                    ("password", login)
                 }
-                None => ("password", Err(Failure::BadName)),
             };
             self.finish(&caller, method, login, began).await
         })
@@ -289,7 +295,8 @@ impl Authenticator {
         let login = self.vouched_for(user)?;
         let config = &self.0.core.config.security;
         let [acl, roles] = [&config.jwt_acl_claim, &config.jwt_roles_claim];
-        let rights = rights::parse(token.claim(acl.as_deref()), token.claim(roles.as_deref()));
+        let [acl, roles] = [acl, roles].map(|claim| token.claim(claim.as_deref()));
+        let rights = rights::parse(acl, roles, token.claim(Some("client_attrs")));
         let rights =
             rights.and_then(|it| rights::check_prefixes(&it, &self.0.core.config).map(|()| it));
         let rights = rights.map_err(|error| {

@@ -80,6 +80,7 @@ pub(super) fn login_of(name: &str, user_id: Option<UserId>) -> Login {
         expires_at_ms: None,
         rights: None,
         is_of_service: false,
+        client_id: None,
     }
 }
 

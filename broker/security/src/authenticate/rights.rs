@@ -3,19 +3,24 @@
 //! Nothing is skipped: a rule that is not understood may be the one that restricts.
 
 use mainstem_broker_core::{LoginRights, LoginRule};
-use mainstem_broker_mapping::topic;
+use mainstem_broker_mapping::{filter, topic};
 use mainstem_config::Config;
 use serde_json::{Map, Value};
 
 use crate::{
-    ACL_NAME_BYTES_MAX, FILTER_LEVELS_MAX,
+    ACL_NAME_BYTES_MAX, FILTER_LEVELS_MAX, USER_NAME_BYTES_MAX,
     authorize::{ANY_QOS, CLIENT_ID, USER_NAME},
     users::check_roles,
 };
 
 /// Rules of one login.
 const RULES_MAX: usize = 1000;
-const RULE_KEYS: [&str; 5] = ["permission", "action", "topic", "qos", "retain"];
+const RULE_KEYS: [&str; 6] = ["permission", "action", "topic", "topics", "qos", "retain"];
+/// The columns of a database's row that cannot narrow a rule. Any other key might, as `ipaddr` does in EMQX.
+const IGNORED_KEYS: &str = "id _id uuid rule_id name comment description note priority order \
+                            created created_at updated updated_at createdAt updatedAt";
+/// What the placeholder of an attribute in `client_attrs` begins with.
+const ATTRIBUTE: &str = "${client_attrs.";
 /// What stands before a filter in SUBSCRIBE. Rules are about the filter behind it.
 const PREFIXES: [&str; 2] = ["$share", "$replay"];
 /// The same with `mqtt.emqx.topics`; without it these are ordinary first levels.
@@ -32,14 +37,20 @@ pub(super) fn check_prefixes(rights: &LoginRights, config: &Config) -> Result<()
     }
 }
 
-/// The rights of `acl` and `roles`, of which either may be null. The error quotes nothing of them.
-pub(crate) fn parse(acl: &Value, roles: &Value) -> Result<LoginRights, String> {
+/// The rights of `acl` and `roles`, with the `attributes` of `client_attrs` filled in. Each may be null.
+/// The error quotes nothing of them.
+pub(crate) fn parse(acl: &Value, roles: &Value, attributes: &Value) -> Result<LoginRights, String> {
     let rules = match acl {
         Value::Null => Vec::new(),
         Value::Array(rules) => list(rules)?,
         Value::Object(topics) => older_list(topics)?,
         _ => return Err("`acl` must be a list or an object".to_owned()),
     };
+    let filled = rules.into_iter().filter_map(|rule| with_attributes(rule, attributes));
+    let rules: Vec<LoginRule> = filled.collect();
+    if rules.iter().any(|rule| rule.topic.len() > ACL_NAME_BYTES_MAX) {
+        return Err("`client_attrs` makes a topic of `acl` too long".to_owned());
+    }
     let roles = texts(roles).ok_or("`roles` must be a list of names")?;
     let roles = roles.into_iter().map(str::to_owned).collect();
     Ok(LoginRights {
@@ -77,9 +88,39 @@ fn check_count(count: usize) -> Result<(), String> {
 
 fn list(rules: &[Value]) -> Result<Vec<LoginRule>, String> {
     check_count(rules.len())?;
-    let numbered = (1_usize..).zip(rules);
-    let parse = |(number, one)| rule(one).map_err(|why| format!("rule {number} of `acl`: {why}"));
-    numbered.map(parse).collect()
+    let mut parsed = Vec::new();
+    for (number, one) in (1_usize..).zip(rules) {
+        parsed.extend(rule(one).map_err(|why| format!("rule {number} of `acl`: {why}"))?);
+        check_count(parsed.len())?;
+    }
+    Ok(parsed)
+}
+
+/// An attribute that is missing or unusable never gains anything: an allow is left out, and a deny covers all
+/// from that level on.
+fn with_attributes(mut rule: LoginRule, attributes: &Value) -> Option<LoginRule> {
+    let mut from = 0;
+    while !rule.is_exact
+        && let Some(start) = rule.topic[from..].find(ATTRIBUTE).map(|at| from + at)
+    {
+        let end = start + rule.topic[start..].find('}')?;
+        let value = match &attributes[&rule.topic[start + ATTRIBUTE.len()..end]] {
+            Value::String(text) => text.clone(),
+            Value::Number(number) => number.to_string(),
+            _ => String::new(),
+        };
+        let is_usable = filter::is_safe_value(&value)
+            && value.len() <= USER_NAME_BYTES_MAX
+            && !value.contains(|char: char| char.is_control() || "${".contains(char));
+        if !is_usable {
+            let level = rule.topic[..start].rfind('/').map_or(0, |at| at + 1);
+            rule.topic.replace_range(level.., "#");
+            return Some(rule).filter(|rule| !rule.is_allow);
+        }
+        rule.topic.replace_range(start..=end, &value);
+        from = start + value.len();
+    }
+    Some(rule)
 }
 
 fn older_list(topics: &Map<String, Value>) -> Result<Vec<LoginRule>, String> {
@@ -105,35 +146,54 @@ fn actions(name: &str) -> Option<(bool, bool)> {
     }
 }
 
-fn rule(value: &Value) -> Result<LoginRule, &'static str> {
+/// One rule for each topic that `value` names.
+fn rule(value: &Value) -> Result<Vec<LoginRule>, &'static str> {
     let mut keys = value.as_object().ok_or("it is not an object")?.keys();
-    if !keys.all(|key| RULE_KEYS.contains(&key.as_str())) {
-        return Err("it has a key other than `permission`, `action`, `topic`, `qos` and `retain`");
+    let is_known = |key: &str| RULE_KEYS.contains(&key) || IGNORED_KEYS.split(' ').any(|it| it == key);
+    if !keys.all(|key| is_known(key)) {
+        return Err(
+            "it has a key that might narrow it, other than `permission`, `action`, `topic`, `topics`, \
+             `qos` and `retain`",
+        );
     }
     let action = value["action"].as_str().and_then(actions);
     let action = action.ok_or("`action` must be publish, subscribe or all")?;
-    let text = value["topic"].as_str().ok_or("`topic` must be a text")?;
-    Ok(LoginRule {
-        is_allow: match value["permission"].as_str() {
-            Some("allow") => true,
-            Some("deny") => false,
-            _ => return Err("`permission` must be allow or deny"),
-        },
-        qos: levels(&value["qos"]).ok_or("`qos` must list one or more of 0, 1 and 2")?,
-        retain: match &value["retain"] {
-            retain if retain.is_null() || retain == "all" => None,
-            retain => Some(boolean(retain).ok_or("`retain` must be true or false")?),
-        },
-        ..allow(action, text)?
-    })
+    let topics = match (&value["topic"], &value["topics"]) {
+        (Value::String(text), Value::Null) => Some(vec![text.as_str()]),
+        (Value::Null, list @ Value::Array(_)) => texts(list),
+        _ => None,
+    };
+    let topics = topics.ok_or("it needs either the text `topic` or the list `topics`")?;
+    let is_allow = match value["permission"].as_str() {
+        Some("allow") => true,
+        Some("deny") => false,
+        _ => return Err("`permission` must be allow or deny"),
+    };
+    let qos = levels(&value["qos"]).ok_or("`qos` must list one or more of 0, 1 and 2")?;
+    let retain = match &value["retain"] {
+        retain if retain.is_null() || retain == "all" => None,
+        retain => Some(boolean(retain).ok_or("`retain` must be true or false")?),
+    };
+    let of_topic = |text| {
+        Ok(LoginRule {
+            is_allow,
+            qos,
+            retain,
+            ..allow(action, text)?
+        })
+    };
+    topics.into_iter().map(of_topic).collect()
 }
 
-/// The bits of `[0, 1]`, `1` or `"0,1"`.
+/// The bits of `[0, 1]`, `["0", "1"]`, `1` or `"0,1"`.
 fn levels(qos: &Value) -> Option<u8> {
     let add = |bits: u8, level: Option<u64>| Some(bits | 1 << level.filter(|level| *level <= 2)?);
     let bits = match qos {
         Value::Null => Some(ANY_QOS),
-        Value::Array(levels) => levels.iter().map(Value::as_u64).try_fold(0, add),
+        Value::Array(levels) => {
+            let number = |level: &Value| level.as_u64().or_else(|| level.as_str()?.parse().ok());
+            levels.iter().map(number).try_fold(0, add)
+        }
         Value::String(text) => {
             let mut levels = text.split(',').map(|level| level.trim().parse().ok());
             levels.try_fold(0, add)
@@ -152,10 +212,17 @@ fn allow((on_publish, on_subscribe): (bool, bool), text: &str) -> Result<LoginRu
     if !topic::is_legal_filter(filter) {
         return Err("the topic is not a valid topic filter");
     }
-    let is_known = |rest: &str| rest.starts_with(CLIENT_ID) || rest.starts_with(USER_NAME);
+    let is_attribute = |rest: &str| {
+        let name = rest.strip_prefix(ATTRIBUTE).and_then(|rest| rest.split_once('}'));
+        name.is_some_and(|(name, _)| !name.contains(['/', '$']))
+    };
+    let is_known =
+        |rest: &str| rest.starts_with(CLIENT_ID) || rest.starts_with(USER_NAME) || is_attribute(rest);
     let mut placeholders = filter.match_indices("${");
-    if !placeholders.all(|(at, _)| is_known(&filter[at..])) {
-        return Err("the topic has a placeholder other than ${clientid} and ${username}");
+    if exact.is_none() && !placeholders.all(|(at, _)| is_known(&filter[at..])) {
+        return Err(
+            "the topic has a placeholder other than ${clientid}, ${username} and ${client_attrs.NAME}",
+        );
     }
     // A deny with the placeholder of a stored ACL would match nothing.
     if exact.is_none() && filter.split('/').any(|level| matches!(level, "%u" | "%c")) {

@@ -19,6 +19,9 @@ use crate::users::credential::{ScramCredential, are_equal};
 /// Bytes of a client's message: enough for the longest name, escaped, as user and as authzid.
 const MESSAGE_BYTES_MAX: usize = 8192;
 
+/// The header `n,,` in base64.
+const PLAIN_HEADER: &str = "biws";
+
 /// A parsed client-first message.
 pub(super) struct ClientFirst<'a> {
     pub(super) name: String,
@@ -127,7 +130,8 @@ impl Challenge {
         let mut attributes = signed.split(',');
         let channel_binding = attributes.next()?.strip_prefix("c=")?;
         let nonce = attributes.next()?.strip_prefix("r=")?;
-        let is_valid = channel_binding == self.channel_binding
+        // franz-go leaves its authzid out here. Kafka accepts that, and an authzid must be the user anyway.
+        let is_valid = (channel_binding == self.channel_binding || channel_binding == PLAIN_HEADER)
             && proof.len() == self.credential.mechanism.key_bytes()
             && attributes.all(is_extension);
         is_valid.then_some((signed, nonce, proof))
@@ -179,6 +183,16 @@ pub(super) mod tests {
             .map(|(a, b)| a ^ b);
         let proof = BASE64_STANDARD.encode(proof.collect::<Vec<u8>>());
         format!("{signed},p={proof}").into_bytes()
+    }
+
+    #[test]
+    fn a_client_may_leave_its_authzid_out_of_its_last_message() {
+        let first = FIRST.replace("n,,", "n,a=user,");
+        let first = ClientFirst::parse(first.as_bytes()).expect("well formed");
+        let credential = challenge(ScramMechanism::Sha256, "").credential;
+        let exchange = Challenge::new(&first, credential, SERVER_NONCE);
+        let last = format!("c=biws,r={NONCE},p={PROOF}");
+        assert!(exchange.verify(last.as_bytes()).is_ok());
     }
 
     #[test]

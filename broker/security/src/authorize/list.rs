@@ -136,7 +136,14 @@ impl Entry {
     /// An unusable name never gains anything: an allow is left out, and a deny covers all from that level on.
     fn of(rule: &LoginRule, user: Option<&str>, client: Option<&str>) -> Option<Self> {
         let levels = rule.topic.split('/');
-        let filled = levels.clone().map_while(|level| fill(level, user, client));
+        // As in EMQX, `eq` fills no placeholder.
+        let filled = levels.clone().map_while(|level| {
+            if rule.is_exact {
+                Some(level.to_owned())
+            } else {
+                fill(level, user, client)
+            }
+        });
         let mut filled: Vec<String> = filled.collect();
         let is_whole = filled.len() == levels.count();
         if !is_whole && rule.is_allow {
@@ -152,7 +159,7 @@ impl Entry {
         };
         Some(Self {
             is_allow: rule.is_allow,
-            is_exact: rule.is_exact && is_whole,
+            is_exact: rule.is_exact,
             publishes: if rule.on_publish { publishes } else { 0 },
             subscriptions: if rule.on_subscribe { rule.qos } else { 0 },
             filter: (!filled.is_empty()).then(|| filled.join("/").into()),

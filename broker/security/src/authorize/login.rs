@@ -113,7 +113,9 @@ impl Rights {
     /// The login's list; `None` if it has none, or if no rule binds the subject.
     pub(super) fn list(&self, client_id: Option<&str>) -> Option<List> {
         let login = self.login().filter(|login| login.has_list())?;
-        let user = self.subject().principal.name();
+        // An empty name fills no placeholder.
+        let principal = &self.subject().principal;
+        let user = if principal.is_anonymous() { "" } else { principal.name() };
         (!self.is_super_user).then(|| List::compile(login, user, client_id))
     }
 

@@ -28,6 +28,9 @@ pub(crate) struct WaitArguments {
     /// Give up after this long. With 0, look only once.
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     timeout: u32,
+    /// Wait only until the other metadata voters are a majority without this node.
+    #[arg(long)]
+    majority: bool,
 }
 
 /// A part of `/cluster/status`.
@@ -35,6 +38,8 @@ pub(crate) struct WaitArguments {
 struct Status {
     node_id: i32,
     leader: Option<i32>,
+    #[serde(default)]
+    voters: Vec<i32>,
     fenced: Vec<i32>,
     draining: Vec<i32>,
     leaderless: u64,
@@ -79,6 +84,21 @@ fn warn_of_only_replicas(client: &Client, node: i32) -> Result<(), CommandError>
 // === impl Status ===
 
 impl Status {
+    /// Why the metadata quorum cannot do without the node now.
+    fn quorum_obstacles(&self) -> Vec<String> {
+        let is_online = |id: &&i32| !self.fenced.contains(id) && !self.draining.contains(id);
+        let others = self.voters.iter().filter(|id| **id != self.node_id);
+        let has_majority = others.filter(is_online).count() > self.voters.len() / 2;
+        // With fewer than three voters, no wait can help.
+        if self.voters.len() < 3 || !self.voters.contains(&self.node_id) {
+            Vec::new()
+        } else if self.leader.is_none() || !has_majority {
+            vec!["the other metadata voters are no majority".to_owned()]
+        } else {
+            Vec::new()
+        }
+    }
+
     /// Why the node should not stop now. Its own faults are no reason: a restart may be their cure.
     fn obstacles(&self) -> Vec<String> {
         let mut found = Vec::new();
@@ -127,7 +147,12 @@ impl WaitArguments {
             let now = env.now();
             match answer {
                 Ok(status) => {
-                    let (node, obstacles) = (status.node_id, status.obstacles().join("; "));
+                    let node = status.node_id;
+                    let obstacles = if self.majority {
+                        status.quorum_obstacles().join("; ")
+                    } else {
+                        status.obstacles().join("; ")
+                    };
                     if obstacles.is_empty() {
                         // A controller, for one, lists no topics, and can stop all the same.
                         warn_of_only_replicas(&client, node).ok();

@@ -479,10 +479,13 @@ impl Command {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
             Self::RecordClock { .. } | Self::ClaimBackupStore { .. } => FeatureLevel::V4,
+            Self::AlterLink(change) => {
+                let link = change.link.as_ref();
+                link.map_or(FeatureLevel::V3, |link| link.spec.feature_level())
+            }
             Self::SetDiskState { .. }
             | Self::MarkCorrupt { .. }
             | Self::ReportLoss { .. }
-            | Self::AlterLink(_)
             | Self::SetRestore {
                 offset_floor: Some(_),
                 ..

@@ -39,6 +39,17 @@
   "ssl.keystore.location" "/secrets/tls/tls.crt"
   "mainstem.ssl.key.location" "/secrets/tls/tls.key"
 -}}
+{{- /* Only a named listener can have a certificate of its own. */ -}}
+{{- if .Values.tls.mqttExistingSecret -}}
+{{- range $transport, $port := dict "tls" 8883 "wss" 8084 -}}
+{{- $listener := printf "mqtt.listeners.devices%s" $transport -}}
+{{- $_ := set $keys (printf "mqtt.%s.listen" $transport) "" -}}
+{{- $_ = set $keys (print $listener ".listen") (printf "%s:%d" $any $port) -}}
+{{- $_ = set $keys (print $listener ".transport") $transport -}}
+{{- $_ = set $keys (print $listener ".keystore.location") "/secrets/mqtt-tls/tls.crt" -}}
+{{- $_ = set $keys (print $listener ".key.location") "/secrets/mqtt-tls/tls.key" -}}
+{{- end -}}
+{{- end -}}
 {{- with .Values.tiering -}}
 {{- if .url -}}
 {{- $_ := set $keys "remote.log.storage.system.enable" true -}}

@@ -28,6 +28,32 @@ topologySpreadConstraints: {{ .values.topologySpreadConstraints | default (list 
 {{- end -}}
 {{- end -}}
 
+{{/* The further seconds that a voter waits while the others are no majority. */}}
+{{- define "mainstem.majorityWait" -}}
+{{- if eq (include "mainstem.syncWait" . | int) 0 -}}
+0
+{{- else if hasKey .values "majorityWaitSeconds" -}}
+{{ int .values.majorityWaitSeconds }}
+{{- else -}}
+86400
+{{- end -}}
+{{- end -}}
+
+{{/* A node that does not answer ends the wait, and so does `helm uninstall`, after which DNS lacks the pods' domain. */}}
+{{- define "mainstem.preStop" -}}
+cluster_wait() { mainstem cluster wait --config /etc/mainstem/mainstem.toml "$@"; }
+is_uninstalled() {
+  getent hosts kubernetes.default.svc.{{ .root.Values.clusterDomain }} >/dev/null && ! getent hosts {{ include "mainstem.podDomain" . }} >/dev/null
+}
+cluster_wait --timeout {{ include "mainstem.syncWait" . }} & sleep 5
+wait $! && exit
+end=$(($(date +%s) + {{ include "mainstem.majorityWait" . }}))
+while [ "$(date +%s)" -lt "$end" ] && ! is_uninstalled; do
+  cluster_wait --majority --timeout 5 2>&1 | grep -q "should not stop yet" || break
+done
+exit 1
+{{- end -}}
+
 {{- define "mainstem.container" -}}
 {{- $all := .root.Values -}}
 {{- $repository := required "image.repository is required: build the Dockerfile, and push it to your registry" $all.image.repository -}}
@@ -46,6 +72,9 @@ ports:
   - {name: mqtts, containerPort: 8883}
   - {name: mqtt-wss, containerPort: 8084}
   - {name: admin, containerPort: 9404}
+  {{- range $all.extraPorts }}
+  - {name: {{ quote .name }}, containerPort: {{ int .port }}}
+  {{- end }}
 readinessProbe:
   httpGet: {path: /readyz, port: admin, scheme: HTTPS}
   periodSeconds: 2
@@ -59,13 +88,13 @@ livenessProbe:
 # Services send new connections to a pod for a moment after its deletion.
 lifecycle:
   preStop:
-    {{- with include "mainstem.syncWait" . | int }}
+    {{- if include "mainstem.syncWait" . | int }}
     # If the wait fails, Kubernetes records the event FailedPreStopHook, and stops the node.
     exec:
       command:
         - /bin/sh
         - -c
-        - 'mainstem cluster wait --config /etc/mainstem/mainstem.toml --timeout {{ . }} & sleep 5; wait $!'
+        - {{ include "mainstem.preStop" . | toJson }}
     {{- else }}
     exec: {command: [sleep, "5"]}
     {{- end }}
@@ -77,6 +106,9 @@ volumeMounts:
   - {name: config, mountPath: /etc/mainstem/mainstem.toml, subPath: mainstem.toml, readOnly: true}
   - {name: admin, mountPath: /secrets/admin/password, subPath: password, readOnly: true}
   - {name: tls, mountPath: /secrets/tls, readOnly: true}
+  {{- if $all.tls.mqttExistingSecret }}
+  - {name: mqtt-tls, mountPath: /secrets/mqtt-tls, readOnly: true}
+  {{- end }}
   {{- range $all.extraVolumeMounts }}
   - {{ toJson . }}
   {{- end }}

@@ -55,4 +55,7 @@ spec:
     - {name: kafka, port: 9092}
     - {name: mqtts, port: 8883}
     - {name: mqtt-wss, port: 8084}
+    {{- range $.Values.extraPorts }}
+    - {name: {{ quote .name }}, port: {{ int .port }}}
+    {{- end }}
 {{- end }}

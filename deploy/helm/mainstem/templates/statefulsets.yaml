@@ -32,7 +32,7 @@ spec:
       serviceAccountName: {{ include "mainstem.fullname" $ | quote }}
       # Kubernetes would set MAINSTEM_* variables for every Service, and nodes read those as configuration.
       enableServiceLinks: false
-      terminationGracePeriodSeconds: {{ add $.Values.terminationGracePeriodSeconds (include "mainstem.syncWait" $of | int) }}
+      terminationGracePeriodSeconds: {{ add $.Values.terminationGracePeriodSeconds (include "mainstem.syncWait" $of | int) (include "mainstem.majorityWait" $of | int) }}
       securityContext: {{ toJson $.Values.podSecurityContext }}
       {{- with $.Values.image.pullSecrets }}
       imagePullSecrets:
@@ -52,6 +52,10 @@ spec:
             secretName: {{ include "mainstem.secret" (dict "root" $ "section" .) | quote }}
             # 0440: for the pod's fsGroup.
             defaultMode: 288
+        {{- end }}
+        {{- with $.Values.tls.mqttExistingSecret }}
+        - name: mqtt-tls
+          secret: {secretName: {{ quote . }}, defaultMode: 288}
         {{- end }}
         {{- if eq $role "gateway" }}
         - name: data

@@ -20,8 +20,8 @@ pub trait Call: Request {
     const SHAPE: Shape;
 }
 
-/// The versions of an API that a link speaks. Kafka 2.4 has the lowest of each, except of Fetch,
-/// which names topics by their ids from Kafka 3.1.
+/// The versions of an API that a link speaks. Kafka 1.0 has the lowest of each, except of CreateTopics,
+/// which takes the broker's defaults from Kafka 2.4.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
     /// The API's name.
@@ -63,12 +63,12 @@ calls! {
     "ApiVersions" ApiVersionsRequest 0..=0, NEVER, API_VERSIONS;
     "SaslHandshake" SaslHandshakeRequest 1..=1, NEVER, SASL_HANDSHAKE;
     "SaslAuthenticate" SaslAuthenticateRequest 0..=1, NEVER, SASL_AUTHENTICATE;
-    "Metadata" MetadataRequest 8..=10, 9, METADATA;
+    "Metadata" MetadataRequest 4..=10, 9, METADATA;
     "CreateTopics" CreateTopicsRequest 4..=4, NEVER, CREATE_TOPICS;
     "InitProducerId" InitProducerIdRequest 0..=1, NEVER, INIT_PRODUCER_ID;
-    "Produce" ProduceRequest 7..=8, NEVER, PRODUCE;
-    "ListOffsets" ListOffsetsRequest 4..=5, NEVER, LIST_OFFSETS;
-    "Fetch" FetchRequest 13..=13, 12, FETCH;
+    "Produce" ProduceRequest 3..=8, NEVER, PRODUCE;
+    "ListOffsets" ListOffsetsRequest 2..=5, NEVER, LIST_OFFSETS;
+    "Fetch" FetchRequest 4..=13, 12, FETCH;
 }
 
 /// The frame of a request, with its length.

@@ -99,7 +99,7 @@ impl Links {
             if is_moved
                 && ends
                     .get(topic)
-                    .is_none_or(|it| it.topic_id != start.topic_id)
+                    .is_none_or(|it| it.topic_id != start.topic_id || it.topic_id == [0; 16])
             {
                 *start = RemoteStart::default();
             }

@@ -156,6 +156,7 @@ pub(crate) async fn open(
         deadline: context.env.now() + timeout.saturating_sub(pending.elapsed),
         drain: &drain,
     };
+    let port = pending.listener_port;
     // A rejected connection keeps its place among the pending ones until it is closed.
     let mut pending = context.broker.security().is_some().then_some(pending);
     let accepted = limit.run("CONNECT", accept(context, stream, address, transport));
@@ -175,7 +176,7 @@ pub(crate) async fn open(
         let identified = identify(&mut handshake, &connect, address, proved, allow_anonymous);
         let identity = limit.run("login", identified).await?;
         pending = None;
-        match enter(context, &connect, identity, transport).await {
+        match enter(context, &connect, identity, transport, port).await {
             Ok(entered) => Ok((connect, entered)),
             Err(error) => Err(Rejected::of_client(&connect, error)),
         }
@@ -253,6 +254,7 @@ async fn enter(
     connect: &Connect,
     mut identity: Identity,
     transport: Transport,
+    listener_port: u16,
 ) -> Result<Entered, DecodeError> {
     if context.broker.image().is_restoring() {
         let what = "a backup is being restored";
@@ -307,7 +309,7 @@ async fn enter(
         transport: transport.name(),
         keep_alive_s: granted.keep_alive_s,
     });
-    let connected = report(connect, connected).await?;
+    let connected = report(connect, connected, listener_port).await?;
     if caller.client_id.is_empty() {
         let assigned = Arc::from(connected.client_id.as_str());
         meter.set_client_id(&assigned);
@@ -325,7 +327,7 @@ async fn enter(
 }
 
 /// Reports the connection to presence, or ends it without its will.
-async fn report(connect: &Connect, connected: Connected) -> Result<Connected, DecodeError> {
+async fn report(connect: &Connect, connected: Connected, listener_port: u16) -> Result<Connected, DecodeError> {
     // An assigned id would add a key to presence with each connection.
     if connect.client_id.is_empty() {
         return Ok(connected);
@@ -335,7 +337,8 @@ async fn report(connect: &Connect, connected: Connected) -> Result<Connected, De
         clean_start: connect.clean_start,
         session_present: connected.session_present,
     };
-    let Err(error) = connected.session.note_arrival(arrival).await else {
+    let noted = connected.session.note_arrival_at(Some(listener_port), arrival);
+    let Err(error) = noted.await else {
         return Ok(connected);
     };
     let quietly = Disconnect {

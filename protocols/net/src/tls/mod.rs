@@ -41,7 +41,7 @@ use tokio::sync::Notify;
 pub(crate) use self::rejection::CertificateRejection;
 pub use self::{
     keystore::{Password, own_certificate},
-    legacy::OpensslOptions,
+    legacy::{OpensslClient, OpensslOptions},
     principal::{PrincipalMapper, RuleError},
     subject::CertificateSubject,
 };

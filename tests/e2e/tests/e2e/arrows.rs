@@ -165,6 +165,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "mainstem-links",
         &[
             "mainstem-env",
+            "mainstem-net",
             "mainstem-record",
             "mainstem-config",
             "mainstem-log",

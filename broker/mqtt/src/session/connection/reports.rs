@@ -21,6 +21,7 @@ impl Session {
             info,
             connected_at_ms: self.connections.core.env.wall_ms(),
             arrival: None,
+            listener_port: None,
             is_kicked: false,
             counters: self.counters.clone(),
         });
@@ -36,12 +37,25 @@ impl Session {
     /// # Errors
     /// The event is not known to be stored. The caller rejects the CONNECT, and disconnects the session.
     pub async fn note_arrival(&self, arrival: Arrival) -> Result<(), ConnectError> {
+        self.note_arrival_at(None, arrival).await
+    }
+
+    /// As [`Session::note_arrival`], with the port of the listener.
+    ///
+    /// # Errors
+    /// As [`Session::note_arrival`].
+    pub async fn note_arrival_at(
+        &self,
+        listener_port: Option<u16>,
+        arrival: Arrival,
+    ) -> Result<(), ConnectError> {
         let (connections, entry) = (&self.connections, &self.entry);
         let event = {
             let mut state = entry.state.lock();
             let is_own = state.epoch == self.epoch;
             if let Some(link) = state.link.as_mut().filter(|_| is_own) {
                 link.arrival = Some(arrival);
+                link.listener_port = listener_port;
             }
             if !connections.presence.is_on() {
                 return Ok(());

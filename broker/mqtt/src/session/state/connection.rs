@@ -24,6 +24,7 @@ pub(crate) struct OnlineConnection {
     pub(crate) connected_at_ms: i64,
     /// `None` if presence leaves it out.
     pub(crate) arrival: Option<Arrival>,
+    pub(crate) listener_port: Option<u16>,
     pub(crate) is_kicked: bool,
     pub(crate) counters: Arc<ConnectionCounters>,
 }

@@ -12,6 +12,9 @@
 //! fails it, so that it does not hold up those of other clients ([`Sessions::is_offline`]).
 //!
 //! Otherwise an append costs one lookup, and nothing is remembered of a client.
+//!
+//! The appends of a link carry the leader epoch of its checkpoint's partition in place of a claim. The metadata
+//! is their table, and is brought up to date on the same two occasions.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -28,6 +31,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::{Sessions, owners::SessionsPartition};
 use crate::{
     limits::{APPLY_WAIT, CATCH_UP_PAUSE, LOST_CLAIM_KEPT_FOR},
+    links::LINK_CLIENT_PREFIX,
     session::state::SessionEntry,
 };
 
@@ -47,6 +51,8 @@ struct Gate {
     epoch: Option<LeaderEpoch>,
     /// The partitions of `__mqtt_sessions` of which an earlier leader may have applied more.
     behind: Vec<PartitionIndex>,
+    /// Whether this node's metadata is known to be as new as that of every earlier leader.
+    has_current_image: bool,
 }
 
 /// Checks the appends of one batch to a partition that this node leads.
@@ -87,6 +93,12 @@ impl crate::publish::SessionClaim for Arc<SessionEntry> {
     }
 }
 
+impl crate::publish::SessionClaim for Guard {
+    fn claim_guard(&self) -> Guard {
+        self.clone()
+    }
+}
+
 // === impl Fence ===
 
 impl<'a> Fence<'a> {
@@ -118,6 +130,11 @@ impl<'a> Fence<'a> {
         let epoch = partition.epoch();
         if gate.epoch != Some(epoch) {
             sessions.begin_epoch(&mut gate, partition.id(), epoch);
+        }
+        if let Some(link) = guard.client.strip_prefix(LINK_CLIENT_PREFIX) {
+            let checked = Box::pin(sessions.check_link_owner(&mut gate, link, guard.claim)).await;
+            self.gate = Some(gate);
+            return checked;
         }
         let part = sessions.owners.part_of(&guard.client);
         let present = || part.known.lock().claim(&guard.client);
@@ -180,8 +197,38 @@ impl Sessions {
         });
         if !has_only_rolled {
             gate.behind = self.owners.parts().iter().map(|part| part.index).collect();
+            gate.has_current_image = false;
         }
         gate.epoch = Some(epoch);
+    }
+
+    /// Succeeds unless another node has led the partition of a link's checkpoint since the epoch of `claim`.
+    async fn check_link_owner(
+        &self,
+        gate: &mut Gate,
+        link: &str,
+        claim: Option<Claim>,
+    ) -> Result<(), AppendError> {
+        let claim = claim.ok_or(AppendError::InvalidProducerEpoch)?;
+        let since = LeaderEpoch(claim.term.cast_signed());
+        let id = self
+            .store
+            .partition_id(self.store.partition_of(link.as_bytes()));
+        let mut image = self.core.image();
+        let is_behind = image.partition(id).is_none_or(|it| it.epoch() < since);
+        if is_behind || !gate.has_current_image {
+            let newest = self.core.env.timeout(APPLY_WAIT, self.core.newest_image());
+            let newest = newest.await.ok().and_then(Result::ok);
+            image = newest.ok_or(AppendError::NotLeader)?;
+            gate.has_current_image = true;
+        }
+        let record = image.partition(id).ok_or(AppendError::NotLeader)?;
+        let segments = record.segments.iter().rev();
+        let mut later = segments.take_while(|segment| segment.epoch >= since);
+        if later.any(|segment| segment.leader_member() != claim.owner) {
+            return Err(AppendError::InvalidProducerEpoch);
+        }
+        Ok(())
     }
 
     /// Applies all that is committed in `part`, which has `client`. `false` if it is offline.
@@ -290,5 +337,28 @@ mod tests {
         let rejected = Err(AppendError::InvalidProducerEpoch);
         assert_eq!(fence.check(&lost).await, rejected);
         assert_eq!(fence.check(&present).await, Ok(()));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn append_of_a_link_is_admitted_only_from_the_leader_of_its_checkpoint() {
+        let cluster = Box::pin(Cluster::start()).await;
+        let connections = cluster.connections(1);
+        let id = cluster.topic_of("t", 1, TopicOrigin::Admin).await;
+        let partition = connections.core.partition(id).expect("open");
+        let (store, image) = (&connections.sessions.store, connections.core.image());
+        let record = image.partition(store.partition_id(store.partition_of(b"up")));
+        let active = record.and_then(|it| it.active()).expect("a leader");
+        for node in 1..=3 {
+            let owner = cluster.connections(node).core.me();
+            let term = active.epoch.0.cast_unsigned();
+            let guard = Guard {
+                client: "$link/up".into(),
+                claim: Some(Claim { term, owner }),
+                kind: GuardKind::Present,
+            };
+            let mut fence = Fence::new(&connections.sessions, &partition);
+            let is_admitted = fence.check(&guard).await.is_ok();
+            assert_eq!(is_admitted, owner == active.leader_member());
+        }
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mainstem_broker_core::LoginRights;
 use mainstem_config::ResponseMode;
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::authenticate::{rights, secrets::without_bom};
 
@@ -21,11 +21,13 @@ pub(in crate::authenticate) enum Answer {
         rights: Option<Arc<LoginRights>>,
         /// The wall time at which the login ends.
         expires_at_ms: Option<i64>,
+        /// The value of `clientid_override`.
+        client_id: Option<Arc<str>>,
     },
     Deny,
 }
 
-/// Deserializing rejects a key that comes twice. Other keys, such as `client_attrs`, grant nothing.
+/// Deserializing rejects a key that comes twice. Other keys grant nothing.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Body {
@@ -34,6 +36,28 @@ struct Body {
     expire_at: Value,
     acl: Value,
     roles: Value,
+    client_attrs: Value,
+    clientid_override: Value,
+}
+
+// === impl Body ===
+
+impl Body {
+    /// A form such as `result=allow&is_superuser=true`. `None` without `result`, or with a key that comes twice.
+    fn of_form(form: &[u8]) -> Option<Self> {
+        let mut fields = Map::new();
+        for (key, text) in form_urlencoded::parse(form.trim_ascii_end()) {
+            let value = match text.parse::<u64>() {
+                Ok(seconds) if key == "expire_at" => Value::from(seconds),
+                _ => Value::from(text),
+            };
+            if fields.insert(key.into_owned(), value).is_some() {
+                return None;
+            }
+        }
+        fields.get("result")?;
+        serde_json::from_value(Value::Object(fields)).ok()
+    }
 }
 
 // === impl Answer ===
@@ -50,6 +74,7 @@ impl Answer {
             (ResponseMode::Status, 200..=299) | (ResponseMode::Emqx, 204) => Ok(Self::Allow {
                 rights: None,
                 expires_at_ms: None,
+                client_id: None,
             }),
             (ResponseMode::Emqx, 200) => Self::of_body(body),
             _ => Err(format!("the service responded with status {status}")),
@@ -61,19 +86,22 @@ impl Answer {
             return Err(format!("the body is larger than {ANSWER_BYTES_MAX} bytes"));
         }
         // A struct is also read from an array.
-        let json = without_bom(body).trim_ascii_start();
-        let body = json.starts_with(b"{").then(|| serde_json::from_slice(json));
-        let body: Option<Body> = body.and_then(Result::ok);
-        let body = body.ok_or("the body is not a JSON object with distinct keys")?;
+        let text = without_bom(body).trim_ascii_start();
+        let body = if text.starts_with(b"{") {
+            serde_json::from_slice(text).ok()
+        } else {
+            Body::of_form(text)
+        };
+        let body = body.ok_or("the body is not a JSON object or a form with distinct keys")?;
         match body.result.as_str() {
             Some("allow") => {}
             Some("deny" | "ignore") => return Ok(Self::Deny),
             None if body.result.is_null() => return Ok(Self::Deny),
             _ => return Err("`result` must be allow, deny or ignore".to_owned()),
         }
-        let mut rights = rights::parse(&body.acl, &body.roles)?;
+        let mut rights = rights::parse(&body.acl, &body.roles, &body.client_attrs)?;
         let is_superuser = match &body.is_superuser {
-            Value::Null => false,
+            value if value.is_null() || value == "" => false,
             value => rights::boolean(value).ok_or("`is_superuser` must be true or false")?,
         };
         if is_superuser {
@@ -85,7 +113,9 @@ impl Answer {
             Some(seconds) if seconds <= EXPIRY_S_MAX => Some((seconds * 1000.0) as i64),
             _ => return Err("`expire_at` must be seconds since the Unix epoch".to_owned()),
         };
+        let client_id = body.clientid_override.as_str().filter(|id| !id.is_empty());
         Ok(Self::Allow {
+            client_id: client_id.map(Arc::from),
             rights: rights.unless_empty(),
             expires_at_ms,
         })

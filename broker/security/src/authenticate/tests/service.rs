@@ -117,6 +117,37 @@ async fn a_hanging_service_gets_few_calls_and_cannot_admit_a_user_that_is_stored
 }
 
 #[test]
+fn attributes_fill_rules_and_an_unusable_one_gains_nothing() {
+    let topics = |permission: &str, site: Value| {
+        let topics = ["a/${client_attrs.site}/x", "eq ${client_attrs.site}"];
+        let rule = json!({"id": 7, "permission": permission, "action": "pub", "topics": topics, "qos": ["1"]});
+        let body = json!({"result": "allow", "is_superuser": "", "client_attrs": {"site": site}, "acl": [rule]});
+        let answer = Answer::parse(ResponseMode::Emqx, 200, body.to_string().as_bytes());
+        let Ok(Answer::Allow { rights, .. }) = answer else {
+            panic!("{answer:?}");
+        };
+        let rules = rights.expect("rules").rules.clone();
+        Vec::from_iter(rules.into_iter().map(|rule| rule.topic))
+    };
+    let literal = "${client_attrs.site}";
+    assert_eq!(topics("allow", json!("b")), ["a/b/x", literal]);
+    for site in [json!("#"), json!("b/c"), json!("b${clientid}"), Value::Null] {
+        assert_eq!(topics("allow", site.clone()), [literal]);
+        assert_eq!(topics("deny", site), ["a/#", literal]);
+    }
+}
+
+#[test]
+fn a_form_is_an_answer_unless_it_repeats_a_key() {
+    let parse = |body: &str| Answer::parse(ResponseMode::Emqx, 200, body.as_bytes());
+    let json = r#"{"result":"allow","is_superuser":true,"expire_at":9}"#;
+    assert_eq!(parse("result=allow&is_superuser=true&expire_at=9\n"), parse(json));
+    for body in ["result=deny&result=allow", "allow", "result=allow&acl=t"] {
+        assert!(parse(body).is_err(), "{body}");
+    }
+}
+
+#[test]
 fn only_an_answer_that_is_understood_in_full_admits() {
     let parse = |body: &str| Answer::parse(ResponseMode::Emqx, 200, body.as_bytes());
     for denial in [r#"{"result":"ignore"}"#, r#"{"ok":true}"#, "{}"] {

@@ -4,7 +4,7 @@ use super::schema::{
     Scalar::{Bool, Bytes, I16, I32, I64, Str, Uuid},
     Struct, Tag,
     Type::{Many, Nested, One, Structs},
-    all, from, plain,
+    all, from, plain, until,
 };
 
 static API: Struct = plain(&[all(One(I16)), all(One(I16)), all(One(I16))]);
@@ -24,10 +24,10 @@ static METADATA_PARTITION: Struct = plain(&[
     all(One(I16)),
     all(One(I32)),
     all(One(I32)),
-    all(One(I32)),
+    from(7, One(I32)),
     all(Many(I32)),
     all(Many(I32)),
-    all(Many(I32)),
+    from(5, Many(I32)),
 ]);
 static METADATA_TOPIC: Struct = plain(&[
     all(One(I16)),
@@ -58,7 +58,7 @@ static PRODUCE_PARTITION: Struct = plain(&[
     all(One(I16)),
     all(One(I64)),
     all(One(I64)),
-    all(One(I64)),
+    from(5, One(I64)),
     from(8, Structs(&RECORD_ERROR)),
     from(8, One(Str)),
 ]);
@@ -70,7 +70,7 @@ static OFFSETS_PARTITION: Struct = plain(&[
     all(One(I16)),
     all(One(I64)),
     all(One(I64)),
-    all(One(I32)),
+    from(4, One(I32)),
 ]);
 static OFFSETS_TOPIC: Struct = plain(&[all(One(Str)), all(Structs(&OFFSETS_PARTITION))]);
 pub(crate) static LIST_OFFSETS: Struct = plain(&[all(One(I32)), all(Structs(&OFFSETS_TOPIC))]);
@@ -85,9 +85,9 @@ static FETCH_PARTITION: Struct = Struct {
         all(One(I16)),
         all(One(I64)),
         all(One(I64)),
-        all(One(I64)),
+        from(5, One(I64)),
         all(Structs(&ABORTED)),
-        all(One(I32)),
+        from(11, One(I32)),
         all(One(Bytes)),
     ],
     tags: &[
@@ -96,11 +96,11 @@ static FETCH_PARTITION: Struct = Struct {
         nested(2, &SNAPSHOT_ID),
     ],
 };
-static FETCH_TOPIC: Struct = plain(&[all(One(Uuid)), all(Structs(&FETCH_PARTITION))]);
+static FETCH_TOPIC: Struct = plain(&[until(12, One(Str)), from(13, One(Uuid)), all(Structs(&FETCH_PARTITION))]);
 pub(crate) static FETCH: Struct = plain(&[
     all(One(I32)),
-    all(One(I16)),
-    all(One(I32)),
+    from(7, One(I16)),
+    from(7, One(I32)),
     all(Structs(&FETCH_TOPIC)),
 ]);
 

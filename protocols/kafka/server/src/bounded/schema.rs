@@ -87,7 +87,7 @@ pub(super) const fn from(min: i16, kind: Type) -> Field {
     between(min, i16::MAX, kind)
 }
 
-const fn until(max: i16, kind: Type) -> Field {
+pub(super) const fn until(max: i16, kind: Type) -> Field {
     between(0, max, kind)
 }
 

@@ -5,7 +5,7 @@
 //! | an authentication method | the user of the SCRAM exchange, which a certificate must name too |
 //! | else a certificate or a pre-shared key | its subject or identity; user name and password are ignored |
 //! | else a user name or a password | the user of that password or token, and never anonymous |
-//! | nothing | anonymous, if the listener allows it |
+//! | nothing | anonymous, if the listener allows it, or the login service with `mainstem.auth.http.nameless` |
 
 use std::{sync::Arc, time::Duration};
 
@@ -89,6 +89,9 @@ impl Attempt<'_> {
             },
         };
         login.apply(&mut self.caller);
+        if let Some(client_id) = &login.client_id {
+            self.caller.client_id = client_id.clone();
+        }
         let is_subject = |name: &str| name == login.principal.name();
         if enhanced.is_some() && !self.certificate_user.is_none_or(is_subject) {
             return Err(self.reject("certificate_mismatch", NOT_THE_SUBJECT).await);
@@ -128,9 +131,11 @@ impl Attempt<'_> {
         let name = self.connect.username.as_ref().map(Utf8Str::as_str);
         let name = name.filter(|name| !name.is_empty());
         let password = self.connect.password.as_deref().unwrap_or_default();
+        let is_checked =
+            name.is_some() || !password.is_empty() || context.config.security.http_nameless;
         let login = if let Some(subject) = self.certificate_user {
             authenticator.certificate(&self.caller, subject).await
-        } else if (name.is_some() || !password.is_empty()) && !self.is_ignored(context, name) {
+        } else if is_checked && !self.is_ignored(context, name) {
             let certificate = self.certificate.map(|it| CertificateNames {
                 subject: &it.name,
                 common_name: it.common_name.as_deref(),

@@ -3,6 +3,7 @@
 //! OpenSSL verifies chains. Names and revocations are those of the other provider. It reads the system's
 //! clock and randomness itself, so the simulation does not use it.
 
+mod client;
 mod psk;
 mod session;
 
@@ -30,6 +31,7 @@ use openssl::{
 use parking_lot::Mutex;
 use rustls::{CertificateError, pki_types::CertificateDer};
 
+pub use self::client::OpensslClient;
 pub(super) use self::{psk::PreSharedKeys, session::Session};
 use super::{
     ClientCertificate, SESSIONS_MAX,
@@ -50,6 +52,8 @@ pub struct OpensslOptions {
     pub ciphers: Option<String>,
     /// The file of pre-shared keys.
     pub psk_file: Option<PathBuf>,
+    /// Whether TLS 1.2 is rejected.
+    pub needs_tls_1_3: bool,
 }
 
 /// The node's chain, its own certificate first, and its key.
@@ -89,7 +93,12 @@ pub(super) fn builder(
     certified: Option<&Certified>,
 ) -> Result<SslContextBuilder, ErrorStack> {
     let mut builder = SslContext::builder(SslMethod::tls_server())?;
-    builder.set_min_proto_version(Some(SslVersion::TLS1_2))?;
+    let lowest = if options.needs_tls_1_3 {
+        SslVersion::TLS1_3
+    } else {
+        SslVersion::TLS1_2
+    };
+    builder.set_min_proto_version(Some(lowest))?;
     builder.set_options(
         SslOptions::NO_COMPRESSION
             | SslOptions::NO_RENEGOTIATION
@@ -197,7 +206,9 @@ impl Contexts {
             ClientCertificate::Requested => &self.by_rule[1],
             ClientCertificate::Required => &self.by_rule[2],
         };
-        let session = Session::accept(Ssl::new(context)?, socket).await?;
+        let mut ssl = Ssl::new(context)?;
+        ssl.set_accept_state();
+        let session = Session::handshake(ssl, socket).await?;
         let invalid = |error: rustls::Error| io::Error::new(io::ErrorKind::InvalidData, error);
         match self.proof(session.ssl()) {
             None => Err(invalid(CertificateError::BadEncoding.into())),

@@ -60,9 +60,11 @@ fn certificate_error(result: X509VerifyResult) -> CertificateError {
 // === impl Session ===
 
 impl Session {
+    /// Does the side of the handshake that `ssl` is set to.
+    ///
     /// # Errors
     /// `InvalidData` with the TLS error, or the stream has ended.
-    pub(super) async fn accept(ssl: Ssl, socket: Box<dyn Stream>) -> io::Result<Self> {
+    pub(super) async fn handshake(ssl: Ssl, socket: Box<dyn Stream>) -> io::Result<Self> {
         let wire = Wire {
             socket,
             waker: Waker::noop().clone(),
@@ -84,7 +86,7 @@ impl Session {
     fn poll_handshake(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.stream.get_mut().waker.clone_from(context.waker());
         clear_errors();
-        let step = self.stream.accept();
+        let step = self.stream.do_handshake();
         // After a failure this is the alert.
         let sent = self.stream.get_mut().poll_send(context);
         match step {

@@ -1,0 +1,114 @@
+//! An operator's orders about the messages that a link has set aside.
+
+use std::time::Duration;
+
+use mainstem_broker::{Caller, FeatureLevel};
+use mainstem_broker_core::query::common::Error;
+use mainstem_env::BoxFuture;
+use serde::{Deserialize, Serialize};
+
+use super::{Answer, Links, Request, link_of};
+use crate::{api::LinkInfo, supervisor::Supervisor};
+
+/// How long the link's node has for an order. The node that asks waits 10 s.
+const ORDER_WAIT: Duration = Duration::from_secs(9);
+
+#[derive(Clone, Serialize, Deserialize)]
+enum Action {
+    /// Of one topic, or of all.
+    Retry(Option<String>),
+    SkipFirst(String),
+    SkipAll(String),
+}
+
+/// An action for the node that runs a link.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Order {
+    name: String,
+    id: u64,
+    revision: u64,
+    action: Action,
+}
+
+impl Order {
+    pub(super) async fn carry_out(self, supervisor: &Supervisor) -> Result<Answer, Error> {
+        let carried_out = async {
+            let link = supervisor.running(&self.name, self.id, self.revision).await?;
+            Some(match &self.action {
+                Action::Retry(topic) => Ok(link.set_aside.retry(topic.as_deref()).await),
+                Action::SkipFirst(topic) => link.set_aside.discard(topic, 1).await,
+                Action::SkipAll(topic) => link.set_aside.discard(topic, usize::MAX).await,
+            })
+        };
+        let env = &supervisor.broker.core().env;
+        match env.timeout(ORDER_WAIT, Box::pin(carried_out)).await {
+            Ok(Some(Ok(count))) => Ok(Answer::Count(count)),
+            Ok(Some(Err(failure))) => Err(Error::Unavailable(failure.reason)),
+            Ok(None) | Err(_) => Err(Error::Unavailable(format!(
+                "link {} did not answer; check its set-aside messages before you try again",
+                self.name
+            ))),
+        }
+    }
+}
+
+impl Links {
+    /// Begins to send the set-aside messages of one topic, or of all. A topic's live messages resume once the
+    /// remote has taken them.
+    pub fn retry<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+        topic: Option<String>,
+    ) -> BoxFuture<'a, Result<LinkInfo, Error>> {
+        Box::pin(self.order(caller, name, Action::Retry(topic)))
+    }
+
+    /// Deletes the first set-aside message of a topic and retries the others, or deletes `all` of them.
+    pub fn skip_set_aside<'a>(
+        &'a self,
+        caller: &'a Caller,
+        name: &'a str,
+        topic: String,
+        all: bool,
+    ) -> BoxFuture<'a, Result<LinkInfo, Error>> {
+        let action = if all {
+            Action::SkipAll(topic)
+        } else {
+            Action::SkipFirst(topic)
+        };
+        Box::pin(self.order(caller, name, action))
+    }
+
+    async fn order(&self, caller: &Caller, name: &str, action: Action) -> Result<LinkInfo, Error> {
+        let image = self.permit(caller).await?;
+        let link = link_of(&image, name)?;
+        let (operation, verb, topic) = match &action {
+            Action::Retry(topic) => ("retry-link-records", "retrying", topic.clone()),
+            Action::SkipFirst(topic) | Action::SkipAll(topic) => {
+                ("skip-link-record", "skipped", Some(topic.clone()))
+            }
+        };
+        let order = Order {
+            name: name.to_owned(),
+            id: link.id,
+            revision: link.revision,
+            action,
+        };
+        let mut count = 0;
+        if image.feature_level >= FeatureLevel::V4 {
+            let Answer::Count(answered) = self.ask(name, Request::SetAside(order)).await? else {
+                return Err(Error::Unavailable("unexpected response".to_owned()));
+            };
+            count = answered;
+        }
+        let of_topic = topic.as_ref().map(|topic| format!(" of {topic}"));
+        let messages = format!("set-aside messages{}", of_topic.unwrap_or_default());
+        if count == 0 && topic.is_some() {
+            return Err(Error::Conflict(format!("link {name} has no {messages}")));
+        }
+        self.audit(caller, operation, &format!("{name}: {count} {messages}"));
+        let note = format!("{verb} {count} {messages}");
+        Ok(self.info(name, link, vec![note]).await)
+    }
+}

@@ -1,0 +1,336 @@
+//! The records between the log and the remote's acknowledgement.
+//!
+//! They stand in one [`queue`], in the order in which they are sent. The reader of the log fills it, the
+//! transport takes from it and reports what the remote has answered, and `set_aside/` takes the rejected ones.
+
+mod queue;
+mod record;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use mainstem_record::TopicId;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use self::queue::{Outcome, Queue};
+pub(crate) use self::{
+    queue::{Item, Progress, Retry},
+    record::{Body, Outgoing, Record, Source},
+};
+use crate::{
+    LinkSpec,
+    checkpoint::{Backlog, Sent},
+    failure::Failure,
+    metrics::{Counters, Skip},
+    pace::Rates,
+    planted,
+    selection::Selection,
+};
+
+/// The log is not read while the queue has this many entries,
+const ENTRIES_MAX: usize = 65_536;
+/// or this many bytes of unacknowledged records,
+const BYTES_MAX: usize = 16 << 20;
+/// or this many bytes of records that the transport has not taken.
+const READ_AHEAD_BYTES: usize = 512 << 10;
+/// One call takes records until they have this many bytes.
+const TAKE_BYTES: usize = 1 << 20;
+
+pub(crate) struct Outbox {
+    selection: Arc<Selection>,
+    counters: Counters,
+    rates: Rates,
+    queue: Mutex<Queue>,
+    filled: Notify,
+    emptied: Notify,
+    /// Wakes the task that sets records aside.
+    pub(crate) set_aside_work: Notify,
+}
+
+// === impl Outbox ===
+
+impl Outbox {
+    pub(crate) fn new(
+        selection: Arc<Selection>,
+        spec: &LinkSpec,
+        counters: Counters,
+        sent: Sent,
+    ) -> Self {
+        Self {
+            selection,
+            counters,
+            rates: Rates::of(spec),
+            queue: Mutex::new(Queue {
+                sent,
+                ..Queue::default()
+            }),
+            set_aside_work: Notify::new(),
+            filled: Notify::new(),
+            emptied: Notify::new(),
+        }
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Queue) -> T) -> T {
+        let mut queue = self.queue.lock();
+        let result = change(&mut queue);
+        queue.advance(&self.counters);
+        if !queue.parked.is_empty() || !queue.retries.is_empty() {
+            self.set_aside_work.notify_one();
+        }
+        result
+    }
+
+    /// Whether the reader may add another read.
+    pub(crate) fn has_room(&self) -> bool {
+        let queue = self.queue.lock();
+        queue.entries.len() < ENTRIES_MAX
+            && queue.open_bytes < BYTES_MAX
+            && queue.untaken_bytes < READ_AHEAD_BYTES
+    }
+
+    /// Waits until [`Outbox::has_room`].
+    pub(crate) async fn room(&self) {
+        while !self.has_room() {
+            self.emptied.notified().await;
+        }
+    }
+
+    pub(crate) fn push(&self, items: Vec<Item>) {
+        self.change(|queue| items.into_iter().for_each(|item| queue.push(item)));
+        self.filled.notify_one();
+    }
+
+    /// Waits for the next records, at least one and at most `max`. Cancelling it loses nothing.
+    pub(crate) async fn take(&self, max: usize) -> Result<Vec<Arc<Outgoing>>, Failure> {
+        let env = &self.selection.core.env;
+        loop {
+            let now = env.now();
+            let (taken, is_paced, ready_at) = self.change(|queue| {
+                let taken = self.take_from(queue, max, now);
+                (taken, queue.untaken_bytes > 0, queue.ready_at)
+            });
+            self.emptied.notify_one();
+            let taken = taken?;
+            if !taken.is_empty() {
+                if planted::advances_early() {
+                    self.confirm(taken.iter().map(|record| record.sequence));
+                }
+                return Ok(taken);
+            }
+            match is_paced {
+                true => env.sleep(ready_at.saturating_sub(now)).await,
+                false => self.filled.notified().await,
+            }
+        }
+    }
+
+    fn take_from(
+        &self,
+        queue: &mut Queue,
+        max: usize,
+        now: Duration,
+    ) -> Result<Vec<Arc<Outgoing>>, Failure> {
+        let (mut taken, mut bytes) = (Vec::new(), 0);
+        if queue.untaken_bytes > 0 {
+            self.selection.check()?;
+        }
+        while queue.untaken_bytes > 0
+            && taken.len() < max
+            && bytes < TAKE_BYTES
+            && queue.ready_at <= now
+        {
+            let record = queue.pending_at(queue.next).cloned();
+            queue.next += 1;
+            let Some(record) = record else { continue };
+            queue.untaken_bytes -= record.body.queued_bytes();
+            if record.set_aside_as.is_some() {
+                if !self.selection.names(&record) {
+                    queue.reject(record.sequence, "it no longer matches --out");
+                    continue;
+                }
+            } else if !self.selection.allows(&record)? {
+                queue.settle(record.sequence, Some(Skip::NotAuthorized));
+                continue;
+            } else if queue.is_held(&record) {
+                queue.park(record, None);
+                continue;
+            }
+            bytes += record.body.queued_bytes();
+            queue.ready_at = self
+                .rates
+                .after(queue.ready_at, record.body.content_bytes(), now);
+            taken.push(record);
+        }
+        Ok(taken)
+    }
+
+    /// The remote has acknowledged these.
+    pub(crate) fn confirm(&self, sequences: impl IntoIterator<Item = u64>) {
+        self.change(|queue| sequences.into_iter().for_each(|it| queue.settle(it, None)));
+        self.emptied.notify_one();
+    }
+
+    /// This record can never pass.
+    pub(crate) fn skip(&self, sequence: u64, why: Skip) {
+        self.change(|queue| queue.settle(sequence, Some(why)));
+        self.emptied.notify_one();
+    }
+
+    /// Whether the transport still has to send this record.
+    pub(crate) fn is_pending(&self, sequence: u64) -> bool {
+        self.queue.lock().pending_at(sequence).is_some()
+    }
+
+    /// The open record whose source is called `name`.
+    pub(crate) fn find(&self, name: &str) -> Option<u64> {
+        let queue = self.queue.lock();
+        let mut open = queue.entries.iter().filter_map(|(_, it)| it.open());
+        let found = open.find(|record| record.source.to_string() == name);
+        found.map(|record| record.sequence)
+    }
+
+    /// A connection has ended: the next one takes all that is unacknowledged again (I-LINK-2).
+    pub(crate) fn rewind(&self) {
+        self.queue.lock().rewind();
+    }
+
+    /// Whether only the link's rates keep it from sending.
+    pub(crate) fn is_paced(&self, now: Duration) -> bool {
+        let queue = self.queue.lock();
+        queue.next == queue.first && queue.ready_at > now
+    }
+
+    /// The number of the last refill that the remote has acknowledged.
+    pub(crate) fn refilled(&self) -> u64 {
+        self.queue.lock().refilled
+    }
+
+    /// The local topics with an open retained message, or an open deletion of one.
+    pub(crate) fn open_retained(&self) -> BTreeSet<String> {
+        let queue = self.queue.lock();
+        let open = queue.entries.iter().filter_map(|(_, it)| it.open());
+        let topics = open.filter_map(|record| match &record.body {
+            Body::Message(message) if message.retain => Some(message.topic.clone()),
+            _ => None,
+        });
+        topics.collect()
+    }
+
+    /// Whether messages of a local MQTT topic are set aside.
+    pub(crate) fn is_held(&self, topic: &str) -> bool {
+        self.queue.lock().held.contains(topic)
+    }
+
+    /// All records below this sequence have ended.
+    pub(crate) fn first_sequence(&self) -> u64 {
+        self.queue.lock().first
+    }
+
+    pub(crate) fn sent(&self) -> Sent {
+        self.queue.lock().sent.clone()
+    }
+
+    /// Adds the records that are neither acknowledged nor counted as skipped.
+    pub(crate) fn add_unsent(&self, backlogs: &mut BTreeMap<TopicId, Backlog>) {
+        for (_, outcome) in &self.queue.lock().entries {
+            let (source, count) = match outcome {
+                Outcome::Pending(record) if record.set_aside_as.is_some() => continue,
+                Outcome::Pending(record) | Outcome::Parked(record, _) => (&record.source, 1),
+                Outcome::Skipped(source, _, count) => (source, *count),
+                Outcome::Sent | Outcome::Nothing => continue,
+            };
+            let backlog = backlogs.entry(source.partition.topic);
+            let backlog = backlog.or_insert_with(|| Backlog {
+                name: source.topic.clone(),
+                unsent: 0,
+                is_read: false,
+            });
+            backlog.unsent += count;
+        }
+    }
+
+    /// How many records are unacknowledged, and the timestamp of the first. A retained message counts as
+    /// of `created_ms`.
+    pub(crate) fn backlog(&self, created_ms: i64) -> (u64, Option<i64>) {
+        let queue = self.queue.lock();
+        let since = match queue.entries.front() {
+            Some((Progress::Log(..), outcome)) => outcome.open().map(|record| record.timestamp_ms),
+            Some((Progress::Retained(_), _)) => Some(created_ms),
+            _ => None,
+        };
+        (queue.open, since.filter(|ms| *ms >= 0))
+    }
+}
+
+/// The records that are set aside.
+impl Outbox {
+    /// The remote has rejected a record. It is to be set aside, with the later ones of its order key (I-LINK-6).
+    pub(crate) fn reject(&self, sequence: u64, reason: &str) {
+        self.change(|queue| queue.reject(sequence, reason));
+        self.emptied.notify_one();
+    }
+
+    /// The first parked records with their reasons, up to about [`TAKE_BYTES`].
+    pub(crate) fn parked(&self) -> Vec<(Arc<Outgoing>, Arc<str>)> {
+        let (queue, mut bytes) = (self.queue.lock(), 0);
+        let parked = queue.parked.iter().map_while(|sequence| {
+            let Outcome::Parked(record, reason) = queue.outcome_at(*sequence)? else {
+                return None;
+            };
+            let is_first = bytes == 0;
+            bytes += record.body.queued_bytes() + reason.len();
+            (is_first || bytes <= TAKE_BYTES).then(|| (record.clone(), reason.clone()))
+        });
+        parked.collect()
+    }
+
+    /// These parked records are set aside durably, so the position may pass them.
+    pub(crate) fn pass_parked<'a>(&self, records: impl Iterator<Item = &'a Outgoing>) {
+        self.change(|queue| {
+            for record in records {
+                if queue.parked.contains(&record.sequence) {
+                    queue.replace(record, Outcome::Nothing);
+                }
+            }
+        });
+        self.emptied.notify_one();
+    }
+
+    /// Records of these order keys were set aside by an earlier run of the link.
+    pub(crate) fn hold(&self, keys: impl Iterator<Item = String>) {
+        self.queue.lock().held.extend(keys);
+    }
+
+    /// Lets the records of `keys` go to the remote again, of which none is set aside any more. Returns the keys
+    /// that stay held, because one of their records is parked.
+    pub(crate) fn release(&self, keys: BTreeSet<String>) -> BTreeSet<String> {
+        let (mut queue, mut kept) = (self.queue.lock(), BTreeSet::new());
+        let parked = queue.parked.iter();
+        for record in parked.filter_map(|sequence| queue.outcome_at(*sequence)?.open()) {
+            kept.extend(keys.get(&*record.order_key()).cloned());
+        }
+        for key in keys.difference(&kept) {
+            queue.held.remove(key);
+        }
+        kept
+    }
+
+    /// Takes back the retried records of an order key that the remote has not acknowledged.
+    pub(crate) fn withdraw(&self, key: &str) {
+        self.change(|queue| {
+            let pending = queue.pending_of(key, queue.first).into_iter();
+            for record in pending.filter(|record| record.set_aside_as.is_some()) {
+                queue.park(record, None);
+            }
+        });
+    }
+
+    /// What has become of retried records since the last call.
+    pub(crate) fn take_retries(&self) -> Vec<(Arc<Outgoing>, Retry)> {
+        std::mem::take(&mut self.queue.lock().retries)
+    }
+}

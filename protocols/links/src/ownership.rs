@@ -1,0 +1,83 @@
+//! Whether this node may still act for a link (I-LINK-5).
+//!
+//! A node that stalls can wake with records in hand after another has taken its link. Three checks keep it from
+//! sending or storing them. Before each write to the remote it checks its own metadata and its session with the
+//! controller. Before each MQTT login it asks the metadata quorum, because that login would take the session at
+//! the remote away from the new owner. And each local append carries a [`Guard`], which the partition's leader
+//! checks. A Kafka remote fences by producer epochs (`kafka/epochs.rs`).
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_broker::{Broker, Core, FeatureLevel, LINK_CLIENT_PREFIX, LinkStore};
+use mainstem_broker_core::routing::wire::{Claim, Guard, GuardKind};
+use mainstem_record::LeaderEpoch;
+use parking_lot::Mutex;
+
+use crate::failure::Failure;
+
+/// How often a node that may be fenced looks again. Its supervisor stops the link if that lasts.
+const FENCED_PAUSE: Duration = Duration::from_millis(20);
+
+pub(crate) struct Ownership {
+    core: Arc<Core>,
+    store: LinkStore,
+    name: String,
+    /// This node has led the partition of the link's checkpoint without a break since this epoch.
+    since: Mutex<LeaderEpoch>,
+}
+
+impl Ownership {
+    pub(crate) fn new(broker: &Broker, name: &str, since: LeaderEpoch) -> Self {
+        Self {
+            core: broker.core().clone(),
+            store: broker.mqtt().link_store(),
+            name: name.to_owned(),
+            since: Mutex::new(since),
+        }
+    }
+
+    /// The present epoch of the checkpoint's partition, if this node's metadata shows no other owner.
+    pub(crate) fn epoch(&self) -> Result<LeaderEpoch, Failure> {
+        let mut since = self.since.lock();
+        let present = self.store.term(&self.name, Some(*since));
+        *since = present.ok_or_else(|| Failure::retry("another node has taken the link over"))?;
+        Ok(*since)
+    }
+
+    /// Returns once this node owns the link as far as it can know without asking.
+    pub(crate) async fn check(&self) -> Result<(), Failure> {
+        while self.core.may_be_fenced() {
+            self.core.env.sleep(FENCED_PAUSE).await;
+        }
+        self.epoch().map(drop)
+    }
+
+    /// As [`Ownership::check`], with the newest metadata of the quorum.
+    pub(crate) async fn confirm(&self) -> Result<(), Failure> {
+        if self.may_move() {
+            self.core.newest_image().await.map_err(|error| {
+                Failure::retry(format!("failed to confirm that this node runs the link: {error}"))
+            })?;
+        }
+        self.check().await
+    }
+
+    /// Whether the cluster has another node that could run the link.
+    pub(crate) fn may_move(&self) -> bool {
+        self.core.image().brokers.len() > 1
+    }
+
+    /// The condition of the link's next local appends; `None` below feature level 4.
+    pub(crate) fn guard(&self) -> Result<Option<Guard>, Failure> {
+        let claim = Claim {
+            term: self.epoch()?.0.cast_unsigned(),
+            owner: self.core.me(),
+        };
+        let is_understood = self.core.image().feature_level >= FeatureLevel::V4;
+        Ok(is_understood.then(|| Guard {
+            client: format!("{LINK_CLIENT_PREFIX}{}", self.name).into(),
+            claim: Some(claim),
+            kind: GuardKind::Present,
+        }))
+    }
+}

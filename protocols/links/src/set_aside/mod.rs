@@ -1,0 +1,353 @@
+//! The messages that the remote has rejected, with `--on-reject set-aside`.
+//!
+//! One rejected message must not hold up a site, and the later messages of its topic must not overtake it
+//! (I-LINK-6). So the outbox parks it and holds its order key. This task writes parked records to
+//! `__link_set_aside`, and only then lets the position pass them.
+//!
+//! ```text
+//! live ──rejected──► held ──link retry──► retried ──none is left──► live
+//!                      ▲──rejected again────┘
+//! ```
+//!
+//! A retry puts one read at a time back into the outbox, and deletes what the remote has acknowledged. New
+//! messages of the topic are set aside meanwhile. The topic goes live when its last deletion is durable, so no
+//! later owner can send an older message again.
+
+mod index;
+mod records;
+mod store;
+
+use std::{sync::Arc, time::Duration};
+
+use mainstem_broker::Core;
+use mainstem_broker_core::routing::wire::Guard;
+use mainstem_metadata::links::Link;
+use mainstem_record::Offset;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+use self::{
+    index::{Index, OVERHEAD_BYTES, Stored},
+    records::Key,
+    store::Store,
+};
+use crate::{
+    api::SetAsideTopic,
+    failure::Failure,
+    metrics::{Counters, Skip},
+    outbox::{Body, Item, Outbox, Outgoing, Retry},
+    ownership::Ownership,
+    spec,
+};
+
+/// The pause after a step that has failed.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// The failures in a row after which the link counts as blocked. A new topic takes a moment to open.
+const FAILURES_SHOWN_FROM: u32 = 10;
+/// The largest value, which leaves room for its key in a batch.
+const VALUE_BYTES_MAX: usize = mainstem_config::BATCH_BYTES_MAX - 4096;
+
+pub(crate) struct SetAside {
+    core: Arc<Core>,
+    store: Store,
+    link: Arc<Link>,
+    ownership: Arc<Ownership>,
+    outbox: Arc<Outbox>,
+    counters: Counters,
+    index: Mutex<Index>,
+    /// Held for each change of the store, so that the index has the store's order.
+    turn: tokio::sync::Mutex<Retries>,
+    /// Why a parked record cannot be set aside.
+    obstacle: Mutex<Option<Failure>>,
+    /// Cancelled once the index is loaded.
+    loaded: CancellationToken,
+}
+
+/// The progress of `link retry`.
+#[derive(Default)]
+struct Retries {
+    /// The number of retried records in the outbox.
+    in_outbox: usize,
+    /// The order key and the number of each message that has ended, and is not deleted yet.
+    ended: Vec<(String, u64)>,
+}
+
+/// Deletes the messages of a removed link.
+pub(crate) async fn clear(core: &Arc<Core>, link: &str, guard: Option<&Guard>) -> Result<(), Failure> {
+    let store = Store::new(core, link);
+    if !store.exists() {
+        return Ok(());
+    }
+    let keys: Vec<Key> = store.read_all(|_, _, _| ()).await?.into_keys().collect();
+    store.delete(guard, &keys).await
+}
+
+impl SetAside {
+    pub(crate) fn new(
+        core: &Arc<Core>,
+        name: &str,
+        link: Arc<Link>,
+        ownership: Arc<Ownership>,
+        outbox: Arc<Outbox>,
+        counters: Counters,
+    ) -> Self {
+        Self {
+            core: core.clone(),
+            store: Store::new(core, name),
+            link,
+            ownership,
+            outbox,
+            counters,
+            index: Mutex::default(),
+            turn: tokio::sync::Mutex::default(),
+            obstacle: Mutex::default(),
+            loaded: CancellationToken::new(),
+        }
+    }
+
+    /// Waits until the outbox knows which order keys are held. The link sends nothing before that.
+    pub(crate) async fn loaded(&self) {
+        self.loaded.cancelled().await;
+    }
+
+    pub(crate) fn obstacle(&self) -> Option<Failure> {
+        self.obstacle.lock().clone()
+    }
+
+    /// The number of messages, and their first topics.
+    pub(crate) fn summary(&self) -> (u64, Vec<SetAsideTopic>) {
+        let index = self.index.lock();
+        (index.count, index.topics())
+    }
+
+    fn key(&self, number: u64) -> Key {
+        let link_id = self.link.id;
+        Key { link_id, number }
+    }
+
+    /// Never returns.
+    pub(crate) async fn run(&self) {
+        let mut failures = 0;
+        loop {
+            let stepped = if self.loaded.is_cancelled() {
+                Box::pin(self.step()).await
+            } else {
+                Box::pin(self.load()).await.map(|()| None)
+            };
+            match stepped {
+                Ok(obstacle) => {
+                    failures = 0;
+                    *self.obstacle.lock() = obstacle;
+                    self.loaded.cancel();
+                    self.outbox.set_aside_work.notified().await;
+                }
+                Err(failure) => {
+                    failures += 1;
+                    if failures >= FAILURES_SHOWN_FROM {
+                        *self.obstacle.lock() = Some(failure);
+                    }
+                    self.core.env.sleep(RETRY_PAUSE).await;
+                }
+            }
+        }
+    }
+
+    async fn load(&self) -> Result<(), Failure> {
+        let may_have_any = spec::sets_aside(&self.link.spec) || self.link.revision > 0;
+        if !may_have_any || !self.store.exists() {
+            return Ok(());
+        }
+        // What an earlier run still has in flight is stored before this tombstone, or never.
+        let guard = self.ownership.guard()?;
+        self.store.delete(guard.as_ref(), &[self.key(0)]).await?;
+        let found = self.store.read_all(|key, offset, value| {
+            let (record, reason) = records::decode(key.number, value)?;
+            let stored = Stored {
+                number: key.number,
+                offset,
+                bytes: value.len() + OVERHEAD_BYTES,
+            };
+            Some((record.order_key().into_owned(), reason.to_owned(), stored))
+        });
+        let (mut index, mut obsolete) = (Index::default(), Vec::new());
+        for (key, message) in found.await? {
+            match message {
+                _ if key.link_id != self.link.id => obsolete.push(key),
+                Some((order_key, reason, stored)) => index.add(&order_key, &reason, stored),
+                None => {
+                    self.counters.skip(Skip::Corrupt, 1, &"a set-aside message");
+                    obsolete.push(key);
+                }
+            }
+        }
+        self.store.delete(guard.as_ref(), &obsolete).await?;
+        self.outbox.hold(index.keys());
+        *self.index.lock() = index;
+        Ok(())
+    }
+
+    /// Does all that is due. Returns why a parked record cannot be set aside, if one cannot.
+    async fn step(&self) -> Result<Option<Failure>, Failure> {
+        let retries = &mut *self.turn.lock().await;
+        self.delete_ended(retries).await?;
+        let obstacle = self.store_parked().await?;
+        let drained = self.index.lock().drained();
+        if !drained.is_empty() {
+            let kept = self.outbox.release(drained.clone());
+            let retried = &mut self.index.lock().retried;
+            retried.retain(|key| !drained.contains(key) || kept.contains(key));
+        }
+        if retries.in_outbox == 0 {
+            self.read_retried(retries).await?;
+        }
+        Ok(obstacle)
+    }
+
+    async fn delete_ended(&self, retries: &mut Retries) -> Result<(), Failure> {
+        for (record, retry) in self.outbox.take_retries() {
+            retries.in_outbox -= usize::from(record.set_aside_as.is_some());
+            let (key, number) = (record.order_key(), record.set_aside_as.unwrap_or(0));
+            match retry {
+                Retry::Ended => retries.ended.push((key.into_owned(), number)),
+                Retry::Rejected(reason) => self.index.lock().reject(&key, &reason),
+                Retry::Withdrawn => {}
+            }
+        }
+        let keys: Vec<_> = retries.ended.iter().map(|it| self.key(it.1)).collect();
+        let guard = self.ownership.guard()?;
+        self.store.delete(guard.as_ref(), &keys).await?;
+        let mut index = self.index.lock();
+        for (key, number) in retries.ended.drain(..) {
+            index.remove(&key, number);
+            // A key whose last message has ended goes live, also if another one was rejected before.
+            if index.messages(&key).len() == 0 {
+                index.retried.insert(key);
+            }
+        }
+        Ok(())
+    }
+
+    /// Stores the first parked records, as far as the bound allows.
+    async fn store_parked(&self) -> Result<Option<Failure>, Failure> {
+        let (mut bytes, last_number) = {
+            let index = self.index.lock();
+            (index.bytes, index.last_number)
+        };
+        let (mut batch, mut obstacle) = (Vec::new(), None);
+        for (number, (record, reason)) in (last_number + 1..).zip(self.outbox.parked()) {
+            let value = records::encode(&record, &reason);
+            bytes += value.len() + OVERHEAD_BYTES;
+            if bytes > self.core.config.link.set_aside_bytes_max || value.len() > VALUE_BYTES_MAX {
+                obstacle = Some(no_room(&record, &reason));
+                break;
+            }
+            batch.push((number, value, record, reason));
+        }
+        if batch.is_empty() {
+            return Ok(obstacle);
+        }
+        let values: Vec<_> = (batch.iter())
+            .map(|(number, value, ..)| (self.key(*number), Some(value.clone())))
+            .collect();
+        let guard = self.ownership.guard()?;
+        let first = self.store.append(guard.as_ref(), values.into_iter()).await?;
+        let mut index = self.index.lock();
+        for (place, (number, value, record, reason)) in (0..).zip(&batch) {
+            let key = record.order_key();
+            if index.messages(&key).len() == 0 && !index.retried.contains(&*key) {
+                self.counters.set_aside(&record.source, reason);
+            }
+            let stored = Stored {
+                number: *number,
+                offset: first.plus(place),
+                bytes: value.len() + OVERHEAD_BYTES,
+            };
+            index.add(&key, reason, stored);
+        }
+        self.outbox.pass_parked(batch.iter().map(|it| &*it.2));
+        Ok(obstacle)
+    }
+
+    /// Puts the next retried messages into the outbox. The read begins at the oldest, so each order key gets its
+    /// first ones.
+    async fn read_retried(&self, retries: &mut Retries) -> Result<(), Failure> {
+        let Some((key, first)) = self.index.lock().first_retried() else {
+            return Ok(());
+        };
+        let mut found = Vec::new();
+        let mut visit = |stored: Key, offset: Offset, value: Option<&[u8]>| {
+            let value = value.filter(|_| stored.link_id == self.link.id);
+            if let Some((record, _)) = value.and_then(|it| records::decode(stored.number, it)) {
+                found.push((offset, record));
+            }
+        };
+        let next = self.store.read(first.offset, &mut visit).await?;
+        let index = self.index.lock();
+        found.retain(|(offset, record)| {
+            index.is_retried(&record.order_key(), record.set_aside_as.unwrap_or(0), *offset)
+        });
+        if found.first().is_some_and(|(offset, _)| *offset == first.offset) {
+            retries.in_outbox = found.len();
+            let items = found.into_iter().map(|(_, record)| Item::Retried(record));
+            self.outbox.push(items.collect());
+        } else if next == Some(first.offset) {
+            return Err(Failure::retry("the set-aside messages cannot be read yet"));
+        } else {
+            self.counters.skip(Skip::Corrupt, 1, &"a set-aside message");
+            retries.ended.push((key, first.number));
+            self.outbox.set_aside_work.notify_one();
+        }
+        Ok(())
+    }
+}
+
+/// What operators ask for.
+impl SetAside {
+    /// Begins to send the messages of one order key, or of all. Returns their number.
+    pub(crate) async fn retry(&self, key: Option<&str>) -> usize {
+        self.loaded().await;
+        let _turn = self.turn.lock().await;
+        let mut index = self.index.lock();
+        let keys = index.keys().filter(|it| key.is_none_or(|key| key == it));
+        let keys: Vec<String> = keys.collect();
+        let count = keys.iter().map(|key| index.messages(key).len()).sum();
+        index.retried.extend(keys);
+        self.outbox.set_aside_work.notify_one();
+        count
+    }
+
+    /// Deletes the first `count` messages of an order key, and retries the others. Returns how many it has deleted.
+    pub(crate) async fn discard(&self, key: &str, count: usize) -> Result<usize, Failure> {
+        self.loaded().await;
+        let retries = &mut *self.turn.lock().await;
+        self.outbox.withdraw(key);
+        self.delete_ended(retries).await?;
+        let numbers: Vec<u64> = {
+            let index = self.index.lock();
+            index.messages(key).take(count).map(|it| it.number).collect()
+        };
+        if !numbers.is_empty() {
+            let name = format!("the set-aside messages of {key}");
+            self.counters.skip(Skip::Operator, numbers.len() as u64, &name);
+            self.index.lock().retried.insert(key.to_owned());
+        }
+        let ended = numbers.iter().map(|number| (key.to_owned(), *number));
+        retries.ended.extend(ended);
+        self.outbox.set_aside_work.notify_one();
+        self.delete_ended(retries).await?;
+        Ok(numbers.len())
+    }
+}
+
+fn no_room(record: &Outgoing, reason: &str) -> Failure {
+    let text = format!(
+        "{} cannot be set aside within mainstem.link.set.aside.max.bytes; make room with `link retry` or \
+         `link skip --topic`; {reason}",
+        record.source
+    );
+    let failure = Failure::blocked_at(&record.source, text);
+    match &record.body {
+        Body::Message(message) => failure.naming(&message.topic),
+        Body::Record(_) => failure,
+    }
+}
