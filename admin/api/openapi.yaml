@@ -1061,14 +1061,26 @@ paths:
   /links/skip:
     post:
       operationId: skipLinkRecord
-      summary: Pass the record at which a link is blocked
+      summary: Pass the record at which a link is blocked, or delete set-aside messages
       description: Only a super user may change links.
       x-needs: alter
-      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/LinkName'}}}}
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/LinkSkip'}}}}
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Link'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: No such link.}
-        '409': {$ref: '#/components/responses/Rejected', description: It is not blocked at a record.}
+        '409': {$ref: '#/components/responses/Rejected', description: 'It is not blocked at a record, or has set nothing of `topic` aside.'}
+        default: *rejected
+  /links/retry:
+    post:
+      operationId: retryLinkRecords
+      summary: Send the messages that a link has set aside
+      description: Only a super user may change links. The response does not wait for the remote.
+      x-needs: alter
+      requestBody: {required: true, content: {application/json: {schema: {$ref: '#/components/schemas/LinkRetry'}}}}
+      responses:
+        '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/Link'}}}}
+        '404': {$ref: '#/components/responses/Rejected', description: No such link.}
+        '409': {$ref: '#/components/responses/Rejected', description: It has set nothing of `topic` aside.}
         default: *rejected
   /links/remove:
     post:
@@ -2165,17 +2177,35 @@ components:
         alpn: {type: array, items: {type: string}}, as: {type: string}, max_messages_per_second: {type: integer},
         max_bytes_per_second: {type: integer}, protocol: {type: string, enum: ['5', 3.1.1]}, qos: {type: integer},
         client_id: {type: string}, keep_alive: {type: integer}, max_inflight: {type: integer}, no_retain: {type: boolean},
-        sasl_mechanism: {type: string, enum: [PLAIN, SCRAM-SHA-256, SCRAM-SHA-512]}, create_topics: {type: boolean}}
+        sasl_mechanism: {type: string, enum: [PLAIN, SCRAM-SHA-256, SCRAM-SHA-512, OAUTHBEARER]}, create_topics: {type: boolean},
+        on_reject: {type: string, enum: [block, set-aside]}, tls_provider: {type: string, enum: [rustls, openssl]},
+        max_packet_size: {type: integer}, state_topic: {type: string}, round_robin: {type: boolean},
+        no_bridge_bit: {type: boolean}, drop_properties: {type: array, items: {type: string, enum: [all, mainstem-link,
+          origin-time-ms, user, content-type, payload-format, response-topic, correlation-data, message-expiry]}}}
     Link:
-      description: The figures are null if the link's node did not answer, and a lag also if it is not known. Counts begin when the link comes to that node.
+      description: >-
+        The figures are null if the link's node did not answer, and a lag also if it is not known. Counts begin when the
+        link comes to that node. The keys of `skipped` are `retention`, `corrupt`, `too_large`, `invalid`, `expired`,
+        `not_authorized`, `operator`, `loop` and `stale`. `address` is present while the link is logged in,
+        `stalled_seconds` once it has had records for 60 s without progress, and `set_aside` while it has set-aside
+        messages. `set_aside_topics` has those of the first 100 topics that the caller may see.
       type: object
       required: [name, kind, options, node, state, last_error, blocked_record, lag_records, lag_seconds, sent, received, skipped]
       properties: {name: {type: string}, kind: {type: string, enum: [mqtt, kafka]},
         options: {$ref: '#/components/schemas/LinkOptions'}, node: {type: [integer, 'null']},
-        state: {type: string, enum: [connected, connecting, paused, blocked]}, last_error: {type: [string, 'null']},
+        state: {type: string, enum: [connected, connecting, paused, blocked, stalled]}, last_error: {type: [string, 'null']},
         blocked_record: {type: [string, 'null']}, lag_records: {type: [integer, 'null']},
         lag_seconds: {type: [integer, 'null']}, sent: {type: [integer, 'null']}, received: {type: [integer, 'null']},
-        skipped: {type: object, additionalProperties: {type: integer}}, notes: {type: array, items: {type: string}}}
+        skipped: {type: object, additionalProperties: {type: integer}}, notes: {type: array, items: {type: string}},
+        address: {type: string}, stalled_seconds: {type: integer}, set_aside: {type: integer},
+        set_aside_topics: {type: array, items: {$ref: '#/components/schemas/SetAsideTopic'}}}
+    SetAsideTopic:
+      description: >-
+        `topic` is the local MQTT topic. For a Kafka link it is the topic, and a slash and the key if the records have
+        one. `reason` says why the remote rejected the first message.
+      type: object
+      required: [topic, messages, reason]
+      properties: {topic: {type: string}, messages: {type: integer}, reason: {type: string}}
     NewLink:
       type: object
       additionalProperties: false
@@ -2188,6 +2218,20 @@ components:
       additionalProperties: false
       required: [name, options]
       properties: {name: {type: string}, options: {type: object, additionalProperties: true}, check: {type: boolean}}
+    LinkSkip:
+      description: >-
+        Without `topic`, the link passes its blocked record. With `topic`, it deletes that topic's first set-aside
+        message and retries the others, or deletes `all` of them.
+      type: object
+      additionalProperties: false
+      required: [name]
+      properties: {name: {type: string}, topic: {type: string}, all: {type: boolean}}
+    LinkRetry:
+      description: Without `topic`, the messages of all topics are sent.
+      type: object
+      additionalProperties: false
+      required: [name]
+      properties: {name: {type: string}, topic: {type: string}}
     LinkName:
       type: object
       additionalProperties: false

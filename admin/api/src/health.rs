@@ -12,6 +12,7 @@ use super::{
     call::Call,
     debug::{self, File},
     reply::{Reply, as_json},
+    status::faults_of,
 };
 
 /// How long the other nodes have to report their status.
@@ -121,7 +122,7 @@ pub(super) async fn health(call: Call) -> Reply {
     let mut minor = faults_of_others(&admin, here).await;
     let (me, counts) = (here.core.node_id(), Counts::of(&here.core.image()));
     minor.extend(partitions(counts.under_replicated, "under-replicated"));
-    minor.extend(degraded(me, here.core.degraded()));
+    minor.extend(degraded(me, faults_of(here)));
     let mut reasons = Vec::new();
     if here.metadata.status().leader.is_none() {
         reasons.push("The metadata quorum has no leader".to_owned());

@@ -31,6 +31,30 @@ pub struct AlterLink {
     pub check: Option<bool>,
 }
 
+/// The body of `/links/skip`. Defaults are not serialized, because a node of an earlier release
+/// rejects unknown fields.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct SkipLink {
+    pub name: String,
+    /// The topic whose first set-aside message is deleted. `None` passes the blocked record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
+    /// True to delete all set-aside messages of `topic`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all: bool,
+}
+
+/// The body of `/links/retry`.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RetryLink {
+    pub name: String,
+    /// The topic whose set-aside messages are sent. `None` stands for all topics.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub topic: Option<String>,
+}
+
 /// The body or query of the other routes of one link.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -85,8 +109,20 @@ pub(super) async fn set_paused(mut call: Call, paused: bool) -> Reply {
 
 pub(super) async fn skip(mut call: Call) -> Reply {
     let links = links(&call)?;
-    let LinkName { name } = call.json(BODY_BYTES_MAX).await?;
-    Ok(as_json(&links.skip(&call.caller, &name).await?))
+    let SkipLink { name, topic, all } = call.json(BODY_BYTES_MAX).await?;
+    let skipped = match topic {
+        Some(topic) => links.skip_set_aside(&call.caller, &name, topic, all),
+        None if all => return Err(Rejection::Invalid("`all` needs `topic`".to_owned())),
+        None => links.skip(&call.caller, &name),
+    };
+    Ok(as_json(&links.shown_to(&call.caller, skipped.await?)))
+}
+
+pub(super) async fn retry(mut call: Call) -> Reply {
+    let links = links(&call)?;
+    let RetryLink { name, topic } = call.json(BODY_BYTES_MAX).await?;
+    let retried = links.retry(&call.caller, &name, topic);
+    Ok(as_json(&links.shown_to(&call.caller, retried.await?)))
 }
 
 pub(super) async fn remove(mut call: Call) -> Reply {

@@ -109,6 +109,7 @@ const VERSIONED: &[Route] = &[
         Box::pin(links::set_paused(call, false))
     }),
     change("/links/skip", |call| Box::pin(links::skip(call))),
+    change("/links/retry", |call| Box::pin(links::retry(call))),
     change("/links/remove", |call| Box::pin(links::remove(call))),
     lookup("/mqtt/device", |call| Box::pin(mqtt::device::show(call))),
     lookup("/mqtt/presence", |call| {

@@ -60,6 +60,16 @@ pub(super) fn status(admin: &Admin) -> Reply {
     Ok(as_json(&status_of(admin.node()?)))
 }
 
+/// The faults that leave a node ready: those of its core, then its stalled links. `/readyz` omits the
+/// links, whose faults usually lie with the remote.
+pub(super) fn faults_of(node: &Started) -> Vec<String> {
+    let mut faults = node.core.degraded();
+    if let Some(links) = &node.links {
+        faults.extend(links.faults());
+    }
+    faults
+}
+
 pub(super) fn status_of(node: &Started) -> Value {
     let image = node.core.image();
     let metadata = node.metadata.health();
@@ -118,7 +128,7 @@ pub(super) fn status_of(node: &Started) -> Value {
         "user_partitions": user_topics().map(|topic| topic.partitions.len()).sum::<usize>(),
         "partitions": node.log.partitions().len(),
         "failed_shards": shards,
-        "degraded": node.core.degraded(),
+        "degraded": faults_of(node),
         "metadata": {
             "leader": metadata.leader,
             "term": metadata.term,

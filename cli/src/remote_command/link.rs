@@ -3,7 +3,7 @@
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::{Args, Subcommand};
-use mainstem_admin_api::links::{AddLink, AlterLink, LinkName};
+use mainstem_admin_api::links::{AddLink, AlterLink, LinkName, RetryLink, SkipLink};
 use mainstem_broker::operator_api::Origin;
 use mainstem_links::{LinkSpec, api::LinkInfo};
 use mainstem_process::escape;
@@ -49,7 +49,24 @@ pub(crate) enum LinkAction {
     /// Start a paused link, or have another try again at once.
     Resume(Named),
     /// Pass the one record at which a link is blocked. That record is not copied.
-    Skip(Named),
+    Skip {
+        #[command(flatten)]
+        link: Named,
+        /// Instead, delete the first set-aside message of this topic, and retry the others.
+        #[arg(long, value_name = "TOPIC")]
+        topic: Option<String>,
+        /// Delete all set-aside messages of --topic.
+        #[arg(long, requires = "topic")]
+        all: bool,
+    },
+    /// Send the messages that a link has set aside. A topic's live messages resume after them.
+    Retry {
+        #[command(flatten)]
+        link: Named,
+        /// Only this topic, as `link show` names it [default: all topics].
+        #[arg(long, value_name = "TOPIC")]
+        topic: Option<String>,
+    },
     /// Print a link's state, figures, last error and options.
     Show(Named),
     /// List the links, one per line.
@@ -91,7 +108,7 @@ pub(crate) struct LinkArguments {
     /// The user name at the remote.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// The file whose first line is that user's password.
+    /// The file whose first line is that user's password, or the token for OAUTHBEARER.
     #[arg(long, value_name = "FILE")]
     password_file: Option<String>,
     /// The PEM file of the remote's CAs [default: the system's]. After `add` or `alter`, --ca means
@@ -108,6 +125,10 @@ pub(crate) struct LinkArguments {
     /// A protocol to offer in the TLS handshake. Repeatable.
     #[arg(long, value_name = "PROTOCOL")]
     alpn: Vec<String>,
+    /// rustls, or openssl for certificates that rustls rejects. Both verify the remote
+    /// [default: rustls].
+    #[arg(long, value_name = "NAME")]
+    tls_provider: Option<String>,
     /// The local user whose ACLs bind the link in both directions. Required with security.
     #[arg(long = "as", value_name = "USER")]
     #[serde(rename = "as")]
@@ -118,6 +139,10 @@ pub(crate) struct LinkArguments {
     /// The most bytes of messages in a second, in each direction [default: no limit].
     #[arg(long, value_name = "N")]
     max_bytes_per_second: Option<u64>,
+    /// block or set-aside: whether a message that the remote rejects stops the link, or is kept
+    /// for `link retry` while other topics go on [default: block].
+    #[arg(long, value_name = "ACTION")]
+    on_reject: Option<String>,
     /// The client id at the remote [default: mainstem-CLUSTER-NAME].
     #[arg(long, value_name = "ID")]
     client_id: Option<String>,
@@ -136,7 +161,24 @@ pub(crate) struct LinkArguments {
     /// MQTT: send every message without RETAIN.
     #[arg(long)]
     no_retain: bool,
-    /// Kafka: PLAIN, SCRAM-SHA-256 or SCRAM-SHA-512 [default: PLAIN].
+    /// MQTT: the largest packet that the remote accepts, which an MQTT 3 remote cannot advertise.
+    #[arg(long, value_name = "BYTES")]
+    max_packet_size: Option<u32>,
+    /// MQTT: the topic at the remote, without prefix, that retains 1 while the link is connected,
+    /// and otherwise 0.
+    #[arg(long, value_name = "TOPIC")]
+    state_topic: Option<String>,
+    /// MQTT: take the hosts of --url in turn, instead of returning to the first.
+    #[arg(long)]
+    round_robin: bool,
+    /// MQTT 3.1.1: log in as an ordinary client, without the bridge bit.
+    #[arg(long)]
+    no_bridge_bit: bool,
+    /// MQTT 5: the properties not to send: all, mainstem-link, origin-time-ms, user, content-type,
+    /// payload-format, response-topic, correlation-data or message-expiry. Repeatable, or with commas.
+    #[arg(long, value_name = "PROPERTY", value_delimiter = ',')]
+    drop_properties: Vec<String>,
+    /// Kafka: PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER [default: PLAIN].
     #[arg(long, value_name = "NAME")]
     sasl_mechanism: Option<String>,
     /// Kafka: create missing topics.
@@ -191,9 +233,34 @@ fn line(link: &LinkInfo) -> String {
     )
 }
 
+fn set_aside_lines(link: &LinkInfo) -> Vec<String> {
+    let Some(count) = link.status.set_aside else {
+        return Vec::new();
+    };
+    let name = escape::value(&link.name);
+    let mut lines = vec![format!(
+        "set aside: {count}; `mainstem link retry {name}` sends them"
+    )];
+    for held in &link.status.set_aside_topics {
+        lines.push(format!(
+            "set aside {} of {}: {}",
+            held.messages,
+            escape::value(&held.topic),
+            escape::line(&held.reason),
+        ));
+    }
+    lines
+}
+
 fn details(link: &LinkInfo) -> Vec<String> {
     let status = &link.status;
     let mut lines = vec![line(link)];
+    if let Some(address) = &status.address {
+        lines.push(format!("address: {}", escape::line(address)));
+    }
+    if let Some(seconds) = status.stalled_seconds {
+        lines.push(format!("stalled: no progress for {seconds} s"));
+    }
     if let Some(error) = &status.last_error {
         lines.push(format!("last error: {}", escape::line(error)));
     }
@@ -201,6 +268,7 @@ fn details(link: &LinkInfo) -> Vec<String> {
         let (record, name) = (escape::line(record), escape::value(&link.name));
         lines.push(format!("`mainstem link skip {name}` passes {record}"));
     }
+    lines.extend(set_aside_lines(link));
     for (reason, count) in &status.skipped {
         lines.push(format!("skipped {count}: {}", escape::line(reason)));
     }
@@ -300,7 +368,21 @@ impl Action for LinkAction {
             ),
             Self::Pause(link) => change("pause", named(link)?, "paused "),
             Self::Resume(link) => change("resume", named(link)?, "resumed "),
-            Self::Skip(link) => change("skip", named(link)?, ""),
+            Self::Skip { link, topic, all } => {
+                let body = SkipLink {
+                    name: link.name.clone(),
+                    topic: topic.clone(),
+                    all: *all,
+                };
+                change("skip", serde_json::to_value(body)?, "")
+            }
+            Self::Retry { link, topic } => {
+                let body = RetryLink {
+                    name: link.name.clone(),
+                    topic: topic.clone(),
+                };
+                change("retry", serde_json::to_value(body)?, "")
+            }
             Self::Remove(link) => {
                 let gone: LinkName =
                     Client::new(options)?.post("/api/v1/links/remove", &link.body())?;
