@@ -596,6 +596,35 @@ tests:
               description: See "Verify" in Mainstem's docs/reference/tiering.md.
               runbook_url: file:///usr/share/doc/mainstem/docs/reference/tiering.md#verify
 
+  - name: A connected link stalls, and later sets records aside until a retry
+    interval: 1m
+    input_series:
+      - series: mainstem_link_stalled{job="mainstem", instance="a", link="centre"}
+        values: 0x4 1x4 0x20
+      - series: mainstem_link_set_aside_records{job="mainstem", instance="a", link="centre"}
+        values: 0x9 7x9 0x10
+    alert_rule_test:
+      - {eval_time: 4m, alertname: MainstemLinkStalled, exp_alerts: []}
+      - eval_time: 5m
+        alertname: MainstemLinkStalled
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, link: centre}
+            exp_annotations:
+              summary: "Link centre of mainstem has records and makes no progress."
+              description: See "Links" in Mainstem's docs/reference/alerts.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
+      - {eval_time: 10m, alertname: MainstemLinkStalled, exp_alerts: []}
+      - {eval_time: 10m, alertname: MainstemLinkSetAside, exp_alerts: []}
+      - eval_time: 11m
+        alertname: MainstemLinkSetAside
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mainstem, link: centre}
+            exp_annotations:
+              summary: "Link centre of mainstem has set rejected records aside."
+              description: See "Links" in Mainstem's docs/reference/alerts.md.
+              runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
+      - {eval_time: 20m, alertname: MainstemLinkSetAside, exp_alerts: []}
+
   - name: One link loses its remote and is overtaken by retention, and another is paused
     interval: 1m
     input_series:
@@ -611,6 +640,8 @@ tests:
         values: 0x9 0+60x90
       - series: mainstem_link_skipped_total{job="mainstem", instance="a", link="centre", reason="expired"}
         values: 0+1x100
+      - series: mainstem_link_skipped_total{job="mainstem", instance="a", link="centre", reason="stale"}
+        values: 3+1x100
       - series: mainstem_link_skipped_total{job="mainstem", instance="a", link="centre", reason="retention"}
         values: 0x89 500x10
       - series: mainstem_link_skipped_total{job="mainstem", instance="b", link="moved", reason="retention"}

@@ -339,6 +339,26 @@ groups:
           description: See "Links" in Mainstem's docs/reference/alerts.md.
           runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
 
+      # The gauge is 1 only after 60 s without progress, so the rule does not wait again.
+      - alert: MainstemLinkStalled
+        expr: max by (job, namespace, link) (mainstem_link_stalled) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Link {{ $labels.link }} of {{ $labels.job }} has records and makes no progress."
+          description: See "Links" in Mainstem's docs/reference/alerts.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
+
+      - alert: MainstemLinkSetAside
+        expr: max by (job, namespace, link) (mainstem_link_set_aside_records) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Link {{ $labels.link }} of {{ $labels.job }} has set rejected records aside."
+          description: See "Links" in Mainstem's docs/reference/alerts.md.
+          runbook_url: file:///usr/share/doc/mainstem/docs/reference/alerts.md#links
+
       - alert: MainstemLinkLag
         expr: max by (job, namespace, link) (mainstem_link_lag_seconds) > 3600
         for: 10m
@@ -353,8 +373,8 @@ groups:
       - alert: MainstemLinkSkipped
         expr: |
           sum by (job, namespace, link, reason) (
-            increase(mainstem_link_skipped_total{reason!~"expired|operator"}[1h]) > 0
-            or (mainstem_link_skipped_total{reason!~"expired|operator"} > 0 unless mainstem_link_skipped_total offset 1h)
+            increase(mainstem_link_skipped_total{reason!~"expired|operator|stale"}[1h]) > 0
+            or (mainstem_link_skipped_total{reason!~"expired|operator|stale"} > 0 unless mainstem_link_skipped_total offset 1h)
           )
         labels:
           severity: critical

@@ -9,10 +9,16 @@ import { Code, Text } from "../../ui/text";
 
 type Link = Read<"/links">[number];
 
-const TONES: Record<Link["state"], Tone> = { connected: "good", connecting: "warn", blocked: "bad", paused: "plain" };
+const TONES: Record<Link["state"], Tone> = {
+  connected: "good",
+  connecting: "warn",
+  blocked: "bad",
+  stalled: "bad",
+  paused: "plain",
+};
 
 function State({ of: link }: { of: Link }) {
-  const hasFailed = link.state === "connecting" || link.state === "blocked";
+  const hasFailed = link.state !== "connected" && link.state !== "paused";
   return (
     <>
       <Badge tone={TONES[link.state]}>{link.state}</Badge>
@@ -26,11 +32,33 @@ function State({ of: link }: { of: Link }) {
           At <Text of={link.blocked_record} max={300} />
         </div>
       )}
+      <SetAside of={link} />
     </>
   );
 }
 
-function Remote({ of: { options } }: { of: Link }) {
+/** The page names this many topics. `link show` has up to 100. */
+const TOPICS_SHOWN = 3;
+
+function SetAside({ of: link }: { of: Link }) {
+  if (link.set_aside === undefined) return null;
+  const topics = link.set_aside_topics ?? [];
+  return (
+    <>
+      <div>
+        <Badge tone="warn">{count(link.set_aside)} set aside</Badge>
+      </div>
+      {topics.slice(0, TOPICS_SHOWN).map(({ topic, messages, reason }) => (
+        <div key={topic}>
+          {count(messages)} of <Code of={topic} />: <Text of={reason} max={200} />
+        </div>
+      ))}
+      {topics.length > TOPICS_SHOWN && <div class="faint">and of further topics</div>}
+    </>
+  );
+}
+
+function Remote({ of: { options, address } }: { of: Link }) {
   const ways = [
     ["Out", options.out],
     ["In", options.in],
@@ -38,6 +66,11 @@ function Remote({ of: { options } }: { of: Link }) {
   return (
     <>
       <Code of={options.url} />
+      {address !== undefined && (
+        <div>
+          <span class="faint">Connected to</span> <Code of={address} />
+        </div>
+      )}
       {ways.map(
         ([way, names]) =>
           !!names?.length && (
