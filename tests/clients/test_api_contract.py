@@ -176,7 +176,9 @@ def walk_links(api):
     api.post("/links/alter", name="up", options={"qos": 2}, check=False)
     assert api.get("/links")[0]["options"] == api.get("/links/show", name="up")["options"] == options | {"qos": 2}
     assert api.post_status("/links/skip", name="up") == 409
-    for change in ("resume", "pause", "remove"):
+    assert api.post_status("/links/skip", name="up", topic="up/a", all=True) == 409
+    assert api.post_status("/links/retry", name="up", topic="up/a") == 409
+    for change in ("resume", "retry", "pause", "remove"):
         api.post(f"/links/{change}", name="up")
 
 

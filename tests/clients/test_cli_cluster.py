@@ -1,4 +1,4 @@
-"""`mainstem topic consume` across nodes, and while one is down."""
+"""`mainstem topic consume` and `mainstem cluster wait` across nodes, and while one is down."""
 
 import pytest
 
@@ -23,4 +23,22 @@ def test_an_unreadable_partition_fails_a_read_and_delays_a_follower(make_cluster
         until(lambda: f"cannot read spread-{lost}" in follower.err.read_text(), follower.err.read_text)
         cluster.nodes[3].start()
         assert (follower.finish(), sorted(follower.out.read_text().split())) == (0, ["0", "1", "2"])
+    end_cluster(cluster)
+
+
+def test_wait_for_a_majority_minds_only_the_metadata_voters(make_cluster, end_cluster):
+    cluster = make_cluster("cli-majority", 3)
+    cluster.add().start()
+    cluster.wait_formed()
+    cli, majority = CommandLine(cluster.nodes[1]), ("cluster", "wait", "--majority", "--timeout")
+    until(lambda: cluster.nodes[1].cluster_status()["voters"] == "1,2,3", cluster.describe, 60)
+    cluster.nodes[4].kill()
+    until(lambda: cluster.nodes[1].cluster_status()["fenced"] == "4", "node 4 is fenced", 60)
+    assert "node 4 is offline" in cli.error("cluster", "wait", "--timeout", 0)
+    cli.run(*majority, 0)
+    cluster.nodes[3].kill()
+    until(lambda: cluster.nodes[1].cluster_status()["fenced"] == "3,4", "node 3 is fenced", 60)
+    assert "the other metadata voters are no majority" in cli.error(*majority, 0)
+    cluster.nodes[3].start()
+    cli.run(*majority, 50)
     end_cluster(cluster)

@@ -2,6 +2,7 @@
 
 import re
 import socket
+import ssl
 import tomllib
 from contextlib import ExitStack
 
@@ -11,7 +12,7 @@ import yaml
 from harness import tier
 from harness.chart import CHART, EVERYTHING, NAMESPACE, Release, helm, secret
 from harness.containers import LIMIT_S, ROOT
-from harness.wait import until
+from harness.wait import let_pass, until
 
 CONFIG = "--config /etc/mainstem/mainstem.toml"
 
@@ -56,6 +57,14 @@ def hook(release):
     *shell, line = container["lifecycle"]["preStop"]["exec"]["command"]
     assert shell == ["/bin/sh", "-c"]
     return line
+
+
+def resolve(pod, pattern):
+    """Stands in for the cluster's DNS: `getent hosts` finds the names that match a pattern of the shell."""
+    script = pod.directory / "getent"
+    script.write_text(f'#!/bin/sh\ncase "$2" in {pattern}) ;; *) exit 2 ;; esac\n')
+    script.chmod(0o755)
+    script.replace(pod.directory / "bin" / "getent")
 
 
 def test_the_chart_passes_lint_and_has_the_version_of_the_binary():
@@ -123,7 +132,9 @@ def test_with_ipv6_every_listener_and_service_has_it(families, policy, tmp_path)
         assert config[f"{listener}.listen"].startswith("[::]:")
 
 
-@pytest.mark.parametrize(("brokers", "grace"), [({}, 340), ({"syncWaitSeconds": 0}, 40)])
+@pytest.mark.parametrize(
+    ("brokers", "grace"), [({}, 86_740), ({"majorityWaitSeconds": 0}, 340), ({"syncWaitSeconds": 0}, 40)]
+)
 def test_only_brokers_wait_for_others_and_their_grace_period_covers_it(brokers, grace):
     release = Release({"brokers": brokers, "gateways": {"replicas": 1}})
     pods = [one["spec"]["template"]["spec"] for one in release.of_kind("StatefulSet")]
@@ -135,10 +146,12 @@ def test_only_brokers_wait_for_others_and_their_grace_period_covers_it(brokers, 
 
 
 def test_the_hook_holds_a_broker_until_the_others_are_in_sync_or_its_time_is_up(stack, tmp_path):
-    release, impatient = Release({}), Release({"brokers": {"syncWaitSeconds": 1}})
+    release, impatient = Release({}), Release({"brokers": {"syncWaitSeconds": 1, "majorityWaitSeconds": 1}})
     pods = list(release.pods(tmp_path).values())
     first, _, last = pods
     start(release, pods, stack)
+    for pod in pods:
+        resolve(pod, "*")
     wait_for_status(last, brokers="0,1,2", voters="0,1,2")
     last.wait_for(f"mainstem topic create t -r 3 --if-not-exists {CONFIG}")
     first.process.kill()
@@ -160,6 +173,46 @@ def test_the_hook_holds_a_broker_until_the_others_are_in_sync_or_its_time_is_up(
     last.process.terminate()
     assert last.process.wait(LIMIT_S) == 0
     first.wait_for(f"mainstem topic produce t -v after {CONFIG}")
+
+
+@pytest.mark.long
+def test_the_hook_holds_a_voter_beyond_its_time_until_the_others_are_a_majority_or_uninstalled(stack, tmp_path):
+    release = Release({"brokers": {"syncWaitSeconds": 1}})
+    first, second, last = pods = list(release.pods(tmp_path).values())
+    start(release, pods, stack)
+    wait_for_status(last, brokers="0,1,2", voters="0,1,2")
+    first.process.kill()
+    wait_for_status(last, fenced="0")
+    for pod in pods:
+        resolve(pod, "*")
+    uninstalled, holding = (pod.spawn(hook(release), pod.directory / "hook", stack) for pod in (second, last))
+    let_pass(12, "the wait for replicas ends after 5 s, and the first wait for a majority after 5 s more")
+    assert (uninstalled.poll(), holding.poll()) == (None, None)
+    resolve(second, "kubernetes.default.*")
+    uninstalled.wait(LIMIT_S)
+    assert holding.poll() is None
+    first.start(stack)
+    holding.wait(LIMIT_S)
+
+
+def test_devices_get_a_certificate_of_their_own(stack, tmp_path):
+    other = Release({"tls": {"extraDnsNames": ["mqtt.example.com"]}}).secret("mainstem-tls")
+    public = secret("public", {key: other[key] for key in ("tls.crt", "tls.key")})
+    release = Release({"brokers": {"replicas": 1}, "tls": {"mqttExistingSecret": "public"}}, existing=[public])
+    (pod,) = release.pods(tmp_path).values()
+    start(release, [pod], stack)
+    devices = ssl.create_default_context(cadata=other["ca.crt"]), "mqtt.example.com"
+    for port, (tls, name) in {"8883": devices, "8084": devices, "9092": (pod.tls_context(), "mainstem")}.items():
+        with socket.create_connection(("127.0.0.1", pod.ports[port])) as connection:
+            tls.wrap_socket(connection, server_hostname=name).close()
+
+
+def test_a_named_listener_gets_a_port_of_the_pods_and_of_the_clients_services():
+    release = Release({"gateways": {"replicas": 1}, "extraPorts": [{"name": "legacy", "port": 8884}]})
+    containers = [one["spec"]["template"]["spec"]["containers"][0] for one in release.of_kind("StatefulSet")]
+    assert [{"name": "legacy", "containerPort": 8884} in one["ports"] for one in containers] == [True] * 2
+    public = [one["spec"] for one in release.of_kind("Service") if one["spec"].get("clusterIP") != "None"]
+    assert [{"name": "legacy", "port": 8884} in one["ports"] for one in public] == [True] * 2
 
 
 def test_only_a_change_of_configuration_restarts_pods():

@@ -1,6 +1,7 @@
 """`mainstem user import --emqx`."""
 
 import base64
+import csv
 import hashlib
 import json
 from contextlib import closing
@@ -49,6 +50,25 @@ def test_each_algorithm_admits_its_password_only(secured, run):
         assert (done.stdout, done.stderr) == ("imported 1 user\n", "")
         assert not logs_in(secured, name, b"correct horsf"), algorithm
         assert logs_in(secured, name, PASSWORD), algorithm
+
+
+@pytest.mark.parametrize(
+    ("name", "first_line", "delimiter", "line_end", "encoding"),
+    [
+        ("Doe, John", "", ",", "\r\n", "utf-8-sig"),
+        ("Küche;1", "sep=;\r\n", ";", "\r\n", "utf-8"),
+        ("Küche 2", "", "\t", "\r\n", "utf-16"),
+        ('the "old" Mac', "", ",", "\r", "utf-8"),
+    ],
+)
+def test_a_csv_is_read_as_spreadsheets_save_it(secured, tmp_path, name, first_line, delimiter, line_end, encoding):
+    with (tmp_path / "users.csv").open("w", encoding=encoding, newline="") as file:
+        file.write(first_line)
+        rows = [HEADER.strip().split(","), [name, SHA256, SALT, "TRUE"], [""] * 4]
+        csv.writer(file, delimiter=delimiter, lineterminator=line_end).writerows(rows)
+    done = secured.cli("user", "import", "--emqx", tmp_path / "users.csv", "--algorithm", *SHA256_PREFIX.split())
+    assert done.stdout == "imported 1 user\n" and "is a super user in EMQX" in done.stderr
+    assert logs_in(secured, name, PASSWORD)
 
 
 def test_the_export_of_emqx_4_is_read(secured, run):

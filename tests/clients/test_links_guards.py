@@ -118,16 +118,16 @@ def test_a_remote_topic_that_is_recreated_between_two_fetches_is_read_from_its_s
         assert "the remote topic reborn was deleted" in link.show()["last_error"]
 
 
-def test_a_remote_that_cannot_fetch_by_topic_id_is_rejected_for_inbound(broker):
+def test_a_remote_whose_fetch_is_older_than_record_batches_is_rejected_for_inbound(broker):
     def serve():
         with server.accept()[0] as connection:
             connection.recv(1000)
-            connection.sendall(struct.pack(">iihi3h", 16, 1, 0, 1, 1, 0, 12))
+            connection.sendall(struct.pack(">iihi6h", 22, 1, 0, 2, 1, 0, 3, 3, 0, 8))
 
     with socket.create_server(("127.0.0.1", 0)) as server:
         threading.Thread(target=serve, daemon=True).start()
         old = f"kafka://127.0.0.1:{server.getsockname()[1]}"
-        assert "3.1 or later for --in" in KafkaLink(broker, "old").run("add", "--url", old, "--in", "t", code=1)
+        assert "does not support Fetch" in KafkaLink(broker, "old").run("add", "--url", old, "--in", "t", code=1)
 
 
 @pytest.mark.parametrize(("window", "overtaking"), [(1, 0), (100, 2)])

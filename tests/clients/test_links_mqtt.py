@@ -14,6 +14,7 @@ from harness.broker import free_ports
 from harness.command_line import CommandLine
 from harness.device import Device
 from harness.mqtt_link import device, mosquitto, publish_all, stored, wait_drained, wait_link
+from harness.scripted_remote import QUOTA_EXCEEDED, ScriptedRemote, once
 from harness.secured import basic
 from harness.wait import until
 
@@ -202,9 +203,8 @@ def test_add_says_what_is_wrong(broker, cli, tmp_path):
         return {1: connack, 8: b"\x90\x03" + body[:2] + b"\x01"}.get(first >> 4)
 
     with scripted(without_bridge_bit) as address:
-        assert "overlaps" in error(address, "--protocol", "3.1.1", "--in", "a/b")
         assert cli.json("link", "list") == []
-        cli.run("link", "add", "plain", "--url", address, "--out", "a/#", "--in", "b/#", "--protocol", "3.1.1")
+        cli.run("link", "add", "plain", "--url", address, "--out", "a/#", "--in", "a/b", "--protocol", "3.1.1")
         wait_drained(broker, "plain")
         assert "not blocked" in cli.error("link", "skip", "plain")
     assert "does not exist" in cli.error("link", "show", "bad")
@@ -283,26 +283,16 @@ def test_a_restored_link_is_paused_and_keeps_its_position(make_broker, make_stor
         assert wait_drained(new, "kept")["skipped"] == {}
 
 
-def test_nothing_overtakes_the_rejected_first_message_of_a_topic(broker, cli):
-    got, rejected = [], []
-
-    def answer(first, body):
-        if first >> 4 != 3:
-            return {1: b"\x20\x03\x00\x00\x00", 12: b"\xd0\x00"}.get(first >> 4)
-        packet_id = body[2 + body[1] :][:2]
-        if body.endswith(b"b") and not rejected:
-            rejected.append(body)
-            return b"\x40\x03" + packet_id + b"\x97"
-        got.append(body[-1:])
-        return b"\x40\x02" + packet_id
-
-    with scripted(answer) as address:
-        cli.run("link", "add", "trial", "--url", address, "--out", "trial/#", "--paused", "--no-check")
+def test_a_rejected_message_and_the_later_ones_of_its_topic_are_sent_again_in_order(broker, cli):
+    with ScriptedRemote(once("b", QUOTA_EXCEEDED)) as remote:
+        cli.run("link", "add", "trial", "--url", remote.url, "--out", "trial/#", "--paused", "--no-check")
         publish_all(broker, "trial/known", ["a"])
         publish_all(broker, "trial/new", ["b", "c", "d"])
+        publish_all(broker, "trial/other", ["e"])
         cli.run("link", "resume", "trial")
-        wait_link(broker, "trial", "all are sent", lambda link: link["sent"] == 4)
-    assert rejected and [text for text in got if text != b"a"] == [b"b", b"c", b"d"]
+        wait_link(broker, "trial", "all are sent", lambda link: link["sent"] == 5)
+    assert remote.payloads("trial/new")[-3:] == ["b", "c", "d"]
+    assert (remote.payloads("trial/known"), remote.payloads("trial/other"), remote.logins) == (["a"], ["e"], 1)
 
 
 def test_a_rate_paces_inbound_messages(broker, cli, tmp_path):

@@ -38,7 +38,7 @@ def test_a_connection_gives_two_records_with_emqxs_fields(broker, devices):
     devices("fields").start(clean=False, expiry=300, keepalive=45).stop()
     began, ended = wait_story(broker, "fields", "connected", "client")
     both = {"clientid": "fields", "username": None, "ipaddress": "127.0.0.1", "proto_ver": 5, "node": began["node"]}
-    both["connected_at"] = began["ts"]
+    both |= {"connected_at": began["ts"], "sockport": broker.mqtt_port, "protocol": "mqtt", "proto_name": "MQTT"}
     own = {"keepalive": 45, "clean_start": False, "expiry_interval": 300, "session_present": False}
     assert began == {"event": "connected", "seq": began["seq"], "ts": began["ts"], **both, **own}
     own = {"disconnected_at": ended["ts"], "reason": "client"}
@@ -50,6 +50,17 @@ def test_a_connection_gives_two_records_with_emqxs_fields(broker, devices):
     devices("fields", V31).start()
     again = wait_story(broker, "fields", *["connected", "client"] * 2, "connected")
     assert [(one["proto_ver"], one["session_present"]) for one in again[2::2]] == [(4, True), (3, False)]
+    assert again[-1]["proto_name"] == "MQIsdp"
+
+
+def test_reasons_have_emqxs_words_on_request(make_broker):
+    node = make_broker("presence-reasons", {**SETTINGS, "mqtt.emqx.reasons": "true"})
+    Device(node, "words").start().stop()
+    first = Device(node, "words").start()
+    Device(node, "words").start().drop()
+    first.wait_closed()
+    wait_story(node, "words", "connected", "normal", "connected", "takenover", "connected", "tcp_closed")
+    node.stop()
 
 
 def test_each_end_has_its_reason_and_rejected_or_assigned_ids_give_nothing(broker, devices):

@@ -87,6 +87,14 @@ def test_sasl_authenticate_logs_in_once(connection, version):
     assert user_of(connection) == "alice"
 
 
+@pytest.mark.parametrize(("password", "code"), [(PASSWORD, 0), ("wrong", FAILED)])
+def test_scram_takes_an_authzid_that_the_last_message_leaves_out_as_franz_go_does(connection, password, code):
+    challenge = connection.authenticate("SCRAM-SHA-256", scram_first("bob").replace(b"n,,", b"n,a=bob,"))
+    proof = scram_final("bob", password, challenge["auth_bytes"])
+    assert connection.call("SaslAuthenticate v2", auth_bytes=proof)["error_code"] == code
+    assert code or user_of(connection) == "bob"
+
+
 def test_handshake_version_0_is_followed_by_raw_tokens(node, connection):
     assert connection.call("SaslHandshake v0", mechanism="SCRAM-SHA-256") == {"error_code": 0, "mechanisms": MECHANISMS}
     connection.send_frame(scram_first("bob"))

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -27,12 +28,14 @@ class BadLine:
     """Listens on `port` of 127.0.0.1 (0 picks a free one), and passes everything to the port `target`.
 
     `delay_s` applies to each direction, so a round trip takes twice as long. `accepted` counts connections,
-    and `dropped_bytes` what a black hole has swallowed.
+    `sent_bytes` what has reached the target, and `dropped_bytes` what a black hole has swallowed. `opened_at` is
+    the `time.monotonic()` of the last connection that was let through.
     """
 
     def __init__(self, target: int, port: int = 0, delay_s: float = 0.0) -> None:
         self.target, self.delay_s = target, delay_s
-        self.accepted = self.dropped_bytes = 0
+        self.accepted = self.sent_bytes = self.dropped_bytes = 0
+        self.opened_at = 0.0
         self._is_down = False
         self._lost: set[str] = set()
         self._connections: set[Connection] = set()
@@ -106,6 +109,7 @@ class BadLine:
         self._connections.add(connection)
         with suppress(OSError, asyncio.CancelledError):
             if not self._is_down:
+                self.opened_at = time.monotonic()
                 far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self.target, limit=CHUNK_BYTES)
                 connection.writers.append(far_writer)
                 await asyncio.gather(
@@ -136,6 +140,8 @@ class BadLine:
             if direction in connection.lost:
                 self.dropped_bytes += len(data)
             elif not writer.is_closing():
+                if direction == UP:
+                    self.sent_bytes += len(data)
                 writer.write(data)
                 with suppress(OSError):
                     await writer.drain()

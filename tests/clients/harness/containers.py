@@ -100,7 +100,8 @@ class Container:
 
     def start(self, stack: ExitStack) -> None:
         config = self.effective_config()
-        assert (config["insecure"], config["mqtt.tls.listen"]) == (False, "0.0.0.0:8883")
+        mqtt = config["mqtt.tls.listen"] or config["mqtt.listeners.devicestls.listen"]
+        assert (config["insecure"], mqtt) == (False, "0.0.0.0:8883")
         self._mount(self.on_loopback)
         log = stack.enter_context((self.directory / "log").open("a"))
         self.process = subprocess.Popen(**self._shell(self.command, self.on_loopback), stdout=log, stderr=log)

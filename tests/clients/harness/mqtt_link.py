@@ -80,6 +80,20 @@ def publish_all(target: object, topic: str, payloads: Iterable[str], qos: int = 
         client.settled()
 
 
+def retained(target: object, topic_filter: str) -> dict[str, str]:
+    """The retained messages that a new subscriber gets."""
+    with device(target) as client:
+        client.subscribe(topic_filter, qos=0)
+        return {message.topic: message.payload.decode() for message in client.settled() if message.retain}
+
+
+def wait_retained(target: object, topic_filter: str, expected: dict[str, str]) -> None:
+    def describe() -> str:
+        return f"{expected} are retained, not {retained(target, topic_filter)}"
+
+    until(lambda: retained(target, topic_filter) == expected, describe, LIMIT_S, every_s=0.1)
+
+
 def stored(node: Broker, topic: str) -> list[str]:
     """The values in a Kafka topic of a node."""
     values: list[str] = []
