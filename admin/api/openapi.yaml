@@ -1144,6 +1144,8 @@ paths:
       operationId: getBackupJob
       summary: This node's last backup to, or restore from, an object store
       x-needs: describe
+      parameters:
+        - {name: newest, in: query, schema: {type: boolean}, description: "The newest job, also if it is a scheduled backup at another broker."}
       responses:
         '200': {description: OK, content: {application/json: {schema: {$ref: '#/components/schemas/BackupJob'}}}}
         '404': {$ref: '#/components/responses/Rejected', description: None has run since the node started.}

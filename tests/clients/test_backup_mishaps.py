@@ -5,6 +5,9 @@ import os
 import shutil
 import signal
 import subprocess
+import time
+from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -12,6 +15,7 @@ from harness import disk, tier
 from harness.backups import inspect, records
 from harness.broker import binary
 from harness.cluster import crc32c
+from harness.device import Device
 from harness.operations import ask, at, rejection, run
 from harness.wait import until
 
@@ -200,4 +204,147 @@ def test_a_restore_leaves_out_a_damaged_pack_or_a_topic_when_told_to(make_broker
     assert values(target, "orders") == [b"order"]
     tier.produce(target, "debug", [b"new"])
     assert values(target, "debug") == ([b"later", b"new"] if option == ("--skip-damaged",) else [b"new"])
+    target.stop()
+
+
+def schedule_of(url):
+    return {"mainstem.backup.url": url, "mainstem.backup.interval.ms": 500, "mainstem.backup.keep": 2}
+
+
+def wait_status(node, code, text):
+    """Waits until `backup status` exits with `code` and prints `text`."""
+
+    def status():
+        return subprocess.run([binary(), "backup", "status", *at(node)], capture_output=True, text=True, check=False)
+
+    until(lambda: (done := status()).returncode == code and text in done.stdout, lambda: f"{text}: {status()}", 15)
+
+
+def test_every_node_shows_the_newest_backup_and_a_schedule_that_cannot_start(make_cluster, end_cluster, tmp_path):
+    store, other = tmp_path / "store", tmp_path / "other"
+    for directory in (store, other):
+        directory.mkdir()
+    cluster = make_cluster("backup-status", 3, schedule_of(f"file://{store}"))
+    cluster.create_topic("orders", 1)
+    scheduler, follower = cluster.nodes[1], cluster.nodes[2]
+    wait_status(scheduler, 0, "scheduled=true")
+    ask(follower, "backup", "--to", other)
+    until(lambda: subprocess.call([binary(), "backup", "--to", other, *at(scheduler)]) == 0, "a backup by hand")
+    for node in (scheduler, follower):
+        wait_status(node, 0, "scheduled=true")
+    store.rename(tmp_path / "unmounted")
+    for node in (scheduler, follower):
+        wait_status(node, 1, "failed to start the scheduled backup")
+    scheduler.wait_metric(1, "mainstem_backup_failing")
+    (tmp_path / "unmounted").rename(store)
+    wait_status(follower, 0, "scheduled=true")
+    scheduler.wait_metric(0, "mainstem_backup_failing")
+    end_cluster(cluster)
+
+
+def test_an_original_whose_clone_has_written_first_says_that_it_is_rejected(make_broker, make_store):
+    schedule = schedule_of(f"file://{make_store('usurped').root}")
+    original, clone = make_broker("usurped-original", schedule), make_broker("usurped-clone", schedule)
+    tier.create_topic(original, "orders", config={})
+    wait_status(original, 0, "scheduled=true")
+    for node in (original, clone):
+        node.stop()
+    shutil.rmtree(clone.data_dir)
+    shutil.copytree(original.data_dir, clone.data_dir)
+    wait_status(clone.start(), 0, "scheduled=true")
+    wait_status(original.start(), 1, "--take-over")
+    original.wait_metric(1, "mainstem_backup_failing")
+    clone.stop()
+    ask(original, "backup", "--to", schedule["mainstem.backup.url"], "--take-over")
+    original.wait_metric(0, "mainstem_backup_failing")
+    original.stop()
+
+
+def test_a_corrupt_retained_message_costs_a_backup_only_its_partition(make_broker, make_store, tmp_path):
+    node, url = make_broker("retained-source"), f"file://{make_store('retained').root}"
+    tier.create_topic(node, "orders", config={})
+    tier.produce(node, "orders", [b"order"])
+    device, marker = Device(node).start(), os.urandom(3000)
+    assert device.publish("debug/corrupt", marker, retain=True) == 0
+    for number in range(40):
+        assert device.publish(f"level{number % 10}/{number}", b"sound", retain=True) == 0
+    device.stop()
+
+    def retained(broker):
+        return run("mqtt", "retained", *at(broker)).stdout
+
+    until(lambda: retained(node).count("level") == 40 and "debug/corrupt" in retained(node), "the retained messages")
+    node.stop()
+    for segment in node.data_dir.rglob("*.log"):
+        if marker in segment.read_bytes():
+            rot(segment, marker)
+    node.start()
+    done = run("backup", "--to", url, *at(node), "--json", code=3)
+    (lost,) = (lost for lost in json.loads(done.stdout)["missing"] if lost["topic"] == "__mqtt_retained")
+    assert f"__mqtt_retained-{lost['partition']} is corrupt" in done.stderr
+    assert "is corrupt" in rejection(node, "backup", tmp_path / "corrupt.backup")
+    node.stop()
+
+    target = make_broker("retained-target")
+    assert "__mqtt_retained" in run("restore", "--from", url, *at(target), code=3).stderr
+    assert values(target, "orders") == [b"order"]
+    until(lambda: "level" in retained(target), "the other retained messages")
+    assert "debug/corrupt" not in retained(target)
+    target.stop()
+
+
+@pytest.mark.parametrize("damaged", [0, 1])
+def test_the_records_that_a_restore_leaves_out_are_not_counted(make_broker, make_store, damaged):
+    node, store = make_broker(f"counted-source-{damaged}"), make_store(f"counted-{damaged}")
+    url, packs = f"file://{store.root}", [tier.numbered(600), tier.numbered(100, 600), tier.numbered(10, 700)]
+    tier.create_topic(node, "jobs", config={})
+    for pack in packs:
+        tier.produce(node, "jobs", pack)
+        ask(node, "backup", "--to", url)
+    node.stop()
+    marker = packs.pop(damaged)[5]
+    (path,) = (path for path in store.root.rglob("*.pack") if marker in path.read_bytes())
+    path.unlink()
+
+    target, kept = make_broker(f"counted-target-{damaged}"), packs[0] + packs[1]
+    run("restore", "--from", url, "--skip-damaged", *at(target), code=3)
+    target.restart()
+    assert values(target, "jobs") == kept
+    assert f"records={len(kept)} " in run("topic", "list", *at(target)).stdout
+    target.stop()
+    target.verify()
+
+
+def test_records_from_a_clock_that_was_behind_outlast_their_restore(make_broker, make_store, tmp_path):
+    library = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
+    if library is None:
+        pytest.skip("libfaketime is not installed")
+    clock, url = tmp_path / "clock", f"file://{make_store('behind').root}"
+    clock.write_text("-30d\n")
+    variables = {
+        "LD_PRELOAD": str(library),
+        "FAKETIME_TIMESTAMP_FILE": str(clock),
+        "FAKETIME_CACHE_DURATION": "1",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+        "NO_FAKE_STAT": "1",
+    }
+    with patch.dict("os.environ", variables):
+        node = make_broker("behind-source")
+    device = Device(node).start()
+    assert device.publish("readings/1", b"early") == 0
+    device.stop()
+    (tmp_path / "right").write_text("+0\n")
+    (tmp_path / "right").rename(clock)
+    node.wait_metric(1, "mainstem_clock_steps_total")
+    ask(node, "backup", "--to", url)
+    node.stop()
+
+    target = make_broker("behind-target", {"log.retention.check.interval.ms": 100})
+    ask(target, "restore", "--from", url)
+    for _ in range(2):
+        # Retention gets twenty turns.
+        time.sleep(2)
+        assert values(target, "readings") == [b"early"]
+        assert target.metric("mainstem_clock_skew_seconds") == 0
+        target.restart()
     target.stop()

@@ -143,7 +143,7 @@ const ALIASED: &[Route] = &[
     change("/restore/start", |call| {
         Box::pin(backup::start_restore(call))
     }),
-    read("/backup/status", |call| now(backup::status(&call))),
+    read("/backup/status", |call| Box::pin(backup::status(call))),
     read("/tier/status", |call| now(tier::status(&call))),
     change("/tier/restore", |call| Box::pin(tier::restore(call))),
     read("/tier/restore/status", |call| now(tier::restoring(&call))),

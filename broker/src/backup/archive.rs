@@ -133,6 +133,8 @@ pub struct Descriptor {
 pub(super) struct Stored {
     pub(super) log_start: Offset,
     pub(super) entries: Vec<Entry>,
+    /// Whether the backup or its restore has left out records of the partition.
+    pub(super) is_partial: bool,
 }
 
 pub(super) type Partitions = BTreeMap<PartitionId, Stored>;
@@ -278,6 +280,7 @@ impl Descriptor {
         Ok(Stored {
             log_start: manifest.log_start(),
             entries: entries.map_err(|error| self.failed(error))?,
+            is_partial: false,
         })
     }
 }
@@ -390,6 +393,8 @@ impl Archive {
                 }
             };
             let mut entries = Vec::new();
+            let mut is_partial = (backup.info.missing.iter())
+                .any(|range| range.topic == whole.topic && range.partition == whole.partition);
             for entry in listed.entries {
                 bytes += entry.bytes;
                 match verify_pack(&self.env, data, std::slice::from_ref(&entry)).await {
@@ -397,11 +402,19 @@ impl Archive {
                     Err(error) => {
                         let missing = catalog.missing(id, entry.base..entry.end);
                         leave_out(missing, Some(backup.failed(error)))?;
+                        is_partial = true;
                     }
                 }
                 progress(bytes);
             }
-            partitions.insert(id, Stored { entries, ..listed });
+            partitions.insert(
+                id,
+                Stored {
+                    entries,
+                    is_partial,
+                    ..listed
+                },
+            );
         }
         Ok(Verified {
             catalog,

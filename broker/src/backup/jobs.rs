@@ -1,7 +1,7 @@
 //! A backup or restore with an object store outlasts an admin connection, so it runs as a **job** whose
 //! status the caller polls. A node runs one at a time.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use mainstem_broker_core::{Caller, ErrorCode, TopicError};
@@ -37,6 +37,14 @@ pub struct JobStatus {
     pub error: Option<String>,
 }
 
+/// A node's newest job, as other nodes get it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct NewestJob {
+    pub(crate) status: JobStatus,
+    /// The monotonic time since it has begun, by which the jobs of two nodes are ordered.
+    pub(crate) age: Duration,
+}
+
 /// A node's latest jobs.
 #[derive(Clone, Default)]
 pub(crate) struct Job(Arc<Mutex<Latest>>);
@@ -46,6 +54,13 @@ pub(crate) struct Job(Arc<Mutex<Latest>>);
 struct Latest {
     asked: Option<JobStatus>,
     scheduled: Option<JobStatus>,
+    /// Whether `scheduled` has begun after `asked`.
+    is_scheduled_newer: bool,
+    /// The failure of the schedule's last look at the store. `None` once a later look has succeeded, or a job
+    /// has begun.
+    failed_start: Option<JobStatus>,
+    /// The monotonic time at which the last job has begun.
+    begun: Duration,
 }
 
 // === impl Latest ===
@@ -62,6 +77,21 @@ impl Latest {
 impl Job {
     pub(super) fn is_running(&self) -> bool {
         self.0.lock().running().is_some()
+    }
+
+    /// The running job, or else the schedule's failure to start one, or else the job that has begun last.
+    pub(super) fn newest(&self) -> Option<JobStatus> {
+        let mut latest = self.0.lock();
+        let running = latest.running().cloned();
+        let last = match latest.is_scheduled_newer {
+            true => &latest.scheduled,
+            false => &latest.asked,
+        };
+        running.or_else(|| latest.failed_start.as_ref().or(last.as_ref()).cloned())
+    }
+
+    pub(super) fn set_failed_start(&self, status: Option<JobStatus>) {
+        self.0.lock().failed_start = status;
     }
 
     pub(super) fn update(&self, change: impl FnOnce(&mut JobStatus)) {
@@ -165,6 +195,17 @@ impl Broker {
         latest.asked.as_ref().or(latest.scheduled.as_ref()).cloned()
     }
 
+    /// The newest job at this node, scheduled or not. A schedule that cannot start one is failing at present.
+    pub(crate) fn newest_job(&self) -> Option<NewestJob> {
+        let status = self.job.newest()?;
+        let latest = self.job.0.lock();
+        let age = match latest.failed_start {
+            Some(_) => Duration::ZERO,
+            None => self.core.env.now().saturating_sub(latest.begun),
+        };
+        Some(NewestJob { status, age })
+    }
+
     pub(super) fn archive(&self, url: Option<&str>) -> Result<Archive, TopicError> {
         if self.core.is_gateway() {
             return Err(invalid("this node is a gateway; ask a broker"));
@@ -193,6 +234,9 @@ impl Broker {
                 true => latest.scheduled = Some(status.clone()),
                 false => latest.asked = Some(status.clone()),
             }
+            latest.is_scheduled_newer = is_scheduled;
+            latest.failed_start = None;
+            latest.begun = self.core.env.now();
         }
         let (job, stop) = (self.job.clone(), self.core.stop.clone());
         self.core.spawn(operation, async move {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use mainstem_broker_core::{Caller, TopicError};
-use mainstem_metadata::{Command, RestoredSegment, SegmentCopy, SegmentRecord};
+use mainstem_metadata::{Command, FeatureLevel, RestoredSegment, SegmentCopy, SegmentRecord};
 use mainstem_record::{BrokerId, PartitionId};
 use mainstem_tier::{Entry, ObjectError, Store};
 use serde::{Deserialize, Serialize};
@@ -51,7 +51,8 @@ pub struct RestoreFrom {
 
 impl Stored {
     /// Its packs as segments, each of which begins where the one before ends unless a gap lies between.
-    pub(super) fn segments(&self, by: BrokerId) -> Vec<RestoredSegment> {
+    pub(super) fn segments(&self, by: BrokerId, level: FeatureLevel) -> Vec<RestoredSegment> {
+        let marks_gaps = self.is_partial && level >= FeatureLevel::V4;
         let mut previous = self.log_start;
         let segments = self.entries.iter().map(|entry| {
             let before = std::mem::replace(&mut previous, entry.end);
@@ -65,6 +66,7 @@ impl Stored {
                 newest: entry.max_timestamp,
                 digest: entry.digest.to_be_bytes(),
                 by,
+                gap_end: (marks_gaps && is_near && before < entry.base).then_some(entry.base),
             }
         });
         segments.collect()

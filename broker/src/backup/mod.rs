@@ -54,7 +54,10 @@ pub use self::{
     restore::{Begin, Restored},
     user_ids::UserIds,
 };
-pub(crate) use self::{jobs::Job, schedule::start as start_schedule};
+pub(crate) use self::{
+    jobs::{Job, NewestJob},
+    schedule::{scheduler, start as start_schedule},
+};
 use crate::Broker;
 
 /// How many leaders are asked for their log ends at once.
@@ -92,6 +95,9 @@ pub struct Catalog {
     /// not know the field, so it restores the backups of a held cluster and rejects later ones.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     feature_level: Option<FeatureLevel>,
+    /// The time before and after each step of the cluster's clock, oldest first. Only level 4 records steps.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    clock_steps: Vec<(i64, i64)>,
 }
 
 /// One topic of a [`Catalog`].
@@ -279,8 +285,8 @@ impl Broker {
             retention: Some(Retention::of(&self.core.topic_config(topic))),
         });
         let stores = Store::ALL.map(|store| (store, store.partition_count(&self.core)));
-        let optional =
-            [Store::Delayed, Store::Shares, Store::SetAside].map(|it| (it, it.partition_count(&self.core)));
+        let optional = [Store::Delayed, Store::Shares, Store::SetAside]
+            .map(|it| (it, it.partition_count(&self.core)));
         let optional = optional.into_iter().filter(|(_, count)| *count > 0);
         let groups = image.group_configs.clone().into_iter();
         let routes = image.mqtt_routes.with_closures();
@@ -298,6 +304,7 @@ impl Broker {
             security: image.security.clone(),
             links: image.links.clone().into_iter().collect(),
             feature_level: Some(image.feature_level).filter(|level| *level >= FeatureLevel::V4),
+            clock_steps: image.clock.steps.iter().copied().collect(),
         })
     }
 }

@@ -4,17 +4,17 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use mainstem_broker_core::{
-    Caller, Core, TopicError,
+    Caller, Core, ErrorCode, TopicError,
     coordinator::{BatchKind, InternalTopic, ReplayRecord},
     share::STATE_TOPIC,
 };
 use mainstem_broker_groups::groups::{OFFSETS_TOPIC, is_share_group_key};
 use mainstem_broker_mqtt::backup as mqtt;
 use mainstem_broker_security::{USERS_TOPIC, Users};
-use mainstem_record::{ControlType, Offset, PartitionIndex};
+use mainstem_record::{ControlType, Offset, PartitionId, PartitionIndex};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::{invalid, unavailable};
+use super::{MissingRange, cut::PartitionCut, invalid, source::Source, unavailable};
 use crate::Broker;
 
 /// The size at which a chunk is full.
@@ -110,6 +110,23 @@ impl Store {
             Self::Delayed => mqtt::DELAYED_TOPIC,
             Self::Shares => STATE_TOPIC,
             Self::SetAside => crate::SET_ASIDE_TOPIC,
+        }
+    }
+
+    /// Names all offsets of a partition as missing.
+    pub(super) fn missing(self, core: &Arc<Core>, partition: i32) -> MissingRange {
+        let topic = InternalTopic::find(core, self.topic_name());
+        let id = topic.map(|topic| topic.partition_id(PartitionIndex(partition)));
+        let replica = id.and_then(|id| core.replication.held(id));
+        let image = core.image();
+        // Without a replica, this node knows only where the last segment begins.
+        let last = id.and_then(|id| image.partition(id)?.segments.last());
+        let end = (replica.map(|replica| replica.ends().log_end)).max(last.map(|last| last.base));
+        MissingRange {
+            topic: self.topic_name().to_owned(),
+            partition,
+            first_offset: 0,
+            last_offset: end.map_or(0, |end| (end.0 - 1).max(0)),
         }
     }
 
@@ -313,16 +330,44 @@ impl Broker {
     }
 }
 
+/// The error of a partition of an internal topic that a retry will not read either.
+pub(super) const CORRUPT: ErrorCode = ErrorCode::KafkaStorageError;
+
+/// Whether this node has failed to replay a partition, or the partition has records from `from` on of which
+/// no copy is sound.
+async fn is_corrupt(core: &Arc<Core>, id: PartitionId, from: Offset) -> bool {
+    if core.is_broken(id) {
+        return true;
+    }
+    let probe = async {
+        let offsets = from..core.leader_ends(id).await.ok()?.committed_end;
+        let probed = Source::probe(core, id, &PartitionCut::EMPTY, offsets).await;
+        probed.ok()?.0.pop()
+    };
+    let found = core.env.timeout(PAGE_WAIT_MAX, Box::pin(probe)).await;
+    matches!(found, Ok(Some(_)))
+}
+
 /// As [`InternalTopic::read_page`], with a time limit.
 pub(super) async fn read_page(
     topic: &InternalTopic,
     (index, from): (PartitionIndex, Offset),
     each: &mut (dyn FnMut(ReplayRecord<'_>) + Send),
 ) -> Result<Option<Offset>, TopicError> {
-    let failed =
-        |why: &dyn std::fmt::Display| unavailable(&topic.core, topic.partition_id(index), why);
+    let (core, id) = (&topic.core, topic.partition_id(index));
     let read = Box::pin(topic.read_page((index, from), each));
-    let read = topic.core.env.timeout(PAGE_WAIT_MAX, read).await;
-    let next = read.map_err(|late| failed(&late))?;
-    next.map_err(|error| failed(&error))
+    let read = core.env.timeout(PAGE_WAIT_MAX, read).await;
+    let error = match read.map_err(|late| unavailable(core, id, &late))? {
+        Ok(next) => return Ok(next),
+        Err(error) => error,
+    };
+    if !is_corrupt(core, id, from).await {
+        return Err(unavailable(core, id, &error));
+    }
+    let message = format!(
+        "partition {} is corrupt, and `mainstem cluster health` names the file; put a sound copy of \
+         that file back, or restore a backup into a new cluster",
+        core.partition_name(id)
+    );
+    Err(TopicError::new(CORRUPT, message))
 }

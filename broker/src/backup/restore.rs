@@ -147,6 +147,14 @@ impl Broker {
             delete: Vec::new(),
         };
         metadata.propose(defaults).await?;
+        // Also before the topics: without the steps, records from a clock that was behind would look old.
+        if !catalog.clock_steps.is_empty() {
+            let command = Command::RestoreClockSteps {
+                steps: catalog.clock_steps.clone(),
+                now_ms: self.core.env.wall_ms(),
+            };
+            metadata.propose(command).await?;
+        }
         let image = self.make_room_for_presence(catalog).await?;
         let mut warnings = Vec::new();
         for topic in catalog
@@ -304,6 +312,7 @@ impl Broker {
             ));
             configs.insert(key.to_owned(), value);
         }
+        let level = self.core.image().feature_level;
         let histories = topic.partitions().map(|id| {
             let stored = stored.get(&id);
             History {
@@ -312,7 +321,7 @@ impl Broker {
                 // Without records, every old position continues at the first new one, without a reset.
                 log_start: stored.map_or(Offset::ZERO, |it| it.log_start),
                 tier: None,
-                sealed: stored.map_or_else(Vec::new, |it| it.segments(self.core.node_id())),
+                sealed: stored.map_or_else(Vec::new, |it| it.segments(self.core.node_id(), level)),
             }
         });
         let histories: Vec<History> = histories.collect();

@@ -4,10 +4,13 @@ use std::{collections::BTreeSet, time::Duration};
 
 use mainstem_broker_core::{TopicError, gauges::count};
 use mainstem_config::TierUrl;
+use mainstem_metadata::Image;
+use mainstem_record::BrokerId;
 use prometheus::IntGauge;
+use uuid::Uuid;
 
 use super::{
-    Archive, failed,
+    Archive, JobStatus, failed,
     take::Wanted,
     writer::{Standing, Writer},
 };
@@ -21,10 +24,18 @@ struct Schedule {
     broker: Broker,
     age: IntGauge,
     interval: IntGauge,
+    failing: IntGauge,
     archive: Option<Archive>,
     /// The time of the newest complete backup, or else since when one has been wanted.
     since_ms: Option<i64>,
     is_paused: bool,
+}
+
+/// The broker that takes the scheduled backups.
+pub(crate) fn scheduler(image: &Image) -> Option<BrokerId> {
+    let brokers = image.brokers.values();
+    let available = brokers.filter(|broker| broker.roles.broker && broker.is_available());
+    available.map(|broker| broker.id).min()
 }
 
 /// Registers the gauges, and starts the schedule if there is one.
@@ -38,6 +49,11 @@ pub(crate) fn start(broker: &Broker) -> Result<(), prometheus::Error> {
         "mainstem_backup_interval_seconds",
         "mainstem.backup.interval.ms, rounded up; 0 unless this node schedules backups",
     )?;
+    let failing = IntGauge::new(
+        "mainstem_backup_failing",
+        "1 if the last backup has failed or could not start, as when another machine writes the store; 0 unless this node schedules backups",
+    )?;
+    core.registry.register(Box::new(failing.clone()))?;
     core.registry.register(Box::new(age.clone()))?;
     core.registry.register(Box::new(interval.clone()))?;
     if core.config.backup.url == TierUrl::Default || core.config.backup.interval_ms == 0 {
@@ -47,6 +63,7 @@ pub(crate) fn start(broker: &Broker) -> Result<(), prometheus::Error> {
         broker: broker.clone(),
         age,
         interval,
+        failing,
         archive: None,
         since_ms: None,
         is_paused: false,
@@ -69,11 +86,28 @@ impl Schedule {
                 self.since_ms = None;
                 self.age.set(0);
                 self.interval.set(0);
+                self.failing.set(0);
+                self.broker.job.set_failed_start(None);
                 continue;
             }
-            if let Err(error) = self.look().await {
-                tracing::warn!(error = %error.message, "failed to start the scheduled backup");
+            // Before the look, which retries a failed backup at once.
+            let newest = self.broker.job.newest().unwrap_or_default();
+            if newest.step.is_none() {
+                self.failing.set(newest.error.is_some().into());
             }
+            let failure = self.look().await.err().map(|error| {
+                tracing::warn!(error = %error.message, "failed to start the scheduled backup");
+                self.failing.set(1);
+                JobStatus {
+                    id: Uuid::from_bytes(core.env.random_uuid()),
+                    error: Some(format!(
+                        "failed to start the scheduled backup: {}",
+                        error.message
+                    )),
+                    ..JobStatus::default()
+                }
+            });
+            self.broker.job.set_failed_start(failure);
             let now_ms = core.env.wall_ms();
             let age_ms = now_ms.saturating_sub(*self.since_ms.get_or_insert(now_ms));
             self.age.set(age_ms.max(0) / 1000);
@@ -84,11 +118,7 @@ impl Schedule {
     /// A cluster without topics may be waiting for a restore, and must not add an empty backup.
     fn is_wanted_here(&self) -> bool {
         let (core, image) = (&self.broker.core, self.broker.core.image());
-        let brokers = image
-            .brokers
-            .values()
-            .filter(|it| it.roles.broker && it.is_available());
-        brokers.map(|it| it.id).min() == Some(core.node_id())
+        scheduler(&image) == Some(core.node_id())
             && image.topics_by_id.values().any(|it| !it.is_brokers_own())
     }
 

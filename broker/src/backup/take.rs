@@ -24,6 +24,7 @@ use super::{
     failed, invalid,
     jobs::Job,
     prune::Lock,
+    records::CORRUPT,
     writer::Writer,
 };
 use crate::Broker;
@@ -57,6 +58,8 @@ struct Written {
 struct StateWriter {
     upload: Box<dyn Upload>,
     lines: Lines,
+    /// The corrupt partitions of internal topics, which the file lacks.
+    missing: Vec<MissingRange>,
 }
 
 impl StateWriter {
@@ -171,7 +174,7 @@ impl Broker {
             job.begin_step("reading users, sessions and offsets", 0);
             let state = format!("{STATE}{}", Uuid::from_bytes(core.env.random_uuid()));
             written.states.push(state.clone());
-            let mut writer = self.begin_state(&data, &state).await?;
+            let mut writer = self.begin_state(&data, &state, job).await?;
             let before = self.image_for_backup().await?;
             let Cut {
                 partitions,
@@ -201,7 +204,8 @@ impl Broker {
                 continue;
             }
             check_size(&catalog, &copied)?;
-            let missing = missing_ranges(&catalog, &copied)?;
+            let mut missing = writer.missing;
+            missing.extend(missing_ranges(&catalog, &copied)?);
             let manifests = copied.iter().filter_map(|it| it.manifest);
             return Ok(Descriptor {
                 info: BackupInfo {
@@ -226,14 +230,19 @@ impl Broker {
 
     /// Writes the records that must not be ahead of the cut: a session's cursors and a share group's
     /// start offsets are among them.
+    ///
+    /// A corrupt partition is left out whole, because its sound records may have values that a corrupt one has
+    /// replaced or deleted. The users are never left out, since nobody could log in after the restore.
     async fn begin_state(
         &self,
         data: &dyn ObjectStore,
         key: &str,
+        job: &Job,
     ) -> Result<StateWriter, TopicError> {
         let mut writer = StateWriter {
             upload: data.upload(key).await.map_err(failed)?,
             lines: Lines::default(),
+            missing: Vec::new(),
         };
         writer.write(Line::FIRST).await?;
         for store in [
@@ -245,8 +254,18 @@ impl Broker {
             // After the sessions, in which a link's position passes only messages that are stored here by then.
             Store::SetAside,
         ] {
+            let may_lack =
+                store != Store::Users && self.core.image().feature_level >= FeatureLevel::V4;
             for partition in 0..store.partition_count(&self.core) {
-                for chunk in self.chunks(store, partition).await? {
+                let chunks = match self.chunks(store, partition).await {
+                    Err(error) if error.code == CORRUPT && may_lack => {
+                        job.warn(error.message);
+                        writer.missing.push(store.missing(&self.core, partition));
+                        continue;
+                    }
+                    read => read?,
+                };
+                for chunk in chunks {
                     writer.write(Line::Records(chunk)).await?;
                 }
             }

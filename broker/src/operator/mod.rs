@@ -6,6 +6,7 @@
 //! here, as for the Kafka request that does the same.
 
 pub mod api;
+mod backups;
 mod change;
 mod ends;
 mod groups;

@@ -26,6 +26,7 @@ use super::{
     groups::{Commit, Snapshot},
     produce::Appended,
 };
+use crate::backup::NewestJob;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Request {
@@ -42,6 +43,8 @@ pub(crate) enum Request {
     Usage,
     History,
     Transactions,
+    /// From feature level 4.
+    BackupJob,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -60,6 +63,7 @@ pub(crate) enum Answer {
     Usage(Box<NodeUsage>),
     History(Vec<NodeSample>),
     Transactions(Vec<OpenTransaction>),
+    BackupJob(Option<Box<NewestJob>>),
 }
 
 /// The error for an answer of another kind than the request.
@@ -101,6 +105,7 @@ impl Responder for Shared {
                 Request::Usage => Answer::Usage(Box::new(here.own_usage())),
                 Request::History => Answer::History(here.own_history()),
                 Request::Transactions => Answer::Transactions(here.own_transactions()?),
+                Request::BackupJob => Answer::BackupJob(here.0.broker.newest_job().map(Box::new)),
             })
         })
     }

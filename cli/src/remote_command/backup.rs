@@ -36,8 +36,9 @@ const BEGIN_WAIT_MAX: Duration = Duration::from_secs(3600);
 /// The warning of every backup to a file, and of every restore from one.
 const NO_RECORDS_WARNING: &str =
     "a backup file holds no records of topics; `mainstem backup --to DIRECTORY` includes them";
-const PARTIAL_BACKUP_ADVICE: &str = "the backup holds all but these corrupt records; keep an older backup \
-    that has them, or give them up with `mainstem topic trim`, after which backups are complete again";
+const PARTIAL_BACKUP_ADVICE: &str = "the backup holds all but these records; keep an older backup that \
+    has them; backups are complete again once the corrupt records are repaired, or those of an ordinary \
+    topic are given up with `mainstem topic trim`";
 const PARTIAL_RESTORE_ADVICE: &str = "the cluster is restored without these records, and consumers pass \
     over them; an older backup may have them, which `mainstem backup verify` shows";
 /// What every restore ends with.
@@ -77,7 +78,7 @@ pub(crate) struct BackupArguments {
 enum Action {
     #[command(flatten)]
     Store(StoreAction),
-    /// Show the backup or restore that the node runs, or the result of its last one.
+    /// Show the newest backup or restore, scheduled or not.
     ///
     /// Exit codes: 0 it runs or has succeeded, 1 it has failed or there was none, 2 usage error, 3 it lacks records.
     Status,
@@ -137,7 +138,11 @@ impl Summary {
     fn show(&self, options: &ConnectionOptions, verb: &str) -> Result<ExitCode, CommandError> {
         let [users, offsets, sessions, retained] =
             Store::ALL.map(|store| self.counts.get(&store).copied().unwrap_or(0));
-        let optional = [(Store::Delayed, "delayed"), (Store::Shares, "shares"), (Store::SetAside, "set_aside")];
+        let optional = [
+            (Store::Delayed, "delayed"),
+            (Store::Shares, "shares"),
+            (Store::SetAside, "set_aside"),
+        ];
         let optional = optional
             .map(|(store, name)| {
                 let count = self.counts.get(&store);

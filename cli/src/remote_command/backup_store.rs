@@ -101,9 +101,9 @@ fn report_missing(backup: &BackupInfo, code: ExitCode) -> ExitCode {
     ExitCode::from(log_command::DAMAGED)
 }
 
-/// Shows the job that the node runs, or the result of its last one.
+/// Shows the newest job, scheduled or not.
 pub(super) fn show_status(options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
-    let status: JobStatus = Client::new(options)?.get("/backup/status")?;
+    let status: JobStatus = Client::new(options)?.get("/backup/status?newest=true")?;
     for warning in &status.warnings {
         output::warn(warning);
     }

@@ -1,4 +1,4 @@
-//! The command that records the cluster's time and its steps.
+//! The commands that record the cluster's time and its steps.
 
 use super::security;
 use crate::{
@@ -35,6 +35,24 @@ pub(super) fn record(
     }
     image.clock.seen_ms = Some(now_ms);
     Ok(Applied::ClockRecorded)
+}
+
+/// [`Command::RestoreClockSteps`](crate::Command::RestoreClockSteps). A resumed restore changes nothing.
+pub(super) fn restore(image: &mut Image, steps: &[(i64, i64)], now_ms: i64) -> Applied {
+    let clock = &mut image.clock;
+    let is_known = |last| clock.steps.iter().any(|step| step == last);
+    if steps.last().is_none_or(is_known) {
+        return Applied::ClockRecorded;
+    }
+    // The restored steps must move no clock, so they do not count as new. A step of length 0 does, which
+    // makes every node read the list again.
+    let own = clock.steps.iter().copied().chain([(now_ms, now_ms)]);
+    let all: Vec<_> = steps.iter().copied().chain(own).collect();
+    let forgotten = all.len().saturating_sub(CLOCK_STEPS_MAX);
+    clock.steps = all.into_iter().skip(forgotten).collect();
+    clock.steps_total += 1;
+    clock.seen_ms = Some(now_ms);
+    Applied::ClockRecorded
 }
 
 #[cfg(test)]

@@ -137,6 +137,7 @@ fn sealed_before(
                 clean_end: segment.base,
                 first_epoch: segment.epoch,
                 earlier_epochs: Vec::new(),
+                gap_end: segment.gap_end,
             }),
             ..active.clone()
         });

@@ -468,6 +468,13 @@ pub enum Command {
         /// The token that replaces it.
         next: Uuid,
     },
+    /// Puts the clock steps of a backup before this cluster's own. Answers [`Applied::ClockRecorded`].
+    RestoreClockSteps {
+        /// The time before and after each step, oldest first.
+        steps: Vec<(i64, i64)>,
+        /// The proposer's wall time.
+        now_ms: i64,
+    },
 }
 
 // === impl Command ===
@@ -478,7 +485,9 @@ impl Command {
     pub fn feature_level(&self) -> FeatureLevel {
         match self {
             Self::SetFeatureLevel { level } => FeatureLevel::V2.max(*level),
-            Self::RecordClock { .. } | Self::ClaimBackupStore { .. } => FeatureLevel::V4,
+            Self::RecordClock { .. }
+            | Self::ClaimBackupStore { .. }
+            | Self::RestoreClockSteps { .. } => FeatureLevel::V4,
             Self::AlterLink(change) => {
                 let link = change.link.as_ref();
                 link.map_or(FeatureLevel::V3, |link| link.spec.feature_level())
@@ -503,6 +512,13 @@ impl Command {
                     }
                     | RouteChange::RestoreRemoval { .. },
             } => FeatureLevel::V3,
+            Self::RestoreTopic { topic }
+                if (topic.partitions.iter())
+                    .flat_map(|partition| &partition.sealed)
+                    .any(|segment| segment.gap_end.is_some()) =>
+            {
+                FeatureLevel::V4
+            }
             Self::RestoreTopic { topic }
                 if topic.partitions.iter().any(|it| !it.sealed.is_empty()) =>
             {

@@ -69,4 +69,7 @@ pub struct RestoredSegment {
     pub digest: [u8; 16],
     /// The broker that is to read it from the backup.
     pub by: BrokerId,
+    /// The offset of its first record, if the restore has left out records before that. From feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gap_end: Option<Offset>,
 }

@@ -46,6 +46,11 @@ impl PartitionRecord {
                 };
                 ranges.extend((start < next).then_some(start..next));
             }
+            if let Some(gap_end) = segment.compaction.as_ref().and_then(|it| it.gap_end)
+                && !self.is_lost(segment)
+            {
+                ranges.push(segment.base..gap_end);
+            }
             next_base = Some(segment.base);
             if segment.base <= from {
                 break;

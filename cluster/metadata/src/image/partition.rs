@@ -132,6 +132,10 @@ pub struct Compaction {
     /// The epochs before the segment's own, in order, as far as they reach above the start of the
     /// log. Each begins where the one before ends, the first where the segment does.
     pub earlier_epochs: Vec<EpochEnd>,
+    /// The end of a gap with which the segment begins, because a restore has left those records out. The
+    /// segment spans the gap, so that the chain stays contiguous. From feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gap_end: Option<Offset>,
 }
 
 /// A leader epoch and where it ended.
@@ -363,6 +367,7 @@ mod tests {
         let merged = SegmentRecord {
             compaction: Some(Compaction {
                 clean_end: Offset(35),
+                gap_end: None,
                 first_epoch: LeaderEpoch(1),
                 earlier_epochs: [(2, 15), (4, 20)]
                     .map(|(epoch, end)| EpochEnd {

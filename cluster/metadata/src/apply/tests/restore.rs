@@ -109,6 +109,7 @@ fn segments_of_a_backup_precede_the_gap_and_must_be_in_order() {
         newest: mainstem_record::TimestampMs(1),
         digest: [1; 16],
         by: BROKER,
+        gap_end: None,
     };
     let first = segment(1, Offset(7), Offset(50));
     topic.partitions[0].tier = None;
