@@ -107,10 +107,29 @@ impl Timeline {
         stamp_ms.saturating_add(self.age_ms(stamp_ms))
     }
 
-    /// The wall time at which a deadline that was computed from `stamp_ms` is reached.
+    /// The wall time at which a deadline that was computed from `stamp_ms` is reached. A node has made that
+    /// timestamp, so one in the future is from before a step back.
     pub fn due_ms(&self, stamp_ms: i64, deadline_ms: i64) -> i64 {
-        let left_ms = deadline_ms.saturating_sub(self.now_for(stamp_ms));
+        let is_future = stamp_ms > self.now_ms.saturating_add(EARLY_MS_MAX);
+        let earlier_age_ms = is_future.then(|| self.age_before_step_back_ms(stamp_ms));
+        let age_ms = earlier_age_ms
+            .flatten()
+            .unwrap_or_else(|| self.age_ms(stamp_ms));
+        let left_ms = deadline_ms.saturating_sub(stamp_ms.saturating_add(age_ms));
         self.now_ms.saturating_add(left_ms)
+    }
+
+    /// The age of a timestamp in the latest past period that has reached it.
+    fn age_before_step_back_ms(&self, stamp_ms: i64) -> Option<i64> {
+        let (mut since_ms, mut end_ms) = (0_i64, self.now_ms);
+        for step in self.steps.as_slice().iter().rev() {
+            since_ms = since_ms.saturating_add(end_ms.saturating_sub(step.to_ms).max(0));
+            end_ms = step.from_ms;
+            if end_ms > step.to_ms && stamp_ms <= end_ms.saturating_add(LATE_MS_MAX) {
+                return Some(since_ms.saturating_add(end_ms.saturating_sub(stamp_ms)));
+            }
+        }
+        None
     }
 
     /// A wall time such that all timestamps before it are older than `age_ms`.
@@ -208,6 +227,7 @@ mod tests {
         let time = timeline(&[(T + 8 * DAY, T)], T + HOUR);
         assert_eq!(time.age_ms(T - HOUR), 2 * HOUR);
         assert_eq!(time.age_ms(T + 2 * HOUR), -HOUR);
+        assert_eq!(time.due_ms(T + 8 * DAY, T + 9 * DAY), T + DAY);
     }
 
     #[test]

@@ -48,18 +48,35 @@ pub(crate) fn others_are_at(origin_ms: i64, others: &[Reading], steps: u64) -> b
     majority(&running(others, steps)).is_some_and(|theirs| agree(theirs, origin_ms))
 }
 
-/// The origin with which a node starts. `seen_ms` is that of the last time in the metadata.
+/// What the metadata says of the time, as origins.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Recorded {
+    /// The last recorded time.
+    pub(crate) seen_ms: Option<i64>,
+    /// The time that the clock has left by its last step, if it is still far behind that.
+    pub(crate) left_ms: Option<i64>,
+}
+
+/// The origin with which a node starts.
 ///
-/// Where clocks disagree the earliest counts: it deletes nothing, and its correction is a recorded step.
-pub(crate) fn at_start(own_ms: i64, others: &[Reading], steps: u64, seen_ms: Option<i64>) -> i64 {
+/// Where clocks disagree, the earliest that is not in the past counts: it deletes nothing, and its correction
+/// is a recorded step.
+pub(crate) fn at_start(own_ms: i64, others: &[Reading], steps: u64, recorded: Recorded) -> i64 {
     let running = running(others, steps);
     if let Some(origin_ms) = majority(&running).or_else(|| running.iter().copied().min()) {
         return origin_ms;
     }
-    let hosts = others.iter().map(|reading| reading.host_ms);
-    let origin_ms = of_hosts(own_ms, others).unwrap_or_else(|| hosts.fold(own_ms, i64::min));
-    // Hosts that boot in the past have stepped back, which the first comparison then records.
-    origin_ms.max(seen_ms.unwrap_or(i64::MIN))
+    let seen_ms = recorded.seen_ms.unwrap_or(i64::MIN);
+    let hosts = others.iter().map(|reading| reading.host_ms).chain([own_ms]);
+    let earliest_ms = hosts.filter(|host_ms| *host_ms >= seen_ms).min();
+    let origin_ms = of_hosts(own_ms, others).or(earliest_ms).unwrap_or(seen_ms);
+    // Hosts that boot in the past, or are back from there, have stepped. The first comparison records that.
+    let is_back = recorded.left_ms.is_some_and(|left_ms| origin_ms >= left_ms);
+    if is_back {
+        seen_ms
+    } else {
+        origin_ms.max(seen_ms)
+    }
 }
 
 #[cfg(test)]
@@ -88,12 +105,27 @@ mod tests {
 
     #[test]
     fn a_starting_node_prefers_running_nodes_then_most_hosts_then_the_earliest() {
-        assert_eq!(at_start(WRONG, &[node(WRONG, Some(5))], 0, None), 5);
+        let seen = |seen_ms| Recorded {
+            seen_ms,
+            left_ms: None,
+        };
+        assert_eq!(at_start(WRONG, &[node(WRONG, Some(5))], 0, seen(None)), 5);
         let starting = [node(5, None), node(WRONG, None)];
-        assert_eq!(at_start(WRONG, &starting, 0, None), WRONG);
-        assert_eq!(at_start(WRONG, &starting[..1], 0, None), 5);
-        assert_eq!(at_start(5, &[], 1, Some(WRONG)), WRONG);
-        assert_eq!(at_start(WRONG, &[], 1, Some(5)), WRONG, "was switched off");
+        assert_eq!(at_start(WRONG, &starting, 0, seen(None)), WRONG);
+        assert_eq!(at_start(WRONG, &starting[..1], 0, seen(None)), 5);
+        assert_eq!(at_start(WRONG, &starting[..1], 0, seen(Some(9000))), WRONG);
+        assert_eq!(at_start(5, &[], 1, seen(Some(WRONG))), WRONG);
+        assert_eq!(
+            at_start(WRONG, &[], 1, seen(Some(5))),
+            WRONG,
+            "was switched off"
+        );
+        let behind = Recorded {
+            seen_ms: Some(5),
+            left_ms: Some(WRONG),
+        };
+        assert_eq!(at_start(WRONG, &[], 1, behind), 5, "was set right");
+        assert_eq!(at_start(9000, &[], 1, behind), 9000);
     }
 
     #[test]

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     ClusterClock,
-    agreement::{self, Reading, agree},
+    agreement::{self, Reading, Recorded, agree},
     exchange::{ClockService, read_clocks},
 };
 
@@ -19,9 +19,9 @@ use crate::{
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often clocks are compared while the host's agrees.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a cluster whose clock has ever been stepped records the time. It must stay below the time by
-/// which a [`mainstem_env::Timeline`] lets a timestamp follow its period.
-const RECORD_INTERVAL: Duration = Duration::from_secs(600);
+/// How often a cluster records the time, by which it notices a start in the past. It must stay below the time
+/// by which a [`mainstem_env::Timeline`] lets a timestamp follow its period.
+const RECORD_INTERVAL_MS: i64 = 600_000;
 /// The pause of a starting node between two attempts to reach a majority.
 const START_PAUSE: Duration = Duration::from_millis(100);
 /// How long a node that stops may take to record a step that has just happened.
@@ -146,12 +146,25 @@ impl Keeping {
                 |others: &Vec<Reading>| others.iter().all(|other| other.steps <= steps);
             if let Some(others) = others.filter(is_current) {
                 let monotonic_ms = self.clock.monotonic_ms();
-                let seen_ms = image
+                let seen_ms = image.clock.seen_ms;
+                let left_ms = image
                     .clock
-                    .seen_ms
-                    .map(|ms| ms.saturating_sub(monotonic_ms));
+                    .steps
+                    .iter()
+                    .next_back()
+                    .map(|(from_ms, _)| *from_ms);
+                let is_far_ahead = |left_ms: &i64| {
+                    seen_ms
+                        .is_some_and(|seen_ms| left_ms.saturating_sub(seen_ms) > RECORD_INTERVAL_MS)
+                };
+                let recorded = Recorded {
+                    seen_ms: seen_ms.map(|ms| ms.saturating_sub(monotonic_ms)),
+                    left_ms: left_ms
+                        .filter(is_far_ahead)
+                        .map(|ms| ms.saturating_sub(monotonic_ms)),
+                };
                 let own_ms = self.clock.host_origin_ms();
-                let origin_ms = agreement::at_start(own_ms, &others, steps, seen_ms);
+                let origin_ms = agreement::at_start(own_ms, &others, steps, recorded);
                 self.steps_taken = steps;
                 self.step_to(origin_ms, &image);
                 return others;
@@ -173,7 +186,6 @@ impl Keeping {
     async fn keep(&mut self) {
         let mut changes = self.metadata.changes();
         let mut next_comparison = self.host.now() + COMPARE_INTERVAL;
-        let mut next_record = self.host.now() + RECORD_INTERVAL;
         loop {
             let mut look = self.host.sleep(LOOK_INTERVAL);
             while !self.take_recorded_steps() {
@@ -188,13 +200,19 @@ impl Keeping {
                 next_comparison = self.host.now() + COMPARE_INTERVAL;
             }
             self.report_skew();
-            if self.host.now() >= next_record {
-                if self.steps_taken > 0 && self.metadata.leadership().borrow().leads {
-                    self.record(None, self.clock.wall_ms()).await;
-                }
-                next_record = self.host.now() + RECORD_INTERVAL;
+            if self.is_record_due() {
+                self.record(None, self.clock.wall_ms()).await;
             }
         }
+    }
+
+    fn is_record_due(&self) -> bool {
+        let image = self.metadata.image();
+        let is_old =
+            |seen_ms: i64| self.clock.wall_ms().saturating_sub(seen_ms) >= RECORD_INTERVAL_MS;
+        image.feature_level >= FeatureLevel::V4
+            && image.clock.seen_ms.is_none_or(is_old)
+            && self.metadata.leadership().borrow().leads
     }
 
     async fn compare(&mut self) {

@@ -138,10 +138,12 @@ impl Delayed {
             .map_err(|why| self.reject(client_id, why))
     }
 
-    /// The [`Envelope::accepted_ms`] of a publish to `name` that arrives now.
-    pub fn accepted_ms(&self, name: &str) -> Option<i64> {
+    /// The [`Envelope::accepted_ms`] of a publish to `name` that is due at `due_ms`. The clock is not read
+    /// again, since a step may lie between the two readings.
+    pub fn accepted_ms(&self, name: &str, due_ms: i64) -> Option<i64> {
         let is_stored = self.core.image().feature_level >= FeatureLevel::V4;
-        (is_stored && Delay::parse(name)?.is_interval()).then(|| self.core.env.wall_ms())
+        let delay = Delay::parse(name).filter(|delay| is_stored && delay.is_interval())?;
+        Some(due_ms - delay.due_ms(0, self.core.config.mqtt.delayed_seconds_max)?)
     }
 
     /// The topic `__mqtt_delayed`, and its partition for messages to `target`. Waits until the tables are loaded.

@@ -26,7 +26,7 @@ const VERSION_ACCEPTED: u8 = 2;
 const LANE_PREFIX: &str = "lane-";
 const LANES: i32 = 256;
 
-/// Names a message. Messages are published in the order of their ids.
+/// Names a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Id {
     /// Milliseconds since the Unix epoch.

@@ -1,13 +1,17 @@
 //! What waits in one partition of `__mqtt_delayed`. Pure.
+//!
+//! The nodes that accept messages have different clocks, and take a step of the clock one after another. So the
+//! log decides the order of the messages with one topic and one delay: none is due before an earlier one.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     ops::Bound::{Excluded, Unbounded},
 };
 
 use bytes::Bytes;
 
 use mainstem_env::{ClockSteps, Timeline};
+use mainstem_record::murmur2;
 
 use super::records::{Envelope, Id, Intent, Lane};
 
@@ -20,8 +24,11 @@ const ROUND_BYTES_MAX: usize = 4 << 20;
 #[derive(Default)]
 pub(super) struct Table {
     messages: BTreeMap<Id, Waiting>,
-    /// The messages of each lane by the wall time at which they are due. No lane is empty.
-    lanes: BTreeMap<Lane, BTreeSet<(i64, Id)>>,
+    /// The messages of each lane by the wall time at which they are due, and their places. No lane is empty.
+    lanes: BTreeMap<Lane, BTreeMap<(i64, u64), Id>>,
+    /// The number of waiting messages of each series, and when the last of them is due.
+    series: BTreeMap<Series, (usize, i64)>,
+    next_place: u64,
     /// The steps of the clock that those times allow for.
     steps: ClockSteps,
     /// They may name messages that are gone.
@@ -29,8 +36,15 @@ pub(super) struct Table {
     bytes: usize,
 }
 
+/// A hash of a topic, and a delay in milliseconds.
+type Series = (u32, i64);
+
 struct Waiting {
     lane: Lane,
+    /// `None` for a message that is due at a time of day.
+    series: Option<Series>,
+    /// Rises with the order of the log.
+    place: u64,
     due_ms: i64,
     /// The encoded [`Envelope`].
     value: Bytes,
@@ -64,8 +78,11 @@ impl Table {
         }
         self.steps = time.steps().clone();
         self.lanes.clear();
+        self.series.clear();
         self.bytes = 0;
-        for (id, waiting) in std::mem::take(&mut self.messages) {
+        let mut all = Vec::from_iter(std::mem::take(&mut self.messages));
+        all.sort_unstable_by_key(|(_, waiting)| waiting.place);
+        for (id, waiting) in all {
             self.insert(id, waiting.value, time);
         }
     }
@@ -73,13 +90,29 @@ impl Table {
     fn insert(&mut self, id: Id, value: Bytes, time: &Timeline) -> Option<()> {
         let envelope = Envelope::decode(&value)?;
         let lane = Lane::of(&envelope.publish.topic);
-        let due_ms = envelope.due_ms(id, time);
+        let mut due_ms = envelope.due_ms(id, time);
+        let topic = murmur2(envelope.publish.topic.as_bytes()).cast_unsigned();
+        let series = (envelope.accepted_ms)
+            .map(|accepted_ms| (topic, id.due_ms.saturating_sub(accepted_ms)));
+        if let Some(series) = series {
+            let (count, last_due_ms) = self.series.entry(series).or_insert((0, due_ms));
+            due_ms = due_ms.max(*last_due_ms);
+            *last_due_ms = due_ms;
+            *count += 1;
+        }
+        let place = self.next_place;
+        self.next_place += 1;
         self.bytes += value.len();
-        self.lanes.entry(lane).or_default().insert((due_ms, id));
+        self.lanes
+            .entry(lane)
+            .or_default()
+            .insert((due_ms, place), id);
         self.messages.insert(
             id,
             Waiting {
                 lane,
+                series,
+                place,
                 due_ms,
                 value,
             },
@@ -90,6 +123,8 @@ impl Table {
     fn remove(&mut self, id: Id) {
         let Some(Waiting {
             lane,
+            series,
+            place,
             due_ms,
             value,
         }) = self.messages.remove(&id)
@@ -97,8 +132,16 @@ impl Table {
             return;
         };
         self.bytes -= value.len();
+        if let Some(series) = series
+            && let Some((count, _)) = self.series.get_mut(&series)
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.series.remove(&series);
+            }
+        }
         let ids = self.lanes.entry(lane).or_default();
-        ids.remove(&(due_ms, id));
+        ids.remove(&(due_ms, place));
         if ids.is_empty() {
             self.lanes.remove(&lane);
         }
@@ -133,7 +176,7 @@ impl Table {
     pub(super) fn deadlines(&self) -> Vec<(Lane, i64)> {
         let lanes = self.lanes.iter();
         lanes
-            .filter_map(|(lane, ids)| Some((*lane, ids.first()?.0)))
+            .filter_map(|(lane, ids)| Some((*lane, ids.first_key_value()?.0.0)))
             .collect()
     }
 
@@ -149,7 +192,7 @@ impl Table {
         }
         let ids = self.lanes.get(&lane).into_iter().flatten();
         let due = ids
-            .take_while(|(due_ms, _)| *due_ms <= now_ms)
+            .take_while(|((due_ms, _), _)| *due_ms <= now_ms)
             .map(|(_, id)| id);
         let (mut round, mut bytes) = (Vec::new(), 0);
         for (id, value) in due.take(ROUND_MESSAGES_MAX).filter_map(with_value) {
@@ -262,6 +305,25 @@ mod tests {
             assert_eq!(Vec::from_iter(round.iter().map(|it| it.0)), [id(due_ms)]);
             table.apply(&id(due_ms).tombstone().key, None, &time);
         }
+    }
+
+    #[test]
+    fn a_message_from_a_node_whose_clock_is_behind_follows_the_earlier_ones() {
+        let (mut table, time) = (Table::default(), Timeline::at(0));
+        let due = [5000, 4000];
+        for due_ms in due {
+            let KeyValue { key, value } = message(due_ms);
+            let mut envelope = Envelope::decode(&value.expect("a value")).expect("valid");
+            envelope.accepted_ms = Some(due_ms - 2000);
+            table.apply(&key, Some(&envelope.encode()), &time);
+        }
+        assert!(table.next_round(Lane::of("a"), 4999).0.is_empty());
+        for due_ms in due {
+            let (round, _) = table.next_round(Lane::of("a"), 5000);
+            assert_eq!(Vec::from_iter(round.iter().map(|it| it.0)), [id(due_ms)]);
+            table.apply(&id(due_ms).tombstone().key, None, &time);
+        }
+        assert!(table.series.is_empty());
     }
 
     #[test]

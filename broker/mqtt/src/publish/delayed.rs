@@ -42,7 +42,7 @@ impl Publisher {
             },
             client_id: from.client_id.into(),
             address: from.address,
-            accepted_ms: self.delayed.accepted_ms(&publish.topic),
+            accepted_ms: self.delayed.accepted_ms(&publish.topic, due_ms),
             user: (self.rules.as_ref()).map(|rules| rules.author_of(from.user).clone()),
         };
         self.check_fits(&envelope)?;

@@ -232,3 +232,32 @@ fn a_cluster_whose_clocks_are_all_set_follows_them_and_keeps_its_data() {
         assert_eq!(site.left().await, ALL);
     });
 }
+
+#[test]
+fn a_start_in_the_past_and_its_correction_at_the_next_start_delete_nothing() {
+    for count in [1, 3] {
+        mainstem_simulation::run(7, |world| async move {
+            let site = Site::start(&world, count, &[]).await;
+            site.kill_all();
+            // Of three nodes, only the first two start.
+            let wrong = HostId(count.min(2));
+            world.host_clock(wrong).jump(-30 * DAY_MS);
+            for host in 1..=wrong.0 {
+                site.nodes.borrow_mut().start(HostId(host));
+            }
+            world.clock().sleep(STARTS).await;
+            if count > 1 {
+                let node = site.nodes.borrow().living().remove(1).2;
+                assert!(node.env.wall_ms().abs_diff(world.clock().wall_ms()) < 100);
+                site.nodes.borrow_mut().start(HostId(count));
+                world.clock().sleep(STARTS).await;
+            }
+            site.fill().await;
+            site.kill_all();
+            world.host_clock(wrong).jump(30 * DAY_MS);
+            site.start_all().await;
+            site.jump(ONE, 0).await;
+            assert_eq!(site.left().await, ALL);
+        });
+    }
+}
