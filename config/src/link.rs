@@ -2,7 +2,11 @@
 
 use std::path::PathBuf;
 
-use crate::{node::Config, table::section, value::{OPTIONAL_PATH, ints}};
+use crate::{
+    node::Config,
+    table::section,
+    value::{OPTIONAL_PATH, ints},
+};
 
 section! {
     /// What concerns links to other brokers.

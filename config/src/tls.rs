@@ -236,4 +236,3 @@ impl TlsConfig {
         self.mqtt_version_min.eq_ignore_ascii_case("TLSv1.3")
     }
 }
-

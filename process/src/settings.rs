@@ -7,8 +7,8 @@ use std::{
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use mainstem_config::{
-    CONFIG_VARIABLE, Config, ConfigError, ConfigErrors, FileSource, HOME, Loaded, Place, Problem, Sources,
-    expand_home, load_file, load_in_detail,
+    CONFIG_VARIABLE, Config, ConfigError, ConfigErrors, FileSource, HOME, Loaded, Place, Problem,
+    Sources, expand_home, load_file, load_in_detail,
 };
 use mainstem_net::PrincipalMapper;
 
@@ -54,8 +54,7 @@ pub fn load(file: Option<&Path>, sources: Sources) -> Loaded {
 
 /// Fails for a configuration file of Mosquitto, with the command that converts it.
 fn reject_mosquitto(file: FileSource) -> Result<FileSource, ConfigErrors> {
-    const USUAL_OPTIONS: &str =
-        "acl_file allow_anonymous connection include_dir listener log_dest password_file persistence pid_file";
+    const USUAL_OPTIONS: &str = "acl_file allow_anonymous connection include_dir listener log_dest password_file persistence pid_file";
     let is_option = |line: &str| {
         let mut words = line.split_ascii_whitespace();
         let name = words.next().unwrap_or_default();

@@ -72,7 +72,10 @@ use self::{
 };
 pub use crate::operator::{Lens, MqttAdmin, Traced, Tracer};
 pub use limits::QOS2_UNANSWERED_MAX;
-pub use links::{LINK_CLIENT_PREFIX, LinkStore, LinkView, RetainedPage, RetainedRecord, SET_ASIDE_PARTITIONS, SET_ASIDE_TOPIC};
+pub use links::{
+    LINK_CLIENT_PREFIX, LinkStore, LinkView, RetainedPage, RetainedRecord, SET_ASIDE_PARTITIONS,
+    SET_ASIDE_TOPIC,
+};
 pub use mainstem_broker_mqtt_routes::{NewRoute, RouteDecision, RouteInfo, RouteRule, Routes};
 pub use publish::{AppendOrder, Location, MessageTicket, Publisher, Sender};
 pub use session::{

@@ -117,7 +117,12 @@ impl Bridges {
                 "its notifications are published at the remote, and not to this node's own clients",
             ));
         }
-        if self.links.iter().skip(known).any(|(_, spec)| !spec.out.is_empty()) {
+        if self
+            .links
+            .iter()
+            .skip(known)
+            .any(|(_, spec)| !spec.out.is_empty())
+        {
             self.notes.push(connection.note(
                 "a message that the remote rejects is not dropped: it is set aside with the later ones \
                  of its topic, until `mainstem link retry`",
@@ -268,11 +273,15 @@ impl<'a> Section<'a> {
         if let Some(line) = self.take(&["notifications_local_only"])
             && line.flag()?
         {
-            line.leave_out("a link publishes its state only at the remote; see `mainstem link show`");
+            line.leave_out(
+                "a link publishes its state only at the remote; see `mainstem link show`",
+            );
             return Ok(None);
         }
         let usual = || format!("$SYS/broker/connection/{client_id}/state");
-        Ok(Some(self.text(&["notification_topic"]).unwrap_or_else(usual)))
+        Ok(Some(
+            self.text(&["notification_topic"]).unwrap_or_else(usual),
+        ))
     }
 
     /// As in Mosquitto, the last colon of an address comes before its port.

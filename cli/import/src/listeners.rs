@@ -144,8 +144,7 @@ impl<'a> Listener<'a> {
     }
 
     fn protocol(&self) -> &'a str {
-        self.take("protocol")
-            .map_or("mqtt", Line::word)
+        self.take("protocol").map_or("mqtt", Line::word)
     }
 
     fn key(&self, setting: &str) -> String {

@@ -146,7 +146,9 @@ fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
         let row = row.map_err(|error| format!("invalid CSV: {error}"))?;
         let number = row.position().map_or(0, |position| {
             // The position lies before the blank lines that precede the row.
-            let rest = text.bytes().skip(usize::try_from(position.byte()).unwrap_or(0));
+            let rest = text
+                .bytes()
+                .skip(usize::try_from(position.byte()).unwrap_or(0));
             position.line() + rest.take_while(|byte| *byte == b'\n').count() as u64
         });
         if row.iter().all(str::is_empty) || (names.is_none() && row.get(0) == Some("sep=")) {

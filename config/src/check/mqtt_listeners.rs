@@ -71,7 +71,11 @@ pub(crate) fn of_named_listener(
             is_rustls && tls.mqtt_ciphers.is_some(),
             "the provider openssl",
         ),
-        ("min.version", is_rustls && tls.needs_tls_1_3(), "the provider openssl"),
+        (
+            "min.version",
+            is_rustls && tls.needs_tls_1_3(),
+            "the provider openssl",
+        ),
         (
             "psk.file",
             is_rustls && tls.mqtt_psk_file.is_some(),

@@ -119,7 +119,7 @@ async fn probe(
     // The check creates a session, after which the link could not tell that the remote had lost one.
     let on_new_session = || {
         if let Some(link) = supervisor.running_now(name) {
-            link.feeds.begin_refill();
+            link.note_lost_session();
         }
     };
     let remote = Remote::new(core, name, spec);

@@ -7,7 +7,10 @@
 //! and from feature level 4 the retained messages that the remote has, and the Kafka producer
 //! ```
 
-use std::{collections::{BTreeMap, BTreeSet}, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
@@ -170,7 +173,10 @@ impl RemoteCopies {
 
 impl SharedProducer {
     fn write(&self, writer: &mut Writer) {
-        writer.u32(self.clusters).i64(self.id).u16(self.unused_epoch);
+        writer
+            .u32(self.clusters)
+            .i64(self.id)
+            .u16(self.unused_epoch);
         writer.varint(self.owners.len() as u64);
         for owner in &self.owners {
             writer.u32(owner.broker.0.cast_unsigned());

@@ -32,8 +32,8 @@ pub(crate) struct Condition {
     pub(crate) last_failure: Option<Failure>,
     /// Why the remote withholds `--in`, while `--out` goes on.
     pub(crate) denial: Option<Failure>,
-    /// Why the present connection has last had to send a message again.
-    pub(crate) delay: Option<Failure>,
+    /// The oldest open message that the present connection has had to send again, by its sequence, and why.
+    pub(crate) delay: Option<(u64, Failure)>,
     pub(crate) outbound: StallWatch,
     pub(crate) inbound: StallWatch,
 }
@@ -85,7 +85,10 @@ impl Condition {
             return (State::Connecting, None);
         }
         if self.stalled_for(at.now).is_some() {
-            return (State::Stalled, self.delay.as_ref());
+            return (
+                State::Stalled,
+                self.delay.as_ref().map(|(_, failure)| failure),
+            );
         }
         match &self.denial {
             Some(denial) => (State::Blocked, Some(denial)),

@@ -4,7 +4,14 @@
 //! A link follows the log as a session does, but needs whole records and no dispatcher's messages. So it moves
 //! the tails of its partitions itself, and its follower reads all that they pass.
 
-use std::{collections::BTreeMap, sync::{Arc, atomic::{AtomicBool, Ordering}}, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use mainstem_broker::{Image, Isolation};
 use mainstem_broker_core::routing::Reader;
@@ -20,7 +27,7 @@ use crate::{
     decode::Decoder,
     metrics::{Counters, Skip},
     outbox::{Item, Outbox, Progress, Source},
-    refill::{Refill, send_initial},
+    refill::{Cause, Refill, send_initial},
     selection::Selection,
 };
 
@@ -190,7 +197,13 @@ impl Feeds {
     pub(crate) async fn run(&self, outbox: &Outbox) {
         let core = &self.selection.core;
         let refresh = || self.refresh(&core.image());
-        Box::pin(send_initial(&self.selection, &self.link.starts, outbox, refresh)).await;
+        Box::pin(send_initial(
+            &self.selection,
+            &self.link.starts,
+            outbox,
+            refresh,
+        ))
+        .await;
         self.has_read_initial.store(true, Ordering::Relaxed);
         let (mut changes, mut opened) = (core.metadata.changes(), core.opened_partitions());
         let mut may_rest = false;
@@ -251,14 +264,14 @@ impl Feeds {
     /// of its record.
     pub(crate) fn owes_retained(&self, name: &str, (id, offset): (PartitionId, Offset)) -> bool {
         let next = self.state.lock().follower.position(id);
-        self.refill.owes(name)
+        self.refill.insists_on(name)
             || next.is_none_or(|next| offset >= next)
             || (offset < self.start(id) && !self.has_read_initial.load(Ordering::Relaxed))
     }
 
     /// The remote may have lost the link's retained messages, so they are sent again.
-    pub(crate) fn begin_refill(&self) {
-        self.refill.begin();
+    pub(crate) fn begin_refill(&self, cause: Cause) {
+        self.refill.begin(cause, self.selection.core.env.now());
         self.readable.notify_one();
     }
 

@@ -44,6 +44,11 @@ impl Ownership {
         Ok(*since)
     }
 
+    /// Whether [`Ownership::check`] would succeed at once.
+    pub(crate) fn is_certain(&self) -> bool {
+        !self.core.may_be_fenced() && self.epoch().is_ok()
+    }
+
     /// Returns once this node owns the link as far as it can know without asking.
     pub(crate) async fn check(&self) -> Result<(), Failure> {
         while self.core.may_be_fenced() {
@@ -56,14 +61,16 @@ impl Ownership {
     pub(crate) async fn confirm(&self) -> Result<(), Failure> {
         if self.may_move() {
             self.core.newest_image().await.map_err(|error| {
-                Failure::retry(format!("failed to confirm that this node runs the link: {error}"))
+                Failure::retry(format!(
+                    "failed to confirm that this node runs the link: {error}"
+                ))
             })?;
         }
         self.check().await
     }
 
     /// Whether the cluster has another node that could run the link.
-    pub(crate) fn may_move(&self) -> bool {
+    fn may_move(&self) -> bool {
         self.core.image().brokers.len() > 1
     }
 

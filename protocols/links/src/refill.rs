@@ -17,15 +17,28 @@ use crate::{
     feeds::RETRY_PAUSE,
     outbox::{Item, Outbox, Progress, Source},
     selection::Selection,
+    spec::is_two_way,
 };
 
 /// The pause of a refill while the retained messages are not known. The log is read meanwhile.
 const UNKNOWN_PAUSE: Duration = Duration::from_secs(5);
 
+/// How long the remote has to send its own retained messages of two-way topics, after a loss of the session.
+const YIELD_FOR: Duration = Duration::from_secs(3);
+
+/// Why all retained messages are sent again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The remote has had them. One that it still has is the same, or newer.
+    LostSession,
+    NewAddress,
+}
+
 /// Decides which retained messages the remote lacks, and reads them page by page.
 pub(crate) struct Refill {
     /// The link's local filters, each with its hash in [`RemoteCopies::filters`].
     filters: Vec<(Arc<str>, u32)>,
+    is_two_way: bool,
     state: Mutex<State>,
 }
 
@@ -35,6 +48,8 @@ struct State {
     pass: u64,
     /// `None` once all of the last pass is in the outbox.
     cursor: Option<Cursor>,
+    /// Whether the remote's retained messages win over those of the last pass.
+    yields: bool,
 }
 
 #[derive(Clone, Default)]
@@ -87,7 +102,11 @@ pub(crate) async fn send_initial(
             let place = partitions.binary_search(&record.partition).ok()?;
             let source = source_of(&image, &record).filter(|it| it.offset < starts[place].1)?;
             let through = RetainedSent::Through(record.message.topic.as_str().into());
-            Some(Item::Retained(source, record.message, Progress::Retained(through)))
+            Some(Item::Retained(
+                source,
+                record.message,
+                Progress::Retained(through),
+            ))
         });
         outbox.push(items.collect());
         (is_left, after) = (page.next.is_some(), page.next);
@@ -98,7 +117,11 @@ pub(crate) async fn send_initial(
 
 impl Refill {
     /// Without `stored` copies, the remote is taken to have what the link has sent.
-    pub(crate) fn new(view: Option<&LinkView>, spec: &LinkSpec, stored: Option<RemoteCopies>) -> Self {
+    pub(crate) fn new(
+        view: Option<&LinkView>,
+        spec: &LinkSpec,
+        stored: Option<RemoteCopies>,
+    ) -> Self {
         let hash = |filter: &str| {
             let (local, remote) = (&spec.local_prefix, &spec.remote_prefix);
             murmur2(format!("{local}\0{remote}\0{filter}").as_bytes()).cast_unsigned()
@@ -114,10 +137,12 @@ impl Refill {
         let state = State {
             cursor: (copies.filters != all).then(Cursor::default),
             pass: 1,
+            yields: false,
             copies,
         };
         Self {
             filters,
+            is_two_way: is_two_way(spec),
             state: Mutex::new(state),
         }
     }
@@ -129,13 +154,22 @@ impl Refill {
         former.is_some_and(|former| former != hash)
     }
 
+    pub(crate) fn was_last_login(&self, address: &str) -> bool {
+        self.state.lock().copies.address == Some(murmur2(address.as_bytes()).cast_unsigned())
+    }
+
     /// Begins a refill for all filters, unless the link has never been connected.
-    pub(crate) fn begin(&self) {
+    pub(crate) fn begin(&self, cause: Cause, now: Duration) {
         let mut state = self.state.lock();
         if state.copies.address.is_some() && !self.filters.is_empty() {
             state.copies.filters.clear();
             state.pass += 1;
-            state.cursor = Some(Cursor::default());
+            state.yields = cause == Cause::LostSession && (state.yields || state.cursor.is_none());
+            let waits = state.yields && self.is_two_way;
+            state.cursor = Some(Cursor {
+                after: None,
+                not_before: if waits { now + YIELD_FOR } else { now },
+            });
         }
     }
 
@@ -148,8 +182,14 @@ impl Refill {
         state.copies.clone()
     }
 
+    /// Whether the refill is going to replace the remote's retained message of a local topic.
+    pub(crate) fn insists_on(&self, name: &str) -> bool {
+        let yields = self.state.lock().yields;
+        !yields && self.owes(name)
+    }
+
     /// Whether the refill has yet to put the retained message of a local topic into the outbox.
-    pub(crate) fn owes(&self, name: &str) -> bool {
+    fn owes(&self, name: &str) -> bool {
         let state = self.state.lock();
         let is_ahead = |cursor: &Cursor| cursor.after.as_deref().is_none_or(|after| after < name);
         let mut missing = self.filters.iter();

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fmt::Display, sync::Arc, time::Duration};
 
 use mainstem_broker::{Broker, Caller, FeatureLevel};
+use mainstem_broker_core::routing::wire::Guard;
 use mainstem_metadata::links::Link;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -20,6 +21,7 @@ use crate::{
     outbox::Outbox,
     ownership::Ownership,
     pace::Pace,
+    refill::Cause,
     remote::Remote,
     selection::Selection,
     set_aside::SetAside,
@@ -73,7 +75,13 @@ impl Running {
         let sent = checkpoint.sent.clone();
         let remote = Remote::new(broker.core(), name, &link.spec);
         let received = checkpoint.received.clone();
-        let received = received.in_session(&link.spec.url, &remote.client_id);
+        // The subscriptions of a session keep the bridge bit with which they were made.
+        let bit = if link.spec.no_bridge_bit {
+            " without the bridge bit"
+        } else {
+            ""
+        };
+        let received = received.in_session(&link.spec.url, &format!("{}{bit}", remote.client_id));
         let outbox = Outbox::new(selection.clone(), &link.spec, counters.clone(), sent);
         let outbox = Arc::new(outbox);
         Self {
@@ -157,9 +165,10 @@ impl Running {
             }
             // Up to a quarter less, so that the links of many sites do not return at once.
             let pause = back_off.mul_f64(1.0 - (env.random_u64() % 256) as f64 / 1024.0);
-            back_off = match env.timeout(pause, self.retry.notified()).await {
-                Ok(()) => BACK_OFF_MIN,
-                Err(_) => BACK_OFF_MAX.min(back_off * 2),
+            back_off = if self.rest(pause).await {
+                BACK_OFF_MIN
+            } else {
+                BACK_OFF_MAX.min(back_off * 2)
             };
         }
     }
@@ -200,11 +209,13 @@ impl Running {
         let now = self.remote.env.now();
         let has_records = self.outbox.backlog(0).0 > 0 || self.feeds.unread() > Some(0);
         let is_waiting = has_records && !self.link.paused && !self.outbox.is_paced(now);
-        let outbound = is_waiting.then(|| self.outbox.first_sequence());
+        let first = self.outbox.first_sequence();
+        let outbound = is_waiting.then_some(first);
         let lag = self.inbound_lag.lock().filter(|lag| *lag > 0);
         let inbound = lag.map(|lag| lag.wrapping_add(self.counters.received.get() << 32));
         let mut condition = self.condition.lock();
         let was_stalled = condition.stalled_for(now.saturating_sub(CHECKPOINT_INTERVAL));
+        condition.delay.take_if(|(sequence, _)| *sequence < first);
         condition.outbound.observe(outbound, now);
         condition.inbound.observe(inbound, now);
         if was_stalled.is_none() && condition.stalled_for(now).is_some() {
@@ -246,12 +257,23 @@ impl Running {
         let (state, cause) = self.state();
         let (set_aside, set_aside_topics) = self.set_aside.summary();
         let condition = self.condition.lock();
-        let stalled_seconds = condition.stalled_for(self.remote.env.now()).map(|it| it.as_secs());
+        let stalled_seconds = condition
+            .stalled_for(self.remote.env.now())
+            .map(|it| it.as_secs());
         let stall = stalled_seconds.filter(|_| state == State::Stalled);
         let stall = stall.map(|seconds| format!("the link has made no progress for {seconds} s"));
         let failure = cause.as_ref().or(condition.last_failure.as_ref());
         let reason = failure.map(|failure| failure.reason.clone());
-        let errors = stall.into_iter().chain(reason).chain(self.counters.deletion());
+        let record = cause.as_ref().and_then(|cause| cause.record.as_deref());
+        let could_set_aside =
+            !spec::sets_aside(spec) && record.and_then(|name| self.outbox.find(name)).is_some();
+        let advice = could_set_aside
+            .then(|| "with --on-reject set-aside, other messages would go on".to_owned());
+        let errors = stall
+            .into_iter()
+            .chain(reason)
+            .chain(advice)
+            .chain(self.counters.deletion());
         Status {
             state,
             last_error: errors.reduce(|first, second| format!("{first}; {second}")),
@@ -281,6 +303,7 @@ impl Running {
         }
         let mut condition = self.condition.lock();
         condition.delay = None;
+        condition.denial.take_if(|denial| denial.record.is_some());
         if let Some(failure) = &mut condition.last_failure {
             (failure.is_blocked, failure.record) = (false, None);
         }
@@ -332,26 +355,60 @@ impl Running {
     /// An MQTT remote has accepted a login, with or without the link's session.
     pub(crate) fn note_session(&self, address: &str, is_present: bool) {
         if !is_present {
-            self.feeds.begin_refill();
+            self.feeds.begin_refill(Cause::LostSession);
         }
         if self.feeds.refill.note_login(address) {
             self.received.lock().doubt_subscriptions();
-            self.feeds.begin_refill();
+            self.feeds.begin_refill(Cause::NewAddress);
         }
+    }
+
+    /// A check has found that the remote has no session of the link, and so perhaps none of its retained messages.
+    pub(crate) fn note_lost_session(&self) {
+        self.received.lock().doubt_subscriptions();
+        self.feeds.begin_refill(Cause::LostSession);
+    }
+
+    /// An MQTT remote may have begun a new session without saying so.
+    pub(crate) fn note_unanswered_login(&self, address: &str) {
+        if self.feeds.refill.was_last_login(address) {
+            self.received.lock().doubt_subscriptions();
+        }
+    }
+
+    /// Checks that the link may store inbound records now. Returns the guard of their appends.
+    pub(crate) async fn admit_appends(&self) -> Result<Option<Guard>, Failure> {
+        self.ownership.check().await?;
+        self.selection.check_user()?;
+        self.ownership.guard()
+    }
+
+    /// Waits before the next try, unless an operator skips a record. Returns whether one has.
+    pub(crate) async fn rest(&self, pause: Duration) -> bool {
+        let skipped = self.remote.env.timeout(pause, self.retry.notified());
+        skipped.await.is_ok()
     }
 
     /// The remote denies a part of `--in`, or with `None` no longer does.
     pub(crate) fn note_denial(&self, denial: Option<Failure>) {
         let mut condition = self.condition.lock();
-        if let Some(Failure { reason, .. }) = denial.as_ref().filter(|_| denial != condition.denial) {
+        if let Some(Failure { reason, .. }) = denial.as_ref().filter(|_| denial != condition.denial)
+        {
             tracing::warn!(link = %self.name, %reason, "link is denied its inbound topics; retrying");
         }
         condition.denial = denial;
     }
 
-    /// A message has to be sent again on the same connection, or with `None` has passed.
-    pub(crate) fn note_delay(&self, delay: Option<Failure>) {
-        self.condition.lock().delay = delay;
+    /// The message of this sequence has to be sent again on the same connection.
+    pub(crate) fn note_delay(&self, sequence: u64, failure: Failure) {
+        let first = self.outbox.first_sequence();
+        let delay = &mut self.condition.lock().delay;
+        if delay
+            .as_ref()
+            .is_none_or(|(noted, _)| !(first..sequence).contains(noted))
+        {
+            *delay = Some((sequence, failure));
+        }
     }
 
     /// Inbound records are durable here.

@@ -139,6 +139,17 @@ pub(crate) fn sets_aside(spec: &LinkSpec) -> bool {
     spec.on_reject.as_deref() == Some("set-aside")
 }
 
+/// Whether an MQTT link receives a topic that it also sends.
+pub(crate) fn is_two_way(spec: &LinkSpec) -> bool {
+    let (out, inbound) = (
+        prefixed(&spec.remote_prefix, &spec.out),
+        prefixed(&spec.remote_prefix, &spec.inbound),
+    );
+    let overlaps = mainstem_broker_mapping::filter::overlaps;
+    out.iter()
+        .any(|sent| inbound.iter().any(|received| overlaps(sent, received)))
+}
+
 /// `names` as one side calls them.
 pub(crate) fn prefixed(prefix: &str, names: &[String]) -> Vec<String> {
     names.iter().map(|name| format!("{prefix}{name}")).collect()
@@ -186,14 +197,26 @@ pub fn validate(name: &str, spec: &LinkSpec) -> Result<(), String> {
 }
 
 fn check_sizes(spec: &LinkSpec, url: &Url) -> Result<(), String> {
-    let lists = [&spec.out, &spec.inbound, &spec.alpn, &url.hosts, &spec.drop_properties];
+    let lists = [
+        &spec.out,
+        &spec.inbound,
+        &spec.alpn,
+        &url.hosts,
+        &spec.drop_properties,
+    ];
     if lists.iter().any(|list| list.len() > ITEMS_MAX) {
         return Err(format!(
             "an option of a link has at most {ITEMS_MAX} values"
         ));
     }
     let files = [&spec.password_file, &spec.ca, &spec.cert, &spec.key];
-    let names = [&spec.user, &spec.local_user, &spec.client_id, &spec.from, &spec.state_topic];
+    let names = [
+        &spec.user,
+        &spec.local_user,
+        &spec.client_id,
+        &spec.from,
+        &spec.state_topic,
+    ];
     let prefixes = [&spec.local_prefix, &spec.remote_prefix];
     // An empty filter stands for the single topic that the prefixes name.
     let filters = spec.out.iter().chain(&spec.inbound);
@@ -325,7 +348,10 @@ mod tests {
             (json!({"ca": "ca.pem"}), "mqtts://"),
             (json!({"user": "u", "password_file": "../x"}), "secrets.dir"),
             (json!({"from": "soon"}), "--from"),
-            (json!({"out": [""], "local_prefix": "a"}), "not an MQTT filter"),
+            (
+                json!({"out": [""], "local_prefix": "a"}),
+                "not an MQTT filter",
+            ),
             (json!({"on_reject": "drop"}), "--on-reject"),
             (json!({"state_topic": "a/#"}), "--state-topic"),
             (json!({"drop_properties": ["time"]}), "origin-time-ms"),

@@ -7,7 +7,10 @@ use mainstem_metadata::links::Link;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::{checkpoint::Checkpoint, metrics::Metrics, ownership::Ownership, running::Running, selection::Selection, set_aside};
+use crate::{
+    checkpoint::Checkpoint, metrics::Metrics, ownership::Ownership, running::Running,
+    selection::Selection, set_aside,
+};
 
 /// How often a node with links checks that it is not fenced, and retries a load.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -132,7 +135,8 @@ impl Supervisor {
                 .links
                 .get(&name)
                 .filter(|link| link.id == task.link.id);
-            let present = present.filter(|_| task.ownership.epoch().is_ok() && self.is_active(&image));
+            let present =
+                present.filter(|_| task.ownership.epoch().is_ok() && self.is_active(&image));
             match present {
                 Some(link) if link.revision == task.link.revision => {
                     tasks.insert(name, task);
@@ -161,7 +165,9 @@ impl Supervisor {
             };
             let stop = self.stop.child_token();
             let ownership = Arc::new(Ownership::new(&self.broker, name, since));
-            let run = self.clone().run(name.clone(), link.clone(), ownership.clone(), stop.clone());
+            let run = self
+                .clone()
+                .run(name.clone(), link.clone(), ownership.clone(), stop.clone());
             let task = Task {
                 link: link.clone(),
                 ownership,
@@ -209,7 +215,13 @@ impl Supervisor {
         faults.collect()
     }
 
-    async fn run(self: Arc<Self>, name: String, link: Arc<Link>, ownership: Arc<Ownership>, stop: CancellationToken) {
+    async fn run(
+        self: Arc<Self>,
+        name: String,
+        link: Arc<Link>,
+        ownership: Arc<Ownership>,
+        stop: CancellationToken,
+    ) {
         let Some(checkpoint) = stop.run_until_cancelled(self.load(&name, link.id)).await else {
             return;
         };

@@ -44,8 +44,8 @@ pub use pending::{PendingLimit, PendingLogin};
 pub use per_ip::IpLimit;
 pub use proxy::ProxyProtocol;
 pub use tls::{
-    CertificateSubject, ClientCertificate, OpensslClient, OpensslOptions, Password, PrincipalMapper, RuleError,
-    Tls, TlsAcceptor, TlsError, TlsFiles, own_certificate,
+    CertificateSubject, ClientCertificate, OpensslClient, OpensslOptions, Password,
+    PrincipalMapper, RuleError, Tls, TlsAcceptor, TlsError, TlsFiles, own_certificate,
 };
 
 use std::{io, net::SocketAddr};

@@ -101,8 +101,8 @@ impl Authenticator {
 
     /// With `mainstem.auth.http.nameless`, the service decides on an MQTT client without a user name.
     pub(super) async fn ask_nameless(&self, attempt: Attempt<'_>) -> Result<Login, Failure> {
-        let is_asked = self.0.core.config.security.http_nameless
-            && attempt.caller.protocol == Protocol::Mqtt;
+        let is_asked =
+            self.0.core.config.security.http_nameless && attempt.caller.protocol == Protocol::Mqtt;
         let service = self.0.service.as_ref().filter(|_| is_asked);
         Box::pin(self.ask(service.ok_or(Failure::BadName)?, attempt)).await
     }
@@ -134,7 +134,10 @@ impl Authenticator {
             return Err(Failure::CredentialChanged);
         }
         let client_id = client_id.filter(|_| self.0.core.config.security.http_nameless);
-        if client_id.as_deref().is_some_and(|id| id.contains(char::is_control)) {
+        if client_id
+            .as_deref()
+            .is_some_and(|id| id.contains(char::is_control))
+        {
             return Err(Failure::Malformed);
         }
         let user = match name {

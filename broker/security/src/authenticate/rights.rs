@@ -46,9 +46,14 @@ pub(crate) fn parse(acl: &Value, roles: &Value, attributes: &Value) -> Result<Lo
         Value::Object(topics) => older_list(topics)?,
         _ => return Err("`acl` must be a list or an object".to_owned()),
     };
-    let filled = rules.into_iter().filter_map(|rule| with_attributes(rule, attributes));
+    let filled = rules
+        .into_iter()
+        .filter_map(|rule| with_attributes(rule, attributes));
     let rules: Vec<LoginRule> = filled.collect();
-    if rules.iter().any(|rule| rule.topic.len() > ACL_NAME_BYTES_MAX) {
+    if rules
+        .iter()
+        .any(|rule| rule.topic.len() > ACL_NAME_BYTES_MAX)
+    {
         return Err("`client_attrs` makes a topic of `acl` too long".to_owned());
     }
     let roles = texts(roles).ok_or("`roles` must be a list of names")?;
@@ -149,7 +154,8 @@ fn actions(name: &str) -> Option<(bool, bool)> {
 /// One rule for each topic that `value` names.
 fn rule(value: &Value) -> Result<Vec<LoginRule>, &'static str> {
     let mut keys = value.as_object().ok_or("it is not an object")?.keys();
-    let is_known = |key: &str| RULE_KEYS.contains(&key) || IGNORED_KEYS.split(' ').any(|it| it == key);
+    let is_known =
+        |key: &str| RULE_KEYS.contains(&key) || IGNORED_KEYS.split(' ').any(|it| it == key);
     if !keys.all(|key| is_known(key)) {
         return Err(
             "it has a key that might narrow it, other than `permission`, `action`, `topic`, `topics`, \
@@ -213,11 +219,14 @@ fn allow((on_publish, on_subscribe): (bool, bool), text: &str) -> Result<LoginRu
         return Err("the topic is not a valid topic filter");
     }
     let is_attribute = |rest: &str| {
-        let name = rest.strip_prefix(ATTRIBUTE).and_then(|rest| rest.split_once('}'));
+        let name = rest
+            .strip_prefix(ATTRIBUTE)
+            .and_then(|rest| rest.split_once('}'));
         name.is_some_and(|(name, _)| !name.contains(['/', '$']))
     };
-    let is_known =
-        |rest: &str| rest.starts_with(CLIENT_ID) || rest.starts_with(USER_NAME) || is_attribute(rest);
+    let is_known = |rest: &str| {
+        rest.starts_with(CLIENT_ID) || rest.starts_with(USER_NAME) || is_attribute(rest)
+    };
     let mut placeholders = filter.match_indices("${");
     if exact.is_none() && !placeholders.all(|(at, _)| is_known(&filter[at..])) {
         return Err(

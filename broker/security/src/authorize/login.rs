@@ -115,7 +115,11 @@ impl Rights {
         let login = self.login().filter(|login| login.has_list())?;
         // An empty name fills no placeholder.
         let principal = &self.subject().principal;
-        let user = if principal.is_anonymous() { "" } else { principal.name() };
+        let user = if principal.is_anonymous() {
+            ""
+        } else {
+            principal.name()
+        };
         (!self.is_super_user).then(|| List::compile(login, user, client_id))
     }
 

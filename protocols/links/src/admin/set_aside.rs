@@ -33,7 +33,9 @@ pub(crate) struct Order {
 impl Order {
     pub(super) async fn carry_out(self, supervisor: &Supervisor) -> Result<Answer, Error> {
         let carried_out = async {
-            let link = supervisor.running(&self.name, self.id, self.revision).await?;
+            let link = supervisor
+                .running(&self.name, self.id, self.revision)
+                .await?;
             Some(match &self.action {
                 Action::Retry(topic) => Ok(link.set_aside.retry(topic.as_deref()).await),
                 Action::SkipFirst(topic) => link.set_aside.discard(topic, 1).await,

@@ -10,9 +10,9 @@ use std::{
 use kafka_protocol::{
     ResponseError,
     messages::{
-        CreateTopicsRequest, MetadataRequest, MetadataResponse,
-        create_topics_request::CreatableTopic, metadata_request::MetadataRequestTopic,
-        metadata_response::MetadataResponseTopic,
+        CreateTopicsRequest, FetchRequest, MetadataRequest, MetadataResponse,
+        create_topics_request::CreatableTopic, fetch_response::FetchableTopicResponse,
+        metadata_request::MetadataRequestTopic, metadata_response::MetadataResponseTopic,
     },
 };
 use mainstem_env::{BoxFuture, Env};
@@ -30,6 +30,9 @@ const HOST_BYTES_MAX: usize = 255;
 const BUFFERED_BYTES_MAX: usize = 64 << 20;
 /// Metadata shows new partitions, and that an idle remote is still there.
 const REFRESH_EVERY: Duration = Duration::from_secs(30);
+/// The first version of Fetch with topic ids, and of Metadata with the user's rights.
+const FETCH_IDS_FROM: i16 = 13;
+const OPERATIONS_FROM: i16 = 8;
 const CREATE_TIMEOUT_MS: i32 = 15_000;
 /// A new topic takes a moment to appear in the metadata of every broker.
 const CREATED_LOOKS: u32 = 40;
@@ -86,14 +89,14 @@ impl Cluster {
             create(&mut control, &absent, missing).await?;
             names.retain(|name| missing == Missing::Create || !absent.contains(name));
             for _ in 0..CREATED_LOOKS {
-                metadata = control.call(&request_for(&names)).await?;
-                if topics_of(&metadata, &request_for(&names)).is_ok() {
+                metadata = control.call(&request_for(&control, &names)).await?;
+                if topics_of(&metadata, &request_for(&control, &names)).is_ok() {
                     break;
                 }
                 remote.env.sleep(CREATED_LOOK_EVERY).await;
             }
         }
-        let request = request_for(&names);
+        let request = request_for(&control, &names);
         let topics = topics_of(&metadata, &request)?;
         let addresses = leader_addresses(&metadata, &topics)?;
         *known = addresses.values().cloned().collect();
@@ -130,20 +133,28 @@ impl Cluster {
         }
     }
 
-    /// Without its id, a recreated topic would be read from the position in the old one.
-    pub(super) fn check_ids(&self) -> Result<(), Failure> {
-        match self.topics.iter().find(|(_, topic)| topic.id == 0) {
-            Some((name, _)) => Err(Failure::blocked(format!(
-                "remote topic {name} has no topic id, which --in needs"
-            ))),
-            None => Ok(()),
+    /// Whether a fetch can name every topic by its id. If not, all connections fetch by name from now on.
+    pub(super) fn settle_fetch_version(&mut self) -> bool {
+        let mut versions = self
+            .leaders
+            .values()
+            .map(Connection::version::<FetchRequest>);
+        let has_ids = self.topics.values().all(|topic| topic.id != 0)
+            && versions.all(|version| version.is_ok_and(|version| version >= FETCH_IDS_FROM));
+        for connection in self.leaders.values_mut().filter(|_| !has_ids) {
+            connection.limit_version::<FetchRequest>(FETCH_IDS_FROM - 1);
         }
+        has_ids
     }
 
-    /// The name of the topic that a response calls `id`.
-    pub(super) fn name_of(&self, id: u128) -> Option<String> {
-        let found = self.topics.iter().find(|(_, topic)| topic.id == id);
-        found.map(|(name, _)| name.clone())
+    /// The name of a topic in a Fetch response, which has that name or the topic's id.
+    pub(super) fn name_of(&self, fetched: &FetchableTopicResponse) -> String {
+        let id = fetched.topic_id.as_u128();
+        let found = self
+            .topics
+            .iter()
+            .find(|(_, topic)| id != 0 && topic.id == id);
+        found.map_or_else(|| fetched.topic.0.to_string(), |(name, _)| name.clone())
     }
 
     pub(super) fn leader(&mut self, id: i32) -> Result<&mut Connection, Failure> {
@@ -206,10 +217,10 @@ async fn bootstrap(
     for address in &addresses {
         let failure = match Connection::open(remote, address).await {
             Err(failure) => failure,
-            Ok(mut connection) => match connection.call(&request_for(names)).await {
+            Ok(mut connection) => match connection.call(&request_for(&connection, names)).await {
                 Ok(metadata) => return Ok((connection, metadata)),
                 Err(mut failure) => {
-                    if remote.spec.user.is_none() {
+                    if remote.spec.password_file.is_none() {
                         failure.reason += "; check whether the listener needs a login";
                     }
                     failure
@@ -224,12 +235,15 @@ async fn bootstrap(
     Err(first.unwrap_or_else(|| Failure::blocked("the URL has no host")))
 }
 
-fn request_for(names: &BTreeSet<String>) -> MetadataRequest {
+fn request_for(connection: &Connection, names: &BTreeSet<String>) -> MetadataRequest {
     let topic = |name: &String| MetadataRequestTopic::default().with_name(Some(topic_name(name)));
+    let version = connection.version::<MetadataRequest>();
     MetadataRequest::default()
         .with_topics(Some(names.iter().map(topic).collect()))
         .with_allow_auto_topic_creation(false)
-        .with_include_topic_authorized_operations(true)
+        .with_include_topic_authorized_operations(
+            version.is_ok_and(|version| version >= OPERATIONS_FROM),
+        )
 }
 
 fn is_unknown(topic: &MetadataResponseTopic) -> bool {

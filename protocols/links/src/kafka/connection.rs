@@ -100,11 +100,18 @@ impl Connection {
         api.map(|api| api.max_version.min(shape.max))
             .ok_or_else(|| {
                 Failure::blocked(format!(
-                    "{} does not support {} in versions {} to {}; a link needs Kafka 2.4 or later, \
-                     and 3.1 or later for --in",
+                    "{} does not support {} in versions {} to {}; a link needs Kafka 1.0 or later, \
+                     and 2.4 or later for --create-topics",
                     self.address, shape.name, shape.min, shape.max
                 ))
             })
+    }
+
+    /// Uses no version of `R` above `max` from now on.
+    pub(super) fn limit_version<R: Call>(&mut self, max: i16) {
+        for api in self.apis.iter_mut().filter(|api| api.api_key == R::KEY) {
+            api.max_version = api.max_version.min(max);
+        }
     }
 
     /// Enqueues a request. It is written while the connection is polled.

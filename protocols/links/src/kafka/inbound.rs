@@ -16,16 +16,18 @@ use kafka_protocol::{
     },
 };
 use mainstem_env::charge_work;
-use mainstem_record::{BatchError, BatchHeader, RecordView, records};
+use mainstem_record::{BatchError, BatchHeader, RecordView, TimestampMs, records};
 use uuid::Uuid;
 
 use super::{
     Patience, accepted,
     cluster::{Cluster, Missing},
     committed::{Committed, DECOMPRESSED_BYTES_MAX, Fetched},
+    fingerprint::{self, NO_EPOCH, Verdict},
     local::{LocalTopic, Unfit},
     local_name, remote_names,
     start::{EARLIEST, LATEST, READ_COMMITTED, list_offsets},
+    topic_name,
 };
 use crate::{
     failure::Failure,
@@ -34,7 +36,8 @@ use crate::{
     running::{RemotePosition, Running, Start},
 };
 
-const NO_EPOCH: i32 = -1;
+/// The pause of a blocked `--in`, while `--out` goes on.
+const BLOCKED_PAUSE: Duration = Duration::from_secs(15);
 const FETCH_WAIT_MS: i32 = 5_000;
 /// After a response without records, in case the remote does not wait.
 const IDLE_PAUSE: Duration = Duration::from_millis(10);
@@ -51,6 +54,10 @@ struct Consumer<'a> {
     lags: BTreeMap<(String, i32), u64>,
     /// The leaders whose last response had the ends of all their partitions.
     measured: BTreeSet<i32>,
+    /// Whether the session fetches by topic id.
+    has_ids: bool,
+    /// The partitions whose [`fingerprint`] this session has yet to compare.
+    unverified: BTreeSet<(String, i32)>,
 }
 
 /// Copies the batches of one partition of a response.
@@ -61,19 +68,23 @@ struct Copier<'a> {
     local: LocalTopic<'a>,
     /// The topic goes both ways, so the link's own records come back.
     has_echoes: bool,
+    has_ids: bool,
     /// Behind the records that are pushed to `local`.
     position: RemotePosition,
 }
 
 /// Calls `opened` once every partition has a position.
-pub(super) async fn run(link: &Running, opened: impl FnOnce()) -> Result<Infallible, Failure> {
+pub(super) async fn run(
+    link: &Running,
+    opened: impl FnOnce(Option<&str>),
+) -> Result<Infallible, Failure> {
     let (mut patience, mut known) = (Patience::new(&link.remote.env), Vec::new());
     let mut opened = Some(opened);
     loop {
         let Err(failure) = match Consumer::open(link, &mut known).await {
             Ok(consumer) => {
                 if let Some(opened) = opened.take() {
-                    opened();
+                    opened(Some(&consumer.cluster.control.address));
                     patience.works();
                 }
                 consumer.serve(&mut patience).await
@@ -81,7 +92,15 @@ pub(super) async fn run(link: &Running, opened: impl FnOnce()) -> Result<Infalli
             Err(failure) => Err(failure),
         };
         link.inbound_lag(None);
-        patience.endure(failure).await?;
+        if !failure.is_blocked || link.remote.spec.out.is_empty() {
+            patience.endure(failure).await?;
+            continue;
+        }
+        link.note_denial(Some(failure));
+        if let Some(opened) = opened.take() {
+            opened(None);
+        }
+        link.rest(BLOCKED_PAUSE).await;
     }
 }
 
@@ -91,14 +110,17 @@ impl<'a> Consumer<'a> {
     async fn open(link: &'a Running, known: &mut Vec<String>) -> Result<Self, Failure> {
         let spec = &link.remote.spec;
         let names = remote_names(spec, &spec.inbound);
+        let mut cluster =
+            Cluster::open(&link.remote, names.clone(), Missing::Create, known).await?;
         let mut consumer = Self {
             link,
-            cluster: Cluster::open(&link.remote, names.clone(), Missing::Create, known).await?,
+            has_ids: cluster.settle_fetch_version(),
+            unverified: BTreeSet::new(),
+            cluster,
             turns: BTreeMap::new(),
             lags: BTreeMap::new(),
             measured: BTreeSet::new(),
         };
-        consumer.cluster.check_ids()?;
         let mut has_placed = false;
         for name in &names {
             LocalTopic::open(link, &local_name(link, name)).await?;
@@ -115,11 +137,30 @@ impl<'a> Consumer<'a> {
     async fn place(&mut self, name: &str) -> Result<bool, Failure> {
         let (link, topic) = (self.link, &self.cluster.topics[name]);
         let (topic_id, source) = (topic.id, self.cluster.source);
+        // A remote gains or loses its topic ids with a change of its version.
+        let is_same = |known: &RemotePosition| match (known.topic_id, topic_id) {
+            (0, _) | (_, 0) => known.source.cluster() == source.cluster(),
+            (known_id, _) => known_id == topic_id,
+        };
+        let is_known = link
+            .remote_position(name, 0)
+            .is_some_and(|known| is_same(&known));
         let mut unplaced = BTreeMap::<i32, Vec<i32>>::new();
         for (index, leader) in (0..).zip(&topic.leaders) {
             match link.remote_position(name, index) {
-                Some(it) if it.topic_id == topic_id => {
-                    link.set_remote_position(name, index, RemotePosition { source, ..it });
+                Some(known) if is_same(&known) => {
+                    link.set_remote_position(
+                        name,
+                        index,
+                        RemotePosition {
+                            topic_id,
+                            source,
+                            ..known
+                        },
+                    );
+                    if known.epoch < NO_EPOCH {
+                        self.unverified.insert((name.to_owned(), index));
+                    }
                 }
                 _ => unplaced.entry(*leader).or_default().push(index),
             }
@@ -153,7 +194,8 @@ impl<'a> Consumer<'a> {
         let noted_id = noted.map(|it| u128::from_be_bytes(it.topic_id));
         let known = link.remote_position(name, 0);
         let known_id = known.map(|it| it.topic_id).or(noted_id);
-        let is_another = known_id.is_some_and(|id| id != 0 && id != topic_id);
+        let is_another =
+            !is_known && known_id.is_some_and(|id| known.is_some() || (id != 0 && id != topic_id));
         if is_another && known.is_some_and(|it| it.source.is_elsewhere(source)) {
             tracing::info!(link = %link.name, topic = name, "link reads another cluster's topic from its start");
         } else if is_another {
@@ -190,6 +232,7 @@ impl<'a> Consumer<'a> {
             }
             if unanswered.remove(&leader) && unanswered.is_empty() {
                 patience.works();
+                self.link.note_denial(None);
             }
             self.fetch(leader, FETCH_WAIT_MS)?;
         }
@@ -203,10 +246,7 @@ impl<'a> Consumer<'a> {
             false => self.measured.remove(&leader),
         };
         for topic in &response.responses {
-            let name = &self
-                .cluster
-                .name_of(topic.topic_id.as_u128())
-                .unwrap_or_default();
+            let name = &self.cluster.name_of(topic);
             for data in topic.partitions.iter().filter(|it| it.error_code == 0) {
                 let index = data.partition_index;
                 let Some(position) = self.link.remote_position(name, index) else {
@@ -233,17 +273,23 @@ impl<'a> Consumer<'a> {
             let led = (0..).zip(&topic.leaders).filter(|(_, id)| **id == leader);
             let partitions = led.filter_map(|(index, _)| {
                 let position = self.link.remote_position(name, index)?;
+                let is_unverified =
+                    !self.unverified.is_empty() && self.unverified.contains(&(name.clone(), index));
+                let has_epoch = self.has_ids && position.epoch > NO_EPOCH;
                 let partition = FetchPartition::default()
                     .with_partition(index)
-                    .with_fetch_offset(position.offset)
-                    .with_last_fetched_epoch(position.epoch)
+                    .with_fetch_offset(position.offset - i64::from(is_unverified))
+                    .with_last_fetched_epoch(if has_epoch { position.epoch } else { NO_EPOCH })
                     .with_partition_max_bytes(bytes);
                 Some(partition)
             });
-            // By its id, so that a recreated topic is not read at this position.
-            let topic = FetchTopic::default()
-                .with_topic_id(Uuid::from_u128(topic.id))
-                .with_partitions(partitions.collect());
+            // The id keeps a recreated topic from being read at this position.
+            let named = if self.has_ids {
+                FetchTopic::default().with_topic_id(Uuid::from_u128(topic.id))
+            } else {
+                FetchTopic::default().with_topic(topic_name(name))
+            };
+            let topic = named.with_partitions(partitions.collect());
             topics.extend((!topic.partitions.is_empty()).then_some(topic));
         }
         let (turn, count) = (self.turns.entry(leader).or_default(), topics.len().max(1));
@@ -269,10 +315,7 @@ impl<'a> Consumer<'a> {
         accepted(&connection.address, response.error_code, None)?;
         let mut has_advanced = false;
         for topic in &response.responses {
-            let name = &self
-                .cluster
-                .name_of(topic.topic_id.as_u128())
-                .unwrap_or_default();
+            let name = &self.cluster.name_of(topic);
             for data in &topic.partitions {
                 let index = data.partition_index;
                 let leaders = self.cluster.topics.get(name).map(|it| &it.leaders);
@@ -314,7 +357,26 @@ impl<'a> Consumer<'a> {
                 ..position
             })
         };
-        if data.error_code == ResponseError::OffsetOutOfRange.code() {
+        let is_out_of_range = data.error_code == ResponseError::OffsetOutOfRange.code();
+        let key = (topic.to_owned(), partition);
+        if self.unverified.contains(&key) && (data.error_code == 0 || is_out_of_range) {
+            let verdict = fingerprint::verify(position, data);
+            if is_out_of_range || !matches!(verdict, Verdict::Open) {
+                self.unverified.remove(&key);
+            }
+            match verdict {
+                Verdict::Same => {}
+                Verdict::Open => return Ok(position),
+                Verdict::Another => {
+                    link.counters.deleted(&what());
+                    link.counters.lost_with(&what(), 0);
+                    let connection = self.cluster.leader(leader)?;
+                    let starts = list_offsets(connection, topic, &[partition], EARLIEST).await?;
+                    return moved(starts[0], NO_EPOCH);
+                }
+            }
+        }
+        if is_out_of_range {
             let connection = self.cluster.leader(leader)?;
             let start = list_offsets(connection, topic, &[partition], EARLIEST).await?[0];
             if start > position.offset {
@@ -347,6 +409,7 @@ impl<'a> Consumer<'a> {
             partition,
             local: LocalTopic::open(link, &local_name(link, topic)).await?,
             has_echoes: spec.out.iter().any(|name| Some(&**name) == unprefixed),
+            has_ids: self.has_ids,
             position,
         };
         copier.copy(data).await
@@ -376,7 +439,12 @@ impl Copier<'_> {
                     return Err(Failure::blocked(format!("{record}: {error}")));
                 }
             };
-            self.advance(&header, header.next_offset().0);
+            // A marker is the only record of its batch.
+            let timestamp = header
+                .attributes
+                .is_control()
+                .then_some(header.max_timestamp);
+            self.advance(&header, header.next_offset().0, timestamp);
         }
         self.flush().await?;
         Ok(self.position)
@@ -401,7 +469,7 @@ impl Copier<'_> {
             if record.offset.0 >= self.position.offset {
                 self.copy_record(&record).await?;
             }
-            self.advance(header, record.offset.next().0);
+            self.advance(header, record.offset.next().0, Some(record.timestamp));
         }
         Ok(Ok(()))
     }
@@ -459,9 +527,15 @@ impl Copier<'_> {
         Ok(())
     }
 
-    fn advance(&mut self, header: &BatchHeader, offset: i64) {
+    /// `timestamp` is that of the record before `offset`, if it is known.
+    fn advance(&mut self, header: &BatchHeader, offset: i64, timestamp: Option<TimestampMs>) {
         if offset > self.position.offset {
-            (self.position.offset, self.position.epoch) = (offset, header.leader_epoch.0);
+            self.position.offset = offset;
+            self.position.epoch = if self.has_ids {
+                header.leader_epoch.0.max(NO_EPOCH)
+            } else {
+                timestamp.map_or(NO_EPOCH, fingerprint::of)
+            };
         }
     }
 

@@ -23,17 +23,17 @@ pub(super) const IN_FLIGHT_MAX: usize = 5;
 const KNOWN_FOR: Duration = Duration::from_secs(60);
 /// The lengths and deltas of a record: an estimate.
 const RECORD_OVERHEAD_BYTES: usize = 10;
-/// Level 1 takes far less time than the default, for a slightly larger result.
-const COMPRESSION: Compression = Compression {
-    codec: Codec::Zstd,
-    level: 1,
-};
+/// The codecs that a link tries, in this order. Level 1 takes far less time than the default, for a slightly
+/// larger result.
+pub(super) const CODECS: [Codec; 3] = [Codec::Zstd, Codec::Gzip, Codec::None];
+const LEVEL: i32 = 1;
 
 pub(super) struct Batch {
     pub(super) records: Vec<Arc<Outgoing>>,
     pub(super) encoded: Bytes,
     /// Before compression.
     pub(super) bytes: usize,
+    pub(super) codec: Codec,
     is_repeated: bool,
 }
 
@@ -98,9 +98,9 @@ impl Lane {
     }
 
     /// The next batch of a lane that is ready. It is in flight from now on.
-    pub(super) fn send(&mut self, bytes_max: usize) -> Result<&Batch, Failure> {
+    pub(super) fn send(&mut self, bytes_max: usize, codec: Codec) -> Result<&Batch, Failure> {
         if self.sent == self.sealed.len() {
-            self.seal(bytes_max)?;
+            self.seal(bytes_max, codec)?;
         }
         self.sent += 1;
         Ok(&self.sealed[self.sent - 1])
@@ -112,7 +112,7 @@ impl Lane {
     }
 
     /// Encodes the next batch of the records that wait.
-    pub(super) fn seal(&mut self, bytes_max: usize) -> Result<(), Failure> {
+    pub(super) fn seal(&mut self, bytes_max: usize, codec: Codec) -> Result<(), Failure> {
         let bytes_max = bytes_max.min(self.batch_bytes_max);
         let options = BatchOptions {
             producer_id: self.producer_id,
@@ -136,11 +136,20 @@ impl Lane {
         self.waiting_bytes -= bytes;
         self.next_sequence = self.next_sequence.next(records.len() as i32);
         let plain = builder.finish().map_err(Failure::blocked)?;
-        let encoded = recompress(&plain, COMPRESSION, usize::MAX).map_err(Failure::blocked)?;
+        let encoded = recompress(
+            &plain,
+            Compression {
+                codec,
+                level: LEVEL,
+            },
+            usize::MAX,
+        )
+        .map_err(Failure::blocked)?;
         self.sealed.push_back(Batch {
             records,
             encoded: encoded.freeze(),
             bytes,
+            codec,
             is_repeated: false,
         });
         Ok(())
@@ -154,24 +163,49 @@ impl Lane {
         batch.map(|batch| batch.records).unwrap_or_default()
     }
 
+    pub(super) fn oldest(&self) -> Option<&Batch> {
+        self.sealed.front()
+    }
+
     /// The remote will never take the oldest batch. All records wait again, except one that was alone in it,
-    /// which is returned. The new epoch keeps the remote from taking a new batch for a repeat of an old one.
+    /// which is returned.
     pub(super) fn rejected(&mut self) -> Result<Option<Arc<Outgoing>>, Failure> {
-        let epoch = self.epoch.0.checked_add(1);
-        self.epoch.0 = epoch.ok_or_else(|| Failure::retry("the producer's epochs are used up"))?;
-        (self.next_sequence, self.sent, self.acknowledged_at) = (Sequence(0), 0, None);
         let mut culprit = None;
         match self.sealed.front() {
             Some(batch) if batch.records.len() > 1 => self.batch_bytes_max = batch.bytes / 2,
-            _ => culprit = self.sealed.pop_front().and_then(|mut it| it.records.pop()),
+            _ => {
+                culprit = self.sealed.pop_front().and_then(|mut it| it.records.pop());
+                self.batch_bytes_max = usize::MAX;
+            }
         }
+        self.unseal()?;
+        Ok(culprit)
+    }
+
+    /// Has all records wait again. The new epoch keeps the remote from taking a new batch for a repeat of an old
+    /// one.
+    pub(super) fn unseal(&mut self) -> Result<(), Failure> {
+        let epoch = self.epoch.0.checked_add(1);
+        self.epoch.0 =
+            epoch.ok_or_else(|| Failure::blocked("the producer's epochs are used up"))?;
+        (self.next_sequence, self.sent, self.acknowledged_at) = (Sequence(0), 0, None);
         while let Some(batch) = self.sealed.pop_back() {
             self.waiting_bytes += batch.bytes;
             for outgoing in batch.records.into_iter().rev() {
                 self.waiting.push_front(outgoing);
             }
         }
-        Ok(culprit)
+        Ok(())
+    }
+
+    /// Drops the waiting records that are not to be sent any more.
+    pub(super) fn retain(&mut self, is_wanted: impl Fn(&Outgoing) -> bool) {
+        self.waiting.retain(|outgoing| is_wanted(outgoing));
+        self.waiting_bytes = self
+            .waiting
+            .iter()
+            .map(|outgoing| size_bytes(outgoing))
+            .sum();
     }
 
     /// The connection is gone: what was in flight is sent again, unchanged.

@@ -139,7 +139,7 @@ impl<'a> LocalTopic<'a> {
         let failed = |index: PartitionIndex, why: String| {
             Failure::retry(format!("local partition {}-{index}: {why}", topic.name))
         };
-        link.selection.check_user()?;
+        let guard = link.admit_appends().await?;
         self.pending_bytes = 0;
         let mut tickets = Vec::new();
         for (index, records) in std::mem::take(&mut self.pending) {
@@ -150,7 +150,9 @@ impl<'a> LocalTopic<'a> {
             };
             let writer = link.broker.core().queued_writer(id);
             let writer = writer.map_err(|code| failed(index, code.to_string()))?;
-            let ticket = writer.append(Append::Records { records, ack }).await;
+            let ticket = writer
+                .append_guarded(Append::Records { records, ack }, || guard.clone())
+                .await;
             let ticket = ticket.map_err(|error| failed(index, error.to_string()))?;
             tickets.push((index, count, ticket));
         }

@@ -7,6 +7,8 @@
 mod cluster;
 mod committed;
 mod connection;
+mod epochs;
+mod fingerprint;
 pub mod fuzz;
 mod inbound;
 mod lane;
@@ -15,16 +17,11 @@ mod outbound;
 mod sasl;
 mod start;
 
-use std::{
-    collections::BTreeSet,
-    convert::Infallible,
-    fmt::Display,
-    sync::atomic::{AtomicUsize, Ordering},
-    time::Duration,
-};
+use std::{collections::BTreeSet, convert::Infallible, fmt::Display, time::Duration};
 
 use kafka_protocol::{ResponseError, messages::TopicName, protocol::StrBytes};
 use mainstem_env::Env;
+use parking_lot::Mutex;
 
 use self::cluster::{Cluster, Missing, Right};
 pub(crate) use self::start::ends;
@@ -56,9 +53,8 @@ pub(crate) async fn probe(remote: &Remote) -> Result<(), Failure> {
         let names = remote_names(spec, names);
         let mut cluster = Cluster::open(remote, names, Missing::Validate, &mut Vec::new()).await?;
         cluster.check(right)?;
-        match right {
-            Right::Write => outbound::producer_id(&mut cluster).await.map(|_| ())?,
-            Right::Read => cluster.check_ids()?,
+        if right == Right::Write {
+            outbound::producer_id(&mut cluster).await?;
         }
     }
     Ok(())
@@ -68,10 +64,18 @@ pub(crate) async fn probe(remote: &Remote) -> Result<(), Failure> {
 pub(crate) async fn run(link: &Running) -> Failure {
     let spec = &link.remote.spec;
     let directions = usize::from(!spec.out.is_empty()) + usize::from(!spec.inbound.is_empty());
-    let closed = AtomicUsize::new(directions);
-    let opened = || {
-        if closed.fetch_sub(1, Ordering::Relaxed) == 1 {
-            link.connected();
+    let addresses = Mutex::new(Vec::new());
+    // A direction without an address is denied, and does not hold up the other.
+    let opened = |address: Option<&str>| {
+        let mut addresses = addresses.lock();
+        addresses.push(address.map(str::to_owned));
+        if let Some(address) = addresses
+            .iter()
+            .flatten()
+            .next()
+            .filter(|_| addresses.len() == directions)
+        {
+            link.connected(address);
         }
     };
     let outbound = Box::pin(outbound::run(link, opened));

@@ -16,17 +16,19 @@ use kafka_protocol::{
     },
 };
 use mainstem_env::{BoxFuture, charge_work};
-use mainstem_record::{ProducerEpoch, ProducerId, partition_for_key};
+use mainstem_record::{Codec, ProducerEpoch, ProducerId, partition_for_key};
 
 use super::{
     Patience, accepted,
     cluster::{Cluster, Missing},
-    connection::SILENCE_MAX,
-    described,
-    lane::{IN_FLIGHT_MAX, Lane, record_of},
+    connection::{Connection, SILENCE_MAX},
+    described, epochs,
+    lane::{CODECS, IN_FLIGHT_MAX, Lane, record_of},
     local_name, remote_names, topic_name,
 };
-use crate::{failure::Failure, metrics::Skip, outbox::Outgoing, running::Running};
+use crate::{
+    failure::Failure, metrics::Skip, outbox::Outgoing, running::Running, spec::sets_aside,
+};
 
 /// Requests begin small, and grow to what the line takes in [`QUICK`], so that a slow line makes progress
 /// between two cuts. Both sizes are before compression.
@@ -37,6 +39,8 @@ const QUICK: Duration = Duration::from_secs(2);
 const LINGER: Duration = Duration::from_millis(5);
 const PRODUCE_TIMEOUT_MS: i32 = SILENCE_MAX.as_millis() as i32 * 3 / 4;
 const TAKE_MAX: usize = 4096;
+/// The first version of Produce that takes zstd.
+const ZSTD_FROM: i16 = 7;
 
 /// A remote topic, by its place in [`Producer::names`], and a partition of it.
 type Key = (usize, i32);
@@ -47,6 +51,10 @@ type Ready = (Vec<(u64, Key)>, usize);
 struct Producer<'a> {
     link: &'a Running,
     id: (ProducerId, ProducerEpoch),
+    /// The highest epoch that a lane has, and the highest that is known to be reserved.
+    highest_epoch: ProducerEpoch,
+    reserved_epoch: ProducerEpoch,
+    codec: Codec,
     /// The remote topics.
     names: Vec<String>,
     /// The place in `names` for each local topic.
@@ -79,18 +87,27 @@ enum Event {
 }
 
 /// Calls `opened` once the remote has let the producer in.
-pub(super) async fn run(link: &Running, opened: impl FnOnce()) -> Result<Infallible, Failure> {
+pub(super) async fn run(
+    link: &Running,
+    opened: impl FnOnce(Option<&str>),
+) -> Result<Infallible, Failure> {
     let (remote, mut known) = (&link.remote, Vec::new());
     let names = remote_names(&remote.spec, &remote.spec.out);
     let mut cluster = Cluster::open(remote, names.clone(), Missing::Create, &mut known).await?;
-    let mut producer = Producer::new(link, producer_id(&mut cluster).await?, &cluster);
-    opened();
+    let fresh = producer_id(&mut cluster).await?;
+    let id = Box::pin(epochs::begin(link, cluster.source, fresh)).await?;
+    let mut producer = Producer::new(link, id, &cluster);
+    opened(Some(&cluster.control.address));
     let (mut patience, mut next) = (Patience::new(&remote.env), Ok(cluster));
     loop {
         let Err(failure) = match next {
             Ok(cluster) => producer.serve(cluster, &mut patience).await,
             Err(failure) => Err(failure),
         };
+        // A reservation that has failed may not be durable.
+        if producer.reserved_epoch < producer.highest_epoch {
+            return Err(failure);
+        }
         patience.endure(failure).await?;
         producer.lanes.values_mut().for_each(Lane::rewind);
         next = Cluster::open(remote, names.clone(), Missing::Create, &mut known).await;
@@ -128,9 +145,17 @@ impl<'a> Producer<'a> {
     fn new(link: &'a Running, id: (ProducerId, ProducerEpoch), cluster: &Cluster) -> Self {
         let names: Vec<String> = cluster.topics.keys().cloned().collect();
         let local = |name: &String| local_name(link, name);
+        let mut versions = cluster
+            .leaders
+            .values()
+            .map(Connection::version::<ProduceRequest>);
+        let takes_zstd = versions.all(|version| version.is_ok_and(|version| version >= ZSTD_FROM));
         Self {
             link,
             id,
+            highest_epoch: id.1,
+            reserved_epoch: id.1,
+            codec: if takes_zstd { Codec::Zstd } else { Codec::Gzip },
             places: names.iter().map(local).zip(0..).collect(),
             names,
             lanes: BTreeMap::new(),
@@ -157,6 +182,11 @@ impl<'a> Producer<'a> {
             if patience.is_failing() && !self.lanes.values().any(Lane::is_behind) {
                 patience.works();
             }
+            if self.reserved_epoch < self.highest_epoch {
+                Box::pin(epochs::reserve(self.link, self.id.0, self.highest_epoch)).await?;
+                self.reserved_epoch = self.highest_epoch;
+            }
+            self.link.ownership.check().await?;
             let sent_bytes = self.send(&mut session)?;
             charge_work(sent_bytes).await;
             let has_work = sent_bytes > 0 || self.lane_ahead(&session).is_some();
@@ -182,8 +212,9 @@ impl<'a> Producer<'a> {
                 Event::Records(records) => self.enqueue(&session, records)?,
                 Event::Lingered => session.linger = None,
                 Event::Idle => {
+                    let codec = self.codec;
                     if let Some(lane) = self.lane_ahead(&session).filter(|_| sent_bytes == 0) {
-                        lane.seal(REQUEST_BYTES_MAX)?;
+                        lane.seal(REQUEST_BYTES_MAX, codec)?;
                         charge_work(REQUEST_BYTES_MAX).await;
                     }
                 }
@@ -268,7 +299,7 @@ impl<'a> Producer<'a> {
                 continue;
             };
             batches.push((*key, lane.epoch));
-            let batch = lane.send(session.request_bytes)?;
+            let batch = lane.send(session.request_bytes, self.codec)?;
             let data = PartitionProduceData::default()
                 .with_index(key.1)
                 .with_records(Some(batch.encoded.clone()));
@@ -338,17 +369,47 @@ impl<'a> Producer<'a> {
     ) -> Result<(), Failure> {
         use ResponseError::{
             DuplicateSequenceNumber, InvalidRecord, InvalidTimestamp, MessageTooLarge,
-            RecordListTooLarge,
+            RecordListTooLarge, TopicAuthorizationFailed, UnsupportedCompressionType,
+            UnsupportedForMessageFormat,
         };
+        let error = ResponseError::try_from_code(result.error_code);
+        let (link, message) = (self.link, result.error_message.as_ref());
+        let name = error.map(|_| self.name(key)).unwrap_or_default();
         // A batch of an earlier epoch was behind a rejected one, and its records wait again.
         let Some(lane) = self.lanes.get_mut(&key).filter(|it| it.epoch == epoch) else {
             return Ok(());
         };
-        let (outbox, message) = (&self.link.outbox, result.error_message.as_ref());
-        match ResponseError::try_from_code(result.error_code) {
+        let (outbox, sets_aside) = (&link.outbox, sets_aside(&link.remote.spec));
+        let why = || format!("{name}: {}", described(result.error_code, message));
+        let codec = lane.oldest().map_or(Codec::None, |batch| batch.codec);
+        let mut rejected = Vec::new();
+        match error {
             None | Some(DuplicateSequenceNumber) => {
-                let records = lane.acknowledged(self.link.remote.env.now());
+                let records = lane.acknowledged(link.remote.env.now());
                 outbox.confirm(records.iter().map(|outgoing| outgoing.sequence));
+            }
+            // Event Hubs gives the second of these for a codec.
+            Some(UnsupportedCompressionType | UnsupportedForMessageFormat)
+                if codec != Codec::None =>
+            {
+                if codec == self.codec {
+                    let mut later = CODECS.into_iter().skip_while(|tried| *tried != codec);
+                    self.codec = later.nth(1).unwrap_or(Codec::None);
+                }
+                lane.unseal()?;
+            }
+            Some(TopicAuthorizationFailed) if sets_aside => {
+                rejected.extend(
+                    lane.oldest()
+                        .into_iter()
+                        .flat_map(|batch| batch.records.clone()),
+                );
+                lane.unseal()?;
+            }
+            Some(MessageTooLarge | RecordListTooLarge | InvalidRecord | InvalidTimestamp)
+                if sets_aside =>
+            {
+                rejected.extend(lane.rejected()?);
             }
             Some(MessageTooLarge | RecordListTooLarge) => {
                 if let Some(outgoing) = lane.rejected()? {
@@ -358,13 +419,17 @@ impl<'a> Producer<'a> {
             // A topic's config causes these, and may reject every record, so the operator decides.
             Some(InvalidRecord | InvalidTimestamp) => {
                 if let Some(outgoing) = lane.rejected()? {
-                    let why = described(result.error_code, message);
-                    let why = format!("{}: {why}", self.name(key));
-                    return Err(Failure::blocked_at(&outgoing.source, why));
+                    return Err(Failure::blocked_at(&outgoing.source, why()));
                 }
             }
-            Some(_) => accepted(&self.name(key), result.error_code, message)?,
+            Some(_) => accepted(&name, result.error_code, message)?,
         }
+        if !rejected.is_empty() {
+            let sequences: Vec<_> = rejected.iter().map(|outgoing| outgoing.sequence).collect();
+            outbox.reject(&sequences, &why());
+            lane.retain(|outgoing| outbox.is_pending(outgoing.sequence));
+        }
+        self.highest_epoch = self.highest_epoch.max(lane.epoch);
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! The client's side of SASL: PLAIN (RFC 4616) and SCRAM (RFC 5802).
+//! The client's side of SASL: PLAIN (RFC 4616), SCRAM (RFC 5802) and OAUTHBEARER (RFC 7628).
 
 use std::num::NonZeroU32;
 
@@ -12,7 +12,7 @@ use kafka_protocol::{
 use ring::{hmac, pbkdf2};
 
 use super::{accepted, connection::Connection, quoted};
-use crate::{failure::Failure, remote::Remote};
+use crate::{failure::Failure, remote::Remote, spec::OAUTHBEARER};
 
 /// Fewer iterations would make the proof cheap to crack, and more would occupy a thread.
 const ITERATIONS: std::ops::RangeInclusive<u32> = 4096..=100_000;
@@ -40,8 +40,11 @@ struct Proof {
     signature: String,
 }
 
-/// Does nothing for a link without a user.
+/// Does nothing for a link without a user or a token.
 pub(super) async fn log_in(remote: &Remote, connection: &mut Connection) -> Result<(), Failure> {
+    if remote.spec.sasl_mechanism.as_deref() == Some(OAUTHBEARER) {
+        return present_token(remote, connection).await;
+    }
     let Some(user) = &remote.spec.user else {
         return Ok(());
     };
@@ -69,6 +72,29 @@ pub(super) async fn log_in(remote: &Remote, connection: &mut Connection) -> Resu
             "the broker does not know the password",
         )),
     }
+}
+
+async fn present_token(remote: &Remote, connection: &mut Connection) -> Result<(), Failure> {
+    let token = remote.password().await?.unwrap_or_default();
+    handshake(connection, OAUTHBEARER).await?;
+    let user = remote.spec.user.as_deref();
+    let identity = user
+        .map(|user| format!("a={}", sasl_name(user)))
+        .unwrap_or_default();
+    let head = format!("n,{identity},\x01auth=Bearer ");
+    let answer = authenticate(connection, [head.as_bytes(), &token, b"\x01\x01"].concat()).await?;
+    if answer.is_empty() {
+        return Ok(());
+    }
+    // The answer is not shown, since it may repeat the token.
+    let address = &connection.address;
+    Err(Failure::blocked(format!(
+        "login at {address} failed: the broker rejects the token"
+    )))
+}
+
+fn sasl_name(user: &str) -> String {
+    user.replace('=', "=3D").replace(',', "=2C")
 }
 
 async fn handshake(connection: &mut Connection, mechanism: &str) -> Result<(), Failure> {
@@ -107,7 +133,7 @@ impl Scram {
             "SCRAM-SHA-512" => (hmac::HMAC_SHA512, pbkdf2::PBKDF2_HMAC_SHA512),
             _ => return None,
         };
-        let user = user.replace('=', "=3D").replace(',', "=2C");
+        let user = sasl_name(user);
         Some(Self {
             hmac,
             pbkdf2,

@@ -2,9 +2,11 @@
 
 use std::{future::poll_fn, io, pin::Pin, task::Poll, time::Duration};
 
-use bytes::{Buf as _, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
+use mainstem_broker::Message;
+use mainstem_env::BoxFuture;
 use mainstem_mqtt::codec::{
-    AckKind, PacketId, Properties, RetainHandling, Unsubscribe,
+    Ack, AckKind, PacketId, PublishOut, QoS, ReasonCode,
     client::{self, ServerPacket},
 };
 use tokio::{
@@ -13,19 +15,28 @@ use tokio::{
 };
 
 use super::{
+    Memory,
+    flights::FIRST_SETUP_ID,
     frames::{Frames, Incoming},
-    inbound::{Arrival, QUEUE_MAX, Receipt},
-    login::{self, READ_BYTES, SETUP_IDS, Session, Terms, explain, lost, malformed},
-    outbound::{Caution, Outbound, acknowledge},
+    inbound::{Arrival, Content, QUEUE_MAX, Receipt},
+    login::{READ_BYTES, Session, Terms, explain, lost, malformed},
+    outbound::{Outbound, acknowledge},
+    rename,
+    subscriptions::Subscriptions,
+    two_way::{Contests, Echoes},
 };
-use crate::{checkpoint::QOS_UNKNOWN, failure::Failure, remote::Io, running::Running};
+use crate::{failure::Failure, ownership::Ownership, remote::Io, running::Running, spec::prefixed};
 
 /// Nothing is read while inbound messages of this many bytes wait to be stored,
 const ARRIVED_BYTES_MAX: usize = 8 << 20;
 /// or while this many bytes of answers wait for a remote that does not read.
 const ANSWER_BYTES_MAX: usize = 256 << 10;
-/// The remote may be silent for this many halves of the keep alive.
+/// The remote may be silent for this many halves of the keep alive,
 const SILENT_TICKS_MAX: u32 = 3;
+/// and besides for the time that the oldest publish takes on a line of 32 kbit/s.
+const SLOW_BYTES_PER_MS: u128 = 4;
+/// How long the remote has to answer the releases of a former connection's packet ids.
+const RELEASE_WAIT: Duration = Duration::from_secs(30);
 /// How long the last acknowledgements may take to leave.
 const FINISH_WAIT: Duration = Duration::from_secs(1);
 /// Other tasks run after this many turns of the loop.
@@ -47,75 +58,130 @@ pub(super) struct Connection<'a> {
     receipts: mpsc::Receiver<Receipt>,
     /// The arrivals without a receipt, and their bytes.
     storing: (usize, usize),
-    /// The filters of the SUBSCRIBE that is not answered.
-    subscribing: Vec<(String, RetainHandling)>,
-    is_unsubscribing: bool,
+    subscriptions: Subscriptions<'a>,
+    /// The filters of `--in` as the remote has them.
+    filters: Vec<String>,
+    echoes: &'a mut Echoes,
+    contests: &'a Contests,
+    address: &'a str,
+    /// Whether the remote has answered the first subscriptions. Nothing is published before that.
+    is_set_up: bool,
     silent_ticks: u32,
+    /// When the last packet other than PINGRESP arrived, or a part of one.
+    progress_at: Duration,
 }
 
-/// Writes some of `out`, or flushes if it is empty. Returns whether it has flushed.
-async fn write_some(writer: &mut WriteHalf<Box<dyn Io>>, out: &mut BytesMut) -> io::Result<bool> {
-    poll_fn(|context| {
-        let writer = Pin::new(&mut *writer);
-        if out.is_empty() {
-            return writer.poll_flush(context).map_ok(|()| true);
+/// The one timer for all deadlines of a connection. Most of them move away before they are due, so it is set
+/// again only for an earlier time.
+#[derive(Default)]
+struct Alarm(Option<(Duration, BoxFuture<'static, ()>)>);
+
+impl Alarm {
+    fn set(&mut self, link: &Running, at: Option<Duration>, now: Duration) {
+        if let Some(at) = at.filter(|at| self.0.as_ref().is_none_or(|(set, _)| at < set)) {
+            self.0 = Some((at, link.remote.env.sleep(at.saturating_sub(now))));
         }
-        let count = std::task::ready!(writer.poll_write(context, out))?;
-        out.advance(count);
-        Poll::Ready(match count {
-            0 => Err(io::ErrorKind::WriteZero.into()),
-            _ => Ok(false),
-        })
-    })
-    .await
+    }
+
+    async fn ring(&mut self) {
+        match &mut self.0 {
+            Some((_, timer)) => timer.await,
+            None => std::future::pending().await,
+        }
+        self.0 = None;
+    }
+}
+
+/// Writes some of `out`, or flushes if it is empty, while this node owns the link (I-LINK-5). Returns whether it
+/// has flushed.
+async fn write_some(
+    ownership: &Ownership,
+    writer: &mut WriteHalf<Box<dyn Io>>,
+    out: &mut BytesMut,
+) -> Result<io::Result<bool>, Failure> {
+    loop {
+        ownership.check().await?;
+        let written = poll_fn(|context| {
+            // The node may have stalled while the socket was full.
+            if !ownership.is_certain() {
+                return Poll::Ready(Ok(None));
+            }
+            let writer = Pin::new(&mut *writer);
+            if out.is_empty() {
+                return writer.poll_flush(context).map_ok(|()| Some(true));
+            }
+            let count = std::task::ready!(writer.poll_write(context, out))?;
+            out.advance(count);
+            Poll::Ready(match count {
+                0 => Err(io::ErrorKind::WriteZero.into()),
+                _ => Ok(Some(false)),
+            })
+        });
+        if let Some(written) = written.await.transpose() {
+            return Ok(written);
+        }
+    }
 }
 
 impl<'a> Connection<'a> {
     pub(super) fn new(
         link: &'a Running,
         session: Session,
-        caution: &'a mut Caution,
+        memory: &'a mut Memory,
+        contests: &'a Contests,
         arrived: mpsc::Sender<Arrival>,
         receipts: mpsc::Receiver<Receipt>,
     ) -> Self {
         let (reader, writer) = tokio::io::split(session.stream);
+        let (remote, terms) = (&link.remote, session.terms);
         let mut answers = BytesMut::new();
+        memory.echoes.note_connection(remote.env.now());
         Self {
             link,
-            terms: session.terms,
+            terms,
             reader,
             writer,
             frames: session.frames,
-            outbound: Outbound::new(link, session.terms, caution, &mut answers),
+            outbound: Outbound::new(link, terms, &mut memory.caution, contests, &mut answers),
             out: BytesMut::new(),
             is_writing: false,
             answers,
             arrived,
             receipts,
             storing: (0, 0),
-            subscribing: Vec::new(),
-            is_unsubscribing: false,
+            subscriptions: Subscriptions::new(link, &mut memory.subscribe_closes),
+            filters: prefixed(&remote.spec.remote_prefix, &remote.spec.inbound),
+            echoes: &mut memory.echoes,
+            contests,
+            address: &remote.hosts[session.place],
+            is_set_up: false,
             silent_ticks: 0,
+            progress_at: remote.env.now(),
         }
     }
 
     /// Runs until the connection fails.
     pub(super) async fn run(&mut self) -> Result<std::convert::Infallible, Failure> {
         let (link, half) = (self.link, self.terms.keep_alive / 2);
-        self.subscribe()?;
-        let (mut tick, mut turns) = (link.remote.env.sleep(half), 0);
+        if self.terms.qos.bits() == 0 && link.remote.spec.qos != Some(0) {
+            tracing::warn!(link = %link.name, "the remote takes only QoS 0, which can lose messages");
+        }
+        self.publish_state()?;
+        self.subscriptions.begin(&self.terms, &mut self.answers)?;
+        let (mut tick, mut alarm) = (link.remote.env.sleep(half), Alarm::default());
+        let (mut turns, mut may_read) = (0, true);
         loop {
+            let now = link.remote.env.now();
+            if !may_read {
+                self.outbound.flights.was_deaf(now);
+                self.note_progress(now);
+            }
             self.decode()?;
-            if !self.is_writing && !self.answers.is_empty() {
-                (self.out, self.is_writing) = (self.answers.split(), true);
-            }
-            if !self.is_writing && self.outbound.has_due() {
-                self.outbound.publish(Vec::new(), &mut self.out);
-                self.is_writing = true;
-            }
-            let may_publish = self.is_set_up() && !self.is_writing;
+            self.prepare_write(now);
+            let may_publish = self.is_set_up && !self.is_writing;
             let room = if may_publish { self.outbound.room() } else { 0 };
-            let may_read = self.may_read();
+            alarm.set(link, self.due_at(may_publish), now);
+            may_read = self.may_read();
             self.frames.buffer.reserve(READ_BYTES);
             tokio::select! {
                 biased;
@@ -124,21 +190,23 @@ impl<'a> Connection<'a> {
                     tick = link.remote.env.sleep(half);
                 }
                 Some(receipt) = self.receipts.recv() => self.answer(receipt),
-                written = write_some(&mut self.writer, &mut self.out), if self.is_writing => {
-                    self.wrote(written)?;
+                written = write_some(&link.ownership, &mut self.writer, &mut self.out), if self.is_writing => {
+                    self.wrote(written?)?;
                 }
-                records = link.outbox.take(room), if room > 0 => {
-                    self.outbound.publish(records?, &mut self.out);
-                    self.is_writing = true;
-                }
+                records = link.outbox.take(room), if room > 0 => self.outbound.take(records?),
                 read = self.reader.read_buf(&mut self.frames.buffer), if may_read => match read {
-                    Ok(0) => return Err(self.outbound.closed(None, lost("the remote closed it"))),
+                    Ok(0) => return Err(self.closed(None, lost("the remote closed it"))),
                     Ok(_) => self.silent_ticks = 0,
-                    Err(error) => return Err(self.outbound.closed(None, lost(error))),
+                    Err(error) => return Err(self.closed(None, lost(error))),
                 },
+                // Behind the read, so that an acknowledgement that has arrived is not taken for overdue.
+                () = alarm.ring() => self.wake(may_read)?,
             }
             turns = (turns + 1) % TURNS_MAX;
             if turns == 0 {
+                // A steady flow would otherwise keep the alarm from being heard.
+                self.decode()?;
+                self.wake(may_read)?;
                 tokio::task::yield_now().await;
             }
         }
@@ -149,10 +217,11 @@ impl<'a> Connection<'a> {
         if let Ok(receipt) = self.receipts.try_recv() {
             self.answer(receipt);
         }
-        if self.answers.is_empty() || self.silent_ticks > SILENT_TICKS_MAX {
+        let link = self.link;
+        let is_dead = self.silent_ticks > SILENT_TICKS_MAX;
+        if self.answers.is_empty() || is_dead || !link.ownership.is_certain() {
             return;
         }
-        let link = self.link;
         let last = async {
             self.writer.write_all(&self.out).await?;
             self.writer.write_all(&self.answers).await?;
@@ -163,10 +232,6 @@ impl<'a> Connection<'a> {
         let _ = link.remote.env.timeout(FINISH_WAIT, last).await;
     }
 
-    fn is_set_up(&self) -> bool {
-        self.subscribing.is_empty() && !self.is_unsubscribing
-    }
-
     fn is_storage_full(&self) -> bool {
         self.storing.0 >= QUEUE_MAX || self.storing.1 >= ARRIVED_BYTES_MAX
     }
@@ -175,68 +240,124 @@ impl<'a> Connection<'a> {
         !self.is_storage_full() && self.answers.len() < ANSWER_BYTES_MAX
     }
 
-    /// Brings the subscriptions of the remote's session up to `--in`.
-    fn subscribe(&mut self) -> Result<(), Failure> {
-        let (link, version) = (self.link, self.terms.peer.version);
-        let (wanted, mut known) = (login::wanted(&link.remote.spec), link.subscribed());
-        let had_session = known.values().any(|qos| *qos != QOS_UNKNOWN);
-        if !self.terms.session_present && had_session && !wanted.is_empty() {
-            tracing::warn!(
-                link = %link.name,
-                "the remote has lost the link's session, and the messages that it had for it"
-            );
-        }
-        known.retain(|_, _| self.terms.session_present);
-        link.set_subscribed(known.clone());
-        if self.terms.qos.bits() == 0 && link.remote.spec.qos != Some(0) {
-            tracing::warn!(link = %link.name, "the remote takes only QoS 0, which can lose messages");
-        }
-        for (filter, qos) in &wanted {
-            // Each SUBSCRIBE of 3.1.1 brings the retained messages again.
-            let retained = match known.get(filter) {
-                Some(old) if old == qos && !version.is_v5() => continue,
-                // The check of a new remote has subscribed there, without its retained messages.
-                None | Some(&QOS_UNKNOWN) => RetainHandling::Send,
-                Some(_) => RetainHandling::SendIfNew,
-            };
-            self.subscribing.push((filter.clone(), retained));
-        }
-        if !self.subscribing.is_empty() {
-            login::subscribe(&link.remote.spec, &self.subscribing, &mut self.answers)?;
-        }
-        let gone = known.keys().filter(|filter| !wanted.contains_key(*filter));
-        let unsubscribe = Unsubscribe {
-            packet_id: SETUP_IDS[1].unwrap_or(PacketId::FIRST),
-            properties: Properties::EMPTY,
-            filters: gone
-                .map(|it| login::topic_filter(it))
-                .collect::<Result<_, _>>()?,
+    /// Tells the remote's state topic that the link is connected. The will says the opposite.
+    fn publish_state(&mut self) -> Result<(), Failure> {
+        let Some(topic) = &self.link.remote.spec.state_topic else {
+            return Ok(());
         };
-        if !unsubscribe.filters.is_empty() {
-            client::encode_unsubscribe(&unsubscribe, version, &mut self.answers).map_err(lost)?;
-            self.is_unsubscribing = true;
-        }
-        self.report_if_set_up();
-        Ok(())
+        let qos = self.terms.qos.min(QoS::AtLeastOnce);
+        self.outbound.awaits_state = qos != QoS::AtMostOnce;
+        let publish = PublishOut {
+            dup: false,
+            qos,
+            retain: self.terms.keeps_retain,
+            topic,
+            topic_alias: None,
+            packet_id: PacketId::new(FIRST_SETUP_ID).filter(|_| self.outbound.awaits_state),
+            expiry_secs: None,
+            subscription_ids: &[],
+            properties: &[],
+            payload: &Bytes::from_static(b"1"),
+        };
+        let encoded = publish.encode(&self.terms.peer, &mut self.answers);
+        // The answer to this ping frees the place of a publish that the remote has discarded.
+        self.ping();
+        encoded.map_err(|error| Failure::blocked(format!("--state-topic: {error}")))
     }
 
-    fn report_if_set_up(&self) {
-        if self.is_set_up() {
-            self.link
-                .set_subscribed(login::wanted(&self.link.remote.spec));
-            self.link.connected();
+    fn state_acknowledged(&mut self, ack: &Ack) {
+        self.outbound.awaits_state = false;
+        if ack.reason.is_error() {
+            let reason = explain(ack.reason, &ack.properties);
+            tracing::warn!(link = %self.link.name, reason, "the remote rejected the link's state topic");
         }
+    }
+
+    /// Fills `out` once the last write has ended: with the answers, or else with publishes.
+    fn prepare_write(&mut self, now: Duration) {
+        if !self.is_set_up && self.subscriptions.is_settled() {
+            self.is_set_up = true;
+            self.link.connected(self.address);
+        }
+        if self.is_writing {
+            return;
+        }
+        if !self.answers.is_empty() {
+            self.out = self.answers.split();
+        } else if self.is_set_up && self.outbound.publish_at().is_some_and(|at| at <= now) {
+            let spec = &self.link.remote.spec;
+            let is_returned = |message: &Message| {
+                let there = rename(&message.topic, &spec.local_prefix, &spec.remote_prefix);
+                self.subscriptions.covers(&self.filters, &there)
+            };
+            self.outbound.publish(&mut self.out, |message| {
+                if self.terms.has_echoes && is_returned(message) {
+                    self.echoes.expect(&message.topic, &message.payload, now);
+                }
+            });
+        }
+        self.is_writing = !self.out.is_empty();
+    }
+
+    fn release_deadline(&self) -> Option<Duration> {
+        (self.outbound.is_releasing()).then_some(self.progress_at + RELEASE_WAIT)
+    }
+
+    /// The next time at which something is to be done without an event.
+    fn due_at(&self, may_publish: bool) -> Option<Duration> {
+        let times = [
+            self.outbound.publish_at().filter(|_| may_publish),
+            self.outbound.due_at(),
+            self.outbound.flights.ping_at(),
+            self.subscriptions.due_at(),
+            self.release_deadline(),
+        ];
+        times.into_iter().flatten().min()
+    }
+
+    fn wake(&mut self, could_read: bool) -> Result<(), Failure> {
+        let now = self.link.remote.env.now();
+        if !could_read {
+            self.outbound.flights.was_deaf(now);
+            self.note_progress(now);
+        }
+        if self.release_deadline().is_some_and(|at| at <= now) {
+            return Err(lost("the remote did not answer PUBREL"));
+        }
+        if self.outbound.flights.ping_at().is_some_and(|at| at <= now) {
+            self.ping();
+        }
+        self.subscriptions.wake(now, &mut self.answers)?;
+        self.outbound.wake(now)
+    }
+
+    fn note_progress(&mut self, now: Duration) {
+        self.progress_at = now;
+        self.subscriptions.note_progress();
+    }
+
+    fn ping(&mut self) {
+        client::encode_ping_req(&mut self.answers);
+        self.outbound.flights.ping();
     }
 
     /// Twice in each keep alive.
     fn keep_alive(&mut self) -> Result<(), Failure> {
         // While this node does not read, the remote cannot be heard.
         self.silent_ticks += u32::from(!self.is_storage_full());
-        if self.silent_ticks > SILENT_TICKS_MAX {
+        let oldest = self.outbound.flights.iter().next();
+        let slow_ms = oldest.map_or(0, |flight| flight.bytes as u128 / SLOW_BYTES_PER_MS);
+        let slow_ticks = slow_ms / (self.terms.keep_alive / 2).as_millis();
+        if u128::from(self.silent_ticks) > u128::from(SILENT_TICKS_MAX) + slow_ticks {
             return Err(lost("the remote did not answer within the keep alive"));
         }
-        client::encode_ping_req(&mut self.answers);
+        self.ping();
         Ok(())
+    }
+
+    fn closed(&mut self, reason: Option<ReasonCode>, failure: Failure) -> Failure {
+        self.subscriptions.note_close();
+        self.outbound.closed(reason, failure)
     }
 
     fn wrote(&mut self, written: io::Result<bool>) -> Result<(), Failure> {
@@ -248,7 +369,7 @@ impl<'a> Connection<'a> {
             // On a slow line, a PINGREQ waits behind a long write.
             Ok(false) if !self.out.is_empty() => self.silent_ticks = 0,
             Ok(false) => {}
-            Err(error) => return Err(self.outbound.closed(None, lost(error))),
+            Err(error) => return Err(self.closed(None, lost(error))),
         }
         Ok(())
     }
@@ -266,22 +387,45 @@ impl<'a> Connection<'a> {
     }
 
     fn decode(&mut self) -> Result<(), Failure> {
-        while self.may_read() {
-            match self.frames.next().map_err(malformed)? {
-                None => break,
-                Some(Incoming::Packet(packet)) => self.handle(packet)?,
-                Some(Incoming::Unfit {
+        let mut has_progress = false;
+        while self.may_read()
+            && let Some(incoming) = self.frames.next().map_err(malformed)?
+        {
+            has_progress |= incoming != Incoming::Packet(ServerPacket::PingResp);
+            match incoming {
+                Incoming::Packet(packet) => self.handle(packet)?,
+                Incoming::Unfit {
                     why,
                     topic,
                     qos,
                     packet_id,
-                }) => self.arrive(Arrival::new(qos, packet_id, Err((why, topic)), 0))?,
+                } => self.arrive(Arrival::new(
+                    qos,
+                    packet_id,
+                    Content::Skipped(why, topic),
+                    0,
+                ))?,
             }
+        }
+        if has_progress || !self.frames.buffer.is_empty() {
+            self.note_progress(self.link.remote.env.now());
         }
         Ok(())
     }
 
-    fn arrive(&mut self, arrival: Arrival) -> Result<(), Failure> {
+    fn arrive(&mut self, mut arrival: Arrival) -> Result<(), Failure> {
+        arrival.localize(self.link, &self.filters);
+        if let Content::Message(publish) = &arrival.content
+            && self.link.selection.sends(&publish.topic)
+        {
+            let now = self.link.remote.env.now();
+            // The remote's retained copy follows a SUBSCRIBE, and an echo has no RETAIN.
+            if publish.retain {
+                arrival.contest = Some(self.contests.begin(&publish.topic));
+            } else if self.echoes.take(&publish.topic, &publish.payload, now) {
+                arrival.content = Content::Echo;
+            }
+        }
         self.storing = (self.storing.0 + 1, self.storing.1 + arrival.receipt.bytes);
         self.arrived.try_send(arrival).map_err(lost)
     }
@@ -289,6 +433,9 @@ impl<'a> Connection<'a> {
     fn handle(&mut self, packet: ServerPacket) -> Result<(), Failure> {
         let (outbound, answers) = (&mut self.outbound, &mut self.answers);
         match packet {
+            ServerPacket::PubAck(ack) if ack.packet_id.get() == FIRST_SETUP_ID => {
+                self.state_acknowledged(&ack);
+            }
             ServerPacket::PubAck(ack) => outbound.acknowledged(AckKind::PubAck, &ack, answers)?,
             ServerPacket::PubRec(ack) => outbound.acknowledged(AckKind::PubRec, &ack, answers)?,
             ServerPacket::PubComp(ack) => outbound.acknowledged(AckKind::PubComp, &ack, answers)?,
@@ -300,22 +447,17 @@ impl<'a> Connection<'a> {
                 let topic = topic.ok_or_else(|| malformed("it uses a topic alias"))?;
                 self.arrive(Arrival::of(publish, topic))?;
             }
-            ServerPacket::SubAck(suback) if !self.subscribing.is_empty() => {
-                login::check_granted(&std::mem::take(&mut self.subscribing), &suback)?;
-                self.report_if_set_up();
+            ServerPacket::SubAck(suback) => self.subscriptions.subscribed(&suback)?,
+            ServerPacket::UnsubAck(_) => self.subscriptions.unsubscribed()?,
+            ServerPacket::PingResp => {
+                outbound.awaits_state = false;
+                outbound.flights.pong(self.link.remote.env.now());
             }
-            ServerPacket::UnsubAck(_) if self.is_unsubscribing => {
-                self.is_unsubscribing = false;
-                self.report_if_set_up();
-            }
-            ServerPacket::PingResp => {}
             ServerPacket::Disconnect(it) => {
                 let failure = lost(explain(it.reason, &it.properties));
-                return Err(outbound.closed(Some(it.reason), failure));
+                return Err(self.closed(Some(it.reason), failure));
             }
-            ServerPacket::ConnAck(_) | ServerPacket::SubAck(_) | ServerPacket::UnsubAck(_) => {
-                return Err(malformed("it answered what was not asked"));
-            }
+            ServerPacket::ConnAck(_) => return Err(malformed("it answered what was not asked")),
         }
         Ok(())
     }

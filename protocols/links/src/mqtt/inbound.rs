@@ -1,10 +1,11 @@
 //! Stores what the remote sends, in its order, and says what may be acknowledged (I-LINK-3).
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use mainstem_broker::{
     AppendOrder, Publish, PublishError, QoS, Rejection, Sender, USER_PROPERTIES_MAX,
 };
+use mainstem_broker_core::routing::wire::Guard;
 use mainstem_broker_mapping::topic;
 use mainstem_mqtt::{
     codec::{self, AckKind, PacketId},
@@ -12,13 +13,12 @@ use mainstem_mqtt::{
 };
 use tokio::sync::mpsc;
 
-use super::{login::version, rename};
+use super::{login::version, rename, two_way::Contests};
 use crate::{
     failure::Failure,
     loops::{MARK_PROPERTY, Passed, Way},
     metrics::Skip,
     running::Running,
-    spec::prefixed,
 };
 
 /// The messages that are read and not yet acknowledged.
@@ -36,17 +36,26 @@ pub(super) struct Receipt {
     pub(super) bytes: usize,
 }
 
+pub(super) enum Content {
+    Message(Publish),
+    /// Why a message to this topic is not stored.
+    Skipped(Skip, String),
+    /// The remote has returned a message of the link.
+    Echo,
+}
+
 pub(super) struct Arrival {
     pub(super) receipt: Receipt,
-    /// The message with the remote's topic, or why one to that topic is skipped.
-    pub(super) content: Result<Publish, (Skip, String)>,
+    pub(super) content: Content,
+    /// Of a retained message on a two-way topic, until it is known whether it is stale: see [`Contests`].
+    pub(super) contest: Option<u64>,
 }
 
 impl Arrival {
     pub(super) fn new(
         qos: codec::QoS,
         packet_id: Option<PacketId>,
-        content: Result<Publish, (Skip, String)>,
+        content: Content,
         bytes: usize,
     ) -> Self {
         let kind = match qos {
@@ -57,6 +66,7 @@ impl Arrival {
         Self {
             receipt: Receipt { ack, bytes },
             content,
+            contest: None,
         }
     }
 
@@ -70,27 +80,35 @@ impl Arrival {
             packet_id: 0,
             properties: properties_up(&publish.properties),
         };
-        Self::new(publish.qos, publish.packet_id, Ok(message), bytes)
+        Self::new(
+            publish.qos,
+            publish.packet_id,
+            Content::Message(message),
+            bytes,
+        )
     }
 
     /// Gives the message its local topic, and in MQTT 5 the link's mark.
-    fn localize(&mut self, link: &Running, filters: &[String]) {
-        let (Ok(publish), spec) = (&mut self.content, &link.remote.spec) else {
+    pub(super) fn localize(&mut self, link: &Running, filters: &[String]) {
+        let (Content::Message(publish), spec) = (&mut self.content, &link.remote.spec) else {
             return;
         };
         // The remote's session may have subscriptions that the link does not.
         let is_wanted = filters.iter().any(|it| topic::matches(it, &publish.topic));
         let local = rename(&publish.topic, &spec.remote_prefix, &spec.local_prefix);
         if !is_wanted || !topic::is_safe_name(&local) || topic::is_reserved(&local) {
-            self.content = Err((Skip::Invalid, std::mem::take(&mut publish.topic)));
+            self.content = Content::Skipped(Skip::Invalid, std::mem::take(&mut publish.topic));
             return;
         }
         if version(spec).is_v5() {
             let mark = link.marker.mark(Way::In, &local, &[], &publish.payload);
             let user = &mut publish.properties.user;
-            if mark.in_properties(user) == Passed::SameWay {
-                self.content = Err((Skip::Loop, local));
-                return;
+            match mark.in_properties(user) {
+                Passed::SameWay => return self.content = Content::Skipped(Skip::Loop, local),
+                Passed::OtherWay if link.selection.sends(&local) => {
+                    return self.content = Content::Echo;
+                }
+                Passed::OtherWay | Passed::Never => {}
             }
             if user.len() < USER_PROPERTIES_MAX {
                 user.push((MARK_PROPERTY.to_owned(), mark.as_str().to_owned()));
@@ -107,14 +125,13 @@ fn name_of(topic: &str) -> String {
 /// Runs until a message cannot be stored.
 pub(super) async fn store(
     link: &Running,
+    contests: &Contests,
     mut arrivals: mpsc::Receiver<Arrival>,
     receipts: mpsc::Sender<Receipt>,
 ) -> Failure {
-    let (env, spec) = (&link.remote.env, &link.remote.spec);
-    let filters = prefixed(&spec.remote_prefix, &spec.inbound);
+    let env = &link.remote.env;
     let mut batch: Vec<Arrival> = Vec::new();
     while arrivals.recv_many(&mut batch, QUEUE_MAX).await > 0 {
-        batch.iter_mut().for_each(|it| it.localize(link, &filters));
         let mut progress_at = env.now();
         // How many at the front of `batch` the rates have allowed.
         let mut admitted = 0;
@@ -125,15 +142,24 @@ pub(super) async fn store(
                 admitted = sizes.take_while(|bytes| link.pace.admit(*bytes)).count();
                 progress_at = env.now();
             }
-            if let Err(failure) = link.selection.check_user() {
-                return failure;
-            }
-            let (done, error) = Box::pin(append(link, &batch[..admitted])).await;
+            let guard = match link.admit_appends().await {
+                Ok(guard) => guard,
+                Err(failure) => return failure,
+            };
+            let part = &mut batch[..admitted];
+            let (done, error) = match Box::pin(skip_stale(link, contests, part)).await {
+                Ok(()) => Box::pin(append(link, guard.as_ref(), part)).await,
+                Err(error) => (0, Some(error)),
+            };
             admitted -= done;
-            for Arrival { receipt, content } in batch.drain(..done) {
+            for Arrival {
+                receipt, content, ..
+            } in batch.drain(..done)
+            {
                 match content {
-                    Ok(_) => link.received(1),
-                    Err((why, topic)) => link.skipped(why, 1, &name_of(&topic)),
+                    Content::Message(_) => link.received(1),
+                    Content::Skipped(why, topic) => link.skipped(why, 1, &name_of(&topic)),
+                    Content::Echo => {}
                 }
                 // There is room for each arrival, and without the connection nobody needs it.
                 let _ = receipts.try_send(receipt);
@@ -156,8 +182,45 @@ pub(super) async fn store(
     Failure::retry("the connection has ended")
 }
 
+/// Skips the remote's retained messages that the site is going to replace there, or has replaced since they
+/// arrived. Storing one would leave each side with the other's value.
+async fn skip_stale(
+    link: &Running,
+    contests: &Contests,
+    batch: &mut [Arrival],
+) -> Result<(), PublishError> {
+    let is_contested = batch.iter().any(|arrival| arrival.contest.is_some());
+    let Some(view) = link.selection.view.as_ref().filter(|_| is_contested) else {
+        return Ok(());
+    };
+    // The site's message moves from the log to the outbox to the remote, so it is looked for in that order.
+    let mut unsent = BTreeSet::new();
+    for arrival in batch.iter().filter(|arrival| arrival.contest.is_some()) {
+        if let Content::Message(Publish { topic, .. }) = &arrival.content
+            && let Some(place) = view.retained_place(topic).await?
+            && link.feeds.owes_retained(topic, place)
+        {
+            unsent.insert(topic.clone());
+        }
+    }
+    unsent.append(&mut link.outbox.open_retained());
+    for arrival in batch {
+        if let Content::Message(Publish { topic, .. }) = &arrival.content
+            && let Some(begun) = arrival.contest.take()
+            && (contests.end(topic, begun) || unsent.contains(topic))
+        {
+            arrival.content = Content::Skipped(Skip::Stale, topic.clone());
+        }
+    }
+    Ok(())
+}
+
 /// Appends `batch` and waits for all of it. Returns how many at its front are done, and why the next is not.
-async fn append(link: &Running, batch: &[Arrival]) -> (usize, Option<PublishError>) {
+async fn append(
+    link: &Running,
+    guard: Option<&Guard>,
+    batch: &[Arrival],
+) -> (usize, Option<PublishError>) {
     let sender = Sender {
         caller: &link.caller,
         user_id: None,
@@ -166,12 +229,12 @@ async fn append(link: &Running, batch: &[Arrival]) -> (usize, Option<PublishErro
     };
     let (mut order, mut tickets, mut failed) = (AppendOrder::default(), Vec::new(), None);
     for (index, arrival) in batch.iter().enumerate() {
-        let Ok(publish) = &arrival.content else {
+        let Content::Message(publish) = &arrival.content else {
             continue;
         };
         let publisher = link.broker.mqtt().publisher();
         match publisher
-            .append_in(&mut order, sender, publish.clone())
+            .append_guarded(guard, &mut order, sender, publish.clone())
             .await
         {
             Ok(ticket) => tickets.push((index, ticket)),
@@ -193,7 +256,7 @@ async fn append(link: &Running, batch: &[Arrival]) -> (usize, Option<PublishErro
 
 /// Marks a rejected message as skipped, unless an operator can fix the cause and the remote sends it again.
 fn reject(link: &Running, arrival: &mut Arrival, rejection: Rejection) -> Result<(), Failure> {
-    let Ok(Publish { topic, qos, .. }) = &arrival.content else {
+    let Content::Message(Publish { topic, qos, .. }) = &arrival.content else {
         return Ok(());
     };
     let why = match rejection {
@@ -208,6 +271,6 @@ fn reject(link: &Running, arrival: &mut Arrival, rejection: Rejection) -> Result
             return Err(Failure::blocked_at(name_of(topic), reason).naming(topic));
         }
     };
-    arrival.content = Err((why, topic.clone()));
+    arrival.content = Content::Skipped(why, topic.clone());
     Ok(())
 }

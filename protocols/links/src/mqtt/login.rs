@@ -1,23 +1,25 @@
-//! CONNECT, what the remote grants, and the subscriptions.
+//! The choice of an address, CONNECT, and what the remote grants.
 
-use std::{collections::BTreeMap, fmt::Display, time::Duration};
+use std::{fmt::Display, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use mainstem_broker_mapping::filter;
 use mainstem_mqtt::codec::{
-    ConnAck, Connect, Disconnect, PacketId, Peer, Properties, PropertyId, PropertyWriter, QoS,
-    ReasonCode, RetainHandling, SubAck, Subscribe, SubscribeOptions, Subscription, TopicFilter,
-    Utf8Str, Version,
+    ConnAck, Connect, Disconnect, Peer, Properties, PropertyId, PropertyWriter, QoS, ReasonCode,
+    RetainHandling, TopicName, Utf8Str, Version, Will,
     client::{self, ServerPacket},
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use super::frames::{Frames, Incoming};
+use super::{
+    frames::{Frames, Incoming},
+    subscriptions::{Requests, wanted},
+};
 use crate::{
     LinkSpec,
     failure::Failure,
     remote::{Io, Remote},
-    spec::prefixed,
+    running::Running,
+    spec::is_two_way,
 };
 
 const KEEP_ALIVE_S: u16 = 30;
@@ -28,8 +30,8 @@ const CONNACK_WAIT: Duration = Duration::from_secs(15);
 pub(super) const READ_BYTES: usize = 32 << 10;
 /// The return code of MQTT 3 for a protocol level that the server does not know.
 const UNKNOWN_LEVEL: ReasonCode = ReasonCode(1);
-/// The packet ids of SUBSCRIBE and UNSUBSCRIBE, which are answered before anything is published.
-pub(super) const SETUP_IDS: [Option<PacketId>; 2] = [PacketId::new(65_534), PacketId::new(65_535)];
+/// The session expiry of a link without `--in`, whose session only shows that the remote has kept its state.
+const OUTBOUND_SESSION_S: u32 = 7 * 86_400;
 
 /// What holds for one connection.
 #[derive(Clone, Copy)]
@@ -40,6 +42,9 @@ pub(super) struct Terms {
     pub(super) keeps_retain: bool,
     pub(super) keep_alive: Duration,
     pub(super) session_present: bool,
+    pub(super) aliases_max: u16,
+    /// Whether the remote returns the link's own messages, without a mark.
+    pub(super) has_echoes: bool,
 }
 
 /// A connection that is logged in.
@@ -47,6 +52,17 @@ pub(super) struct Session {
     pub(super) stream: Box<dyn Io>,
     pub(super) frames: Frames,
     pub(super) terms: Terms,
+    /// The place of its host in the URL.
+    pub(super) place: usize,
+}
+
+/// Logs in for a link, or for the check of one.
+pub(super) struct Login<'a> {
+    remote: &'a Remote,
+    /// `None` for a check, which leaves no will.
+    link: Option<&'a Running>,
+    /// The largest inbound PUBLISH.
+    publish_bytes_max: usize,
 }
 
 pub(super) fn version(spec: &LinkSpec) -> Version {
@@ -56,7 +72,7 @@ pub(super) fn version(spec: &LinkSpec) -> Version {
     }
 }
 
-fn qos(spec: &LinkSpec) -> QoS {
+pub(super) fn qos(spec: &LinkSpec) -> QoS {
     let chosen = spec.qos.and_then(QoS::from_bits);
     chosen.unwrap_or(QoS::AtLeastOnce)
 }
@@ -90,104 +106,138 @@ pub(super) fn explain(reason: ReasonCode, properties: &Properties) -> String {
     format!("{words} (0x{:02X}){own}", reason.0)
 }
 
-/// Connects and logs in. An inbound PUBLISH may have `publish_bytes_max`.
-pub(super) async fn log_in(remote: &Remote, publish_bytes_max: usize) -> Result<Session, Failure> {
-    let spec = &remote.spec;
-    // In 3.1.1 only the bridge bit keeps the remote from sending the link's own messages back.
-    let is_bridge = !version(spec).is_v5() && !spec.inbound.is_empty();
-    let mut answer = greet(remote, is_bridge, publish_bytes_max).await?;
-    if is_bridge
-        && answer
-            .2
-            .as_ref()
-            .map_or(true, |it| it.reason == UNKNOWN_LEVEL)
-    {
-        let mut out = spec.out.iter();
-        match out.find(|out| spec.inbound.iter().any(|it| filter::overlaps(out, it))) {
-            None => {
-                drop(answer);
-                answer = greet(remote, false, publish_bytes_max).await?;
-            }
-            Some(out) => {
-                let echo = format!(
-                    "--in overlaps --out {out}, which needs MQTT 5 or the bridge bit of 3.1.1, \
-                     and the remote did not accept that bit"
-                );
-                return Err(match answer.2 {
-                    Ok(_) => Failure::blocked(echo),
-                    Err(failure) => Failure::retry(format!("{}; {echo}", failure.reason)),
-                });
-            }
-        }
-    }
-    let (stream, frames, connack) = answer;
-    let terms = terms(spec, &connack?)?;
-    Ok(Session {
-        stream,
-        frames,
-        terms,
-    })
-}
-
 /// A connection, and what became of its CONNECT.
 type Greeted = (Box<dyn Io>, Frames, Result<ConnAck, Failure>);
 
-async fn greet(remote: &Remote, is_bridge: bool, bytes_max: usize) -> Result<Greeted, Failure> {
-    let connect = connect_packet(remote, is_bridge, remote.password().await?)?;
-    let mut stream = Box::pin(remote.connect_any()).await?;
-    let mut frames = Frames::new(version(&remote.spec), bytes_max);
-    let exchange = async {
-        send(&mut stream, &connect).await?;
-        match receive(&mut stream, &mut frames).await? {
-            Incoming::Packet(ServerPacket::ConnAck(connack)) => Ok(connack),
-            _ => Err(malformed("its first packet is not CONNACK")),
+impl<'a> Login<'a> {
+    pub(super) fn of_link(link: &'a Running) -> Self {
+        Self {
+            remote: &link.remote,
+            link: Some(link),
+            publish_bytes_max: link.broker.core().config.mqtt.packet_bytes_max,
         }
-    };
-    let answered = remote.env.timeout(CONNACK_WAIT, exchange).await;
-    let answered = answered.map_err(|_| Failure::retry("the remote did not answer CONNECT"))?;
-    let answered = answered.map_err(|failure| {
-        let hint = "check the port, TLS, the client certificate and --protocol";
-        Failure::retry(format!(
-            "no answer to the login: {}; {hint}",
-            failure.reason
-        ))
-    });
-    Ok((stream, frames, answered))
-}
-
-fn connect_packet(
-    remote: &Remote,
-    is_bridge: bool,
-    password: Option<Vec<u8>>,
-) -> Result<BytesMut, Failure> {
-    let spec = &remote.spec;
-    let mut properties = PropertyWriter::new();
-    if !spec.inbound.is_empty() {
-        // The session keeps what the remote has for the link during an outage.
-        properties.u32(PropertyId::SessionExpiryInterval, u32::MAX);
-        properties.u16(
-            PropertyId::ReceiveMaximum,
-            spec.max_inflight.unwrap_or(INFLIGHT),
-        );
     }
-    let text = |text: &str| Utf8Str::copy_from(text).map_err(Failure::blocked);
-    let connect = Connect {
-        version: version(spec),
-        is_bridge,
-        clean_start: spec.inbound.is_empty(),
-        keep_alive_secs: spec.keep_alive.unwrap_or(KEEP_ALIVE_S),
-        client_id: text(&remote.client_id)?,
-        will: None,
-        username: spec.user.as_deref().map(text).transpose()?,
-        password: password.map(Bytes::from),
-        properties: properties.finish(),
-    };
-    let mut bytes = BytesMut::new();
-    client::encode_connect(&connect, &mut bytes).map_err(Failure::blocked)?;
-    Ok(bytes)
+
+    /// Logs in at the first host that allows it. If none does, the failure is that of the first.
+    pub(super) async fn at_any(&self) -> Result<Session, Failure> {
+        let mut first = None;
+        for place in self.remote.next_order() {
+            match Box::pin(self.at(place)).await {
+                Ok(session) => return Ok(session),
+                Err(failure) => first = first.or(Some(failure)),
+            }
+        }
+        Err(first.unwrap_or_else(|| Failure::blocked("the URL has no host")))
+    }
+
+    /// Logs in at the host in this place of the URL.
+    pub(super) async fn at(&self, place: usize) -> Result<Session, Failure> {
+        let (spec, address) = (&self.remote.spec, &self.remote.hosts[place]);
+        let is_v3_inbound = !version(spec).is_v5() && !spec.inbound.is_empty();
+        // In 3.1.1 only the bridge bit keeps the remote from sending the link's own messages back.
+        let mut is_bridge = is_v3_inbound && !spec.no_bridge_bit;
+        let mut greeted = self.greet(address, is_bridge).await?;
+        let is_bit_refused = match &mut greeted.2 {
+            Ok(connack) => is_bridge && connack.reason == UNKNOWN_LEVEL,
+            // A close may be a fault of the line, and the session would then have no echoes to expect.
+            Err(failure) if is_bridge && is_two_way(spec) => {
+                failure.reason += ", or try --no-bridge-bit";
+                false
+            }
+            Err(_) => is_bridge,
+        };
+        if is_bit_refused {
+            drop(greeted);
+            is_bridge = false;
+            greeted = self.greet(address, is_bridge).await?;
+        }
+        let (stream, frames, connack) = greeted;
+        let has_echoes = is_v3_inbound && !is_bridge && is_two_way(spec);
+        Ok(Session {
+            stream,
+            frames,
+            terms: terms(spec, &connack?, has_echoes)?,
+            place,
+        })
+    }
+
+    async fn greet(&self, address: &str, is_bridge: bool) -> Result<Greeted, Failure> {
+        let remote = self.remote;
+        let connect = self.connect_packet(is_bridge, remote.password().await?)?;
+        let mut stream = Box::pin(remote.connect(address)).await?;
+        let mut frames = Frames::new(version(&remote.spec), self.publish_bytes_max);
+        if let Some(link) = self.link {
+            Box::pin(link.ownership.confirm()).await?;
+        }
+        let exchange = async {
+            send(&mut stream, &connect).await?;
+            match receive(&mut stream, &mut frames).await? {
+                Incoming::Packet(ServerPacket::ConnAck(connack)) => Ok(connack),
+                _ => Err(malformed("its first packet is not CONNACK")),
+            }
+        };
+        let answered = remote.env.timeout(CONNACK_WAIT, exchange).await;
+        if let Some(link) = self.link
+            && !matches!(answered, Ok(Ok(_)))
+            && !version(&remote.spec).is_v5()
+        {
+            // The lost CONNACK may have said that the session is new, and the next one would not.
+            link.note_unanswered_login(address);
+        }
+        let answered = answered.map_err(|_| Failure::retry("the remote did not answer CONNECT"))?;
+        let answered = answered.map_err(|Failure { reason, .. }| {
+            let hint = "check the port, TLS, the client certificate and --protocol";
+            Failure::retry(format!("no answer to the login: {reason}; {hint}"))
+        });
+        Ok((stream, frames, answered))
+    }
+
+    fn connect_packet(
+        &self,
+        is_bridge: bool,
+        password: Option<Vec<u8>>,
+    ) -> Result<BytesMut, Failure> {
+        let spec = &self.remote.spec;
+        let mut properties = PropertyWriter::new();
+        if spec.inbound.is_empty() {
+            properties.u32(PropertyId::SessionExpiryInterval, OUTBOUND_SESSION_S);
+        } else {
+            // The session keeps what the remote has for the link during an outage.
+            properties.u32(PropertyId::SessionExpiryInterval, u32::MAX);
+            properties.u16(
+                PropertyId::ReceiveMaximum,
+                spec.max_inflight.unwrap_or(INFLIGHT),
+            );
+        }
+        let text = |text: &str| Utf8Str::copy_from(text).map_err(Failure::blocked);
+        let state_topic = spec.state_topic.as_deref().filter(|_| self.link.is_some());
+        let will = state_topic.map(|topic| {
+            Ok::<_, Failure>(Will {
+                topic: TopicName::parse(text(topic)?).map_err(Failure::blocked)?,
+                payload: Bytes::from_static(b"0"),
+                qos: qos(spec).min(QoS::AtLeastOnce),
+                retain: !spec.no_retain,
+                properties: Properties::EMPTY,
+            })
+        });
+        let connect = Connect {
+            version: version(spec),
+            is_bridge,
+            clean_start: false,
+            keep_alive_secs: spec.keep_alive.unwrap_or(KEEP_ALIVE_S),
+            client_id: text(&self.remote.client_id)?,
+            will: will.transpose()?,
+            username: spec.user.as_deref().map(text).transpose()?,
+            password: password.map(Bytes::from),
+            properties: properties.finish(),
+        };
+        let mut bytes = BytesMut::new();
+        client::encode_connect(&connect, &mut bytes).map_err(Failure::blocked)?;
+        Ok(bytes)
+    }
 }
 
-fn terms(spec: &LinkSpec, connack: &ConnAck) -> Result<Terms, Failure> {
+fn terms(spec: &LinkSpec, connack: &ConnAck, has_echoes: bool) -> Result<Terms, Failure> {
     let granted = &connack.properties;
     let reason = match connack.reason.0 {
         1 => ReasonCode::UNSUPPORTED_PROTOCOL_VERSION,
@@ -219,7 +269,8 @@ fn terms(spec: &LinkSpec, connack: &ConnAck) -> Result<Terms, Failure> {
         peer: Peer {
             packet_bytes_max: granted
                 .u32(PropertyId::MaximumPacketSize)
-                .unwrap_or(u32::MAX),
+                .unwrap_or(u32::MAX)
+                .min(spec.max_packet_size.unwrap_or(u32::MAX)),
             ..Peer::new(version(spec))
         },
         qos: qos(spec).min(qos_max.unwrap_or(QoS::ExactlyOnce)),
@@ -227,6 +278,8 @@ fn terms(spec: &LinkSpec, connack: &ConnAck) -> Result<Terms, Failure> {
         keeps_retain: !spec.no_retain && granted.byte(PropertyId::RetainAvailable) != Some(0),
         keep_alive: Duration::from_secs(u64::from(keep_alive)),
         session_present: connack.session_present,
+        aliases_max: granted.u16(PropertyId::TopicAliasMaximum).unwrap_or(0),
+        has_echoes,
     })
 }
 
@@ -247,83 +300,40 @@ async fn receive(stream: &mut Box<dyn Io>, frames: &mut Frames) -> Result<Incomi
     }
 }
 
-/// The filters of `--in` as the remote has them, with their QoS.
-pub(super) fn wanted(spec: &LinkSpec) -> BTreeMap<String, u8> {
-    let filters = prefixed(&spec.remote_prefix, &spec.inbound).into_iter();
-    filters.map(|filter| (filter, qos(spec).bits())).collect()
-}
-
-pub(super) fn topic_filter(filter: &str) -> Result<TopicFilter, Failure> {
-    let text = Utf8Str::copy_from(filter).map_err(Failure::blocked)?;
-    TopicFilter::parse(text).map_err(Failure::blocked)
-}
-
-/// Appends a SUBSCRIBE to `out`. Each filter says when the remote sends its retained messages.
-pub(super) fn subscribe(
-    spec: &LinkSpec,
-    filters: &[(String, RetainHandling)],
-    out: &mut BytesMut,
-) -> Result<(), Failure> {
-    let subscriptions = filters.iter().map(|(filter, retain_handling)| {
-        let is_v5 = version(spec).is_v5();
-        let options = SubscribeOptions {
-            qos: qos(spec),
-            no_local: is_v5,
-            retain_as_published: is_v5,
-            retain_handling: if is_v5 {
-                *retain_handling
-            } else {
-                RetainHandling::Send
-            },
-        };
-        topic_filter(filter).map(|filter| Subscription { filter, options })
-    });
-    let subscribe = Subscribe {
-        packet_id: SETUP_IDS[0].unwrap_or(PacketId::FIRST),
-        properties: Properties::EMPTY,
-        subscriptions: subscriptions.collect::<Result<_, _>>()?,
-    };
-    client::encode_subscribe(&subscribe, version(spec), out).map_err(Failure::blocked)
-}
-
-/// Fails unless the remote has granted each of `filters`.
-pub(super) fn check_granted(
-    filters: &[(String, RetainHandling)],
-    suback: &SubAck,
-) -> Result<(), Failure> {
-    if suback.reasons.len() != filters.len() {
-        return Err(malformed("SUBACK does not answer each filter"));
-    }
-    let mut answers = filters.iter().zip(&suback.reasons);
-    match answers.find(|(_, reason)| reason.is_error()) {
-        Some(((filter, _), reason)) => Err(Failure::blocked(format!(
-            "the remote rejected the subscription to {filter}: {}",
-            explain(*reason, &suback.properties)
-        ))),
-        None => Ok(()),
-    }
-}
-
 /// Logs in and subscribes as the link will, so the remote keeps its messages from now on. What arrives is
 /// not acknowledged, and comes again. The `known` filters of a session are left alone, since 3.1.1 would
 /// send their retained messages again.
-pub(crate) async fn probe(remote: &Remote, known: &[String]) -> Result<(), Failure> {
-    let mut session = log_in(remote, READ_BYTES).await?;
+pub(crate) async fn probe(
+    remote: &Remote,
+    known: &[String],
+    on_new_session: impl FnOnce(),
+) -> Result<(), Failure> {
+    let login = Login {
+        remote,
+        link: None,
+        publish_bytes_max: READ_BYTES,
+    };
+    let mut session = login.at_any().await?;
+    if !session.terms.session_present {
+        on_new_session();
+    }
     let (stream, mut bytes) = (&mut session.stream, BytesMut::new());
     let is_new = |filter: &String| !(session.terms.session_present && known.contains(filter));
     let filters = wanted(&remote.spec).into_keys().filter(is_new);
     let filters: Vec<_> = filters.map(|it| (it, RetainHandling::DoNotSend)).collect();
-    if !filters.is_empty() {
-        subscribe(&remote.spec, &filters, &mut bytes)?;
-        send(stream, &bytes.split()).await?;
-        loop {
-            match receive(stream, &mut session.frames).await? {
-                Incoming::Packet(ServerPacket::SubAck(it)) => break check_granted(&filters, &it)?,
-                Incoming::Packet(ServerPacket::Disconnect(it)) => {
-                    return Err(lost(explain(it.reason, &it.properties)));
+    let mut requests = Requests::send(&remote.spec, &filters, &mut bytes)?;
+    send(stream, &bytes.split()).await?;
+    while !requests.is_empty() {
+        match receive(stream, &mut session.frames).await? {
+            Incoming::Packet(ServerPacket::SubAck(suback)) => {
+                if let Some((_, denial)) = requests.answer(&suback)?.into_iter().next() {
+                    return Err(denial);
                 }
-                _ => {}
             }
+            Incoming::Packet(ServerPacket::Disconnect(it)) => {
+                return Err(lost(explain(it.reason, &it.properties)));
+            }
+            _ => {}
         }
     }
     let disconnect = Disconnect::new(ReasonCode::SUCCESS);

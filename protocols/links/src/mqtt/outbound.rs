@@ -1,79 +1,58 @@
-//! The publishes of one connection, and their acknowledgements.
-//!
-//! A new connection publishes what is unacknowledged as new messages. At QoS 2 the remote's session may still
-//! hold packet ids of the last one, and would take a new message under such an id for a repeat. So ids rise
-//! from 1 and begin again only when none is in flight, and a new connection first releases them all, in order.
+//! The publishes of one connection, and what follows from each answer of the remote.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    ops::RangeInclusive,
-    sync::Arc,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::BytesMut;
-use mainstem_broker::{Message, USER_PROPERTIES_MAX};
-use mainstem_broker_mapping::topic;
-use mainstem_env::Timeline;
-use mainstem_mqtt::{
-    codec::{Ack, AckKind, PacketId, PropertyWriter, PublishOut, QoS, ReasonCode},
-    properties_down,
-};
+use mainstem_broker::Message;
+use mainstem_mqtt::codec::{Ack, AckKind, PacketId, QoS, ReasonCode};
 
 use super::{
-    login::{Terms, explain, malformed},
-    rename,
+    encode::Encoder,
+    flights::{EXACT_IDS, Flight, Flights},
+    login::{Terms, explain, lost, malformed},
+    throttle::{Sample, Throttle},
+    two_way::Contests,
+    window::Window,
 };
 use crate::{
     failure::Failure,
-    loops::{MARK_PROPERTY, Passed, Way},
     metrics::Skip,
     outbox::{Body, Outgoing},
     running::Running,
+    spec::sets_aside,
 };
 
-/// The packet ids of QoS 2, and those of QoS 1.
-const EXACT_IDS: RangeInclusive<u16> = 1..=1024;
-const PLAIN_IDS: RangeInclusive<u16> = 1025..=65_533;
-/// The user property with a message's timestamp.
-const ORIGIN_TIME: &str = "origin-time-ms";
 /// After this many closes at the same message, messages are sent singly.
 const CLOSES_MAX: u32 = 3;
-/// The accepted topics are forgotten when they take this many bytes.
-const ACCEPTED_BYTES_MAX: usize = 4 << 20;
+/// A message that is throttled or discarded this often while others pass counts as rejected.
+const OWN_FAILURES_MAX: u32 = 6;
+/// One call encodes messages until they have this many bytes.
+const WRITE_BYTES: usize = 1 << 20;
 
-/// What a link remembers between connections of a remote that rejects a message by closing.
+/// What a link remembers between connections of how the remote takes messages.
 #[derive(Debug, Default)]
-pub(crate) struct Caution {
+pub(super) struct Caution {
     /// The first message that was in flight at the last close, and at how many closes it was.
     suspect: (u64, u32),
     /// The messages below this sequence are sent one at a time.
     single_until: u64,
-}
-
-struct Flight {
-    record: Arc<Outgoing>,
-    /// The acknowledgement that is due.
-    awaits: AckKind,
+    throttle: Throttle,
 }
 
 pub(super) struct Outbound<'a> {
     link: &'a Running,
     terms: Terms,
     caution: &'a mut Caution,
-    flights: BTreeMap<u16, Flight>,
-    ids: RangeInclusive<u16>,
-    next_id: u16,
+    contests: &'a Contests,
+    encoder: Encoder<'a>,
+    window: Window,
+    pub(super) flights: Flights,
     /// The releases of former connections' packet ids that are not answered.
     releasing: usize,
+    /// Whether the publish to the state topic takes a place of the remote's Receive Maximum.
+    pub(super) awaits_state: bool,
     /// Of QoS 0: what counts as sent once it is written.
-    unwritten: Vec<u64>,
-    /// Taken records, of which the first waits for the answer to a trial.
-    held: VecDeque<Arc<Outgoing>>,
-    /// The topics whose first message is in flight. No second follows, which could overtake a rejected one.
-    on_trial: BTreeSet<String>,
-    /// The topics of which the remote has accepted a message, and their bytes.
-    accepted: BTreeSet<String>,
-    accepted_bytes: usize,
+    unwritten: Vec<Arc<Outgoing>>,
 }
 
 /// The reason to skip a message that the remote has rejected for good.
@@ -83,6 +62,13 @@ fn is_final(reason: ReasonCode) -> Option<Skip> {
         ReasonCode::TOPIC_NAME_INVALID | ReasonCode::PAYLOAD_FORMAT_INVALID => Some(Skip::Invalid),
         _ => None,
     }
+}
+
+fn is_throttling(reason: ReasonCode) -> bool {
+    matches!(
+        reason,
+        ReasonCode::QUOTA_EXCEEDED | ReasonCode::MESSAGE_RATE_TOO_HIGH
+    )
 }
 
 pub(super) fn acknowledge(kind: AckKind, id: PacketId, terms: &Terms, out: &mut BytesMut) {
@@ -96,10 +82,10 @@ impl<'a> Outbound<'a> {
         link: &'a Running,
         terms: Terms,
         caution: &'a mut Caution,
+        contests: &'a Contests,
         out: &mut BytesMut,
     ) -> Self {
         let is_exact = terms.qos == QoS::ExactlyOnce;
-        let ids = if is_exact { EXACT_IDS } else { PLAIN_IDS };
         let mut releasing = 0;
         if is_exact && terms.session_present && !link.remote.spec.out.is_empty() {
             for id in EXACT_IDS.filter_map(PacketId::new) {
@@ -111,16 +97,22 @@ impl<'a> Outbound<'a> {
             link,
             terms,
             caution,
-            flights: BTreeMap::new(),
-            next_id: *ids.start(),
-            ids,
+            contests,
+            encoder: Encoder::new(link, terms),
+            window: Window::default(),
+            flights: Flights::new(is_exact),
             releasing,
+            awaits_state: false,
             unwritten: Vec::new(),
-            held: VecDeque::new(),
-            on_trial: BTreeSet::new(),
-            accepted: BTreeSet::new(),
-            accepted_bytes: 0,
         }
+    }
+
+    fn now(&self) -> Duration {
+        self.link.remote.env.now()
+    }
+
+    pub(super) fn is_releasing(&self) -> bool {
+        self.releasing > 0
     }
 
     fn is_single(&self) -> bool {
@@ -128,122 +120,155 @@ impl<'a> Outbound<'a> {
             && self.link.outbox.first_sequence() < self.caution.single_until
     }
 
-    /// How many more messages may be published now.
-    pub(super) fn room(&mut self) -> usize {
-        if self.releasing > 0 || !self.held.is_empty() {
+    /// How many more messages may be in flight.
+    fn free_places(&self) -> usize {
+        if self.is_releasing() || self.flights.free_id().is_none() {
             return 0;
-        }
-        if self.flights.is_empty() && self.next_id > *self.ids.end() {
-            self.next_id = *self.ids.start();
         }
         let window = if self.is_single() {
             1
         } else {
             self.terms.window
         };
-        let ids = usize::from(*self.ids.end() + 1 - self.next_id);
-        window.saturating_sub(self.flights.len()).min(ids)
+        window.saturating_sub(self.flights.len() + usize::from(self.awaits_state))
     }
 
-    /// Whether a held record may be published now. Until the remote has accepted one, each goes alone.
-    pub(super) fn has_due(&self) -> bool {
-        self.held.front().is_some_and(|record| {
-            self.flights.is_empty()
-                || !(self.accepted.is_empty() || self.on_trial.contains(topic_of(record)))
-        })
+    /// How many more records may be taken from the outbox.
+    pub(super) fn room(&self) -> usize {
+        self.free_places().saturating_sub(self.window.due_count())
     }
 
-    fn end_trial(&mut self, record: &Outgoing, is_accepted: bool) {
-        let Some(topic) = self.on_trial.take(topic_of(record)).filter(|_| is_accepted) else {
-            return;
-        };
-        if self.accepted_bytes >= ACCEPTED_BYTES_MAX {
-            self.accepted.clear();
-            self.accepted_bytes = 0;
+    pub(super) fn take(&mut self, records: Vec<Arc<Outgoing>>) {
+        for record in records {
+            self.window.push(record);
         }
-        self.accepted_bytes += topic.len() + size_of::<String>();
-        self.accepted.insert(topic);
     }
 
-    /// Takes at most [`Outbound::room`] records, and appends the PUBLISH of those that are due to `out`.
-    pub(super) fn publish(&mut self, records: Vec<Arc<Outgoing>>, out: &mut BytesMut) {
-        let time = self.link.remote.env.timeline();
-        self.held.extend(records);
-        while self.has_due()
-            && let Some(record) = self.held.pop_front()
+    /// When the throttle allows the next message, if one waits and has a place.
+    pub(super) fn publish_at(&self) -> Option<Duration> {
+        let may_send = self.window.due_count() > 0 && self.free_places() > 0;
+        may_send.then(|| self.caution.throttle.ready_at())
+    }
+
+    /// Appends the PUBLISH of the messages that are due to `out`, and calls `on_sent` with each.
+    pub(super) fn publish(&mut self, out: &mut BytesMut, mut on_sent: impl FnMut(&Message)) {
+        let (now, time) = (self.now(), self.link.remote.env.timeline());
+        while out.len() < WRITE_BYTES
+            && self.publish_at().is_some_and(|at| at <= now)
+            && let Some(id) = self.flights.free_id()
+            && let Some((attempt, record)) = self.window.send_next()
         {
-            let encoded = match &record.body {
-                Body::Message(message) => self.encode(message, &time, out),
-                Body::Record(_) => Err(Skip::Invalid),
+            let is_pending = self.link.outbox.is_pending(record.sequence);
+            let Some(message) = message_of(&record).filter(|_| is_pending) else {
+                self.forget(&record);
+                continue;
             };
-            let awaits = match (encoded, self.terms.qos) {
-                (Err(why), _) => {
-                    self.link.outbox.skip(record.sequence, why);
+            let packet_id = PacketId::new(id).filter(|_| self.terms.qos != QoS::AtMostOnce);
+            let before = out.len();
+            let alias = match self.encoder.encode(message, packet_id, &time, out) {
+                Ok(alias) => alias,
+                Err(why @ Skip::TooLarge) => {
+                    let limit = self.terms.peer.packet_bytes_max;
+                    self.give_up(&record, why, &format!("takes at most {limit} bytes"));
                     continue;
                 }
-                (Ok(()), QoS::AtMostOnce) => {
-                    self.unwritten.push(record.sequence);
+                Err(why) => {
+                    self.skip(&record, why);
                     continue;
                 }
-                (Ok(()), QoS::AtLeastOnce) => AckKind::PubAck,
-                (Ok(()), QoS::ExactlyOnce) => AckKind::PubRec,
             };
-            if !self.accepted.contains(topic_of(&record)) {
-                self.on_trial.insert(topic_of(&record).to_owned());
+            on_sent(message);
+            let sample = self.caution.throttle.send(now);
+            if packet_id.is_none() {
+                alias.inspect(|definition| self.encoder.aliases.confirm(*definition));
+                self.unwritten.push(record);
+                continue;
             }
-            self.flights.insert(self.next_id, Flight { record, awaits });
-            self.next_id += 1;
+            let is_exact = self.terms.qos == QoS::ExactlyOnce;
+            self.flights.add(Flight {
+                id,
+                attempt,
+                awaits: if is_exact {
+                    AckKind::PubRec
+                } else {
+                    AckKind::PubAck
+                },
+                sample,
+                alias,
+                bytes: out.len() - before,
+            });
         }
-    }
-
-    fn encode(&self, message: &Message, time: &Timeline, out: &mut BytesMut) -> Result<(), Skip> {
-        let (spec, terms) = (&self.link.remote.spec, &self.terms);
-        if message.has_expired(time) {
-            return Err(Skip::Expired);
-        }
-        let name = rename(&message.topic, &spec.local_prefix, &spec.remote_prefix);
-        if !topic::is_safe_name(&name) {
-            return Err(Skip::Invalid);
-        }
-        let mut properties = Vec::new();
-        if terms.peer.version.is_v5() {
-            properties.extend_from_slice(properties_down(&message.properties).raw());
-            let (user, marker) = (&message.properties.user, &self.link.marker);
-            let mark = marker.mark(Way::Out, message.topic.as_str(), &[], &message.payload);
-            if mark.in_properties(user) == Passed::SameWay {
-                return Err(Skip::Loop);
-            }
-            // A message that has come by another link keeps its first time.
-            let has_time = user.iter().any(|it| it.0 == ORIGIN_TIME);
-            let time = message.timestamp_ms.to_string();
-            let own = [(MARK_PROPERTY, mark.as_str()), (ORIGIN_TIME, time.as_str())];
-            let room = USER_PROPERTIES_MAX.saturating_sub(user.len());
-            let mut added = PropertyWriter::new();
-            for (name, value) in own.iter().take(room.min(2 - usize::from(has_time))) {
-                let written = added.user(name.as_bytes(), value.as_bytes());
-                written.map_err(|_| Skip::Invalid)?;
-            }
-            properties.extend_from_slice(added.finish().raw());
-        }
-        let publish = PublishOut {
-            dup: false,
-            qos: terms.qos,
-            retain: message.retain && terms.keeps_retain,
-            topic: &name,
-            topic_alias: None,
-            packet_id: PacketId::new(self.next_id).filter(|_| terms.qos != QoS::AtMostOnce),
-            expiry_secs: message.seconds_left(time),
-            subscription_ids: &[],
-            properties: &properties,
-            payload: &message.payload,
-        };
-        publish.encode(&terms.peer, out).map_err(|_| Skip::TooLarge)
     }
 
     /// All that was published is written.
     pub(super) fn written(&mut self) {
-        if !self.unwritten.is_empty() {
-            self.link.outbox.confirm(self.unwritten.drain(..));
+        for record in std::mem::take(&mut self.unwritten) {
+            self.accept(&record);
+        }
+    }
+
+    fn accept(&mut self, record: &Outgoing) {
+        self.caution.throttle.accept(self.link.remote.env.now());
+        let confirmed = self.window.accept(record);
+        self.confirm(&confirmed);
+    }
+
+    fn confirm(&self, records: &[Arc<Outgoing>]) {
+        let messages = records.iter().filter_map(|record| message_of(record));
+        for message in messages.filter(|message| message.retain) {
+            self.contests.note_confirmed(&message.topic);
+        }
+        let sequences = records.iter().map(|record| record.sequence);
+        self.link.outbox.confirm(sequences);
+    }
+
+    /// Takes a message out of the window that the outbox no longer wants sent.
+    fn forget(&mut self, record: &Outgoing) {
+        let confirmed = self.window.remove(record);
+        self.confirm(&confirmed);
+    }
+
+    fn skip(&mut self, record: &Outgoing, why: Skip) {
+        self.link.outbox.skip(record.sequence, why);
+        self.forget(record);
+    }
+
+    /// `how` completes the words "the remote".
+    fn set_aside(&mut self, record: &Outgoing, how: &str) {
+        let outbox = &self.link.outbox;
+        outbox.reject(&[record.sequence], &format!("the remote {how}"));
+        for later in self.window.from(record).iter().rev() {
+            if !outbox.is_pending(later.sequence) {
+                self.forget(later);
+            }
+        }
+    }
+
+    /// The remote can never take a message as it is.
+    fn give_up(&mut self, record: &Outgoing, why: Skip, how: &str) {
+        if sets_aside(&self.link.remote.spec) {
+            self.set_aside(record, how);
+        } else {
+            self.skip(record, why);
+        }
+    }
+
+    /// Slows down, and sends a message again that the remote has throttled or discarded.
+    fn repeat(&mut self, record: &Outgoing, sample: Sample, how: &str) {
+        self.slow_down(sample);
+        self.count_overtaking(record);
+        let own_failures = self.window.go_back(record, self.link.remote.env.now());
+        if own_failures >= OWN_FAILURES_MAX && sets_aside(&self.link.remote.spec) {
+            self.set_aside(record, how);
+        } else {
+            self.link.note_delay(record.sequence, rejected(record, how));
+        }
+    }
+
+    fn slow_down(&mut self, sample: Sample) {
+        let now = self.now();
+        if let Some(rate) = self.caution.throttle.slow_down(sample, now) {
+            tracing::debug!(link = %self.link.name, rate, "link slows down for its remote");
         }
     }
 
@@ -254,65 +279,101 @@ impl<'a> Outbound<'a> {
         ack: &Ack,
         out: &mut BytesMut,
     ) -> Result<(), Failure> {
-        let id = ack.packet_id.get();
-        let Some(flight) = self.flights.get_mut(&id).filter(|it| it.awaits == kind) else {
-            if self.releasing == 0 {
+        let (id, now) = (ack.packet_id.get(), self.now());
+        let Some(flight) = self.flights.answer(id, kind, now) else {
+            if self.is_releasing() {
+                self.releasing -= usize::from(kind == AckKind::PubComp);
+            } else if !self.flights.answer_late(id) {
                 return Err(malformed(
                     "it acknowledged a packet id that is not in flight",
                 ));
             }
-            self.releasing -= usize::from(kind == AckKind::PubComp);
             return Ok(());
         };
-        let record = &flight.record;
+        let is_accepted = !ack.reason.is_error();
+        if let Some(definition) = flight.alias.filter(|_| is_accepted) {
+            self.encoder.aliases.confirm(definition);
+        }
+        if is_accepted && kind == AckKind::PubRec {
+            acknowledge(AckKind::PubRel, ack.packet_id, &self.terms, out);
+            let awaits = AckKind::PubComp;
+            self.flights.add(Flight { awaits, ..flight });
+            return Ok(());
+        }
+        let Some(record) = self.window.record_of(flight.attempt) else {
+            return Ok(());
+        };
+        if is_accepted {
+            self.accept(&record);
+            return Ok(());
+        }
+        let how = format!("rejected it: {}", explain(ack.reason, &ack.properties));
         if let Some(why) = is_final(ack.reason) {
-            self.link.outbox.skip(record.sequence, why);
-        } else if ack.reason.is_error() {
+            self.give_up(&record, why, &how);
+        } else if is_throttling(ack.reason) {
+            self.repeat(&record, flight.sample, &how);
+        } else if sets_aside(&self.link.remote.spec) {
+            self.set_aside(&record, &how);
+        } else {
             // Nothing behind it is sent again and again while it is retried.
             self.caution.single_until = self.caution.single_until.max(record.sequence + 1);
-            let why = explain(ack.reason, &ack.properties);
-            let record = record.clone();
             self.count_overtaking(&record);
-            return Err(rejected(&record, &format!("rejected it: {why}")));
-        } else if kind == AckKind::PubRec {
-            flight.awaits = AckKind::PubComp;
-            acknowledge(AckKind::PubRel, ack.packet_id, &self.terms, out);
-            return Ok(());
-        } else {
-            self.link.outbox.confirm([record.sequence]);
-        }
-        if let Some(flight) = self.flights.remove(&id) {
-            self.end_trial(&flight.record, !ack.reason.is_error());
+            return Err(rejected(&record, &how));
         }
         Ok(())
     }
 
     /// MQTT cannot recall what is in flight behind a rejected message.
     fn count_overtaking(&self, rejected: &Outgoing) {
-        let behind = self.flights.values().filter(|Flight { record, .. }| {
+        let records = self.in_flight().filter(|record| {
             record.sequence > rejected.sequence
                 && record.source.partition == rejected.source.partition
         });
-        if let count @ 1.. = behind.count() as u64 {
+        if let count @ 1.. = records.count() as u64 {
             self.link.counters.overtaking(count, &rejected.source);
         }
     }
 
+    fn in_flight(&self) -> impl Iterator<Item = Arc<Outgoing>> {
+        let flights = self.flights.iter();
+        flights.filter_map(|flight| self.window.record_of(flight.attempt))
+    }
+
+    /// When [`Outbound::wake`] has something to do.
+    pub(super) fn due_at(&self) -> Option<Duration> {
+        let times = [self.flights.deadline(), self.window.next_rest_end()];
+        times.into_iter().flatten().min()
+    }
+
+    /// Ends the rests and the flights whose time is over.
+    pub(super) fn wake(&mut self, now: Duration) -> Result<(), Failure> {
+        self.window.end_rests(now);
+        while let Some(flight) = self.flights.take_overdue(now) {
+            if let Some(record) = self.window.record_of(flight.attempt) {
+                self.repeat(&record, flight.sample, "does not acknowledge it");
+            }
+        }
+        if self.flights.needs_reconnect() {
+            return Err(lost("the remote does not acknowledge messages"));
+        }
+        Ok(())
+    }
+
     /// The remote has closed the connection, perhaps to reject a message in flight. Returns the failure to show.
     pub(super) fn closed(&mut self, reason: Option<ReasonCode>, failure: Failure) -> Failure {
-        // Its own state, or another client.
-        let is_unrelated = |it: ReasonCode| matches!(it.0, 0x89 | 0x8B | 0x8D | 0x8E | 0x9C | 0x9D);
-        let (first, last) = (
-            self.flights.values().next(),
-            self.flights.values().next_back(),
-        );
-        let Some((first, last)) = first
-            .zip(last)
-            .filter(|_| !reason.is_some_and(is_unrelated))
-        else {
+        if reason.is_some_and(is_throttling) {
+            let newest = self.flights.iter().last().map(|flight| flight.sample);
+            newest.inspect(|sample| self.slow_down(*sample));
+        }
+        // These codes are about the remote's own state, or another client.
+        if reason.is_some_and(|code| matches!(code.0, 0x89 | 0x8B | 0x8D | 0x8E | 0x9C | 0x9D)) {
+            return failure;
+        }
+        let first = self.in_flight().min_by_key(|record| record.sequence);
+        let last = self.in_flight().map(|record| record.sequence).max();
+        let Some((first, last)) = first.zip(last) else {
             return failure;
         };
-        let (first, last) = (&first.record, &last.record);
         let (suspect, closes) = self.caution.suspect;
         let closes = if suspect == first.sequence {
             closes.saturating_add(1)
@@ -321,30 +382,35 @@ impl<'a> Outbound<'a> {
         };
         self.caution.suspect = (first.sequence, closes);
         if !self.is_single() {
-            if closes >= CLOSES_MAX || reason.and_then(is_final).is_some() {
-                self.caution.single_until = last.sequence + 1;
+            let names_message =
+                |code| code == ReasonCode::NOT_AUTHORIZED || is_final(code).is_some();
+            if closes >= CLOSES_MAX || reason.is_some_and(names_message) {
+                self.caution.single_until = last + 1;
             }
             return failure;
         }
-        match reason.and_then(is_final) {
-            Some(why) => {
-                self.link.outbox.skip(first.sequence, why);
-                failure
-            }
-            None => rejected(first, &format!("does not take it: {}", failure.reason)),
+        let how = format!("does not take it: {}", failure.reason);
+        if let Some(why) = reason.and_then(is_final) {
+            self.give_up(&first, why, &how);
+        } else if !sets_aside(&self.link.remote.spec) {
+            return rejected(&first, &how);
+        } else if closes > 1 {
+            // A single close may have been a fault of the line.
+            self.set_aside(&first, &how);
         }
+        failure
     }
 }
 
-fn topic_of(record: &Outgoing) -> &str {
+fn message_of(record: &Outgoing) -> Option<&Message> {
     match &record.body {
-        Body::Message(message) => message.topic.as_str(),
-        Body::Record(_) => "",
+        Body::Message(message) => Some(message),
+        Body::Record(_) => None,
     }
 }
 
 fn rejected(record: &Outgoing, how: &str) -> Failure {
-    let (topic, source) = (topic_of(record), &record.source);
+    let (topic, source) = (record.order_key(), &record.source);
     let reason = format!("the message to {topic} ({source}) is blocked; the remote {how}");
-    Failure::blocked_at(source, reason).naming(topic)
+    Failure::blocked_at(source, reason).naming(&topic)
 }

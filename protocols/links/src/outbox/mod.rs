@@ -149,7 +149,7 @@ impl Outbox {
             queue.untaken_bytes -= record.body.queued_bytes();
             if record.set_aside_as.is_some() {
                 if !self.selection.names(&record) {
-                    queue.reject(record.sequence, "it no longer matches --out");
+                    queue.reject(&[record.sequence], "it no longer matches --out");
                     continue;
                 }
             } else if !self.selection.allows(&record)? {
@@ -220,11 +220,6 @@ impl Outbox {
         topics.collect()
     }
 
-    /// Whether messages of a local MQTT topic are set aside.
-    pub(crate) fn is_held(&self, topic: &str) -> bool {
-        self.queue.lock().held.contains(topic)
-    }
-
     /// All records below this sequence have ended.
     pub(crate) fn first_sequence(&self) -> u64 {
         self.queue.lock().first
@@ -268,9 +263,9 @@ impl Outbox {
 
 /// The records that are set aside.
 impl Outbox {
-    /// The remote has rejected a record. It is to be set aside, with the later ones of its order key (I-LINK-6).
-    pub(crate) fn reject(&self, sequence: u64, reason: &str) {
-        self.change(|queue| queue.reject(sequence, reason));
+    /// The remote has rejected records. They are to be set aside, with the later ones of their order keys (I-LINK-6).
+    pub(crate) fn reject(&self, sequences: &[u64], reason: &str) {
+        self.change(|queue| queue.reject(sequences, reason));
         self.emptied.notify_one();
     }
 
@@ -322,7 +317,9 @@ impl Outbox {
     /// Takes back the retried records of an order key that the remote has not acknowledged.
     pub(crate) fn withdraw(&self, key: &str) {
         self.change(|queue| {
-            let pending = queue.pending_of(key, queue.first).into_iter();
+            let pending = queue
+                .pending_of(queue.first, |other| other == key)
+                .into_iter();
             for record in pending.filter(|record| record.set_aside_as.is_some()) {
                 queue.park(record, None);
             }

@@ -196,34 +196,43 @@ impl Queue {
         self.replace(&record, parked);
     }
 
-    /// The pending records of one order key, from the sequence `from` on.
-    pub(super) fn pending_of(&self, key: &str, from: u64) -> Vec<Arc<Outgoing>> {
+    /// The pending records of some order keys, from the sequence `from` on.
+    pub(super) fn pending_of(
+        &self,
+        from: u64,
+        has_key: impl Fn(&str) -> bool,
+    ) -> Vec<Arc<Outgoing>> {
         let sequences = from..self.first + self.entries.len() as u64;
         let pending = sequences.filter_map(|sequence| self.pending_at(sequence));
-        let matching = pending.filter(|record| record.order_key() == key);
+        let matching = pending.filter(|record| has_key(&record.order_key()));
         matching.cloned().collect()
     }
 
-    /// Parks a rejected record, and the later ones of its order key that the transport has taken. The others
-    /// follow when it takes them.
-    pub(super) fn reject(&mut self, sequence: u64, reason: &str) {
-        let Some(rejected) = self.pending_at(sequence).cloned() else {
-            return;
-        };
-        let key = rejected.order_key().into_owned();
-        self.park(rejected, Some(reason.into()));
-        for later in self.pending_of(&key, sequence) {
+    /// Parks rejected records, which are sorted, and the later ones of their order keys that the transport has
+    /// taken. The others follow when it takes them.
+    pub(super) fn reject(&mut self, sequences: &[u64], reason: &str) {
+        let (reason, mut keys) = (Arc::<str>::from(reason), BTreeSet::new());
+        for sequence in sequences {
+            if let Some(rejected) = self.pending_at(*sequence).cloned() {
+                keys.insert(rejected.order_key().into_owned());
+                self.park(rejected, Some(reason.clone()));
+            }
+        }
+        let from = sequences.first().copied().unwrap_or(u64::MAX);
+        for later in self.pending_of(from, |key| keys.contains(key)) {
             let is_taken = later.sequence < self.next;
             if later.set_aside_as.is_some() || (is_taken && later.follows_rejected()) {
                 self.park(later, None);
             }
         }
-        self.held.insert(key);
+        self.held.extend(keys);
     }
 
     /// Whether a record of the log has to follow earlier ones that are set aside.
     pub(super) fn is_held(&self, record: &Outgoing) -> bool {
-        !self.held.is_empty() && record.follows_rejected() && self.held.contains(&*record.order_key())
+        !self.held.is_empty()
+            && record.follows_rejected()
+            && self.held.contains(&*record.order_key())
     }
 
     /// The next connection takes all pending records again.
@@ -238,8 +247,9 @@ impl Queue {
     /// Moves the positions past the entries at the front that have ended.
     pub(super) fn advance(&mut self, counters: &Counters) {
         let mut sent = 0;
-        while let Some((progress, outcome)) =
-            self.entries.pop_front_if(|(_, outcome)| outcome.open().is_none())
+        while let Some((progress, outcome)) = self
+            .entries
+            .pop_front_if(|(_, outcome)| outcome.open().is_none())
         {
             self.first += 1;
             match progress {

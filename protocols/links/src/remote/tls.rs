@@ -80,7 +80,8 @@ impl TlsClient {
             },
             Self::Rustls(connector) => {
                 let name = ServerName::try_from(host.to_owned());
-                let name = name.map_err(|_| Failure::blocked(format!("{host} is no name for TLS")))?;
+                let name =
+                    name.map_err(|_| Failure::blocked(format!("{host} is no name for TLS")))?;
                 match connector.connect(name, stream).await {
                     Ok(stream) => return Ok(Box::new(stream)),
                     Err(error) => error,

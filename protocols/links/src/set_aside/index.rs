@@ -100,7 +100,10 @@ impl Index {
     /// The retried order keys that have no message left.
     pub(super) fn drained(&self) -> BTreeSet<String> {
         let drained = self.retried.iter();
-        drained.filter(|key| !self.groups.contains_key(*key)).cloned().collect()
+        drained
+            .filter(|key| !self.groups.contains_key(*key))
+            .cloned()
+            .collect()
     }
 
     pub(super) fn topics(&self) -> Vec<SetAsideTopic> {

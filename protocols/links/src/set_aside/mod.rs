@@ -73,7 +73,11 @@ struct Retries {
 }
 
 /// Deletes the messages of a removed link.
-pub(crate) async fn clear(core: &Arc<Core>, link: &str, guard: Option<&Guard>) -> Result<(), Failure> {
+pub(crate) async fn clear(
+    core: &Arc<Core>,
+    link: &str,
+    guard: Option<&Guard>,
+) -> Result<(), Failure> {
     let store = Store::new(core, link);
     if !store.exists() {
         return Ok(());
@@ -250,7 +254,10 @@ impl SetAside {
             .map(|(number, value, ..)| (self.key(*number), Some(value.clone())))
             .collect();
         let guard = self.ownership.guard()?;
-        let first = self.store.append(guard.as_ref(), values.into_iter()).await?;
+        let first = self
+            .store
+            .append(guard.as_ref(), values.into_iter())
+            .await?;
         let mut index = self.index.lock();
         for (place, (number, value, record, reason)) in (0..).zip(&batch) {
             let key = record.order_key();
@@ -284,9 +291,16 @@ impl SetAside {
         let next = self.store.read(first.offset, &mut visit).await?;
         let index = self.index.lock();
         found.retain(|(offset, record)| {
-            index.is_retried(&record.order_key(), record.set_aside_as.unwrap_or(0), *offset)
+            index.is_retried(
+                &record.order_key(),
+                record.set_aside_as.unwrap_or(0),
+                *offset,
+            )
         });
-        if found.first().is_some_and(|(offset, _)| *offset == first.offset) {
+        if found
+            .first()
+            .is_some_and(|(offset, _)| *offset == first.offset)
+        {
             retries.in_outbox = found.len();
             let items = found.into_iter().map(|(_, record)| Item::Retried(record));
             self.outbox.push(items.collect());
@@ -324,11 +338,16 @@ impl SetAside {
         self.delete_ended(retries).await?;
         let numbers: Vec<u64> = {
             let index = self.index.lock();
-            index.messages(key).take(count).map(|it| it.number).collect()
+            index
+                .messages(key)
+                .take(count)
+                .map(|it| it.number)
+                .collect()
         };
         if !numbers.is_empty() {
             let name = format!("the set-aside messages of {key}");
-            self.counters.skip(Skip::Operator, numbers.len() as u64, &name);
+            self.counters
+                .skip(Skip::Operator, numbers.len() as u64, &name);
             self.index.lock().retried.insert(key.to_owned());
         }
         let ended = numbers.iter().map(|number| (key.to_owned(), *number));

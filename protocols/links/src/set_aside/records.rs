@@ -54,7 +54,10 @@ pub(super) fn encode(record: &Outgoing, reason: &str) -> Bytes {
         Body::Message(message) => {
             writer.u8(0).text(&message.topic);
             writer.u8(message.qos as u8).u8(message.retain.into());
-            message.properties.write(&mut writer).bytes(&message.payload);
+            message
+                .properties
+                .write(&mut writer)
+                .bytes(&message.payload);
         }
         Body::Record(record) => {
             writer.u8(1).optional(record.key.as_deref(), |writer, key| {

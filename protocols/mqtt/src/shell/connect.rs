@@ -327,7 +327,11 @@ async fn enter(
 }
 
 /// Reports the connection to presence, or ends it without its will.
-async fn report(connect: &Connect, connected: Connected, listener_port: u16) -> Result<Connected, DecodeError> {
+async fn report(
+    connect: &Connect,
+    connected: Connected,
+    listener_port: u16,
+) -> Result<Connected, DecodeError> {
     // An assigned id would add a key to presence with each connection.
     if connect.client_id.is_empty() {
         return Ok(connected);
@@ -337,7 +341,9 @@ async fn report(connect: &Connect, connected: Connected, listener_port: u16) -> 
         clean_start: connect.clean_start,
         session_present: connected.session_present,
     };
-    let noted = connected.session.note_arrival_at(Some(listener_port), arrival);
+    let noted = connected
+        .session
+        .note_arrival_at(Some(listener_port), arrival);
     let Err(error) = noted.await else {
         return Ok(connected);
     };

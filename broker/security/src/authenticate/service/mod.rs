@@ -250,7 +250,13 @@ impl Service {
                 ..
             } = &answer
             else {
-                let has_client_id = matches!(answer, Answer::Allow { client_id: Some(_), .. });
+                let has_client_id = matches!(
+                    answer,
+                    Answer::Allow {
+                        client_id: Some(_),
+                        ..
+                    }
+                );
                 return Ok((answer, if has_client_id { body.len() } else { 0 }));
             };
             check_prefixes(rights, &core.config)?;

@@ -141,7 +141,10 @@ fn attributes_fill_rules_and_an_unusable_one_gains_nothing() {
 fn a_form_is_an_answer_unless_it_repeats_a_key() {
     let parse = |body: &str| Answer::parse(ResponseMode::Emqx, 200, body.as_bytes());
     let json = r#"{"result":"allow","is_superuser":true,"expire_at":9}"#;
-    assert_eq!(parse("result=allow&is_superuser=true&expire_at=9\n"), parse(json));
+    assert_eq!(
+        parse("result=allow&is_superuser=true&expire_at=9\n"),
+        parse(json)
+    );
     for body in ["result=deny&result=allow", "allow", "result=allow&acl=t"] {
         assert!(parse(body).is_err(), "{body}");
     }

@@ -27,7 +27,10 @@ fn logged_in(client_id: &str, login: LoginRights) -> Subject {
 }
 
 fn with_acl(client_id: &str, acl: &Value) -> Subject {
-    logged_in(client_id, rights::parse(acl, &Value::Null, &Value::Null).unwrap())
+    logged_in(
+        client_id,
+        rights::parse(acl, &Value::Null, &Value::Null).unwrap(),
+    )
 }
 
 fn with_rules(client_id: &str, rules: &[&str]) -> Subject {

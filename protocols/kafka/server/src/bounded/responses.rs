@@ -96,7 +96,11 @@ static FETCH_PARTITION: Struct = Struct {
         nested(2, &SNAPSHOT_ID),
     ],
 };
-static FETCH_TOPIC: Struct = plain(&[until(12, One(Str)), from(13, One(Uuid)), all(Structs(&FETCH_PARTITION))]);
+static FETCH_TOPIC: Struct = plain(&[
+    until(12, One(Str)),
+    from(13, One(Uuid)),
+    all(Structs(&FETCH_PARTITION)),
+]);
 pub(crate) static FETCH: Struct = plain(&[
     all(One(I32)),
     from(7, One(I16)),

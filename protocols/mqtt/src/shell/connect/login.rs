@@ -131,8 +131,9 @@ impl Attempt<'_> {
         let name = self.connect.username.as_ref().map(Utf8Str::as_str);
         let name = name.filter(|name| !name.is_empty());
         let password = self.connect.password.as_deref().unwrap_or_default();
-        let is_checked =
-            name.is_some() || !password.is_empty() || context.config.security.http_nameless;
+        let security = &context.config.security;
+        let asks_service = security.http_nameless && security.http_url.is_some();
+        let is_checked = name.is_some() || !password.is_empty() || asks_service;
         let login = if let Some(subject) = self.certificate_user {
             authenticator.certificate(&self.caller, subject).await
         } else if is_checked && !self.is_ignored(context, name) {

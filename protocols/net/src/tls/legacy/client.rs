@@ -82,7 +82,11 @@ impl OpensslClient {
     /// # Errors
     /// `InvalidData` with rustls's error for an untrusted certificate, or with OpenSSL's reason; or the
     /// stream has ended.
-    pub async fn connect(&self, host: &str, socket: Box<dyn Stream>) -> io::Result<Box<dyn Stream>> {
+    pub async fn connect(
+        &self,
+        host: &str,
+        socket: Box<dyn Stream>,
+    ) -> io::Result<Box<dyn Stream>> {
         let configure = || -> Result<_, ErrorStack> { self.0.configure()?.into_ssl(host) };
         let (mut ssl, host) = (configure()?, host.to_owned());
         ssl.set_verify_callback(SslVerifyMode::PEER, move |is_valid, store| {

@@ -1,6 +1,9 @@
 //! A site of three nodes, or of one, has a two-way link to a centre, while the line and all nodes fail. Each
 //! side gets what the other has stored, in order, and never its own messages back.
 
+mod cloud;
+mod stalled_owner;
+
 use std::{
     cell::Cell,
     collections::BTreeSet,
@@ -308,15 +311,25 @@ async fn settle(nodes: &mut Nodes, at: HostId) {
     }
 }
 
-/// Returns how many messages were acknowledged.
-fn run(seed: u64, protocol: Protocol) -> usize {
-    mainstem_simulation::run(seed, |world| async move {
-        let mut configs = match seed % 4 {
-            3 => vec![node::config(FLAGS)],
-            _ => node::configs(3, FLAGS),
+/// A site and a centre, with a lossy line between them.
+struct Scene {
+    nodes: Nodes,
+    /// The site's hosts, and the centre's.
+    hosts: Vec<HostId>,
+    far: HostId,
+    site: Side,
+    centre: Side,
+}
+
+impl Scene {
+    /// The site has `count` nodes.
+    async fn start(world: &World, count: u16) -> Self {
+        let mut configs = match count {
+            1 => vec![node::config(FLAGS)],
+            _ => node::configs(count, FLAGS),
         };
         configs.push(node::config(FLAGS));
-        let mut nodes = Nodes::new(&world, configs.clone());
+        let mut nodes = Nodes::new(world, configs.clone());
         let mut hosts = nodes.hosts();
         hosts.iter().for_each(|host| nodes.start(*host));
         for host in &hosts {
@@ -338,8 +351,29 @@ fn run(seed: u64, protocol: Protocol) -> usize {
             .copied()
             .zip(configs.iter().map(|it| &**it))
             .collect();
-        let mut site = Side::new("site", Door::of_cluster(clients, &members), world.dice(1));
-        let mut centre = Side::new("centre", nodes.door(far), world.dice(2));
+        let site = Side::new("site", Door::of_cluster(clients, &members), world.dice(1));
+        let centre = Side::new("centre", nodes.door(far), world.dice(2));
+        Self {
+            nodes,
+            hosts,
+            far,
+            site,
+            centre,
+        }
+    }
+}
+
+/// Returns how many messages were acknowledged.
+fn run(seed: u64, protocol: Protocol) -> usize {
+    mainstem_simulation::run(seed, |world| async move {
+        let count = if seed % 4 == 3 { 1 } else { 3 };
+        let Scene {
+            mut nodes,
+            hosts,
+            far,
+            mut site,
+            mut centre,
+        } = Box::pin(Scene::start(&world, count)).await;
         let (at, spec) = match protocol {
             // The centre's link follows the leaders of the site.
             Protocol::Kafka if seed % 2 == 1 => (far, kafka_link(&hosts)),

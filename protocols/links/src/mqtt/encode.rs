@@ -1,0 +1,135 @@
+//! From a message of the log to its PUBLISH: the remote's topic, the link's properties, and an alias.
+
+use bytes::BytesMut;
+use mainstem_broker::{Message, USER_PROPERTIES_MAX};
+use mainstem_broker_mapping::topic;
+use mainstem_env::Timeline;
+use mainstem_mqtt::{
+    codec::{PacketId, PropertyId, PropertyWriter, PublishOut},
+    properties_down,
+};
+
+use super::{
+    aliases::{Aliases, Definition},
+    login::Terms,
+    rename,
+};
+use crate::{
+    loops::{MARK_PROPERTY, Passed, Way},
+    metrics::Skip,
+    running::Running,
+};
+
+/// The user property with a message's timestamp.
+const ORIGIN_TIME: &str = "origin-time-ms";
+/// The properties of a message, by their names in `--drop-properties`.
+const DROPPABLE: [(&str, PropertyId); 6] = [
+    ("user", PropertyId::UserProperty),
+    ("content-type", PropertyId::ContentType),
+    ("payload-format", PropertyId::PayloadFormatIndicator),
+    ("response-topic", PropertyId::ResponseTopic),
+    ("correlation-data", PropertyId::CorrelationData),
+    ("message-expiry", PropertyId::MessageExpiryInterval),
+];
+
+pub(super) struct Encoder<'a> {
+    link: &'a Running,
+    terms: Terms,
+    /// The [`PropertyId::bit`]s of a message's own properties that are not sent.
+    dropped: u64,
+    adds_mark: bool,
+    adds_time: bool,
+    pub(super) aliases: Aliases,
+}
+
+impl<'a> Encoder<'a> {
+    pub(super) fn new(link: &'a Running, terms: Terms) -> Self {
+        let names = &link.remote.spec.drop_properties;
+        let drops = |name: &str| names.iter().any(|given| given == name || given == "all");
+        let dropped = DROPPABLE.iter().filter(|(name, _)| drops(name));
+        Self {
+            link,
+            terms,
+            dropped: dropped.map(|(_, id)| id.bit()).sum(),
+            adds_mark: !drops(MARK_PROPERTY),
+            adds_time: !drops(ORIGIN_TIME),
+            aliases: Aliases::new(terms.aliases_max),
+        }
+    }
+
+    /// Appends the PUBLISH of a message to `out`. Returns the alias that it defines, if it defines one.
+    pub(super) fn encode(
+        &mut self,
+        message: &Message,
+        packet_id: Option<PacketId>,
+        time: &Timeline,
+        out: &mut BytesMut,
+    ) -> Result<Option<Definition>, Skip> {
+        let (remote, terms) = (&self.link.remote, self.terms);
+        if message.has_expired(time) {
+            return Err(Skip::Expired);
+        }
+        let name = rename(
+            &message.topic,
+            &remote.spec.local_prefix,
+            &remote.spec.remote_prefix,
+        );
+        if !topic::is_safe_name(&name) {
+            return Err(Skip::Invalid);
+        }
+        let keeps_expiry = self.dropped & PropertyId::MessageExpiryInterval.bit() == 0;
+        let plain = PublishOut {
+            dup: false,
+            qos: terms.qos,
+            retain: message.retain && terms.keeps_retain,
+            topic: &name,
+            topic_alias: None,
+            packet_id,
+            expiry_secs: message.seconds_left(time).filter(|_| keeps_expiry),
+            subscription_ids: &[],
+            properties: &self.properties(message)?,
+            payload: &message.payload,
+        };
+        if let Some((alias, definition)) = self.aliases.of(&name, remote.env.now()) {
+            let aliased = PublishOut {
+                topic: if definition.is_some() { &name } else { "" },
+                topic_alias: Some(alias),
+                ..plain
+            };
+            if aliased.encode(&terms.peer, out).is_ok() {
+                return Ok(definition);
+            }
+        }
+        let encoded = plain.encode(&terms.peer, out);
+        encoded.map(|()| None).map_err(|_| Skip::TooLarge)
+    }
+
+    fn properties(&self, message: &Message) -> Result<Vec<u8>, Skip> {
+        if !self.terms.peer.version.is_v5() {
+            return Ok(Vec::new());
+        }
+        let mut user = &message.properties.user[..];
+        let mark = (self.link.marker).mark(Way::Out, &message.topic, &[], &message.payload);
+        if mark.in_properties(user) == Passed::SameWay {
+            return Err(Skip::Loop);
+        }
+        if self.dropped & PropertyId::UserProperty.bit() != 0 {
+            user = &[];
+        }
+        // A message that has come by another link keeps its first time.
+        let adds_time = self.adds_time && !user.iter().any(|(name, _)| name == ORIGIN_TIME);
+        let time = message.timestamp_ms.to_string();
+        let own = [
+            self.adds_mark.then_some((MARK_PROPERTY, mark.as_str())),
+            adds_time.then_some((ORIGIN_TIME, time.as_str())),
+        ];
+        let room = USER_PROPERTIES_MAX.saturating_sub(user.len());
+        let mut added = PropertyWriter::new();
+        for (name, value) in own.into_iter().flatten().take(room) {
+            let written = added.user(name.as_bytes(), value.as_bytes());
+            written.map_err(|_| Skip::Invalid)?;
+        }
+        let kept = properties_down(&message.properties).without(self.dropped);
+        Ok([&kept.raw()[..], &added.finish().raw()[..]].concat())
+    }
+}

@@ -1,0 +1,193 @@
+//! The publishes that wait for an acknowledgement: their packet ids and their deadlines. Pure.
+//!
+//! On a thin line a message can spend minutes in buffers that the link cannot see. So a deadline begins only
+//! with proof that the remote has read the message: an answer to a later publish, or to a ping behind it.
+//!
+//! A new connection publishes what is unacknowledged as new messages. At QoS 2 the remote's session may still
+//! hold packet ids of the last one, and would take a new message under such an id for a repeat. So these ids
+//! rise from 1 and begin again only when none is in flight, and a new connection first releases them all.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::RangeInclusive,
+    time::Duration,
+};
+
+use mainstem_mqtt::codec::AckKind;
+
+use super::{aliases::Definition, throttle::Sample, window::Attempt};
+
+/// The packet ids of QoS 2, and those of QoS 1.
+pub(super) const EXACT_IDS: RangeInclusive<u16> = 1..=1024;
+const PLAIN_IDS: RangeInclusive<u16> = 1025..=65_000;
+/// The packet ids from here on are for subscriptions and the state topic.
+pub(super) const FIRST_SETUP_ID: u16 = 65_001;
+/// The most ids of publishes that were never answered. None is used again on its connection.
+const ABANDONED_MAX: usize = 40_000;
+/// How long an acknowledgement may take after that of a later publish,
+const OVERTAKEN_WAIT: Duration = Duration::from_secs(2);
+/// and after the answer to a ping, if no other has come since.
+const READ_WAIT: Duration = Duration::from_secs(8);
+/// Both waits double when an acknowledgement comes too late, up to this factor.
+const PATIENCE_MAX: u32 = 8;
+/// A ping follows a publish after this long without an acknowledgement.
+const PING_AFTER: Duration = Duration::from_secs(2);
+
+pub(super) struct Flight {
+    pub(super) id: u16,
+    pub(super) attempt: Attempt,
+    /// The acknowledgement that is due.
+    pub(super) awaits: AckKind,
+    pub(super) sample: Sample,
+    pub(super) alias: Option<Definition>,
+    pub(super) bytes: usize,
+}
+
+struct Waiting {
+    flight: Flight,
+    overtaken_at: Option<Duration>,
+    /// When a ping behind it was answered.
+    read_at: Option<Duration>,
+}
+
+pub(super) struct Flights {
+    /// By their places in the stream to the remote.
+    waiting: BTreeMap<u64, Waiting>,
+    places: BTreeMap<u16, u64>,
+    next_place: u64,
+    is_exact: bool,
+    next_id: u16,
+    abandoned: BTreeSet<u16>,
+    /// For each unanswered ping, the place behind it.
+    pings: VecDeque<u64>,
+    acknowledged_at: Duration,
+    /// The connection has read without a break since then.
+    listens_since: Duration,
+    patience: u32,
+}
+
+impl Flights {
+    pub(super) fn new(is_exact: bool) -> Self {
+        Self {
+            waiting: BTreeMap::new(),
+            places: BTreeMap::new(),
+            next_place: 0,
+            is_exact,
+            next_id: *if is_exact { EXACT_IDS } else { PLAIN_IDS }.start(),
+            abandoned: BTreeSet::new(),
+            pings: VecDeque::new(),
+            acknowledged_at: Duration::ZERO,
+            listens_since: Duration::ZERO,
+            patience: 1,
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Flight> {
+        self.waiting.values().map(|waiting| &waiting.flight)
+    }
+
+    /// The packet id of the next publish; `None` while those of QoS 2 are used up.
+    pub(super) fn free_id(&self) -> Option<u16> {
+        if self.is_exact {
+            let first = self.waiting.is_empty().then_some(*EXACT_IDS.start());
+            return Some(self.next_id)
+                .filter(|id| EXACT_IDS.contains(id))
+                .or(first);
+        }
+        let mut ids = (self.next_id..=*PLAIN_IDS.end()).chain(PLAIN_IDS);
+        ids.find(|id| !self.places.contains_key(id) && !self.abandoned.contains(id))
+    }
+
+    /// Adds a publish under [`Flights::free_id`], or the release that follows a PUBREC.
+    pub(super) fn add(&mut self, flight: Flight) {
+        if flight.awaits != AckKind::PubComp {
+            self.next_id = flight.id + 1;
+        }
+        self.places.insert(flight.id, self.next_place);
+        let waiting = Waiting {
+            flight,
+            overtaken_at: None,
+            read_at: None,
+        };
+        self.waiting.insert(self.next_place, waiting);
+        self.next_place += 1;
+    }
+
+    /// Ends the flight that waits for this acknowledgement, if one does.
+    pub(super) fn answer(&mut self, id: u16, kind: AckKind, now: Duration) -> Option<Flight> {
+        let place = *self.places.get(&id)?;
+        if self.waiting.get(&place)?.flight.awaits != kind {
+            return None;
+        }
+        self.places.remove(&id);
+        self.acknowledged_at = now;
+        // The two kinds of acknowledgement of QoS 2 have no order between them.
+        if !self.is_exact {
+            let earlier = self.waiting.range_mut(..place).rev();
+            for (_, waiting) in earlier.take_while(|(_, it)| it.overtaken_at.is_none()) {
+                waiting.overtaken_at = Some(now);
+            }
+        }
+        self.waiting.remove(&place).map(|waiting| waiting.flight)
+    }
+
+    /// Returns whether `id` was given up, in which case its deadline was too short.
+    pub(super) fn answer_late(&mut self, id: u16) -> bool {
+        let was_abandoned = self.abandoned.remove(&id);
+        if was_abandoned {
+            self.patience = PATIENCE_MAX.min(self.patience * 2);
+        }
+        was_abandoned
+    }
+
+    pub(super) fn ping(&mut self) {
+        self.pings.push_back(self.next_place);
+    }
+
+    pub(super) fn pong(&mut self, now: Duration) {
+        let place = self.pings.pop_front().unwrap_or(0);
+        for (_, waiting) in self.waiting.range_mut(..place) {
+            waiting.read_at.get_or_insert(now);
+        }
+    }
+
+    /// The connection has not read until `now`, so it could not hear an acknowledgement.
+    pub(super) fn was_deaf(&mut self, now: Duration) {
+        self.listens_since = now;
+    }
+
+    /// When a ping is to find out whether the remote has read the oldest publish.
+    pub(super) fn ping_at(&self) -> Option<Duration> {
+        let (_, oldest) = self.waiting.first_key_value()?;
+        let since = oldest.flight.sample.sent_at.max(self.acknowledged_at);
+        (oldest.read_at.is_none() && self.pings.is_empty()).then_some(since + PING_AFTER)
+    }
+
+    /// The deadline of the oldest publish. No other has an earlier one.
+    pub(super) fn deadline(&self) -> Option<Duration> {
+        let (_, oldest) = self.waiting.first_key_value()?;
+        let end = |since: Duration, wait| since.max(self.listens_since) + wait * self.patience;
+        let overtaken = oldest.overtaken_at.map(|at| end(at, OVERTAKEN_WAIT));
+        let read = (oldest.read_at).map(|at| end(at.max(self.acknowledged_at), READ_WAIT));
+        overtaken.into_iter().chain(read).min()
+    }
+
+    /// Gives up the oldest publish, if its deadline has passed.
+    pub(super) fn take_overdue(&mut self, now: Duration) -> Option<Flight> {
+        self.deadline().filter(|deadline| *deadline <= now)?;
+        let (_, Waiting { flight, .. }) = self.waiting.pop_first()?;
+        self.places.remove(&flight.id);
+        self.abandoned.insert(flight.id);
+        Some(flight)
+    }
+
+    /// Whether only a new connection can go on after a time-out. At QoS 2 the remote may hold the message, and
+    /// would deliver it behind its successors when the next connection releases its id.
+    pub(super) fn needs_reconnect(&self) -> bool {
+        self.abandoned.len() > if self.is_exact { 0 } else { ABANDONED_MAX }
+    }
+}

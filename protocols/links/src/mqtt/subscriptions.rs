@@ -1,0 +1,264 @@
+//! Brings the subscriptions of the remote's session up to `--in`. A denied filter is asked for again later, and
+//! `--out` goes on meanwhile.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::BytesMut;
+use mainstem_mqtt::codec::{
+    PacketId, Properties, RetainHandling, SubAck, Subscribe, SubscribeOptions, Subscription,
+    TopicFilter, Unsubscribe, Utf8Str, client,
+};
+
+use super::{
+    flights::FIRST_SETUP_ID,
+    login::{Terms, explain, lost, malformed, qos, version},
+};
+use crate::{
+    LinkSpec, checkpoint::QOS_UNKNOWN, failure::Failure, running::Running, spec::prefixed,
+};
+
+/// The filters of one packet. AWS IoT closes the connection at more.
+const FILTERS_MAX: usize = 8;
+/// How long the remote has for a SUBACK or an UNSUBACK, while it sends no message.
+const ANSWER_WAIT: Duration = Duration::from_secs(30);
+/// The pause before a denied filter is asked for again.
+const DENIED_PAUSE: Duration = Duration::from_secs(30);
+/// A remote that closes the connection at a SUBSCRIBE this often in a row denies it.
+const CLOSES_MAX: u32 = 3;
+
+/// A filter at the remote, and when the remote is to send its retained messages.
+pub(super) type Filter = (String, RetainHandling);
+
+/// The SUBSCRIBEs that are not answered, by packet id.
+#[derive(Default)]
+pub(super) struct Requests(BTreeMap<u16, Vec<Filter>>);
+
+pub(super) struct Subscriptions<'a> {
+    link: &'a Running,
+    requests: Requests,
+    /// The number of unanswered UNSUBSCRIBEs.
+    unsubscribing: usize,
+    denied: Vec<Filter>,
+    /// The deadline of the answers, or else the time to ask for the denied filters again.
+    due_at: Option<Duration>,
+    /// The connections in a row that the remote has closed at a SUBSCRIBE.
+    closes: &'a mut u32,
+}
+
+/// The filters of `--in` as the remote has them, with their QoS.
+pub(super) fn wanted(spec: &LinkSpec) -> BTreeMap<String, u8> {
+    let filters = prefixed(&spec.remote_prefix, &spec.inbound).into_iter();
+    filters.map(|filter| (filter, qos(spec).bits())).collect()
+}
+
+fn topic_filter(filter: &str) -> Result<TopicFilter, Failure> {
+    let text = Utf8Str::copy_from(filter).map_err(Failure::blocked)?;
+    TopicFilter::parse(text).map_err(Failure::blocked)
+}
+
+/// The packet ids for subscriptions. The one before them is that of the state topic.
+fn packet_ids() -> impl DoubleEndedIterator<Item = PacketId> {
+    (FIRST_SETUP_ID + 1..=u16::MAX).filter_map(PacketId::new)
+}
+
+// === impl Requests ===
+
+impl Requests {
+    /// Appends the SUBSCRIBEs for `filters` to `out`.
+    pub(super) fn send(
+        spec: &LinkSpec,
+        filters: &[Filter],
+        out: &mut BytesMut,
+    ) -> Result<Self, Failure> {
+        let (is_v5, mut requests) = (version(spec).is_v5(), Self::default());
+        for (packet_id, part) in packet_ids().zip(filters.chunks(FILTERS_MAX)) {
+            let subscriptions = part.iter().map(|(filter, retained)| {
+                let options = SubscribeOptions {
+                    qos: qos(spec),
+                    no_local: is_v5,
+                    retain_as_published: is_v5,
+                    retain_handling: if is_v5 {
+                        *retained
+                    } else {
+                        RetainHandling::Send
+                    },
+                };
+                topic_filter(filter).map(|filter| Subscription { filter, options })
+            });
+            let subscribe = Subscribe {
+                packet_id,
+                properties: Properties::EMPTY,
+                subscriptions: subscriptions.collect::<Result<_, _>>()?,
+            };
+            client::encode_subscribe(&subscribe, version(spec), out).map_err(Failure::blocked)?;
+            requests.0.insert(packet_id.get(), part.to_vec());
+        }
+        Ok(requests)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns the filters that a SUBACK denies, each with the failure to show.
+    pub(super) fn answer(&mut self, suback: &SubAck) -> Result<Vec<(Filter, Failure)>, Failure> {
+        let filters = self.0.remove(&suback.packet_id.get());
+        let filters = filters.filter(|filters| filters.len() == suback.reasons.len());
+        let filters = filters.ok_or_else(|| malformed("SUBACK does not answer each filter"))?;
+        let answers = filters.into_iter().zip(&suback.reasons);
+        let denied = answers.filter(|(_, reason)| reason.is_error());
+        let denied = denied.map(|(filter, reason)| {
+            let why = explain(*reason, &suback.properties);
+            let text = format!(
+                "the remote rejected the subscription to {}: {why}",
+                filter.0
+            );
+            (filter, Failure::blocked(text))
+        });
+        Ok(denied.collect())
+    }
+}
+
+// === impl Subscriptions ===
+
+impl<'a> Subscriptions<'a> {
+    pub(super) fn new(link: &'a Running, closes: &'a mut u32) -> Self {
+        Self {
+            link,
+            requests: Requests::default(),
+            unsubscribing: 0,
+            denied: Vec::new(),
+            due_at: None,
+            closes,
+        }
+    }
+
+    /// Appends to `out` what a new connection has to change in the session.
+    pub(super) fn begin(&mut self, terms: &Terms, out: &mut BytesMut) -> Result<(), Failure> {
+        let (link, version) = (self.link, terms.peer.version);
+        let (wanted, mut known) = (wanted(&link.remote.spec), link.subscribed());
+        let had_session = known.values().any(|qos| *qos != QOS_UNKNOWN);
+        if !terms.session_present && had_session && !wanted.is_empty() {
+            tracing::warn!(
+                link = %link.name,
+                "the remote has lost the link's session, and the messages that it had for it"
+            );
+        }
+        known.retain(|_, _| terms.session_present);
+        link.set_subscribed(known.clone());
+        let mut missing = Vec::new();
+        for (filter, qos) in &wanted {
+            // Each SUBSCRIBE of 3.1.1 brings the retained messages again.
+            let retained = match known.get(filter) {
+                Some(old) if old == qos && !version.is_v5() => continue,
+                // The check of a new remote has subscribed there, without its retained messages.
+                None | Some(&QOS_UNKNOWN) => RetainHandling::Send,
+                Some(_) => RetainHandling::SendIfNew,
+            };
+            missing.push((filter.clone(), retained));
+        }
+        if *self.closes >= CLOSES_MAX && !missing.is_empty() && !link.remote.spec.out.is_empty() {
+            let text = "the remote closes the connection at the subscriptions of --in";
+            link.note_denial(Some(Failure::blocked(text)));
+            self.denied = missing;
+        } else {
+            self.requests = Requests::send(&link.remote.spec, &missing, out)?;
+        }
+        known.retain(|filter, _| !wanted.contains_key(filter));
+        let gone = known.keys().map(|filter| topic_filter(filter));
+        let gone = gone.collect::<Result<Vec<_>, _>>()?;
+        for (packet_id, filters) in packet_ids().rev().zip(gone.chunks(FILTERS_MAX)) {
+            let unsubscribe = Unsubscribe {
+                packet_id,
+                properties: Properties::EMPTY,
+                filters: filters.to_vec(),
+            };
+            client::encode_unsubscribe(&unsubscribe, version, out).map_err(lost)?;
+            self.unsubscribing += 1;
+        }
+        self.note_change();
+        Ok(())
+    }
+
+    /// Whether the remote has answered all requests.
+    pub(super) fn is_settled(&self) -> bool {
+        self.requests.is_empty() && self.unsubscribing == 0
+    }
+
+    fn note_change(&mut self) {
+        let now = self.link.remote.env.now();
+        if !self.is_settled() {
+            self.due_at = Some(now + ANSWER_WAIT);
+            return;
+        }
+        let mut granted = wanted(&self.link.remote.spec);
+        for (filter, _) in &self.denied {
+            granted.insert(filter.clone(), QOS_UNKNOWN);
+        }
+        self.link.set_subscribed(granted);
+        self.due_at = (!self.denied.is_empty()).then_some(now + DENIED_PAUSE);
+        if self.denied.is_empty() {
+            *self.closes = 0;
+            self.link.note_denial(None);
+        }
+    }
+
+    pub(super) fn subscribed(&mut self, suback: &SubAck) -> Result<(), Failure> {
+        for (filter, denial) in self.requests.answer(suback)? {
+            if self.denied.is_empty() {
+                self.link.note_denial(Some(denial));
+            }
+            self.denied.push(filter);
+        }
+        self.note_change();
+        Ok(())
+    }
+
+    pub(super) fn unsubscribed(&mut self) -> Result<(), Failure> {
+        let left = self.unsubscribing.checked_sub(1);
+        self.unsubscribing = left.ok_or_else(|| malformed("it answered what was not asked"))?;
+        self.note_change();
+        Ok(())
+    }
+
+    /// Whether the remote sends the link its messages of a topic there.
+    pub(super) fn covers(&self, wanted: &[String], topic: &str) -> bool {
+        let is_denied = |filter| self.denied.iter().any(|(denied, _)| denied == filter);
+        let matches = |filter: &&String| mainstem_broker_mapping::topic::matches(filter, topic);
+        wanted
+            .iter()
+            .filter(matches)
+            .any(|filter| !is_denied(filter))
+    }
+
+    /// The answers may be behind messages that are arriving, or that the link cannot read yet.
+    pub(super) fn note_progress(&mut self) {
+        if !self.is_settled() {
+            self.note_change();
+        }
+    }
+
+    /// The remote has closed the connection.
+    pub(super) fn note_close(&mut self) {
+        *self.closes += u32::from(!self.requests.is_empty());
+    }
+
+    pub(super) fn due_at(&self) -> Option<Duration> {
+        self.due_at
+    }
+
+    /// Does what is due by `now`.
+    pub(super) fn wake(&mut self, now: Duration, out: &mut BytesMut) -> Result<(), Failure> {
+        if self.due_at.is_none_or(|at| now < at) {
+            return Ok(());
+        }
+        if !self.is_settled() {
+            *self.closes += u32::from(!self.requests.is_empty());
+            return Err(lost("the remote did not answer SUBSCRIBE or UNSUBSCRIBE"));
+        }
+        let denied = std::mem::take(&mut self.denied);
+        self.requests = Requests::send(&self.link.remote.spec, &denied, out)?;
+        self.note_change();
+        Ok(())
+    }
+}
