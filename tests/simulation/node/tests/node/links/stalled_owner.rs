@@ -17,7 +17,7 @@ const RATE: u64 = 8;
 async fn pause_owner(nodes: &mut Nodes, at: HostId) -> HostId {
     let link = nodes.started(at).await.links().list().await.remove(0);
     let mut living = nodes.living().into_iter();
-    let owner = living.find(|(.., node)| Some(node.config.node_id) == link.node);
+    let owner = living.find(|(.., node)| Some(node.broker.core().node_id().0) == link.node);
     let (host, ..) = owner.expect("a node runs the link");
     nodes.pause(host);
     host
