@@ -88,6 +88,7 @@ fn every_word_of_every_enum_is_taken_in_any_case() {
         ("cluster.seeds", "localhost:1"),
         ("cluster.secret", "0123456789abcdef"),
         ("ssl.truststore.location", "/ca.pem"),
+        ("mqtt.tls.provider", "openssl"),
     ];
     for key in broker_keys() {
         let Allowed::OneOf(words) = key.allowed else {

@@ -53,6 +53,8 @@ pub(super) struct Outbound<'a> {
     pub(super) awaits_state: bool,
     /// Of QoS 0: what counts as sent once it is written.
     unwritten: Vec<Arc<Outgoing>>,
+    /// The attempts up to this number are not counted as overtaking again.
+    counted_attempts: u64,
 }
 
 /// The reason to skip a message that the remote has rejected for good.
@@ -104,6 +106,7 @@ impl<'a> Outbound<'a> {
             releasing,
             awaits_state: false,
             unwritten: Vec::new(),
+            counted_attempts: 0,
         }
     }
 
@@ -324,12 +327,20 @@ impl<'a> Outbound<'a> {
     }
 
     /// MQTT cannot recall what is in flight behind a rejected message.
-    fn count_overtaking(&self, rejected: &Outgoing) {
-        let records = self.in_flight().filter(|record| {
-            record.sequence > rejected.sequence
-                && record.source.partition == rejected.source.partition
-        });
-        if let count @ 1.. = records.count() as u64 {
+    fn count_overtaking(&mut self, rejected: &Outgoing) {
+        let (mut count, counted) = (0, self.counted_attempts);
+        for Flight { attempt, .. } in self.flights.iter() {
+            let record = self.window.record_of(*attempt);
+            let is_behind = record.is_some_and(|record| {
+                record.sequence > rejected.sequence
+                    && record.source.partition == rejected.source.partition
+            });
+            if is_behind && attempt.number > counted {
+                count += 1;
+                self.counted_attempts = self.counted_attempts.max(attempt.number);
+            }
+        }
+        if count > 0 {
             self.link.counters.overtaking(count, &rejected.source);
         }
     }

@@ -14,6 +14,8 @@ const MEASURABLE_FROM: f64 = 20.0;
 /// What an acknowledgement adds to the rate, which so grows by 5 % in a second. While the limit is not known, it
 /// adds 1.
 const RAISE: f64 = 0.05;
+/// The rate meets an unchanged limit again within this time, so after it the limit is not known.
+const SEARCH_AFTER: Duration = Duration::from_secs(15);
 /// After an idle time, the link sends this much of its rate at once.
 const BURST: Duration = Duration::from_millis(20);
 
@@ -65,6 +67,7 @@ impl Throttle {
     pub(super) fn accept(&mut self, now: Duration) {
         self.recently_accepted(now);
         self.counts[0] = self.counts[0].saturating_add(1);
+        self.is_searching |= self.cut_at.is_some_and(|at| now > at + SEARCH_AFTER);
         if let Some(rate) = &mut self.rate {
             *rate += if self.is_searching { 1.0 } else { RAISE };
         }
@@ -79,8 +82,11 @@ impl Throttle {
         let measured = f64::from(sample.accepted.max(self.recently_accepted(now)));
         let former = self.rate.unwrap_or(f64::INFINITY);
         self.is_searching = measured < MEASURABLE_FROM && former > MEASURABLE_FROM;
-        self.rate = Some(RATE_MIN.max(CUT_TO * former.min(measured.max(MEASURABLE_FROM))));
+        let rate = RATE_MIN.max(CUT_TO * former.min(measured.max(MEASURABLE_FROM)));
+        self.rate = Some(rate);
         self.cut_at = Some(now);
+        // The remote has no room left just now.
+        self.ready_at = now + Duration::from_secs_f64(1.0 / rate);
         self.rate
     }
 }

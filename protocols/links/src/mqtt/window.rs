@@ -47,7 +47,7 @@ struct Lane {
 #[derive(Clone, Copy)]
 pub(super) struct Attempt {
     pub(super) sequence: u64,
-    number: u64,
+    pub(super) number: u64,
 }
 
 #[derive(Default)]

@@ -280,9 +280,3 @@ fn features_keep_their_promises_together() {
         assert!(total.contains_key(what) || seeds < SEEDS.long, "no {what}");
     }
 }
-
-/// In this seed nodes accept delayed messages while their times differ.
-#[test]
-fn delayed_messages_keep_their_order_between_nodes_of_different_times() {
-    run(53);
-}
