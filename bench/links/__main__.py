@@ -3,20 +3,21 @@
 import sys
 
 from ..core.run import Suite, main
-from . import cost, drain
+from . import cost, drain, line
 from .sections import AIMS, SECTIONS
 
 SUITE = Suite(
     program="CASE=links scripts/bench",
-    description="How fast a link drains a backlog over a long line, and what it costs to feed Apache Kafka",
+    description="A link on a long line, also beside Mosquitto's bridge, and what it costs to feed Apache Kafka",
     sections=SECTIONS,
     work={
+        "line": lambda context, _: line.run(context),
         "drain-mqtt": lambda context, _: drain.run(context, "mqtt"),
         "drain-kafka": lambda context, _: drain.run(context, "kafka"),
         "cost": lambda context, _: cost.run(context),
     },
     free_bytes_min=lambda names: 4 << 30,
-    minutes=15,
+    minutes=20,
     verdict=lambda results: results.verdict(AIMS),
 )
 

@@ -9,7 +9,35 @@ BACKLOGS = {"100,000 messages": 100_000, "1,000,000 messages": 1_000_000}
 LINK, LINK_NO_FSYNC, BRIDGE, OF_BRIDGE = "link", "link, no fsync", "Mosquitto and a bridge", "link ÷ bridge"
 COSTS = {"CPU-µs per message, with Kafka's": "cpu_us", "p50 latency, ms": "p50_ms", "p99 latency, ms": "p99_ms"}
 
+MOSQUITTO_BRIDGE = "Mosquitto's bridge"
+DEVICES, JOBS = "a topic for each device", "a topic for each job"
+BACKLOG, LATENESS = "Backlog, s", "Steady load, p95 latency, ms"
+DEFAULT_BYTES = "Bytes per message, defaults"
+LEAN_BYTES = {
+    f"Bytes per message, `{' '.join(options)}`": options
+    for options in (("--drop-properties", "all"), ("--protocol", "3.1.1"))
+}
+
+
+def line_row(figure: str, shape: str) -> str:
+    return f"{figure}: {shape}"
+
+
+def line_rows(*figures: str) -> list[str]:
+    return [line_row(figure, shape) for figure in figures for shape in (DEVICES, JOBS)]
+
+
+LINE_ROWS = line_rows(BACKLOG, LATENESS, DEFAULT_BYTES, *LEAN_BYTES)
+
 SECTIONS = (
+    Section(
+        "line",
+        "An MQTT link and Mosquitto's bridge over a long line",
+        (LINK, MOSQUITTO_BRIDGE, OF_BRIDGE),
+        tuple(LINE_ROWS),
+        "Messages of 4 bytes go to a Mosquitto at QoS 1, over a round trip of 300 ms. The backlog has 300 messages, "
+        "and the steady load is 20 a second. A job has two messages.",
+    ),
     Section(
         "drain-mqtt",
         "A backlog through an MQTT link",
@@ -34,6 +62,8 @@ SECTIONS = (
 )
 
 AIMS = {
+    **dict.fromkeys(line_rows(BACKLOG, LATENESS), (OF_BRIDGE, "most", 1.0, "")),
+    **dict.fromkeys(line_rows(*LEAN_BYTES), (OF_BRIDGE, "most", 1.5, "")),
     **dict.fromkeys(BACKLOGS, (OF_ALLOWED, "least", 0.8, "")),
     next(iter(COSTS)): (OF_BRIDGE, "most", 1.0, ""),
 }
