@@ -3,14 +3,13 @@
 import socket
 import ssl
 import subprocess
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 
 import pytest
 
 from harness.broker import binary, free_ports
 from harness.command_line import CommandLine
-from harness.mqtt_link import stored
-from harness.packet_client import PacketClient
+from harness.mqtt_link import device, wait_link
 from harness.scripted_remote import ScriptedRemote
 from harness.wait import until
 from test_import_mosquitto import Imported, import_mosquitto, listens
@@ -55,10 +54,10 @@ def test_quotes_belong_to_a_password_and_let_a_topic_have_spaces(tmp_path):
     login = 'remote_username site\nremote_password "se # cret"\n'
     topics = 'topic "living room/#" out 1 # lamps\ntopic # in 1 down/ ""\n'
     with moved(tmp_path, f"connection b\naddress 127.0.0.1:1 # the centre\n{login}{topics}") as (node, _):
-        first, second = options_by_name(node).values()
-    assert (first["url"], first["out"], first.get("local_prefix", "")) == ("mqtt://127.0.0.1:1", ["living room/#"], "")
-    assert (second["in"], second["local_prefix"], second.get("remote_prefix", "")) == (["#"], "down/", "")
-    assert (tmp_path / "node/link-secrets" / first["password_file"]).read_text().rstrip("\n") == '"se # cret"'
+        inbound, outbound = options_by_name(node).values()
+    assert (outbound["url"], outbound["out"]) == ("mqtt://127.0.0.1:1", ["living room/#"])
+    assert (inbound["in"], inbound["local_prefix"], inbound.get("remote_prefix", "")) == (["#"], "down/", "")
+    assert (tmp_path / "node/link-secrets" / outbound["password_file"]).read_text().rstrip("\n") == '"se # cret"'
 
 
 def test_a_bridges_options_become_those_of_its_link(tmp_path):
@@ -86,15 +85,14 @@ def test_a_bridge_without_the_bridge_bit_carries_two_way_and_renamed_topics(tmp_
     with ScriptedRemote(closes_at_bridge_bit=True, echoes=True) as remote:
         bridge = f"connection b\naddress {remote.address}\ntry_private false\nnotifications false\n"
         topics = 'topic shadow/# both 1\ntopic "" out 1 boiler/temp sites/7/boiler\n'
-        with moved(tmp_path, bridge + topics) as (node, _):
-            with closing(PacketClient((node.host, node.mqtt_port), "pump")) as pump:
-                for topic in ("shadow/pump", "boiler/temp/raw", "boiler/temp"):
-                    pump.publish(topic, b"ours")
+        with moved(tmp_path, bridge + topics) as (node, _), device(node) as pump:
+            pump.subscribe("shadow/#")
+            for topic in ("shadow/pump", "boiler/temp/raw", "boiler/temp"):
+                pump.publish(topic, b"ours")
             CommandLine(node).run("link", "resume", "b")
-            remote.wait_for("shadow/pump", "ours")
+            wait_link(node, "b", "it is sent", lambda link: link["sent"] == 1)
             remote.publish("shadow/pump", "theirs")
-            until(lambda: "theirs" in stored(node, "shadow"), "the remote's message arrives")
-            assert stored(node, "shadow") == ["ours", "theirs"]
+            pump.expect_payloads(b"ours", b"theirs")
             remote.echoes = False
             CommandLine(node).run("link", "resume", "b-2")
             remote.wait_for("sites/7/boiler", "ours")

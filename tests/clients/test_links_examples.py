@@ -29,7 +29,7 @@ def test_an_imported_bridge_becomes_paused_links_that_work(secured, tmp_path):
     secured.allow("User:site", "read,write", "--mqtt", "#")
     (tmp_path / "mosquitto.conf").write_text(
         f"listener {port} 127.0.0.1\nallow_anonymous true\n"
-        f"connection to centre\naddress {secured.listener('mqtt_tls')}\nbridge_cafile {secured.ca}\n"
+        f"connection to/centre # the cloud\naddress {secured.listener('mqtt_tls')}\nbridge_cafile {secured.ca}\n"
         f"remote_username site\nremote_password {password}\nbridge_insecure true\n"
         'topic # out 1 plant/ sites/a/\ntopic cmd/# in 2 "" ""\ntopic state/#\n'
         "connection old\naddress 127.0.0.1\nbridge_psk 00\nbridge_identity x\ntopic #\n"
@@ -49,7 +49,7 @@ def test_an_imported_bridge_becomes_paused_links_that_work(secured, tmp_path):
         cli = CommandLine(node)
         plain, prefixed = (cli.json("link", "show", name) for name in ("to_centre", "to_centre-2"))
         assert (plain["state"], plain["options"]["out"], plain["options"]["in"]) == ("paused", ["state/#"], ["cmd/#"])
-        assert plain["options"]["client_id"] == f"{socket.gethostname()}.to centre"
+        assert plain["options"]["client_id"] == f"{socket.gethostname()}.to/centre"
         assert (prefixed["options"]["protocol"], prefixed["options"].get("client_id")) == ("3.1.1", None)
         centre = PacketClient((secured.host, secured.mqtt_port), "centre", user="site", password=password)
         with closing(centre), closing(PacketClient(("127.0.0.1", port), "pump")) as pump:

@@ -100,7 +100,7 @@ def test_a_link_logs_in_with_the_token_that_its_password_file_holds_then(make_br
     expired = issuer.token("site", expires_in=-3600)
     token.write_text(expired)
     error = link.run("add", *options, code=1)
-    assert "rejected the login" in error and expired not in error
+    assert "rejects the token" in error and expired not in error
     link.run("add", *options, "--no-check")
     link.wait_state("blocked")
     token.write_text(issuer.token("site") + "\n")

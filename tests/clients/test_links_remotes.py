@@ -142,18 +142,19 @@ def test_an_echo_is_not_stored_but_the_remotes_own_equal_message_is(broker, cli,
 
 
 def test_topic_aliases_stay_within_the_remotes_maximum_and_end_with_the_connection(broker, cli):
-    expected = fill(broker, "aliased", 100)
-    with ScriptedRemote(aliases_max=4) as remote:
-        options = ("--out", "aliased/#", "--from", "earliest", "--no-check")
-        cli.run("link", "add", "aliased", "--url", remote.url, *options)
-        wait_link(broker, "aliased", "all are sent", lambda link: link["sent"] == 100)
-        assert remote.last_arrivals() == expected and any(message.is_by_alias for message in remote.seen)
-        remote.cut()
-        until(lambda: remote.logins == 2, "the link is back")
-        publish_all(broker, "aliased/0", ["a", "b", "c"])
-        remote.wait_for("aliased/0", "c")
-        assert [message.is_by_alias for message in remote.seen[-3:]] == [False, True, True]
-        assert remote.logins == 2
+    topics = [f"aliased/{number}" for number in range(3)]
+    with ScriptedRemote(aliases_max=2) as remote:
+        cli.run("link", "add", "aliased", "--url", remote.url, "--out", "aliased/#", "--no-check")
+        for logins in (1, 2):
+            until(lambda: remote.logins == logins, "the link logs in")  # noqa: B023
+            for topic in topics * 2:
+                count = len(remote.seen) + 1
+                publish_all(broker, topic, ["on"])
+                # An alias stands alone only once the remote has acknowledged its definition.
+                wait_link(broker, "aliased", "it is sent", lambda link: link["sent"] == count)  # noqa: B023
+            assert [message.topic for message in remote.seen[-6:]] == topics * 2
+            assert [message.is_by_alias for message in remote.seen[-6:]] == [False] * 3 + [True, True, False]
+            remote.cut()
 
 
 @pytest.mark.parametrize(

@@ -85,7 +85,8 @@ def test_skip_deletes_the_first_message_of_a_topic_or_all(broker, cli, limit):
         cli.run("link", "add", name, "--url", remote.url, "--out", f"{name}/#", "--max-inflight", 1, *SET_ASIDE, *limit)
         for topic in (first, every):
             publish_all(broker, topic, ["before", "x" * 2000, "a", "b"])
-        assert "large" in wait_set_aside(broker, name, {first: 3, every: 3})[first]
+        reasons = wait_set_aside(broker, name, {first: 3, every: 3})
+        assert ("at most 1000 bytes" if limit else "too large") in reasons[first]
         assert "skipped 1 set-aside" in cli.text("link", "skip", name, "--topic", first)
         assert "skipped 3 set-aside" in cli.text("link", "skip", name, "--topic", every, "--all")
         for topic in (first, every):
