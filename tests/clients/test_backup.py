@@ -263,6 +263,9 @@ def test_a_new_user_does_not_get_the_retained_messages_of_a_removed_one(make_sec
 def test_a_restore_names_the_users_that_a_release_confuses(request, released, make_secured, tmp_path):  # noqa: F811
     source = SecuredNode(tmp_path / "source")
     request.session.brokers.append(source)
+    # The release does not know this key, which the present `init` writes.
+    config = tmp_path / "source" / "home" / "mainstem.toml"
+    config.write_text("".join(line for line in config.read_text().splitlines(True) if "header.format" not in line))
     run_release(source, released)
     target = make_secured("backup-released-target")
     warnings, _ = restore_retained_of_a_replaced_user(source.start(), target, tmp_path / "released.backup")

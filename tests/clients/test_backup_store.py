@@ -161,7 +161,8 @@ def test_a_damaged_backup_is_named_and_restores_nothing(make_broker, make_store)
     assert "file:///DIRECTORY" in rejection(node, "backup", "--to", "ftp://backups")
     ask(node, "backup", "--to", url, "--topics", "orders")
     node.stop()
-    objects = store.objects()
+    # The writer's token belongs to no backup.
+    objects = [key for key in store.objects() if not key.startswith("backups/writers/")]
     assert len(objects) == 4, objects
     assert {path.stat().st_mode & 0o077 for path in store.root.glob("backups/**/*")} == {0}
     for key in objects:
