@@ -1411,6 +1411,7 @@ components:
         ts: {type: integer}, clientid: {type: string}, username: {type: [string, 'null']}, ipaddress: {type: string},
         proto_ver: {type: integer}, connected_at: {type: integer}, keepalive: {type: integer},
         clean_start: {type: boolean}, expiry_interval: {type: integer}, session_present: {type: boolean},
+        sockport: {type: integer}, protocol: {type: string}, proto_name: {type: string},
         disconnected_at: {type: integer}, reason: {type: string}}
     Counters:
       description: In is what the client has published. Bytes are those of payloads.

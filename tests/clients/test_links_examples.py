@@ -29,7 +29,7 @@ def test_an_imported_bridge_becomes_paused_links_that_work(secured, tmp_path):
     secured.allow("User:site", "read,write", "--mqtt", "#")
     (tmp_path / "mosquitto.conf").write_text(
         f"listener {port} 127.0.0.1\nallow_anonymous true\n"
-        f"connection to/centre # the cloud\naddress {secured.listener('mqtt_tls')}\nbridge_cafile {secured.ca}\n"
+        f"connection to centre # the cloud\naddress {secured.listener('mqtt_tls')}\nbridge_cafile {secured.ca}\n"
         f"remote_username site\nremote_password {password}\nbridge_insecure true\n"
         'topic # out 1 plant/ sites/a/\ntopic cmd/# in 2 "" ""\ntopic state/#\n'
         "connection old\naddress 127.0.0.1\nbridge_psk 00\nbridge_identity x\ntopic #\n"

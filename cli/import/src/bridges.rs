@@ -82,7 +82,7 @@ impl Bridges {
         has_security: bool,
     ) -> Result<Result<(), String>, Failure> {
         let connection = &section.0[0];
-        let name = self.unused_name(connection.word());
+        let name = self.unused_name(&Vec::from_iter(connection.text.words()).join(" "));
         let known = self.links.len();
         let mut common = self.remote(section, &name)?;
         let local_user = section.text(&["local_username"]);

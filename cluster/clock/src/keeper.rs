@@ -301,6 +301,10 @@ impl Keeping {
     }
 
     fn report_step(&self, step: ClockStep) {
+        // A restore ends the backup's steps with an empty one.
+        if step.from_ms == step.to_ms {
+            return;
+        }
         self.steps_total.inc();
         tracing::warn!(
             step_seconds = step.to_ms.saturating_sub(step.from_ms) / 1000,

@@ -17,7 +17,7 @@ use crate::{
 const RULES_MAX: usize = 1000;
 const RULE_KEYS: [&str; 6] = ["permission", "action", "topic", "topics", "qos", "retain"];
 /// The columns of a database's row that cannot narrow a rule. Any other key might, as `ipaddr` does in EMQX.
-const IGNORED_KEYS: &str = "id _id uuid rule_id name comment description note priority order \
+const IGNORED_KEYS: &str = "id _id uuid rule_id name comment description note \
                             created created_at updated updated_at createdAt updatedAt";
 /// What the placeholder of an attribute in `client_attrs` begins with.
 const ATTRIBUTE: &str = "${client_attrs.";

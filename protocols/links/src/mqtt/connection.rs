@@ -18,12 +18,12 @@ use super::{
     Memory,
     flights::FIRST_SETUP_ID,
     frames::{Frames, Incoming},
-    inbound::{Arrival, Content, QUEUE_MAX, Receipt},
+    inbound::{Arrival, Content, Contest, QUEUE_MAX, Receipt},
     login::{READ_BYTES, Session, Terms, explain, lost, malformed},
     outbound::{Outbound, acknowledge},
     rename,
     subscriptions::Subscriptions,
-    two_way::{Contests, Echoes},
+    two_way::{Contests, Copies, Echoes},
 };
 use crate::{failure::Failure, ownership::Ownership, remote::Io, running::Running, spec::prefixed};
 
@@ -62,6 +62,7 @@ pub(super) struct Connection<'a> {
     /// The filters of `--in` as the remote has them.
     filters: Vec<String>,
     echoes: &'a mut Echoes,
+    copies: Copies,
     contests: &'a Contests,
     address: &'a str,
     /// Whether the remote has answered the first subscriptions. Nothing is published before that.
@@ -152,6 +153,7 @@ impl<'a> Connection<'a> {
             subscriptions: Subscriptions::new(link, &mut memory.subscribe_closes),
             filters: prefixed(&remote.spec.remote_prefix, &remote.spec.inbound),
             echoes: &mut memory.echoes,
+            copies: Copies::default(),
             contests,
             address: &remote.hosts[session.place],
             is_set_up: false,
@@ -169,19 +171,24 @@ impl<'a> Connection<'a> {
         self.publish_state()?;
         self.subscriptions.begin(&self.terms, &mut self.answers)?;
         let (mut tick, mut alarm) = (link.remote.env.sleep(half), Alarm::default());
-        let (mut turns, mut may_read) = (0, true);
+        let (mut turns, mut may_read, mut was_busy) = (0, true, false);
         loop {
             let now = link.remote.env.now();
             if !may_read {
                 self.outbound.flights.was_deaf(now);
                 self.note_progress(now);
             }
+            if was_busy {
+                self.copies.wait_longer(now);
+            }
+            self.copies.look(now);
             self.decode()?;
             self.prepare_write(now);
             let may_publish = self.is_set_up && !self.is_writing;
             let room = if may_publish { self.outbound.room() } else { 0 };
             alarm.set(link, self.due_at(may_publish), now);
             may_read = self.may_read();
+            was_busy = !may_read || !self.frames.buffer.is_empty();
             self.frames.buffer.reserve(READ_BYTES);
             tokio::select! {
                 biased;
@@ -328,7 +335,7 @@ impl<'a> Connection<'a> {
             self.ping();
         }
         self.subscriptions.wake(now, &mut self.answers)?;
-        self.outbound.wake(now)
+        self.outbound.wake(now, &mut self.answers)
     }
 
     fn note_progress(&mut self, now: Duration) {
@@ -419,9 +426,12 @@ impl<'a> Connection<'a> {
             && self.link.selection.sends(&publish.topic)
         {
             let now = self.link.remote.env.now();
-            // The remote's retained copy follows a SUBSCRIBE, and an echo has no RETAIN.
+            // An echo of MQTT 3 has no RETAIN.
             if publish.retain {
-                arrival.contest = Some(self.contests.begin(&publish.topic));
+                // In MQTT 3 without the bridge bit, a live message has no RETAIN either.
+                let is_copy = self.copies.take(&publish.topic, now) || self.terms.has_echoes;
+                let begun = self.contests.begin(&publish.topic);
+                arrival.contest = Some(Contest { begun, is_copy });
             } else if self.echoes.take(&publish.topic, &publish.payload, now) {
                 arrival.content = Content::Echo;
             }
@@ -447,7 +457,11 @@ impl<'a> Connection<'a> {
                 let topic = topic.ok_or_else(|| malformed("it uses a topic alias"))?;
                 self.arrive(Arrival::of(publish, topic))?;
             }
-            ServerPacket::SubAck(suback) => self.subscriptions.subscribed(&suback)?,
+            ServerPacket::SubAck(suback) => {
+                if self.subscriptions.subscribed(&suback)? {
+                    self.copies.expect(self.link.remote.env.now());
+                }
+            }
             ServerPacket::UnsubAck(_) => self.subscriptions.unsubscribed()?,
             ServerPacket::PingResp => {
                 outbound.awaits_state = false;

@@ -125,8 +125,13 @@ impl Flights {
         }
         self.places.remove(&id);
         self.acknowledged_at = now;
-        // The two kinds of acknowledgement of QoS 2 have no order between them.
-        if !self.is_exact {
+        if self.is_exact {
+            // The two kinds of acknowledgement of QoS 2 have no order between them.
+            let earlier = self.waiting.range_mut(..place);
+            for (_, waiting) in earlier.filter(|(_, it)| it.flight.awaits == kind) {
+                waiting.overtaken_at.get_or_insert(now);
+            }
+        } else {
             let earlier = self.waiting.range_mut(..place).rev();
             for (_, waiting) in earlier.take_while(|(_, it)| it.overtaken_at.is_none()) {
                 waiting.overtaken_at = Some(now);
@@ -137,7 +142,8 @@ impl Flights {
 
     /// Returns whether `id` was given up, in which case its deadline was too short.
     pub(super) fn answer_late(&mut self, id: u16) -> bool {
-        let was_abandoned = self.abandoned.remove(&id);
+        let is_being_released = self.is_exact && self.places.contains_key(&id);
+        let was_abandoned = is_being_released || self.abandoned.remove(&id);
         if was_abandoned {
             self.patience = PATIENCE_MAX.min(self.patience * 2);
         }
@@ -176,17 +182,19 @@ impl Flights {
         overtaken.into_iter().chain(read).min()
     }
 
-    /// Gives up the oldest publish, if its deadline has passed.
+    /// Gives up the oldest publish, if its deadline has passed. At QoS 2 the caller releases its id, since
+    /// the remote may hold the message and would deliver it behind its successors.
     pub(super) fn take_overdue(&mut self, now: Duration) -> Option<Flight> {
         self.deadline().filter(|deadline| *deadline <= now)?;
         let (_, Waiting { flight, .. }) = self.waiting.pop_first()?;
         self.places.remove(&flight.id);
-        self.abandoned.insert(flight.id);
+        if flight.awaits != AckKind::PubRec {
+            self.abandoned.insert(flight.id);
+        }
         Some(flight)
     }
 
-    /// Whether only a new connection can go on after a time-out. At QoS 2 the remote may hold the message, and
-    /// would deliver it behind its successors when the next connection releases its id.
+    /// Whether only a new connection can go on: too many ids are given up, or a release of QoS 2 is.
     pub(super) fn needs_reconnect(&self) -> bool {
         self.abandoned.len() > if self.is_exact { 0 } else { ABANDONED_MAX }
     }

@@ -47,8 +47,15 @@ pub(super) enum Content {
 pub(super) struct Arrival {
     pub(super) receipt: Receipt,
     pub(super) content: Content,
-    /// Of a retained message on a two-way topic, until it is known whether it is stale: see [`Contests`].
-    pub(super) contest: Option<u64>,
+    pub(super) contest: Option<Contest>,
+}
+
+/// A retained message on a two-way topic, of which it is not yet known whether the site has a newer one.
+pub(super) struct Contest {
+    /// From [`Contests::begin`].
+    pub(super) begun: u64,
+    /// Whether a subscription has brought it, and not a publish at the remote.
+    pub(super) is_copy: bool,
 }
 
 impl Arrival {
@@ -182,8 +189,9 @@ pub(super) async fn store(
     Failure::retry("the connection has ended")
 }
 
-/// Skips the remote's retained messages that the site is going to replace there, or has replaced since they
-/// arrived. Storing one would leave each side with the other's value.
+/// Finds the remote's retained messages that the site is going to replace there, or has replaced since they
+/// arrived. Retaining one would leave each side with the other's value. So a subscription's copy is skipped, and
+/// a live message is stored without RETAIN.
 async fn skip_stale(
     link: &Running,
     contests: &Contests,
@@ -198,18 +206,21 @@ async fn skip_stale(
     for arrival in batch.iter().filter(|arrival| arrival.contest.is_some()) {
         if let Content::Message(Publish { topic, .. }) = &arrival.content
             && let Some(place) = view.retained_place(topic).await?
-            && link.feeds.owes_retained(topic, place)
+            && (link.feeds.owes_retained(topic, place) || link.outbox.is_held(topic))
         {
             unsent.insert(topic.clone());
         }
     }
     unsent.append(&mut link.outbox.open_retained());
     for arrival in batch {
-        if let Content::Message(Publish { topic, .. }) = &arrival.content
-            && let Some(begun) = arrival.contest.take()
+        if let Content::Message(Publish { topic, retain, .. }) = &mut arrival.content
+            && let Some(Contest { begun, is_copy }) = arrival.contest.take()
             && (contests.end(topic, begun) || unsent.contains(topic))
         {
-            arrival.content = Content::Skipped(Skip::Stale, topic.clone());
+            *retain = false;
+            if is_copy {
+                arrival.content = Content::Skipped(Skip::Stale, topic.clone());
+            }
         }
     }
     Ok(())

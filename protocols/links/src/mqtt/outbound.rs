@@ -356,12 +356,21 @@ impl<'a> Outbound<'a> {
         times.into_iter().flatten().min()
     }
 
-    /// Ends the rests and the flights whose time is over.
-    pub(super) fn wake(&mut self, now: Duration) -> Result<(), Failure> {
+    /// Ends the rests and the flights whose time is over. A PUBREL goes to `out`.
+    pub(super) fn wake(&mut self, now: Duration, out: &mut BytesMut) -> Result<(), Failure> {
         self.window.end_rests(now);
         while let Some(flight) = self.flights.take_overdue(now) {
             if let Some(record) = self.window.record_of(flight.attempt) {
                 self.repeat(&record, flight.sample, "does not acknowledge it");
+            }
+            if let Some(id) = PacketId::new(flight.id).filter(|_| flight.awaits == AckKind::PubRec)
+            {
+                acknowledge(AckKind::PubRel, id, &self.terms, out);
+                self.flights.add(Flight {
+                    awaits: AckKind::PubComp,
+                    alias: None,
+                    ..flight
+                });
             }
         }
         if self.flights.needs_reconnect() {

@@ -100,6 +100,12 @@ impl Requests {
         self.0.is_empty()
     }
 
+    /// Whether the SUBSCRIBE that a SUBACK answers has asked for retained messages.
+    fn brings_retained(&self, suback: &SubAck, is_v5: bool) -> bool {
+        let mut filters = self.0.get(&suback.packet_id.get()).into_iter().flatten();
+        filters.any(|(_, retained)| !is_v5 || *retained == RetainHandling::Send)
+    }
+
     /// Returns the filters that a SUBACK denies, each with the failure to show.
     pub(super) fn answer(&mut self, suback: &SubAck) -> Result<Vec<(Filter, Failure)>, Failure> {
         let filters = self.0.remove(&suback.packet_id.get());
@@ -203,7 +209,10 @@ impl<'a> Subscriptions<'a> {
         }
     }
 
-    pub(super) fn subscribed(&mut self, suback: &SubAck) -> Result<(), Failure> {
+    /// Returns whether the remote's retained messages follow.
+    pub(super) fn subscribed(&mut self, suback: &SubAck) -> Result<bool, Failure> {
+        let is_v5 = version(&self.link.remote.spec).is_v5();
+        let brings_retained = self.requests.brings_retained(suback, is_v5);
         for (filter, denial) in self.requests.answer(suback)? {
             if self.denied.is_empty() {
                 self.link.note_denial(Some(denial));
@@ -211,7 +220,7 @@ impl<'a> Subscriptions<'a> {
             self.denied.push(filter);
         }
         self.note_change();
-        Ok(())
+        Ok(brings_retained)
     }
 
     pub(super) fn unsubscribed(&mut self) -> Result<(), Failure> {

@@ -16,9 +16,9 @@ use mainstem_record::TopicId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::queue::{Outcome, Queue};
+use self::queue::{Gate, Outcome, Queue};
 pub(crate) use self::{
-    queue::{Item, Progress, Retry},
+    queue::{FOLLOWS_REJECTED, Item, Progress, Retry},
     record::{Body, Outgoing, Record, Source},
 };
 use crate::{
@@ -39,6 +39,8 @@ const BYTES_MAX: usize = 16 << 20;
 const READ_AHEAD_BYTES: usize = 512 << 10;
 /// One call takes records until they have this many bytes.
 const TAKE_BYTES: usize = 1 << 20;
+/// The longest time for which the end of a retry holds up other records.
+const GATE_WAIT: Duration = Duration::from_secs(3);
 
 pub(crate) struct Outbox {
     selection: Arc<Selection>,
@@ -111,7 +113,12 @@ impl Outbox {
             let now = env.now();
             let (taken, is_paced, ready_at) = self.change(|queue| {
                 let taken = self.take_from(queue, max, now);
-                (taken, queue.untaken_bytes > 0, queue.ready_at)
+                let ready_at = if queue.is_gated(now) {
+                    queue.gate.until
+                } else {
+                    queue.ready_at
+                };
+                (taken, queue.untaken_bytes > 0, ready_at)
             });
             self.emptied.notify_one();
             let taken = taken?;
@@ -122,7 +129,10 @@ impl Outbox {
                 return Ok(taken);
             }
             match is_paced {
-                true => env.sleep(ready_at.saturating_sub(now)).await,
+                true => env
+                    .timeout(ready_at.saturating_sub(now), self.filled.notified())
+                    .await
+                    .unwrap_or(()),
                 false => self.filled.notified().await,
             }
         }
@@ -142,6 +152,7 @@ impl Outbox {
             && taken.len() < max
             && bytes < TAKE_BYTES
             && queue.ready_at <= now
+            && !queue.is_gated(now)
         {
             let record = queue.pending_at(queue.next).cloned();
             queue.next += 1;
@@ -312,6 +323,34 @@ impl Outbox {
             queue.held.remove(key);
         }
         kept
+    }
+
+    /// Adds set-aside records for another try. They include the last ones of the order keys in `ending`.
+    pub(crate) fn push_retried(&self, records: Vec<Outgoing>, ending: BTreeSet<String>) {
+        let until = self.selection.core.env.now() + GATE_WAIT;
+        self.change(|queue| {
+            for record in records {
+                queue.push(Item::Retried(record));
+            }
+            let from = queue.first + queue.entries.len() as u64;
+            queue.gate = Gate {
+                keys: ending,
+                from,
+                until,
+            };
+        });
+        self.filled.notify_one();
+    }
+
+    /// The retried records have ended, so no live record waits for them.
+    pub(crate) fn open_gate(&self) {
+        self.queue.lock().gate = Gate::default();
+        self.filled.notify_one();
+    }
+
+    /// Whether messages of a local MQTT topic are set aside.
+    pub(crate) fn is_held(&self, topic: &str) -> bool {
+        self.queue.lock().held.contains(topic)
     }
 
     /// Takes back the retried records of an order key that the remote has not acknowledged.

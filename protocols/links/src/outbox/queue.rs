@@ -18,6 +18,19 @@ use crate::{
     metrics::{Counters, Skip},
 };
 
+/// The reason of a record that the remote has not rejected itself.
+pub(crate) const FOLLOWS_REJECTED: &str = "an earlier message of its topic is set aside";
+
+/// Keeps the transport from taking the next live record of some order keys, while their last set-aside records
+/// are in flight. A busy key would otherwise always have a new record set aside, and never go live.
+#[derive(Default)]
+pub(super) struct Gate {
+    pub(super) keys: BTreeSet<String>,
+    /// The sequence behind those last records.
+    pub(super) from: u64,
+    pub(super) until: Duration,
+}
+
 /// What is added to the queue.
 pub(crate) enum Item {
     /// A record of the log, with its timestamp.
@@ -81,6 +94,7 @@ pub(super) struct Queue {
     pub(super) parked: BTreeSet<u64>,
     /// The order keys that have parked or set-aside records. Later records of these are parked too.
     pub(super) held: BTreeSet<String>,
+    pub(super) gate: Gate,
     /// The retried records that have left the queue's care, and the parked ones that an operator has skipped.
     pub(super) retries: Vec<(Arc<Outgoing>, Retry)>,
 }
@@ -191,7 +205,7 @@ impl Queue {
             let retry = reason.map_or(Retry::Withdrawn, Retry::Rejected);
             return self.retries.push((record, retry));
         }
-        let follows = || "an earlier message of its topic is set aside".into();
+        let follows = || FOLLOWS_REJECTED.into();
         let parked = Outcome::Parked(record.clone(), reason.unwrap_or_else(follows));
         self.replace(&record, parked);
     }
@@ -233,6 +247,13 @@ impl Queue {
         !self.held.is_empty()
             && record.follows_rejected()
             && self.held.contains(&*record.order_key())
+    }
+
+    /// Whether the next record for the transport waits at the [`Gate`].
+    pub(super) fn is_gated(&self, now: Duration) -> bool {
+        let Gate { keys, from, until } = &self.gate;
+        let waits = |record: &Arc<Outgoing>| keys.contains(&*record.order_key());
+        now < *until && self.next >= *from && self.pending_at(self.next).is_some_and(waits)
     }
 
     /// The next connection takes all pending records again.

@@ -80,6 +80,10 @@ impl Index {
         group.map(|it| it.messages.iter()).unwrap_or_default()
     }
 
+    pub(super) fn last_number_of(&self, key: &str) -> Option<u64> {
+        Some(self.groups.get(key)?.messages.back()?.number)
+    }
+
     /// Whether a record that was read is the present one of a message that is being retried.
     pub(super) fn is_retried(&self, key: &str, number: u64, offset: Offset) -> bool {
         let group = self.groups.get(key).filter(|_| self.retried.contains(key));

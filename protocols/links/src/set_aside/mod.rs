@@ -35,7 +35,7 @@ use crate::{
     api::SetAsideTopic,
     failure::Failure,
     metrics::{Counters, Skip},
-    outbox::{Body, Item, Outbox, Outgoing, Retry},
+    outbox::{Body, FOLLOWS_REJECTED, Outbox, Outgoing, Retry},
     ownership::Ownership,
     spec,
 };
@@ -177,7 +177,13 @@ impl SetAside {
         for (key, message) in found.await? {
             match message {
                 _ if key.link_id != self.link.id => obsolete.push(key),
-                Some((order_key, reason, stored)) => index.add(&order_key, &reason, stored),
+                Some((order_key, reason, stored)) => {
+                    // The rejected message has passed or was skipped, so a retry was under way.
+                    if reason == FOLLOWS_REJECTED && index.last_number_of(&order_key).is_none() {
+                        index.retried.insert(order_key.clone());
+                    }
+                    index.add(&order_key, &reason, stored);
+                }
                 None => {
                     self.counters.skip(Skip::Corrupt, 1, &"a set-aside message");
                     obsolete.push(key);
@@ -187,6 +193,7 @@ impl SetAside {
         self.store.delete(guard.as_ref(), &obsolete).await?;
         self.outbox.hold(index.keys());
         *self.index.lock() = index;
+        self.outbox.set_aside_work.notify_one();
         Ok(())
     }
 
@@ -203,6 +210,9 @@ impl SetAside {
         }
         if retries.in_outbox == 0 {
             self.read_retried(retries).await?;
+        }
+        if retries.in_outbox == 0 {
+            self.outbox.open_gate();
         }
         Ok(obstacle)
     }
@@ -302,8 +312,14 @@ impl SetAside {
             .is_some_and(|(offset, _)| *offset == first.offset)
         {
             retries.in_outbox = found.len();
-            let items = found.into_iter().map(|(_, record)| Item::Retried(record));
-            self.outbox.push(items.collect());
+            let records: Vec<_> = found.into_iter().map(|(_, record)| record).collect();
+            let ending = records.iter().filter_map(|record| {
+                let key = record.order_key();
+                let is_last = index.last_number_of(&key) == record.set_aside_as;
+                is_last.then(|| key.into_owned())
+            });
+            let ending = ending.collect();
+            self.outbox.push_retried(records, ending);
         } else if next == Some(first.offset) {
             return Err(Failure::retry("the set-aside messages cannot be read yet"));
         } else {

@@ -113,7 +113,11 @@ impl Answer {
             Some(seconds) if seconds <= EXPIRY_S_MAX => Some((seconds * 1000.0) as i64),
             _ => return Err("`expire_at` must be seconds since the Unix epoch".to_owned()),
         };
-        let client_id = body.clientid_override.as_str().filter(|id| !id.is_empty());
+        let client_id = match &body.clientid_override {
+            Value::Null => None,
+            Value::String(id) => Some(id.as_str()).filter(|id| !id.is_empty()),
+            _ => return Err("`clientid_override` must be a text".to_owned()),
+        };
         Ok(Self::Allow {
             client_id: client_id.map(Arc::from),
             rights: rights.unless_empty(),
