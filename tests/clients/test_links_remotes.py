@@ -61,15 +61,15 @@ def test_a_throttled_link_slows_down_on_its_one_connection(broker, cli, name, co
     assert remote.logins == 1 and states <= {"connecting", "connected"}
 
 
-@pytest.mark.parametrize("code", [ACCEPT_SILENTLY, DISCARD], ids=["stored", "lost"])
-def test_a_message_without_a_puback_is_sent_again_with_the_later_ones_of_its_topic(broker, cli, code):
-    name = f"silent{code}"
+@pytest.mark.parametrize(("code", "qos"), [(ACCEPT_SILENTLY, 1), (DISCARD, 1), (DISCARD, 2)])
+def test_a_message_without_a_puback_is_sent_again_with_the_later_ones_of_its_topic(broker, cli, code, qos):
+    name = f"silent{code}-{qos}"
     expected = fill(broker, name, 200)
     with ScriptedRemote(once("13", code)) as remote:
-        options = ("--out", f"{name}/#", "--from", "earliest", "--keep-alive", 2)
+        options = ("--out", f"{name}/#", "--from", "earliest", "--keep-alive", 2, "--qos", qos, "--no-check")
         cli.run("link", "add", name, "--url", remote.url, *options)
         wait_link(broker, name, "all are sent", lambda link: link["sent"] == 200)
-    assert remote.last_arrivals() == expected
+    assert (remote.last_arrivals(), remote.logins) == (expected, 1)
 
 
 @pytest.mark.long

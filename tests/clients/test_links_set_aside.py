@@ -6,11 +6,13 @@ import time
 import pytest
 
 from harness.api import Api
+from harness.bad_line import BadLine
 from harness.command_line import CommandLine
 from harness.kafka_link import linked
 from harness.kafka_remote import Side
 from harness.mqtt_link import device, mosquitto, publish_all, wait_drained, wait_link
-from harness.scripted_remote import ACCEPT, NOT_AUTHORIZED, TOO_LARGE, ScriptedRemote
+from harness.scripted_remote import ACCEPT, DISCARD, NOT_AUTHORIZED, TOO_LARGE, ScriptedRemote
+from harness.wait import let_pass
 from test_links_mqtt import cli, numbers, url, wait_blocked  # noqa: F401 a fixture
 
 # ruff: noqa: F811 the imported fixture is an argument
@@ -187,3 +189,36 @@ def test_a_kafka_link_sets_aside_what_the_remotes_acls_deny(broker, secured):
         link.run("retry", "--topic", "closed/k")
         wait_set_aside(broker, "acls", {})
     assert remote.values("closed") == remote.values("open") == [b"1", b"2"]
+
+
+def test_a_retried_topic_goes_live_although_its_messages_come_faster_than_a_round_trip(broker, cli):
+    with ScriptedRemote(denying("busy")) as remote, BadLine(remote.port, delay_s=0.15) as line, device(broker) as here:
+        cli.run("link", "add", "busy", "--url", f"mqtt://{line.address}", "--out", "busy", *SET_ASIDE)
+        here.publish("busy", b"0", qos=1)
+        wait_set_aside(broker, "busy", {"busy": 1})
+        remote.answer = denying()
+        for number in range(1, 600):
+            here.publish("busy", str(number).encode(), qos=1)
+            let_pass(0.05)
+            if number == 5:
+                Api(broker).post("/links/retry", name="busy")
+            if "set_aside" not in Api(broker).get("/links/show", name="busy"):
+                break
+        assert number < 599
+        wait_set_aside(broker, "busy", {})
+        assert remote.last_arrivals()["busy"] == numbers(number + 1)
+
+
+def test_a_retry_goes_on_after_a_restart_of_the_link(broker, cli):
+    with ScriptedRemote(denying("again")) as remote:
+        cli.run("link", "add", "again", "--url", remote.url, "--out", "again", *SET_ASIDE)
+        publish_all(broker, "again", numbers(3))
+        wait_set_aside(broker, "again", {"again": 3})
+        remote.answer = lambda message: ACCEPT if message.payload == "0" else DISCARD
+        cli.run("link", "retry", "again")
+        wait_link(broker, "again", "the first has passed", lambda link: link["set_aside"] == 2)
+        cli.run("link", "pause", "again")
+        remote.answer = denying()
+        cli.run("link", "resume", "again")
+        wait_set_aside(broker, "again", {})
+        assert remote.last_arrivals()["again"] == numbers(3)

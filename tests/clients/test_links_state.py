@@ -158,3 +158,28 @@ def test_a_stalled_owner_stores_no_older_value_when_it_wakes(make_cluster, end_c
     assert stored(target, "valve")[len(before) :] in ([], ["newest"])
     assert list(dict.fromkeys(before)) == [*numbers(600), "newest"]
     end_cluster(cluster)
+
+
+def test_a_live_message_on_a_topic_with_an_unsent_value_arrives_without_replacing_it(broker, cli, tmp_path):
+    with mosquitto(tmp_path) as remote, BadLine(remote.mqtt_port, delay_s=0.02) as line:
+        cli.run("link", "add", "live", "--url", f"mqtt://{line.address}", "--out", "live/#", "--in", "live/#")
+        wait_drained(broker, "live")
+        line.cut(stay_down=True)
+        values = retain(broker, {"live/valve": "ours"})
+        retain(remote, {"live/valve": "theirs"})
+        line.heal()
+        until(lambda: stored(broker, "live") == ["ours", "theirs"], "the remote's message arrives", LIMIT_S)
+        wait_retained(remote, "live/#", values)
+        assert retained(broker, "live/#") == values
+
+
+def test_the_remotes_stale_copy_does_not_overwrite_a_value_that_is_set_aside(broker, cli, tmp_path):
+    with mosquitto(tmp_path) as remote:
+        options = ("--out", "aside/#", "--on-reject", "set-aside", "--max-packet-size", 200)
+        cli.run("link", "add", "aside", "--url", url(remote), *options)
+        retain(remote, {"aside/valve": "old"})
+        values = retain(broker, {"aside/valve": "new" * 100})
+        wait_link(broker, "aside", "it is set aside", lambda link: link.get("set_aside") == 1)
+        cli.run("link", "alter", "aside", "--in", "aside/#")
+        wait_link(broker, "aside", "the copy is skipped", lambda link: link["skipped"] == {"stale": 1})
+        assert retained(broker, "aside/#") == values

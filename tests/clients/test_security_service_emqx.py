@@ -54,8 +54,11 @@ def test_each_form_of_an_answer_admits_with_its_rights(node, service, user):
 
 def test_an_unknown_key_that_could_narrow_a_rule_denies_the_login(node, service):
     service.allow("narrowed", ALLOW | {"clientid_re": "^pump"})
-    with log_in(node, "narrowed") as client:
-        assert client.reason == UNAVAILABLE
+    service.allow("ranked", ALLOW | {"priority": 1})
+    service.allow("numbered", ALLOW, clientid_override=42)
+    for user in ("narrowed", "ranked", "numbered"):
+        with log_in(node, user) as client:
+            assert client.reason == UNAVAILABLE
 
 
 def test_eq_fills_no_placeholder(node, service):

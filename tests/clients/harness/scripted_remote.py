@@ -15,7 +15,7 @@ from .packet_client import field as string
 from .wait import until
 
 LIMIT_S = 90.0
-CONNECT, PUBLISH, SUBSCRIBE, PINGREQ = 1, 3, 8, 12
+CONNECT, PUBLISH, PUBREL, SUBSCRIBE, PINGREQ = 1, 3, 6, 8, 12
 # The results of `ScriptedRemote.answer`: reason codes of PUBACK, and three ways to send none.
 ACCEPT, NOT_AUTHORIZED, TOO_LARGE, QUOTA_EXCEEDED = 0, 0x87, 0x95, 0x97
 DISCARD, ACCEPT_SILENTLY, CLOSE = -1, -2, -3
@@ -59,7 +59,7 @@ class Connection:
 
 
 class ScriptedRemote:
-    """Takes QoS 1 with MQTT 5 or 3.1.1. `answer` decides on each message, and a test may replace it at any time.
+    """Takes QoS 1 and 2 with MQTT 5 or 3.1.1. `answer` decides on each message, and a test may replace it.
 
     `seen` has every message, and `accepted` those that the remote has taken. `logins` counts the accepted CONNECTs.
     """
@@ -143,7 +143,9 @@ class ScriptedRemote:
             return self._subscribe(connection, body)
         if kind == PINGREQ:
             connection.send(0xD0)
-        return kind == PINGREQ
+        if kind == PUBREL:
+            connection.send(0x70, body[:2])
+        return kind in (PINGREQ, PUBREL)
 
     def _log_in(self, connection: Connection, body: bytes) -> bool:
         level, is_clean = body[6], bool(body[7] & 2)
@@ -186,7 +188,7 @@ class ScriptedRemote:
             if self.echoes:
                 self.publish(message.topic, message.payload, message.properties)
         if code >= 0:
-            connection.send(0x40, packet_id + (bytes([code]) if code else b""))
+            connection.send(0x50 if first & 4 else 0x40, packet_id + (bytes([code]) if code else b""))
         return code != CLOSE
 
 
