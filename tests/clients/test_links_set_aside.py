@@ -199,7 +199,7 @@ def test_a_retried_topic_goes_live_although_its_messages_come_faster_than_a_roun
         remote.answer = denying()
         for number in range(1, 600):
             here.publish("busy", str(number).encode(), qos=1)
-            let_pass(0.05)
+            let_pass(0.05, "the messages come at a steady rate")
             if number == 5:
                 Api(broker).post("/links/retry", name="busy")
             if "set_aside" not in Api(broker).get("/links/show", name="busy"):
