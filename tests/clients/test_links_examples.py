@@ -49,7 +49,7 @@ def test_an_imported_bridge_becomes_paused_links_that_work(secured, tmp_path):
         cli = CommandLine(node)
         plain, prefixed = (cli.json("link", "show", name) for name in ("to_centre", "to_centre-2"))
         assert (plain["state"], plain["options"]["out"], plain["options"]["in"]) == ("paused", ["state/#"], ["cmd/#"])
-        assert plain["options"]["client_id"] == f"{socket.gethostname()}.to/centre"
+        assert plain["options"]["client_id"] == f"{socket.gethostname()}.to"
         assert (prefixed["options"]["protocol"], prefixed["options"].get("client_id")) == ("3.1.1", None)
         centre = PacketClient((secured.host, secured.mqtt_port), "centre", user="site", password=password)
         with closing(centre), closing(PacketClient(("127.0.0.1", port), "pump")) as pump:
