@@ -1,4 +1,4 @@
-//! The commands and their arguments.
+//! The command line's commands and arguments, as clap definitions.
 
 use std::{ffi::OsString, path::PathBuf};
 
@@ -242,13 +242,13 @@ pub struct ServeArguments {
     set: Vec<String>,
 }
 
-/// Parses the arguments, or exits as clap does.
+/// Parses the arguments. On a usage error, prints clap's message and exits.
 pub(crate) fn parse(arguments: Vec<OsString>) -> Cli {
     let matches = with_aliases(Cli::command()).get_matches_from(arguments);
     Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
 }
 
-/// Lets `remove` and `delete` stand for each other, at every depth.
+/// Makes `remove` and `delete` aliases of each other in all subcommands.
 fn with_aliases(mut command: clap::Command) -> clap::Command {
     for (name, alias) in [("remove", "delete"), ("delete", "remove")] {
         if command.find_subcommand(alias).is_none() {
@@ -261,10 +261,10 @@ fn with_aliases(mut command: clap::Command) -> clap::Command {
     command.mut_subcommands(with_aliases)
 }
 
-/// The keys and values of `--set` options.
+/// Splits `--set` options into keys and values.
 pub(crate) fn settings(pairs: &[String]) -> Vec<(String, String)> {
     let settings = pairs.iter().map(|pair| {
-        // Without `=` the value is empty, but a slip must not switch a listener off.
+        // Without `=` the value is empty, but a typing mistake must not switch a listener off.
         let is_listener = pair.ends_with(".listen") && pair != "cluster.listen";
         let missing = if is_listener { "(missing)" } else { "" };
         let (key, value) = pair.split_once('=').unwrap_or((pair, missing));
@@ -276,12 +276,13 @@ pub(crate) fn settings(pairs: &[String]) -> Vec<(String, String)> {
 // === impl ServeArguments ===
 
 impl ServeArguments {
-    /// The configuration file that a flag or the environment names.
+    /// Returns the configuration file named by `--config`, or else by the environment.
     pub fn file(&self) -> Option<PathBuf> {
         self.config.clone().or_else(config_from_environment)
     }
 
-    /// The environment and the flags.
+    /// Returns the configuration sources from the environment and the flags. The file is not
+    /// included.
     pub fn sources(&self) -> Sources {
         let mut flags = settings(&self.set);
         let data_dir = self

@@ -1,4 +1,4 @@
-//! `mainstem config`: checks a file, or shows what a node would run with.
+//! `mainstem config` checks a configuration file, or shows a node's effective configuration.
 
 use std::{
     io::{self, Write as _},
@@ -48,7 +48,8 @@ fn check(file: &Path, unusable_files: UnusableFiles) -> Option<String> {
     Some(format!("{}: valid\n", file.display()))
 }
 
-/// They are no errors, because the node may run on another machine.
+/// Warns about unusable files that the configuration names. Such a file is not an error, because
+/// the node may run on another machine.
 fn warn_of_files(config: &Config, unusable_files: UnusableFiles) {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -74,7 +75,8 @@ fn show(arguments: &ShowArguments) -> Option<String> {
     for key in keys {
         let source = loaded.places.get(key.name).unwrap_or(&Place::Default);
         let is_hidden = key.kind == ConfigKind::Password && *source != Place::Default;
-        // A shortened URL would be valid TOML with another meaning, so all of it is hidden.
+        // A URL without the secret parts would be valid TOML with a different meaning, so the whole
+        // URL is hidden.
         let is_shown = |value: &String| !is_hidden && escape::without_url_secrets(value) == *value;
         let value = config.value_of(key.name).filter(is_shown);
         let line = match &value {

@@ -1,7 +1,7 @@
-//! The command line of `mainstem`: its arguments, and every command but `serve`.
+//! The command line of `mainstem`: argument parsing, and every command except `serve`.
 //!
-//! Most commands call the admin API of a running node (`remote_command`). The three that need a node
-//! in their own process get it from the binary, through [`Wiring`].
+//! Most commands call the admin API of a running node (`remote_command`). Three commands need a
+//! node's code in the same process, which the binary supplies through [`Wiring`].
 
 mod arguments;
 mod config_command;
@@ -19,10 +19,10 @@ use mainstem_import::StartNode;
 use self::arguments::Command;
 pub use self::arguments::ServeArguments;
 
-/// Returns a message for each file that a configuration names and that a node could not use.
+/// Returns a message for each configured file that a node could not use.
 pub type UnusableFiles = for<'a> fn(&'a Env, &'a Config) -> BoxFuture<'a, Vec<String>>;
 
-/// The functions of the binary that wire a node.
+/// The functions that the binary supplies, because only the binary wires up a node.
 pub struct Wiring {
     /// Runs `mainstem serve`.
     pub serve: fn(&ServeArguments) -> ExitCode,
@@ -32,7 +32,7 @@ pub struct Wiring {
     pub unusable_files: UnusableFiles,
 }
 
-/// Runs the command that the arguments of the process name, and returns its exit code.
+/// Parses the process's arguments, runs the command and returns the exit code.
 pub fn run(wiring: &Wiring) -> ExitCode {
     let words = remote_command::hoist_command(std::env::args_os().collect());
     let words = remote_command::topic::rename_topic_configs(words);

@@ -1,7 +1,7 @@
-//! `mainstem log`: reads the files of a node's log without being the node.
+//! `mainstem log` verifies or dumps a node's log files without starting the node.
 //!
-//! Exit codes: 0 nothing is damaged, 1 something could not be read, 2 a wrong command line (as
-//! everywhere), 3 damage.
+//! The exit code is 0 if nothing is corrupt, 1 for a read error, 2 for a usage error (as in every
+//! command), and 3 for corruption.
 
 use std::{
     io::{self, BufWriter, Write},
@@ -20,10 +20,10 @@ use serde_json::{Map, json};
 
 use crate::arguments::{DumpArguments, LogCommand, VerifyArguments};
 
-/// Exit code for damage.
+/// The exit code for corrupt data.
 pub(crate) const DAMAGED: u8 = 3;
 
-/// The most bytes of one batch that is unpacked to show its records.
+/// The maximum decompressed size of a batch whose records are printed.
 const DECOMPRESSED_BYTES_MAX: usize = 256 << 20;
 
 pub(crate) fn run(command: &LogCommand) -> ExitCode {
@@ -39,7 +39,7 @@ pub(crate) fn run(command: &LogCommand) -> ExitCode {
     })
 }
 
-/// `<topic id>/<index>`, as the directories are called.
+/// Parses `<topic id>/<index>`, as in the path of a partition's directory.
 pub(crate) fn parse_partition(text: &str) -> Result<PartitionId, String> {
     let wrong = || "expected <topic id>/<index>, as in the partition's directory path".to_owned();
     let (topic, index) = text.split_once('/').ok_or_else(wrong)?;
@@ -75,7 +75,7 @@ fn run_verify(arguments: &VerifyArguments) -> Result<ExitCode, LogError> {
         .and_then(|()| out.flush())
         .map_err(|error| io_error(&arguments.dir, error))?;
     if lacks_last_segment {
-        // A disk that takes no write at all cannot record a deletion.
+        // A disk that accepts no write at all cannot record a deletion.
         eprintln!(
             "mainstem: a synced segment has no file; it is lost, unless the node deleted it while its disk was full"
         );
@@ -118,7 +118,7 @@ fn io_error(path: &Path, source: io::Error) -> LogError {
     }
 }
 
-/// Whoever read the output has had enough.
+/// Whether the reader of the output has closed the pipe.
 fn is_closed_pipe(error: &LogError) -> bool {
     matches!(error, LogError::Io { source, .. } if source.kind() == io::ErrorKind::BrokenPipe)
 }
@@ -178,12 +178,13 @@ fn summary_text(summary: &Summary) -> String {
     )
 }
 
-/// Keys, header names and topics are a client's, and must not pose as another pair or line.
+/// Formats an item as one line. Keys, header names and topics come from clients, so the values are
+/// quoted and escaped to prevent a forged pair or line.
 fn item_text(item: &Item) -> String {
     let mut line = item.kind.to_owned();
     for (name, value) in &item.fields {
         let value = match value {
-            // The dump has escaped backslashes already.
+            // The dump has already escaped backslashes.
             Value::Text(text)
                 if text.contains(|c: char| c.is_whitespace() || "\"=".contains(c)) =>
             {

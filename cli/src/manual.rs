@@ -29,7 +29,7 @@ pub(crate) fn completions(shell: Shell) -> ExitCode {
         Shell::Zsh => clap_complete::Shell::Zsh,
         Shell::Fish => clap_complete::Shell::Fish,
     };
-    // Into memory, because the generator panics if a write fails.
+    // The script is generated into memory, because the generator panics if a write fails.
     let mut script = Vec::new();
     clap_complete::generate(generator, &mut Cli::command(), "mainstem", &mut script);
     let mut stdout = io::stdout().lock();
@@ -53,12 +53,14 @@ pub(crate) fn man(directory: &Path) -> ExitCode {
 
 fn write_pages(command: &Command, directory: &Path) -> io::Result<()> {
     let name = command.get_display_name().unwrap_or(command.get_name());
-    // An empty date would vanish from the title line and shift the rest. A real one would make two
-    // builds of a package differ.
+    // An empty date would vanish from the title line and shift the other fields. A real date would
+    // make package builds irreproducible.
     let page = Man::new(command.clone()).title(name.to_uppercase());
     let page = page.date("\"\"").source(SOURCE).manual("Mainstem Manual");
     page.generate_to(directory)?;
-    let mut shown = command.get_subcommands().filter(|it| !it.is_hide_set());
+    let mut shown = command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set());
     shown.try_for_each(|subcommand| write_pages(subcommand, directory))
 }
 

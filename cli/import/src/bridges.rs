@@ -1,6 +1,7 @@
-//! Mosquitto's `connection` sections as links.
+//! Converts Mosquitto's bridges (the `connection` sections) to links.
 //!
-//! A link has one pair of prefixes, so a bridge becomes one link for each pair among its `topic` lines.
+//! A bridge has prefixes on each `topic` line, but a link has only one pair of prefixes. A bridge
+//! therefore becomes one link for each distinct pair.
 
 use std::{fs, os::unix::fs::DirBuilderExt, path::Path};
 
@@ -14,11 +15,11 @@ use super::{
 
 const DEFAULT_PORT: u16 = 1883;
 const DEFAULT_KEEP_ALIVE_S: u16 = 60;
-/// Leaves room for a number in a link's name.
+/// The longest base name of a link, which leaves room for a numeric suffix.
 const NAME_CHARS_MAX: usize = 60;
 
-/// Options with the value with which a bridge behaves as a link does.
-const AS_IT_IS: [(&str, &str); 6] = [
+/// Bridge options, each with the value at which a bridge behaves like a link.
+const EQUIVALENT_VALUES: [(&str, &str); 6] = [
     ("bridge_insecure", "false"),
     ("bridge_require_ocsp", "false"),
     ("bridge_tls_version", "tlsv1.2"),
@@ -27,20 +28,21 @@ const AS_IT_IS: [(&str, &str); 6] = [
     ("start_type", "automatic"),
 ];
 
-/// Never `Debug`: it holds passwords and keys.
+/// The links converted from the bridges. Must not implement `Debug`, because the fields hold
+/// passwords and keys.
 #[derive(Default)]
 pub(super) struct Bridges {
     pub(super) links: Vec<(String, LinkSpec)>,
-    /// The names and contents of the files that the links name.
+    /// The name and content of each secret file that a link refers to.
     secrets: Vec<(String, Vec<u8>)>,
     pub(super) notes: Vec<String>,
 }
 
-/// A `connection` line, and the lines up to the next one.
+/// A `connection` line and the lines up to the next `connection` line.
 struct Section<'a>(&'a [Line]);
 
-/// The words of a `topic` line up to a comment. Quotes let the pattern have spaces, and `""` is empty.
-/// `None` if the closing quote is missing.
+/// Splits a `topic` line into words, up to a comment. A quoted pattern may contain spaces, and `""`
+/// is an empty word. Returns `None` if the closing quote is missing.
 fn topic_words(value: &str) -> Option<impl Iterator<Item = &str>> {
     let (pattern, rest) = match value.strip_prefix('"') {
         Some(quoted) => quoted.split_once('"')?,
@@ -75,7 +77,7 @@ impl Bridges {
         Ok(bridges)
     }
 
-    /// The inner error is a bridge that no link can stand for.
+    /// Adds the links for one bridge. The inner error explains why the bridge cannot become a link.
     fn add(
         &mut self,
         section: &Section<'_>,
@@ -91,7 +93,8 @@ impl Bridges {
         if specs.is_empty() {
             return Ok(Err("it has no topic that a link can carry".to_owned()));
         }
-        // The remote's session, with the commands that wait in it, goes to a link that receives.
+        // The first link inherits the remote session and the commands queued there, so a link with
+        // inbound topics must come first.
         specs.sort_by_key(|spec| spec.inbound.is_empty());
         if specs.len() > 1 {
             self.notes.push(connection.note(&format!(
@@ -143,7 +146,7 @@ impl Bridges {
         Ok(Ok(()))
     }
 
-    /// Everything but the topics.
+    /// Builds the part of the spec that all links of a bridge share: everything except the topics.
     fn remote(&mut self, section: &Section<'_>, name: &str) -> Result<LinkSpec, Failure> {
         section.mark_equivalents();
         let mut keep = |suffix: &str, content: Vec<u8>| {
@@ -200,7 +203,7 @@ impl Bridges {
         })
     }
 
-    /// `wanted` in the characters of a link's name, with a number if a link has that name.
+    /// Converts `wanted` to a legal link name, and appends a number if the name is taken.
     fn unused_name(&self, wanted: &str) -> String {
         let legal = |char: char| match char.is_ascii_alphanumeric() || "_-".contains(char) {
             true => char,
@@ -252,8 +255,8 @@ impl<'a> Section<'a> {
         for line in self.all(&["bridge_capath"]) {
             line.leave_out("without bridge_cafile, the link trusts the system's CAs");
         }
-        for (name, value) in AS_IT_IS {
-            for line in self.all(&[name]).iter().filter(|it| it.word() == value) {
+        for (name, value) in EQUIVALENT_VALUES {
+            for line in self.all(&[name]).iter().filter(|line| line.word() == value) {
                 line.carry_over();
             }
         }
@@ -265,7 +268,7 @@ impl<'a> Section<'a> {
         format!("{host}.{}", self.0[0].word())
     }
 
-    /// The topic of the bridge's notifications at the remote, which are on by default.
+    /// Returns the remote topic for the bridge's notifications, which Mosquitto enables by default.
     fn state_topic(&self, client_id: &str) -> Result<Option<String>, Failure> {
         if flag(self.take(&["notifications"]))? == Some(false) {
             return Ok(None);
@@ -284,7 +287,7 @@ impl<'a> Section<'a> {
         ))
     }
 
-    /// As in Mosquitto, the last colon of an address comes before its port.
+    /// Builds the link's URL. As in Mosquitto, the port follows the last colon of an address.
     fn url(&self, is_tls: bool) -> Result<String, Failure> {
         let line = self.take(&["address", "addresses"]);
         let line = line.ok_or_else(|| self.0[0].bad("the bridge has no address"))?;
@@ -313,7 +316,8 @@ impl<'a> Section<'a> {
         Ok("3.1.1")
     }
 
-    /// `topic PATTERN [out|in|both [QOS [LOCAL_PREFIX [REMOTE_PREFIX]]]]`, as one link for each pair of prefixes.
+    /// Parses the lines `topic PATTERN [out|in|both [QOS [LOCAL_PREFIX [REMOTE_PREFIX]]]]` into one
+    /// link for each pair of prefixes.
     fn topics(&self, common: &LinkSpec) -> Result<Vec<LinkSpec>, Failure> {
         let mut specs: Vec<LinkSpec> = Vec::new();
         for line in self.all(&["topic"]) {
@@ -332,7 +336,8 @@ impl<'a> Section<'a> {
                 "1" => line.carry_over(),
                 _ => line.leave_out("the link carries these topics at QoS 1"),
             }
-            let is_same = |it: &LinkSpec| it.local_prefix == local && it.remote_prefix == remote;
+            let is_same =
+                |spec: &LinkSpec| spec.local_prefix == local && spec.remote_prefix == remote;
             let place = specs.iter().position(is_same).unwrap_or_else(|| {
                 specs.push(LinkSpec {
                     local_prefix: local.to_owned(),
@@ -343,7 +348,7 @@ impl<'a> Section<'a> {
             });
             let spec = &mut specs[place];
             for (opposite, filters) in [("in", &mut spec.out), ("out", &mut spec.inbound)] {
-                if direction != opposite && !filters.iter().any(|it| it == pattern) {
+                if direction != opposite && !filters.iter().any(|filter| filter == pattern) {
                     filters.push(pattern.to_owned());
                 }
             }

@@ -1,4 +1,8 @@
-//! The lines of `mosquitto.conf` and of the files that it includes, and what has become of each.
+//! The lines of `mosquitto.conf` and of the included files.
+//!
+//! The import must not drop an option silently. Each line therefore starts as left out, and the
+//! code that converts the option marks the line as carried over. The report lists the remaining
+//! lines.
 
 use std::{
     cell::Cell,
@@ -10,7 +14,7 @@ use mainstem_mosquitto::{ConfLine, parse_conf};
 
 use super::{Failure, at, options::why_unused, read};
 
-/// All lines, in the order in which Mosquitto reads them.
+/// All configuration lines, in the order in which Mosquitto reads the lines.
 #[derive(Default)]
 pub(super) struct Conf {
     lines: Vec<Line>,
@@ -21,16 +25,19 @@ pub(super) struct Conf {
 pub(super) struct Line {
     file: PathBuf,
     pub(super) text: ConfLine,
-    /// The number of `listener` lines up to here. Mosquitto's default listener has 0.
+    /// The number of `listener` lines up to and including this line. Mosquitto's default listener
+    /// has the number 0.
     pub(super) listener: usize,
-    /// Why it is not carried over. So a line that nothing asks for is listed.
+    /// The reason why the line is left out, or `None` if the line is carried over. A line starts
+    /// with a reason, so the report lists every line that the import never uses.
     left_out: Cell<Option<&'static str>>,
 }
 
 // === impl Conf ===
 
 impl Conf {
-    /// As in Mosquitto, only the main file can include others.
+    /// Reads the main file and the included files. As in Mosquitto, only the main file can include
+    /// others.
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
         let parse = |path: &Path| parse_conf(&read(path)?).map_err(at(path));
         let mut conf = Self::default();
@@ -57,7 +64,7 @@ impl Conf {
             listener: self.listeners,
             left_out: Cell::new(reason),
         };
-        // Without a misspelt `acl_file`, every topic would be open.
+        // An unknown option is an error: ignoring a misspelt `acl_file` would open every topic.
         if reason.is_none() {
             return Err(line.bad("Mosquitto 1.6 to 2.1 has no such option: correct or remove it"));
         }
@@ -65,34 +72,35 @@ impl Conf {
         Ok(())
     }
 
-    /// The lines of these options, none of which counts as carried over yet.
+    /// Returns the lines of the named options, without marking any line as carried over.
     pub(super) fn all(&self, names: &[&str]) -> Vec<&Line> {
         let lines = self.lines.iter();
         lines
-            .filter(|it| names.contains(&it.text.name.as_str()))
+            .filter(|line| names.contains(&line.text.name.as_str()))
             .collect()
     }
 
-    /// Each `connection` line, with the lines up to the next one.
+    /// Returns one slice for each bridge: a `connection` line and the lines up to the next bridge.
     pub(super) fn bridges(&self) -> impl Iterator<Item = &[Line]> {
         let is_start = |line: &Line| line.text.name == "connection";
         let sections = self.lines.chunk_by(move |_, next| !is_start(next));
         sections.filter(move |lines| is_start(&lines[0]))
     }
 
-    /// Carries over the last line of these options, for the whole node.
+    /// Carries over and returns the last line of the named options, on whichever listener.
     pub(super) fn take(&self, names: &[&str]) -> Option<&Line> {
         last_of(&self.all(names))
     }
 
-    /// As [`Conf::take`], among the lines of one listener.
+    /// Like [`Conf::take`], but only among the lines of one listener.
     pub(super) fn take_of(&self, listener: usize, name: &str) -> Option<&Line> {
         let mut lines = self.all(&[name]);
         lines.retain(|line| line.listener == listener);
         last_of(&lines)
     }
 
-    /// As [`Conf::take`], for a file that decides who may do what. No one of several stands for all.
+    /// Like [`Conf::take`], for an option that names a file of users or rights. Fails if the lines
+    /// name different files, because no single file can replace the others.
     pub(super) fn take_one(&self, names: &[&str]) -> Result<Option<&Line>, Failure> {
         let lines = self.all(names);
         let is_other = |line: &&Line| line.text.value != lines[0].text.value;
@@ -105,12 +113,13 @@ impl Conf {
         }
     }
 
-    /// Whether the options about logins and rights apply only to the listener that they follow.
+    /// Whether login and ACL options apply only to the preceding listener.
     pub(super) fn is_per_listener(&self) -> Result<bool, Failure> {
         Ok(flag(self.all(&["per_listener_settings"]).pop())? == Some(true))
     }
 
-    /// The lines that are not carried over, without their values, which may be passwords.
+    /// Returns a note for each line that is left out. The notes omit the values, which may be
+    /// passwords.
     pub(super) fn left_out(&self) -> Vec<String> {
         let note = |line: &Line| Some(line.note(line.left_out.get()?));
         self.lines.iter().filter_map(note).collect()
@@ -128,12 +137,16 @@ pub(super) fn last_of<'a>(lines: &[&'a Line]) -> Option<&'a Line> {
     Some(last)
 }
 
-/// The `.conf` files of a directory, in Mosquitto's order: alphabetical, upper case first among equals.
+/// Lists the `.conf` files of a directory in Mosquitto's order: alphabetical, with ties broken by
+/// upper case first.
 fn included(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).map_err(at(dir))? {
         let path = entry.map_err(at(dir))?.path();
-        if path.extension().is_some_and(|it| it == "conf") {
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "conf")
+        {
             files.push(path);
         }
     }
@@ -161,7 +174,7 @@ impl Line {
         Failure(self.note(text))
     }
 
-    /// The value of an option of which Mosquitto reads only the first word.
+    /// Returns the first word of the value. For many options, Mosquitto ignores the rest.
     pub(super) fn word(&self) -> &str {
         self.text.words().next().unwrap_or_default()
     }
@@ -175,17 +188,17 @@ impl Line {
     }
 
     pub(super) fn number<T: std::str::FromStr>(&self) -> Result<T, Failure> {
-        let number = self.text.words().next().and_then(|it| it.parse().ok());
+        let number = self.text.words().next().and_then(|word| word.parse().ok());
         number.ok_or_else(|| self.bad("expected a number in the option's range"))
     }
 
-    /// Absolute, so that the node starts from any working directory.
+    /// Returns the value as an absolute path, so that the node can start in any working directory.
     pub(super) fn path(&self) -> Result<PathBuf, Failure> {
         std::path::absolute(&self.text.value).map_err(|_| self.bad("expected a path"))
     }
 }
 
-/// The value of an option that may be missing.
+/// Parses a boolean option. Returns `None` if the option is absent.
 pub(super) fn flag(line: Option<&Line>) -> Result<Option<bool>, Failure> {
     line.map(Line::flag).transpose()
 }

@@ -1,7 +1,9 @@
-//! `mainstem import mosquitto`: a directory from which a node starts in a Mosquitto's place.
+//! `mainstem import mosquitto` creates a directory from which a node can start and replace a
+//! Mosquitto broker.
 //!
-//! All of Mosquitto's files are read first. A node without listeners then stores their content in the new
-//! data directory, and stops. The configuration gets its name last, so that no node starts on half an import.
+//! The import first reads all of Mosquitto's files. A node without listeners then stores the
+//! content in the new data directory, and stops. The configuration file gets its final name last,
+//! so that no node can start on an incomplete import.
 
 mod bridges;
 mod conf;
@@ -31,16 +33,17 @@ use mainstem_process::{
     settings::{load, path},
 };
 
-use self::{bridges::Bridges, conf::Conf, settings::Settings, source::Source};
+use self::{bridges::Bridges, conf::Conf, settings::Settings, source::MosquittoData};
 
-/// Not `admin`, which is often a user of Mosquitto or the name in a certificate.
+/// The name of the new super user. `admin` is avoided because that name often belongs to a
+/// Mosquitto user or a certificate.
 const SUPER_USER: &str = "mainstem-admin";
 const CONFIG: &str = "mainstem.toml";
 const UNFINISHED_CONFIG: &str = "unfinished.toml";
 const PASSWORD: &str = "admin.password";
 const DATA: &str = "data";
 const LINK_SECRETS: &str = "link-secrets";
-/// The number of losses that an error lists.
+/// The maximum number of lost messages that an error lists.
 const LOSSES_SHOWN_MAX: usize = 20;
 
 /// The brokers from which a node can be imported.
@@ -79,29 +82,30 @@ pub struct MosquittoArguments {
     mosquitto_version: Option<Version>,
 }
 
-/// Why nothing was written, in one or more lines.
+/// The error of a failed import, in one or more lines. A failed import leaves nothing written.
 pub struct Failure(pub String);
 
-/// A node without clients, in which an import stores what it has read.
+/// A node without clients, in which the import stores Mosquitto's data.
 pub struct ImportNode {
     /// The node's broker, or `None` if the node only votes on metadata.
     pub broker: Option<Broker>,
-    /// The node's links, or `None` as `broker`.
+    /// The node's links, or `None` if the node only votes on metadata.
     pub links: Option<Links>,
-    /// Stops the node when it is awaited, and then releases its data directory.
+    /// A future that stops the node and then releases the data directory.
     pub drain: BoxFuture<'static, Result<(), String>>,
 }
 
-/// Starts the node of a configuration. The binary provides this function, since it wires a node.
+/// Starts a node from a configuration. The binary provides this function, because only the binary
+/// wires up a node.
 pub type StartNode = fn(Env, Config) -> BoxFuture<'static, Result<ImportNode, Failure>>;
 
-/// Runs the import, and prints its report or the reason why nothing was written.
+/// Runs the import, and prints the report or the error.
 pub fn run(command: &ImportCommand, start_node: StartNode) -> ExitCode {
     let ImportCommand::Mosquitto(arguments) = command;
     match import(arguments, start_node) {
         Ok(report) => {
             for line in report {
-                // A closed standard output is no failure.
+                // A closed standard output is not a failure.
                 let _ = writeln!(io::stdout(), "{}", escape::line(&line));
             }
             ExitCode::SUCCESS
@@ -115,10 +119,10 @@ pub fn run(command: &ImportCommand, start_node: StartNode) -> ExitCode {
     }
 }
 
-/// Returns the lines of the report.
+/// Performs the import and returns the lines of the report.
 fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Vec<String>, Failure> {
     let conf = Conf::read(&arguments.conf)?;
-    let source = Source::read(&conf, arguments.mosquitto_version)?;
+    let source = MosquittoData::read(&conf, arguments.mosquitto_version)?;
     let dir = std::path::absolute(&arguments.out).map_err(at(&arguments.out))?;
     let mut settings = Settings::of(&conf, &source, &dir)?;
     let bridges = Bridges::of(&conf, settings.has_security)?;
@@ -130,11 +134,12 @@ fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Vec<S
     if fs::read_dir(&dir).map_err(at(&dir))?.next().is_some() {
         return Err(at(&dir)("the directory is not empty"));
     }
-    // Of two imports into one directory, only one gets past this.
+    // The file is created exclusively, so only one of two concurrent imports into a directory
+    // continues.
     create(&dir.join(UNFINISHED_CONFIG), 0o644, b"")?;
     let stored =
         write(&dir, &settings, &source, &bridges, arguments, start_node).inspect_err(|_| {
-            // The first error is the one to report.
+            // Cleanup errors are ignored, so that the original error is reported.
             let _ = fs::remove_dir_all(dir.join(DATA));
             let _ = fs::remove_dir_all(dir.join(LINK_SECRETS));
             for name in [CONFIG, PASSWORD, UNFINISHED_CONFIG] {
@@ -189,11 +194,11 @@ fn import(arguments: &MosquittoArguments, start_node: StartNode) -> Result<Vec<S
 fn write(
     dir: &Path,
     settings: &Settings,
-    source: &Source,
+    source: &MosquittoData,
     bridges: &Bridges,
     arguments: &MosquittoArguments,
     start_node: StartNode,
-) -> Result<store::Stored, Failure> {
+) -> Result<store::StoreReport, Failure> {
     let route = (!arguments.no_route).then_some(arguments.route_topic.as_str());
     let unfinished = dir.join(UNFINISHED_CONFIG);
     let written = fs::write(&unfinished, settings.toml());
@@ -247,19 +252,19 @@ fn create(path: &Path, mode: u32, content: &[u8]) -> Result<(), Failure> {
     written.and_then(|()| file.sync_all()).map_err(at(path))
 }
 
-/// Names the file in each line of an error.
+/// Returns an error mapper that prefixes each line of the error with `path`.
 fn at<E: Display>(path: &Path) -> impl FnOnce(E) -> Failure {
     move |error| {
         let error = error.to_string();
         let lines = error.lines();
         let lines: Vec<_> = lines
-            .map(|it| format!("{}: {it}", path.display()))
+            .map(|line| format!("{}: {line}", path.display()))
             .collect();
         Failure(lines.join("\n"))
     }
 }
 
-/// The content of a regular file. A device or a pipe might never end.
+/// Reads a regular file. Devices and pipes are rejected, because a read might never end.
 fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     match fs::metadata(path).map_err(at(path))?.is_file() {
         true => fs::read(path).map_err(at(path)),

@@ -1,6 +1,7 @@
-//! Mosquitto's listeners as named listeners, with their TLS and their logins.
+//! Converts Mosquitto's listeners to named listeners, including the TLS and login settings.
 //!
-//! A listener that cannot have its restrictions here is left out.
+//! A listener whose restrictions Mainstem cannot enforce is left out, so that the import never
+//! grants more access than Mosquitto did.
 
 use std::{fs, net::Ipv6Addr};
 
@@ -8,7 +9,7 @@ use super::{
     Failure,
     conf::{Conf, Line, flag},
     settings::Settings,
-    source::{Source, checks_passwords, checks_topics},
+    source::{MosquittoData, checks_passwords, checks_topics},
 };
 
 const DEFAULT_PORT: u16 = 1883;
@@ -17,11 +18,11 @@ const LOOPBACK_HOSTS: [&str; 3] = ["127.0.0.1", "::1", "localhost"];
 /// A listener of Mosquitto.
 struct Listener<'a> {
     conf: &'a Conf,
-    /// As [`Line::listener`].
+    /// The listener's number, as in [`Line::listener`].
     number: usize,
-    /// The line that opens it. Only the default listener may have none.
+    /// The line that declares the listener. Only the default listener can have `None`.
     line: Option<&'a Line>,
-    /// Empty for all interfaces.
+    /// The bind address, or empty for all interfaces.
     host: &'a str,
     port: u16,
     allows_anonymous: bool,
@@ -30,7 +31,11 @@ struct Listener<'a> {
 }
 
 /// Sets the keys of the listeners, and decides whether the node has security.
-pub(super) fn map(conf: &Conf, source: &Source, settings: &mut Settings) -> Result<(), Failure> {
+pub(super) fn map(
+    conf: &Conf,
+    source: &MosquittoData,
+    settings: &mut Settings,
+) -> Result<(), Failure> {
     let has_default = conf.listeners == 0 || !conf.all(&["port", "bind_address"]).is_empty();
     let numbers = usize::from(!has_default)..=conf.listeners;
     let listeners = numbers.map(|number| Listener::read(conf, source, number));
@@ -43,20 +48,22 @@ pub(super) fn map(conf: &Conf, source: &Source, settings: &mut Settings) -> Resu
             )));
         }
     }
-    let all_allow_anonymous = listeners.iter().all(|it| it.allows_anonymous);
-    // Only a login rejects a certificate that names no user.
+    let all_allow_anonymous = listeners.iter().all(|listener| listener.allows_anonymous);
+    // A certificate that names no user is rejected only by a login, which needs security.
     let identities = conf.all(&["use_identity_as_username"]);
-    let needs_names = identities.iter().any(|it| matches!(it.flag(), Ok(true)));
+    let needs_names = identities
+        .iter()
+        .any(|line| matches!(line.flag(), Ok(true)));
     settings.has_security =
         source.has_passwords || source.has_rules || needs_names || !all_allow_anonymous;
     settings.set("mqtt.listen", "");
     settings.set("mqtt.ws.listen", "");
     if settings.has_security && !source.has_passwords {
-        let is_open = listeners.iter().any(|it| it.allows_anonymous);
+        let is_open = listeners.iter().any(|listener| listener.allows_anonymous);
         settings.set("mqtt.allow.unknown.user", is_open);
     }
-    // The pattern is the whole node's.
-    let ids_are_users = listeners.iter().all(|it| it.ids_are_users);
+    // `mqtt.client.id.pattern` applies to the whole node, so all listeners must agree.
+    let ids_are_users = listeners.iter().all(|listener| listener.ids_are_users);
     if let Some(line) = conf.all(&["clientid_prefixes"]).pop() {
         return Err(line.bad(
             "remove the line from a copy of the file, and set mqtt.client.id.pattern after the import",
@@ -71,7 +78,7 @@ pub(super) fn map(conf: &Conf, source: &Source, settings: &mut Settings) -> Resu
     let mut problems = Vec::new();
     for listener in &listeners {
         let problem = listener.problem(source, ids_are_users)?;
-        problems.extend(problem.map(|it| listener.about(it)));
+        problems.extend(problem.map(|reason| listener.about(reason)));
         match (problem, listener.line) {
             (Some(problem), Some(line)) => line.leave_out(problem),
             (Some(problem), None) => listener.note(settings, problem),
@@ -94,14 +101,15 @@ fn has_dual_stack() -> bool {
 // === impl Listener ===
 
 impl<'a> Listener<'a> {
-    fn read(conf: &'a Conf, source: &Source, number: usize) -> Result<Self, Failure> {
+    fn read(conf: &'a Conf, source: &MosquittoData, number: usize) -> Result<Self, Failure> {
         let (line, port, host) = match conf.take_of(number, "listener") {
             Some(line) => (Some(line), line.number::<u16>()?, line.text.words().nth(1)),
             None => {
                 let (port, host) = (conf.take(&["port"]), conf.take(&["bind_address"]));
-                // Without any listener in its configuration, Mosquitto 2 serves only this machine.
+                // If the configuration declares no listener, Mosquitto 2 serves only the local
+                // machine.
                 let local = port.is_none().then_some("127.0.0.1");
-                let name = host.map(|it| it.text.value.as_str()).or(local);
+                let name = host.map(|line| line.text.value.as_str()).or(local);
                 (
                     port.or(host),
                     port.map_or(Ok(DEFAULT_PORT), Line::number)?,
@@ -132,7 +140,7 @@ impl<'a> Listener<'a> {
 
     fn has(&self, name: &str) -> bool {
         let lines = self.conf.all(&[name]);
-        lines.iter().any(|it| it.listener == self.number)
+        lines.iter().any(|line| line.listener == self.number)
     }
 
     fn take(&self, name: &str) -> Option<&'a Line> {
@@ -159,16 +167,17 @@ impl<'a> Listener<'a> {
         settings.notes.push(self.about(text));
     }
 
-    /// Whether a client's certificate or pre-shared key names its user.
+    /// Whether the user name comes from the client's certificate or pre-shared key.
     fn names_users(&self) -> Result<bool, Failure> {
         let by_identity = self.is_set("use_identity_as_username")?;
         Ok(self.is_set("use_subject_as_username")? || by_identity)
     }
 
-    /// Why it cannot be served. `ids_are_users` is whether the node demands that of every client.
+    /// Returns the reason why the listener must be left out, if any. `ids_are_users` is true if the
+    /// node requires every client id to equal the user name.
     fn problem(
         &self,
-        source: &Source,
+        source: &MosquittoData,
         ids_are_users: bool,
     ) -> Result<Option<&'static str>, Failure> {
         let (needs_certificate, names_users) =
@@ -181,7 +190,7 @@ impl<'a> Listener<'a> {
         let gains_passwords = source.has_passwords
             && !(self.allows_anonymous || names_users || checks_passwords(self.conf, self.number)?);
         let domain = self.conf.all(&["socket_domain"]);
-        let is_ipv6 = |it: &&Line| it.listener == self.number && it.word() == "ipv6";
+        let is_ipv6 = |line: &&Line| line.listener == self.number && line.word() == "ipv6";
         let is_ipv6_only = domain.iter().any(is_ipv6) && !self.host.contains(':');
         let problems = [
             (self.port == 0, "left out, because it is a Unix socket"),
@@ -223,11 +232,11 @@ impl<'a> Listener<'a> {
             .find_map(|(is, text)| is.then_some(text)))
     }
 
-    /// The host to listen on. Without an address, Mosquitto serves both IPv4 and IPv6.
+    /// Returns the host to listen on. Without an address, Mosquitto serves both IPv4 and IPv6.
     fn bound_host(&self, settings: &mut Settings) -> &'a str {
         let is_ipv4_only = self
             .take("socket_domain")
-            .is_some_and(|it| it.word() == "ipv4");
+            .is_some_and(|line| line.word() == "ipv4");
         if self.line.is_none() {
             self.note(settings, "it listens on 127.0.0.1, and not on ::1");
         } else if self.host.is_empty() && !is_ipv4_only {
@@ -242,14 +251,14 @@ impl<'a> Listener<'a> {
         self.host
     }
 
-    fn set(&self, source: &Source, settings: &mut Settings) -> Result<(), Failure> {
+    fn set(&self, source: &MosquittoData, settings: &mut Settings) -> Result<(), Failure> {
         let (host, port) = (self.bound_host(settings), self.port);
         let address = match host.contains(':') {
             true => format!("[{host}]:{port}"),
             false => format!("{host}:{port}"),
         };
         settings.set(&self.key("listen"), address);
-        // Mosquitto sets IPV6_V6ONLY on each of its sockets.
+        // Mosquitto sets IPV6_V6ONLY on every IPv6 socket.
         if self.host.parse() == Ok(Ipv6Addr::UNSPECIFIED) {
             settings.set(&self.key("ipv6.only"), true);
         }
@@ -318,7 +327,8 @@ impl<'a> Listener<'a> {
                 settings.set_path(&self.key(setting), &line.path()?)?;
             }
         }
-        // These CAs also complete the served chain. They admit clients only with `client.auth`.
+        // The CAs also complete the server's certificate chain. The CAs admit clients only if
+        // `client.auth` is set.
         let mut authorities = Vec::new();
         if let Some(line) = self.take("cafile") {
             authorities.push(line.path()?.into_os_string());
@@ -328,7 +338,7 @@ impl<'a> Listener<'a> {
             let mut entries = std::fs::read_dir(&path).into_iter().flatten().flatten();
             if needs_certificate {
                 line.leave_out("only the CAs in cafile admit clients and complete the chain");
-            } else if entries.any(|it| it.path().extension().is_some_and(|end| end == "0")) {
+            } else if entries.any(|entry| entry.path().extension().is_some_and(|end| end == "0")) {
                 authorities.push(path.into_os_string());
             } else {
                 line.leave_out("no certificate with a name from `openssl rehash` is found there");

@@ -13,13 +13,13 @@ const OF_BRIDGES: &str = "\
     remote_clientid remote_password remote_username restart_timeout round_robin start_type \
     threshold topic try_private username";
 
-/// The options that a listener carries over if it needs them.
+/// The options that are carried over only if a listener uses the option.
 const OF_LISTENERS: &str = "\
     cafile certfile ciphers crlfile enable_proxy_protocol keyfile max_connections protocol \
     psk_file psk_hint require_certificate socket_domain use_identity_as_username \
     use_subject_as_username";
 
-/// The rest, except the options of plugins.
+/// All remaining options, except plugin options.
 const OTHERS: &str = "\
     accept_protocol_versions acl_file allow_anonymous allow_duplicate_messages \
     allow_zero_length_clientid auth_plugin auth_plugin_deny_special_chars auto_id_prefix \
@@ -39,9 +39,10 @@ const OTHERS: &str = "\
     upgrade_outgoing_qos use_username_as_clientid user websockets_headers_size \
     websockets_log_level websockets_origin";
 
-/// What the report says of an option that nothing carries over. `None` if Mosquitto rejects the name.
+/// Returns the report's text for an option that is not carried over, or `None` if Mosquitto has no
+/// such option.
 pub(super) fn why_unused(name: &str) -> Option<&'static str> {
-    let is_in = |names: &str| names.split(' ').any(|it| it == name);
+    let is_in = |names: &str| names.split(' ').any(|known| known == name);
     if is_in(OF_BRIDGES) {
         Some("its bridge is left out, or a link has no such option")
     } else if is_in(OF_LISTENERS) {

@@ -1,4 +1,4 @@
-//! Mosquitto's options as the keys of `mainstem.toml`.
+//! Converts Mosquitto's options to the keys of `mainstem.toml`.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, path::Path};
 
@@ -8,15 +8,15 @@ use super::{
     DATA, Failure, PASSWORD, SUPER_USER, at,
     conf::Conf,
     listeners,
-    source::{Source, USER_EXCEPTION},
+    source::{MosquittoData, USER_EXCEPTION},
 };
 
 const NEVER: i64 = u32::MAX as i64;
 /// The largest packet that a node stores.
 const PACKET_BYTES_MAX: i64 = 15_000_000;
 
-/// An option that is a number, its key, and the key's range. A value below the range means "no limit"
-/// to Mosquitto if it is not positive.
+/// Numeric options, each with the corresponding key and the key's range. To Mosquitto, a value that
+/// is below the range and not positive means "no limit".
 const NUMBERS: [(&str, &str, RangeInclusive<i64>); 9] = [
     ("max_inflight_messages", "mqtt.max.inflight", 1..=65_535),
     ("max_inflight_messages", "mqtt.receive.maximum", 1..=65_535),
@@ -41,8 +41,8 @@ const NUMBERS: [(&str, &str, RangeInclusive<i64>); 9] = [
     ("sys_interval", "mqtt.sys.interval", 0..=86_400),
 ];
 
-/// Options that have no key, and the value with which Mosquitto behaves as a node does.
-const AS_IT_IS: [(&str, &str); 10] = [
+/// Options without a key, each with the value at which Mosquitto behaves like Mainstem.
+const EQUIVALENT_VALUES: [(&str, &str); 10] = [
     ("allow_duplicate_messages", "false"),
     ("allow_zero_length_clientid", "true"),
     ("max_qos", "2"),
@@ -55,7 +55,7 @@ const AS_IT_IS: [(&str, &str); 10] = [
     ("upgrade_outgoing_qos", "false"),
 ];
 
-/// Options without a key, for which there is more to say than that.
+/// Options without a key, each with a specific explanation for the report.
 const EXPLAINED: [(&[&str], &str); 4] = [
     (
         &["autosave_interval", "autosave_on_changes"],
@@ -87,12 +87,12 @@ pub(super) struct Settings {
     keys: BTreeMap<String, Value>,
     /// Whether clients log in.
     pub(super) has_security: bool,
-    /// What differs, and belongs to no line.
+    /// Differences from Mosquitto that belong to no single line.
     pub(super) notes: Vec<String>,
 }
 
 impl Settings {
-    pub(super) fn of(conf: &Conf, source: &Source, dir: &Path) -> Result<Self, Failure> {
+    pub(super) fn of(conf: &Conf, source: &MosquittoData, dir: &Path) -> Result<Self, Failure> {
         let mut settings = Self::default();
         settings.set_path("data.dir", &dir.join(DATA))?;
         for (names, reason) in EXPLAINED {
@@ -100,8 +100,8 @@ impl Settings {
                 line.leave_out(reason);
             }
         }
-        for (name, value) in AS_IT_IS {
-            for line in conf.all(&[name]).iter().filter(|it| it.word() == value) {
+        for (name, value) in EQUIVALENT_VALUES {
+            for line in conf.all(&[name]).iter().filter(|line| line.word() == value) {
                 line.carry_over();
             }
         }
@@ -123,8 +123,8 @@ impl Settings {
         Ok(())
     }
 
-    fn limits(&mut self, conf: &Conf, source: &Source) -> Result<(), Failure> {
-        // Mosquitto's defaults, where ours would be harder on a device.
+    fn limits(&mut self, conf: &Conf, source: &MosquittoData) -> Result<(), Failure> {
+        // Mosquitto's defaults are kept where Mainstem's defaults would be stricter for a device.
         self.set("mqtt.max.inflight", 20);
         self.set("mqtt.max.keepalive", 65_535);
         self.set("mqtt.max.packet.size", PACKET_BYTES_MAX);
@@ -135,7 +135,8 @@ impl Settings {
             let Some(line) = conf.take(&[name]) else {
                 continue;
             };
-            // Such a limit skips the oldest. Imported queues are exempt, as they are in flight.
+            // A backlog limit skips the oldest messages. Imported queues are exempt because they
+            // count as in flight, but unreleased QoS 2 messages are not.
             if name.starts_with("max_queued_") && source.has_unreleased() {
                 line.leave_out(
                     "it could drop imported QoS 2 messages: set mqtt.max.backlog.* once the \
@@ -168,7 +169,7 @@ impl Settings {
         Ok(())
     }
 
-    fn security(&mut self, source: &Source, dir: &Path) -> Result<(), Failure> {
+    fn security(&mut self, source: &MosquittoData, dir: &Path) -> Result<(), Failure> {
         self.set("mainstem.security.enable", true);
         self.set("mainstem.bootstrap.user", SUPER_USER);
         self.set("mqtt.allow.without.acl", !source.has_rules);
@@ -183,10 +184,10 @@ impl Settings {
         self.set_path("mainstem.bootstrap.password.file", &dir.join(PASSWORD))
     }
 
-    /// The text of `mainstem.toml`.
+    /// Renders `mainstem.toml`.
     pub(super) fn toml(&self) -> String {
         let head = "# Imported from Mosquitto. `mainstem config show --config THIS_FILE` prints every key.\n";
-        // JSON's strings, numbers and booleans are TOML's too.
+        // JSON strings, numbers and booleans are also valid TOML.
         let lines = self.keys.iter();
         let lines: Vec<_> = lines
             .map(|(key, value)| format!("{key} = {value}\n"))
@@ -195,7 +196,7 @@ impl Settings {
     }
 }
 
-/// A duration such as `14d`. Its `m` is a month.
+/// Parses a duration such as `14d` into seconds. The unit `m` is a month.
 fn seconds(text: &str) -> Option<u32> {
     let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     let unit = match unit {

@@ -1,4 +1,4 @@
-//! The files that `mosquitto.conf` names: users, rules and the database.
+//! Reads the files that `mosquitto.conf` names: users, ACLs and the database.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ const PLUGIN_OPTIONS: [&str; 4] = ["plugin", "auth_plugin", "global_plugin", "pl
 const DYNAMIC_SECURITY: &str = "mosquitto_dynamic_security";
 const PASSWORD_PLUGIN: &str = "mosquitto_password_file";
 const ACL_PLUGIN: &str = "mosquitto_acl_file";
-/// Mosquitto's own plugins that decide no rights.
+/// Mosquitto's own plugins that have no effect on access rights.
 const HARMLESS_PLUGINS: [&str; 2] = [SQLITE_PLUGIN, "mosquitto_sparkplug_aware"];
 const SQLITE_PLUGIN: &str = "mosquitto_persist_sqlite";
 const PASSWORD_FILE: [&str; 3] = [
@@ -34,9 +34,9 @@ const ACL_FILE: [&str; 3] = ["acl_file", "plugin_opt_acl_file", "auth_opt_acl_fi
 /// The import sets this key, so a warning that advises it does not apply.
 pub(super) const USER_EXCEPTION: &str = "mqtt.allow.user.exception";
 
-/// What the new node is to store.
+/// The users, ACLs and messages to store in the new node.
 #[derive(Default)]
-pub(super) struct Source {
+pub(super) struct MosquittoData {
     pub(super) users: BTreeMap<String, DynamicUser>,
     pub(super) acls: BTreeSet<Acl>,
     pub(super) database: Database,
@@ -45,19 +45,21 @@ pub(super) struct Source {
     /// Whether a file or a plugin restricted topics.
     pub(super) has_rules: bool,
     pub(super) has_dynamic_security: bool,
-    /// Whether a retained message is withheld if its publisher may not write it.
+    /// Whether a retained message is withheld if the publisher may not write to the topic.
     pub(super) checks_retained: bool,
-    /// Whether a password, a certificate or a key can prove a user name. Otherwise all are anonymous.
+    /// Whether a password, a certificate or a key can prove a user name. If not, all clients are
+    /// anonymous.
     pub(super) proves_users: bool,
     pub(super) notes: Vec<String>,
-    /// Messages that Mosquitto would deliver, and the node will not.
+    /// Descriptions of the messages that Mosquitto would deliver and the node will not.
     pub(super) lost: Vec<String>,
 }
 
-/// The file name of a plugin, without its extension.
+/// Returns the file name of a plugin, without the extension.
 fn plugin_name(line: &Line) -> &str {
     let file = line.text.value.rsplit(['/', ' ', '\t']).next();
-    file.and_then(|it| it.split('.').next()).unwrap_or_default()
+    file.and_then(|name| name.split('.').next())
+        .unwrap_or_default()
 }
 
 /// Whether a file or a plugin checked passwords on this listener.
@@ -82,15 +84,16 @@ fn is_guarded(conf: &Conf, listener: usize, plugin: &str, file: &str) -> Result<
         "global_plugin" => true,
         "plugin_load" => {
             let name = line.text.words().next();
-            uses.iter().any(|it| it.text.words().next() == name)
+            uses.iter()
+                .any(|plugin_use| plugin_use.text.words().next() == name)
         }
         _ => !is_per_listener || line.listener == listener,
     }))
 }
 
-// === impl Source ===
+// === impl MosquittoData ===
 
-impl Source {
+impl MosquittoData {
     pub(super) fn read(conf: &Conf, version: Option<Version>) -> Result<Self, Failure> {
         let mut source = Self {
             checks_retained: flag(conf.take(&["check_retain_source"]))?.unwrap_or(true),
@@ -106,7 +109,7 @@ impl Source {
             let parsed = parse_acls(&read(&path)?).map_err(at(&path))?;
             source.acls.extend(parsed.acls);
             let mut warnings = parsed.warnings;
-            warnings.retain(|it| !it.text.contains(USER_EXCEPTION));
+            warnings.retain(|warning| !warning.text.contains(USER_EXCEPTION));
             source.note(&path, warnings);
             source.has_rules = true;
         }
@@ -125,20 +128,25 @@ impl Source {
         Ok(source)
     }
 
-    /// Whether Mosquitto denied all that the imported ACLs deny. Dynamic security may have allowed more.
+    /// Whether Mosquitto denied everything that the imported ACLs deny. Dynamic security may have
+    /// allowed more.
     pub(super) fn has_exact_rules(&self) -> bool {
         self.has_rules && !self.has_dynamic_security
     }
 
-    /// Mosquitto queues for each of its own bridges in a session, to which no client will return.
+    /// Removes the messages queued for Mosquitto's own bridges, and counts the messages as lost.
+    /// Mosquitto keeps each such queue in a session to which no client will return.
     fn take_bridge_queues(&mut self, conf: &Conf) {
         let has_bridges = !conf.all(&["connection"]).is_empty();
         let named = conf.all(&["local_clientid"]);
         for (id, session) in &mut self.database.sessions {
-            let is_bridge = id.starts_with("local.") || named.iter().any(|it| it.text.value == *id);
+            let is_bridge =
+                id.starts_with("local.") || named.iter().any(|line| line.text.value == *id);
             if has_bridges && is_bridge {
                 let before = session.exchanges.len();
-                session.exchanges.retain(|it| it.stage != Stage::Outbound);
+                session
+                    .exchanges
+                    .retain(|exchange| exchange.stage != Stage::Outbound);
                 let count = before - session.exchanges.len();
                 if count > 0 {
                     self.lost.push(format!(
@@ -149,11 +157,12 @@ impl Source {
         }
     }
 
-    /// Whether the import passes on a QoS 2 message, which then waits as any new message does.
+    /// Whether the import will publish an unreleased QoS 2 message, which then joins the backlog
+    /// like any new message.
     pub(super) fn has_unreleased(&self) -> bool {
         let sessions = self.database.sessions.values();
         let mut exchanges = sessions.flat_map(|session| &session.exchanges);
-        exchanges.any(|it| it.stage == Stage::Inbound)
+        exchanges.any(|exchange| exchange.stage == Stage::Inbound)
     }
 
     fn note(&mut self, path: &Path, notes: impl IntoIterator<Item = impl Display>) {

@@ -1,7 +1,8 @@
 //! Stores users, rules, the route, messages and sessions in a new node that has no clients.
 //!
-//! Messages come before sessions, so no subscription matches them, and each session then adopts its own
-//! queue. The QoS 2 publishes that Mosquitto has not passed on come last, and reach every subscriber.
+//! Messages are stored before sessions, so that no subscription matches an imported message. Each
+//! session then adopts its own queue. The QoS 2 publishes that Mosquitto had not yet released come
+//! last, and reach every subscriber.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,47 +19,47 @@ use mainstem_env::Env;
 use mainstem_links::AddOptions;
 use mainstem_mosquitto::{Database, Exchange, SavedMessage, SavedSession, Stage};
 
-use super::{Failure, ImportNode, SUPER_USER, bridges::Bridges, source::Source};
+use super::{Failure, ImportNode, SUPER_USER, bridges::Bridges, source::MosquittoData};
 
-/// How long the node may take to become ready, or to apply the users.
+/// The longest wait for the node to become ready, or to apply the users.
 const WAIT_MAX: Duration = Duration::from_secs(120);
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(10);
-/// Messages that are appended before the first is waited for.
+/// The number of appends in flight at once.
 const APPENDS_AT_ONCE: usize = 256;
-/// Filters that are stored together.
+/// The number of filters in one subscribe call.
 const FILTERS_AT_ONCE: usize = 100;
 const LEAVE: Disconnect = Disconnect {
     publish_will: false,
     session_expiry_s: None,
 };
 
-/// What was stored of the database.
+/// The counts and notes that result from storing the database.
 #[derive(Default)]
-pub(super) struct Stored {
+pub(super) struct StoreReport {
     pub(super) retained: usize,
     pub(super) sessions: usize,
     pub(super) queued: usize,
     pub(super) notes: Vec<String>,
-    /// Messages that Mosquitto would deliver, and the node will not.
+    /// Descriptions of the messages that Mosquitto would deliver and the node will not.
     pub(super) lost: Vec<String>,
 }
 
 struct Importer<'a> {
     broker: &'a Broker,
-    source: &'a Source,
+    source: &'a MosquittoData,
     database: &'a Database,
-    /// The time against which everything expires, in seconds since the Unix epoch.
+    /// The time against which all expiries are checked, in seconds since the Unix epoch.
     now_s: i64,
-    stored: Stored,
+    stored: StoreReport,
 }
 
 pub(super) async fn store(
     env: &Env,
     node: &ImportNode,
-    source: &Source,
+    source: &MosquittoData,
     bridges: &Bridges,
     route: Option<&str>,
-) -> Result<Stored, Failure> {
+) -> Result<StoreReport, Failure> {
     let no_broker = || Failure("the node is no broker".to_owned());
     let broker = node.broker.as_ref().ok_or_else(no_broker)?;
     until(env, || broker.readiness().is_empty()).await?;
@@ -86,11 +87,12 @@ pub(super) async fn store(
         source,
         database: &source.database,
         now_s: env.wall_ms() / 1000,
-        stored: Stored::default(),
+        stored: StoreReport::default(),
     };
     importer.stored.lost.clone_from(&source.lost);
     importer.run(source.checks_retained).await?;
-    // Last, so that they send no imported message again. Paused, so that the import connects nowhere.
+    // Links are added last, so that no imported message is sent again. Links start paused, so that
+    // the import opens no connection.
     let options = AddOptions {
         paused: true,
         check: false,
@@ -117,7 +119,8 @@ async fn until(env: &Env, is_done: impl Fn() -> bool) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `user` is empty for an anonymous client. Without security every client is one.
+/// Builds the caller for `user`, which is empty for an anonymous client. Without security, every
+/// client is anonymous.
 fn caller(broker: &Broker, protocol: Protocol, user: &str, client_id: &str) -> Caller {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
     let mut caller = Caller::anonymous(protocol, address, client_id);
@@ -130,7 +133,7 @@ fn caller(broker: &Broker, protocol: Protocol, user: &str, client_id: &str) -> C
 async fn store_security(
     security: &Security,
     admin: &Caller,
-    source: &Source,
+    source: &MosquittoData,
 ) -> Result<(), AdminError> {
     let users = security.users();
     let hashed = source.users.values().filter_map(|user| {
@@ -168,14 +171,15 @@ impl Importer<'_> {
         let is_live = |id: &u64| self.remaining_s(database.messages[id].expires_s) != Some(0);
         let retained: BTreeSet<u64> = database.retained.iter().copied().filter(is_live).collect();
         let exchanges = sessions.iter().flat_map(|(_, session)| &session.exchanges);
-        // An expired message of QoS 2 may be at the client, which then waits for PUBREL.
-        let queued = exchanges.filter(|it| match it.qos {
-            _ if it.stage == Stage::Inbound => false,
+        // An expired QoS 2 message is kept: the client may have received the message and be waiting
+        // for PUBREL.
+        let queued = exchanges.filter(|exchange| match exchange.qos {
+            _ if exchange.stage == Stage::Inbound => false,
             QoS::AtMostOnce => false,
-            QoS::AtLeastOnce => is_live(&it.message),
+            QoS::AtLeastOnce => is_live(&exchange.message),
             QoS::ExactlyOnce => true,
         });
-        let queued: BTreeSet<u64> = queued.map(|it| it.message).collect();
+        let queued: BTreeSet<u64> = queued.map(|exchange| exchange.message).collect();
         let locations = self.append(queued, false, false).await?;
         if locations.values().any(Option::is_none) {
             return Err(Failure("a queued message has no offset".to_owned()));
@@ -202,7 +206,7 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// The seconds until a time of the database; `None` if that is not set.
+    /// Returns the seconds until `expires_s`, or `None` if the database sets no expiry.
     fn remaining_s(&self, expires_s: i64) -> Option<u32> {
         let remaining = expires_s.saturating_sub(self.now_s).max(0);
         (expires_s != 0).then(|| u32::try_from(remaining).unwrap_or(u32::MAX))
@@ -210,7 +214,7 @@ impl Importer<'_> {
 
     fn session_expiry_s(&self, saved: &SavedSession) -> u32 {
         match (saved.expiry_s, self.remaining_s(saved.expires_s)) {
-            // A saved session that names no expiry is kept.
+            // A saved session without an expiry never expires.
             (0, None) => u32::MAX,
             (interval, remaining) => remaining.unwrap_or(interval),
         }
@@ -218,7 +222,9 @@ impl Importer<'_> {
 
     fn publish_of(&self, message: &SavedMessage, retain: bool) -> Publish {
         let mut properties = message.properties.clone();
-        properties.expiry_s = self.remaining_s(message.expires_s).map(|it| it.max(1));
+        properties.expiry_s = self
+            .remaining_s(message.expires_s)
+            .map(|seconds| seconds.max(1));
         Publish {
             topic: message.topic.clone(),
             payload: message.payload.clone(),
@@ -229,8 +235,8 @@ impl Importer<'_> {
         }
     }
 
-    /// A rejected message is lost, and any other error ends the import. `is_checked` is whether Mosquitto
-    /// too would check the publisher's rights before it delivers the message.
+    /// Records a rejected message as lost and returns `None`. Any other error ends the import.
+    /// `is_checked` is true if Mosquitto would also check the publisher's rights before delivery.
     fn accepted<T>(
         &mut self,
         topic: &str,
@@ -249,8 +255,8 @@ impl Importer<'_> {
         Ok(Some(result?))
     }
 
-    /// Appends messages in the name of their publishers, or else of the super user. Returns those that
-    /// are stored.
+    /// Appends messages as the original publishers if `as_publisher` is set, and otherwise as the
+    /// super user. Returns the locations of the stored messages by id.
     async fn append(
         &mut self,
         ids: BTreeSet<u64>,
@@ -269,7 +275,9 @@ impl Importer<'_> {
                 };
                 let sender = Sender {
                     caller: &caller(broker, Protocol::Mqtt, user, &message.client_id),
-                    user_id: broker.security().and_then(|it| it.users().id_of(user)),
+                    user_id: broker
+                        .security()
+                        .and_then(|security| security.users().id_of(user)),
                     meter: None,
                     must_keep_retain: true,
                 };
@@ -303,9 +311,9 @@ impl Importer<'_> {
             will: None,
             receive_maximum: u16::MAX,
         };
-        // With the user's id, the session ends when that user is removed.
+        // The user id makes the session end when the user is removed.
         let security = self.broker.security();
-        let user_id = security.and_then(|it| it.users().id_of(&saved.user));
+        let user_id = security.and_then(|security| security.users().id_of(&saved.user));
         let mqtt = self.broker.mqtt();
         match mqtt.connect_as(&caller, user_id, request).await {
             Ok(connected) => Ok(Some(connected.session)),
@@ -339,13 +347,14 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Repeats the QoS 2 publishes that the client has not released, so that its own repeat is known.
+    /// Replays the QoS 2 publishes that the client has not released, so that the client's own retry
+    /// is recognised as a duplicate.
     async fn receive(&mut self, session: &Session, saved: &SavedSession) -> Result<(), Failure> {
         let database = self.database;
         for exchange in saved
             .exchanges
             .iter()
-            .filter(|it| it.stage == Stage::Inbound)
+            .filter(|exchange| exchange.stage == Stage::Inbound)
         {
             let message = &database.messages[&exchange.message];
             let publish = Publish {
@@ -359,7 +368,8 @@ impl Importer<'_> {
         Ok(())
     }
 
-    /// Counts the messages of `queue` that the client will get. Its rights are checked when it returns.
+    /// Counts the messages of `queue` that the client will receive. The client's rights are checked
+    /// when the client reconnects.
     fn count(&mut self, client_id: &str, saved: &SavedSession, queue: &[Queued]) {
         let (broker, source) = (self.broker, self.source);
         let rights_of = |user: &str| {
@@ -373,16 +383,19 @@ impl Importer<'_> {
             true => as_saved(),
             false => rights_of(""),
         };
-        let waiting = queue.iter().filter(|it| !it.is_released);
-        let mut waiting: BTreeSet<u16> = waiting.map(|it| it.packet_id).collect();
+        let waiting = queue.iter().filter(|queued| !queued.is_released);
+        let mut waiting: BTreeSet<u16> = waiting.map(|queued| queued.packet_id).collect();
         let (mut withheld, mut lost) = (0, 0);
         for exchange in &saved.exchanges {
             if exchange.stage == Stage::Inbound || !waiting.remove(&exchange.packet_id) {
                 continue;
             }
             let topic = &source.database.messages[&exchange.message].topic;
-            let [is_denied_there, is_denied_here] = [&there, &here]
-                .map(|rights| rights.as_ref().is_some_and(|it| !it.may_read(topic, None)));
+            let [is_denied_there, is_denied_here] = [&there, &here].map(|rights| {
+                rights
+                    .as_ref()
+                    .is_some_and(|granted| !granted.may_read(topic, None))
+            });
             if !is_denied_here {
                 self.stored.queued += 1;
             } else if is_denied_there && source.has_exact_rules() {
@@ -414,7 +427,7 @@ impl Importer<'_> {
         let outbound = saved
             .exchanges
             .iter()
-            .filter(|it| it.stage != Stage::Inbound);
+            .filter(|exchange| exchange.stage != Stage::Inbound);
         for &Exchange {
             message,
             packet_id,

@@ -1,4 +1,4 @@
-//! Mosquitto's `acl_file`.
+//! Parses Mosquitto's `acl_file`.
 //!
 //! ```text
 //! user NAME                  whose the following `topic` lines are; before any: ANONYMOUS
@@ -25,13 +25,13 @@ const READ_WRITE: Access = (Permission::Allow, &[Operation::Read, Operation::Wri
 
 type Access = (Permission, &'static [Operation]);
 
-/// What an ACL file becomes.
+/// The result of parsing an ACL file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AclFile {
-    /// Its rules, sorted and each once. If there are any, every user also gets Read on the groups of
-    /// shared subscriptions, for which Mosquitto needs no right.
+    /// The rules, sorted and without duplicates. If there are any, every user also gets Read on the
+    /// groups of shared subscriptions, because Mosquitto requires no right for sharing.
     pub acls: Vec<Acl>,
-    /// Lines that are imported, but may not do what their author expects.
+    /// Warnings about lines that are imported but may not do what the author expects.
     pub warnings: Vec<LineNote>,
 }
 
@@ -40,13 +40,13 @@ struct Parser<'a> {
     user: Principal,
     acls: BTreeSet<Acl>,
     warnings: Vec<LineNote>,
-    /// The numbers and filters of the `topic` lines that allow.
+    /// The line number and filter of each `topic` line that allows.
     topic_allows: Vec<(usize, &'a str)>,
-    /// The numbers and filters of the `pattern` lines that deny.
+    /// The line number and filter of each `pattern` line that denies.
     pattern_denies: Vec<(usize, &'a str)>,
 }
 
-/// The ACLs that an ACL file stands for.
+/// Parses an ACL file into the equivalent ACLs.
 ///
 /// # Errors
 /// A line is malformed, or has no equivalent that grants the same rights.
@@ -79,7 +79,7 @@ pub(super) fn filter_rule(
     }
 }
 
-/// Lets every user join every shared subscription.
+/// Returns the rule that lets every user join every shared subscription.
 pub(super) fn shared_groups_rule() -> Acl {
     Acl {
         principal: EVERY_USER.to_owned(),
@@ -92,7 +92,7 @@ pub(super) fn shared_groups_rule() -> Acl {
     }
 }
 
-/// The first word, and the rest without its leading blanks.
+/// Splits `text` into the first word and the rest, without leading blanks.
 fn first_word(text: &str) -> (&str, &str) {
     let (word, rest) = text.split_once(BLANKS).unwrap_or((text, ""));
     (word, rest.trim_start_matches(BLANKS))
@@ -118,7 +118,8 @@ fn user(name: &str) -> Result<Principal, String> {
     }
 }
 
-/// Rejects a `%u` or `%c` in a `topic` line, where it would mean something else here.
+/// Rejects `%u` and `%c` in a `topic` line: Mosquitto reads plain text there, but Mainstem would
+/// substitute.
 fn check_no_placeholder(filter: &str) -> Result<(), String> {
     match PLACEHOLDERS.into_iter().find(|one| filter.contains(one)) {
         Some(placeholder) => Err(format!(
@@ -160,7 +161,7 @@ impl<'a> Parser<'a> {
                 }
                 self.rule(line, rest, keyword == "pattern")?;
             }
-            // The line is not quoted: this may be a password file.
+            // The error does not quote the line, because the file may be a password file.
             _ => return Err("expected `user`, `topic` or `pattern`".to_owned()),
         }
         Ok(())
@@ -203,7 +204,8 @@ impl<'a> Parser<'a> {
     }
 
     fn finish(mut self) -> AclFile {
-        // Mosquitto asks a user's own lines first. By default a Deny wins here, which grants less.
+        // Mosquitto checks a user's own lines first. In Mainstem a Deny wins by default, which
+        // grants less.
         for (line, denied) in self.pattern_denies {
             let mut allows = self.topic_allows.iter();
             if let Some((allow, _)) = allows.find(|(_, allowed)| may_overlap(allowed, denied)) {

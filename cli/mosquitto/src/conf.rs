@@ -1,23 +1,24 @@
-//! One file of Mosquitto's configuration: `NAME VALUE` per line.
+//! Parses one file of Mosquitto's configuration, which has one `NAME VALUE` pair per line.
 
 use super::{BadLines, for_each_line};
 
-/// The options in which Mosquitto reads quotes as a part of the value. Elsewhere it fails on them.
+/// The options in which Mosquitto reads quotes as part of the value. In other options, quotes make
+/// Mosquitto fail.
 const VERBATIM: &str = "bridge_alpn clientid local_clientid local_password local_username notification_topic \
                         password remote_clientid remote_password remote_username topic username";
 
-/// A line of `mosquitto.conf`. Never `Debug`: the value may be a password.
+/// A line of `mosquitto.conf`. Must not implement `Debug`, because the value may be a password.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ConfLine {
-    /// The line's number, from 1.
+    /// The line number, counted from 1.
     pub line: usize,
-    /// The option.
+    /// The option's name.
     pub name: String,
-    /// The rest of the line. Quotes around it stay only in names, passwords and topics.
+    /// The rest of the line. Surrounding quotes are kept only in names, passwords and topics.
     pub value: String,
 }
 
-/// The lines of a configuration file, in its order. The caller follows `include_dir`.
+/// Parses a configuration file into lines, in file order. The caller follows `include_dir`.
 ///
 /// # Errors
 /// A line is not a name and a value.
@@ -57,7 +58,7 @@ fn unquoted(text: &str) -> &str {
 // === impl ConfLine ===
 
 impl ConfLine {
-    /// The words of the value up to a comment, each without quotes around it.
+    /// Returns the words of the value up to a comment, each without surrounding quotes.
     pub fn words(&self) -> impl Iterator<Item = &str> {
         let mut words = self.value.split_ascii_whitespace();
         let first = words.next();

@@ -1,12 +1,12 @@
-//! `mosquitto.db`, in the versions 5 (Mosquitto 1.6) and 6 (2.0 and 2.1).
+//! Parses `mosquitto.db`, in the versions 5 (Mosquitto 1.6) and 6 (2.0 and 2.1).
 //!
 //! ```text
 //! file   15 bytes of magic, an unused u32, the version u32, chunks
 //! chunk  kind u32, length u32, a C struct with its padding, its texts, perhaps MQTT 5 properties
 //! ```
 //!
-//! Numbers are big-endian, except those of 64 bits, which are in the order of the machine that wrote
-//! them. They are read as little-endian. The file has no checksum.
+//! Numbers are big-endian, except 64-bit numbers, which have the byte order of the writing machine
+//! and are read as little-endian. The file has no checksum.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +17,13 @@ const MAGIC: &[u8] = b"\0\xb5\0mosquitto db";
 const VERSION_AT: usize = MAGIC.len() + 4;
 const CHUNKS_AT: usize = VERSION_AT + 4;
 
-/// What Mosquitto has saved.
+/// The messages and sessions that Mosquitto has saved.
 #[derive(Debug, Default)]
 pub struct Database {
-    /// Whether Mosquitto was still running when it saved this.
+    /// Whether Mosquitto was still running when the file was saved.
     pub is_snapshot: bool,
-    /// The messages by their ids, which rise with time. It has every id that the rest names.
+    /// The messages by id. Ids increase with time. Every id in `retained` and `sessions` is
+    /// present.
     pub messages: BTreeMap<u64, SavedMessage>,
     /// The ids of the retained messages.
     pub retained: Vec<u64>,
@@ -33,86 +34,82 @@ pub struct Database {
 /// A message that is retained or queued.
 #[derive(Debug)]
 pub struct SavedMessage {
-    /// The client id of its publisher; empty if that was the broker.
+    /// The publisher's client id, or empty if the broker published the message.
     pub client_id: String,
-    /// The user of its publisher; empty if there was none.
+    /// The publisher's user name, or empty if the publisher was anonymous.
     pub user: String,
-    /// The topic name.
     pub topic: String,
-    /// The payload.
     pub payload: Bytes,
-    /// The quality of service with which it was published.
+    /// The QoS of the original publish.
     pub qos: QoS,
-    /// Whether it was published with RETAIN.
+    /// The RETAIN flag of the original publish.
     pub retain: bool,
-    /// When it expires, in seconds since the Unix epoch; 0: never.
+    /// The expiry time in seconds since the Unix epoch, or 0 for none.
     pub expires_s: i64,
-    /// Its properties, without the expiry.
+    /// The MQTT 5 properties, without the expiry.
     pub properties: MessageProperties,
 }
 
 /// A persistent session.
 #[derive(Debug, Default)]
 pub struct SavedSession {
-    /// Its user; empty if it is anonymous, and in version 5.
+    /// The user name. Empty for an anonymous session, and always in version 5.
     pub user: String,
-    /// Whether the file leaves open that its client has another user than `user`, or none.
+    /// True if the file is ambiguous, so that the client may be anonymous or a user other than
+    /// `user`.
     pub is_user_unsure: bool,
-    /// Its Session Expiry Interval.
+    /// The Session Expiry Interval, in seconds.
     pub expiry_s: u32,
-    /// When it expires, in seconds since the Unix epoch; 0 if its client was connected.
+    /// The expiry time in seconds since the Unix epoch, or 0 if the client was connected.
     pub expires_s: i64,
-    /// Its subscriptions. They ask for no retained messages.
+    /// The subscriptions, all set to request no retained messages.
     pub subscriptions: Vec<SubscribeFilter>,
-    /// What is in flight or queued, in order.
+    /// The messages that are in flight or queued, in order.
     pub exchanges: Vec<Exchange>,
 }
 
-/// A message on its way to or from a client.
+/// A message that is queued or in flight, to or from a client.
 #[derive(Debug, Clone, Copy)]
 pub struct Exchange {
     /// The id of the message.
     pub message: u64,
-    /// The packet id; 0 for QoS 0.
+    /// The packet id, or 0 for QoS 0.
     pub packet_id: u16,
-    /// The quality of service of this exchange.
     pub qos: QoS,
     /// The RETAIN flag to send.
     pub retain: bool,
-    /// How far it is.
     pub stage: Stage,
     /// The identifier of the subscription that matched.
     pub subscription_id: Option<u32>,
 }
 
-/// How far an [`Exchange`] is.
+/// The direction and progress of an [`Exchange`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
-    /// From the client, at QoS 2. Mosquitto passes it on only when PUBREL comes.
+    /// A QoS 2 message from the client, which Mosquitto forwards only after PUBREL.
     Inbound,
-    /// To the client, which has not acknowledged it.
+    /// A message to the client that is not acknowledged yet.
     Outbound,
-    /// To the client, whose PUBREC has come.
+    /// A message to the client, for which PUBREC has arrived.
     Released,
 }
 
-/// Why a database cannot be read.
+/// The error for a database that cannot be parsed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("offset {offset}: {text}")]
 pub struct BadDatabase {
-    /// Where the bad field or chunk begins.
+    /// The byte offset of the bad field or chunk.
     pub offset: usize,
-    /// What is wrong with it.
     pub text: String,
 }
 
-struct Input<'a>(&'a [u8]);
+struct ChunkReader<'a>(&'a [u8]);
 
-/// The last user that a session named.
+/// The last user name that a session chunk contained.
 ///
-/// Mosquitto 2.0.11 writes that name for each anonymous session that follows, and swaps the bytes of its
-/// length each time. So the first gets the name, a NUL and whatever lies behind it in memory. The second
-/// gets the name alone, exactly as another session of that user does.
+/// Mosquitto 2.0.11 writes that name for each following anonymous session, and swaps the bytes of
+/// the length each time. The first such session therefore gets the name, a NUL and whatever follows
+/// in memory. The second gets only the name, exactly like a real session of that user.
 #[derive(Default)]
 struct LastUser {
     name: String,
@@ -120,11 +117,11 @@ struct LastUser {
     was_swapped: bool,
 }
 
-/// Reads a database. As in Mosquitto, an empty file is an empty database, and what names a missing
-/// message or session is skipped.
+/// Parses a database. As in Mosquitto, an empty file is an empty database, and a chunk that refers
+/// to a missing message or session is skipped.
 ///
 /// # Errors
-/// The file is damaged, or of another version.
+/// The file is corrupt, or has an unsupported version.
 pub fn parse_database(file: &[u8]) -> Result<Database, BadDatabase> {
     let bad = |offset, text: &str| BadDatabase {
         offset,
@@ -137,7 +134,7 @@ pub fn parse_database(file: &[u8]) -> Result<Database, BadDatabase> {
     if !file.starts_with(MAGIC) || file.len() < CHUNKS_AT {
         return Err(bad(0, "this is not a Mosquitto database"));
     }
-    let mut input = Input(&file[VERSION_AT..]);
+    let mut input = ChunkReader(&file[VERSION_AT..]);
     let version = input.u32().unwrap_or(0);
     if !matches!(version, 5 | 6) {
         let text = format!(
@@ -168,13 +165,13 @@ pub fn parse_database(file: &[u8]) -> Result<Database, BadDatabase> {
 // === impl Database ===
 
 impl Database {
-    fn header(&mut self, mut chunk: Input<'_>) -> Option<()> {
+    fn header(&mut self, mut chunk: ChunkReader<'_>) -> Option<()> {
         let (_last_id, at_shutdown, id_bytes) = (chunk.id()?, chunk.u8()?, chunk.u8()?);
         self.is_snapshot = at_shutdown == 0;
         (id_bytes == 8).then_some(())
     }
 
-    fn message(&mut self, mut chunk: Input<'_>) -> Option<()> {
+    fn message(&mut self, mut chunk: ChunkReader<'_>) -> Option<()> {
         let (id, expires_s, payload_bytes) = (chunk.id()?, chunk.time()?, chunk.u32()?);
         let _packet_id = chunk.u16()?;
         let (id_bytes, user_bytes, topic_bytes) = (chunk.u16()?, chunk.u16()?, chunk.u16()?);
@@ -192,12 +189,12 @@ impl Database {
         self.messages.insert(id, message).is_none().then_some(())
     }
 
-    fn exchange(&mut self, mut chunk: Input<'_>) -> Option<()> {
+    fn exchange(&mut self, mut chunk: ChunkReader<'_>) -> Option<()> {
         let (message, packet_id, id_bytes) = (chunk.id()?, chunk.u16()?, chunk.u16()?);
         let (qos, state, retain_and_dup) = (chunk.qos()?, chunk.u8()?, chunk.u8()?);
         let stage = match (chunk.u8()?, state) {
             (0, _) => Stage::Inbound,
-            // PUBREL is to be sent again, or PUBCOMP is awaited.
+            // In these states, Mosquitto must resend PUBREL or is waiting for PUBCOMP.
             (1, 6 | 9) => Stage::Released,
             (1, _) => Stage::Outbound,
             _ => return None,
@@ -219,7 +216,7 @@ impl Database {
         Some(())
     }
 
-    fn retain(&mut self, mut chunk: Input<'_>) -> Option<()> {
+    fn retain(&mut self, mut chunk: ChunkReader<'_>) -> Option<()> {
         let id = chunk.id()?;
         if self.messages.contains_key(&id) {
             self.retained.push(id);
@@ -227,7 +224,7 @@ impl Database {
         chunk.0.is_empty().then_some(())
     }
 
-    fn subscription(&mut self, mut chunk: Input<'_>) -> Option<()> {
+    fn subscription(&mut self, mut chunk: ChunkReader<'_>) -> Option<()> {
         let (identifier, id_bytes, filter_bytes) = (chunk.u32()?, chunk.u16()?, chunk.u16()?);
         let (qos, options) = (chunk.qos()?, chunk.u8()?);
         chunk.skip_padding(id_bytes, filter_bytes)?;
@@ -245,7 +242,12 @@ impl Database {
         Some(())
     }
 
-    fn session(&mut self, mut chunk: Input<'_>, version: u32, last: &mut LastUser) -> Option<()> {
+    fn session(
+        &mut self,
+        mut chunk: ChunkReader<'_>,
+        version: u32,
+        last: &mut LastUser,
+    ) -> Option<()> {
         let (expires_s, expiry_s) = (chunk.time()?, chunk.u32()?);
         let (_last_packet_id, id_bytes) = (chunk.u16()?, chunk.u16()?);
         let (_port, user_bytes) = match version {
@@ -267,8 +269,9 @@ impl Database {
 // === impl LastUser ===
 
 impl LastUser {
-    /// The user that ends a session's chunk, and whether the session may be anonymous all the same.
-    fn read(&mut self, mut rest: Input<'_>, bytes: u16) -> Option<(String, bool)> {
+    /// Reads the user name at the end of a session chunk. The flag is true if the session may
+    /// nevertheless be anonymous.
+    fn read(&mut self, mut rest: ChunkReader<'_>, bytes: u16) -> Option<(String, bool)> {
         let in_memory = self.name.bytes().chain([0]);
         let is_swapped = usize::from(bytes.swap_bytes()) == self.name.len()
             && bytes != bytes.swap_bytes()
@@ -284,9 +287,9 @@ impl LastUser {
     }
 }
 
-// === impl Input ===
+// === impl ChunkReader ===
 
-impl<'a> Input<'a> {
+impl<'a> ChunkReader<'a> {
     fn take(&mut self, count: usize) -> Option<&'a [u8]> {
         self.0.split_off(..count)
     }
@@ -341,10 +344,14 @@ impl<'a> Input<'a> {
         self.text(bytes)
     }
 
-    /// Skips to the two texts that end a chunk. The size of the padding depends on the machine.
+    /// Skips to the two strings that end a chunk. The size of the padding depends on the machine.
     fn skip_padding(&mut self, first: u16, second: u16) -> Option<()> {
         let texts = usize::from(first) + usize::from(second);
-        let padding = self.0.len().checked_sub(texts).filter(|it| *it <= 4)?;
+        let padding = self
+            .0
+            .len()
+            .checked_sub(texts)
+            .filter(|bytes| *bytes <= 4)?;
         self.take(padding).map(|_| ())
     }
 
@@ -353,7 +360,8 @@ impl<'a> Input<'a> {
         Some((kind, Self(self.take(bytes as usize)?)))
     }
 
-    /// The rest, as the properties of a PUBLISH and its subscription identifier.
+    /// Parses the rest of the chunk into the properties of a PUBLISH and the subscription
+    /// identifier.
     fn properties(&mut self) -> Option<(MessageProperties, Option<u32>)> {
         let (mut found, mut subscription_id) = (MessageProperties::default(), None);
         if !self.0.is_empty() && self.varint()? as usize != self.0.len() {
@@ -370,7 +378,7 @@ impl<'a> Input<'a> {
                 }
                 0x0b => subscription_id = Some(self.varint()?),
                 0x26 => found.user.push((self.sized_text()?, self.sized_text()?)),
-                // The expiry as it was published, and a topic alias.
+                // The original expiry interval and the topic alias are skipped.
                 0x02 => _ = self.u32()?,
                 0x23 => _ = self.u16()?,
                 _ => return None,

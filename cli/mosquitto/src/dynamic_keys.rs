@@ -1,10 +1,11 @@
-//! The keys of `dynamic-security.json`, so that none is ignored silently.
+//! Checks the keys of `dynamic-security.json`, so that the import ignores no key silently.
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-/// The keys of the objects under a path of keys. Descriptions and `changeIndex` decide no rights.
+/// Returns the known keys of the objects at `path`. Descriptions and `changeIndex` have no effect
+/// on rights.
 fn known(path: &str) -> Option<&'static str> {
     Some(match path {
         "" => "defaultACLAccess clients groups roles anonymousGroup changeIndex",
@@ -24,20 +25,20 @@ fn known(path: &str) -> Option<&'static str> {
 /// Adds a note for each key in `value` that is not carried over. The whole file has the empty `path`.
 ///
 /// # Errors
-/// Mosquitto would read the file in another way than the import does.
+/// Mosquitto would interpret the file differently than the import.
 pub(super) fn check(value: &Value, path: &str, notes: &mut BTreeSet<String>) -> Result<(), String> {
     let Some(keys) = known(path) else {
         return Ok(());
     };
     if let Some(items) = value.as_array() {
         check_names(items, path)?;
-        return items.iter().try_for_each(|it| check(it, path, notes));
+        return items.iter().try_for_each(|item| check(item, path, notes));
     }
     for (key, value) in value.as_object().into_iter().flatten() {
         let path = format!("{path}/{}", key.escape_debug());
-        match keys.split(' ').find(|it| it.eq_ignore_ascii_case(key)) {
+        match keys.split(' ').find(|name| name.eq_ignore_ascii_case(key)) {
             None => _ = notes.insert(format!("{path}: this key is unknown, and is left out")),
-            // Mosquitto writes these with either case.
+            // Mosquitto writes these two keys in either case.
             Some("textname" | "textdescription") => {}
             // Mosquitto ignores the case of a key.
             Some(name) if name != key.as_str() => {
@@ -52,7 +53,7 @@ pub(super) fn check(value: &Value, path: &str, notes: &mut BTreeSet<String>) -> 
     Ok(())
 }
 
-/// Of several entries with one name, Mosquitto applies only one.
+/// Rejects duplicate names, because Mosquitto applies only one of the entries.
 fn check_names(items: &[Value], path: &str) -> Result<(), String> {
     let key = match path {
         "/clients" => "username",
@@ -61,7 +62,7 @@ fn check_names(items: &[Value], path: &str) -> Result<(), String> {
         _ => return Ok(()),
     };
     let mut seen = BTreeSet::new();
-    let mut names = items.iter().filter_map(|it| it.get(key)?.as_str());
+    let mut names = items.iter().filter_map(|item| item.get(key)?.as_str());
     match names.find(|name| !seen.insert(*name)) {
         Some(name) => Err(format!("{path}: {name:?} is there twice: keep one entry")),
         None => Ok(()),

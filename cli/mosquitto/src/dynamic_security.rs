@@ -1,7 +1,9 @@
-//! `dynamic-security.json`: clients become users, roles stay roles, and groups give theirs to their members.
+//! Converts `dynamic-security.json`. Clients become users, roles stay roles, and a group's roles go
+//! to each member.
 //!
-//! Mosquitto asks rules by priority, and has separate ones for subscribing and receiving. Here a Deny
-//! always wins, and Read stands for both. Where the two differ, the result grants less and a note says so.
+//! Mosquitto evaluates rules by priority, and has separate rules for subscribing and receiving. In
+//! Mainstem a Deny always wins, and Read covers both. Where the two models differ, the result
+//! grants less and a note reports the difference.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +20,8 @@ use super::{
     wildcards::{self, COPY_PREFIX},
 };
 
-/// The role of every client, for `defaultACLAccess`. A certificate that names no client gets nothing.
+/// The role that carries `defaultACLAccess` for every client. A certificate that names no client
+/// gets no rights.
 const DEFAULT_ROLE: &str = "mosquitto-default";
 
 /// A release of Mosquitto with dynamic security.
@@ -32,24 +35,22 @@ pub enum Version {
     V2_1,
 }
 
-/// What the file becomes. Never `Debug`.
+/// The users and rules converted from the file. Must not implement `Debug`.
 #[derive(Default)]
 pub struct DynamicSecurity {
-    /// The clients. One that is disabled or bound to a client id has no password.
+    /// One user for each client. A client that is disabled or bound to a client id has no password.
     pub users: Vec<DynamicUser>,
-    /// The rules.
     pub acls: BTreeSet<Acl>,
-    /// What is not carried over, or not exactly.
+    /// Notes on the settings that are left out or changed.
     pub notes: Vec<String>,
 }
 
-/// A client. Never `Debug`.
+/// A user converted from a client. Must not implement `Debug`.
 pub struct DynamicUser {
-    /// Its user name.
     pub name: String,
-    /// The hash of its password, as in a password file.
+    /// The password hash, in the format of a password file. `None` if the user has no password.
     pub hash: Option<String>,
-    /// Its roles, and those of its groups.
+    /// The client's own roles and the roles of the client's groups.
     pub roles: Vec<String>,
 }
 
@@ -62,7 +63,7 @@ struct File {
     groups: Vec<Group>,
     roles: Vec<Role>,
     anonymous_group: Option<String>,
-    /// The Mosquitto that applied the rules, if that is known.
+    /// The version of Mosquitto that applied the rules, if known.
     #[serde(skip)]
     version: Option<Version>,
 }
@@ -106,7 +107,7 @@ struct Role {
 
 #[derive(Deserialize)]
 struct Rule {
-    acltype: Kind,
+    acltype: AclType,
     topic: String,
     #[serde(default)]
     priority: i64,
@@ -115,7 +116,7 @@ struct Rule {
 }
 
 #[derive(Deserialize, Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum AclType {
     #[serde(rename = "publishClientSend")]
     Send,
     #[serde(rename = "publishClientReceive")]
@@ -128,11 +129,11 @@ enum Kind {
     Unsubscribe,
 }
 
-/// The users and rules of a `dynamic-security.json`. Without a `version`, and unless the file shows one,
-/// the rules grant only what every version grants.
+/// Parses `dynamic-security.json` into users and rules. If neither `version` nor the file gives the
+/// version, the rules grant only what every version grants.
 ///
 /// # Errors
-/// It is not JSON of that form.
+/// The file is not JSON of the expected form.
 pub fn parse_dynamic_security(
     file: &[u8],
     version: Option<Version>,
@@ -153,8 +154,10 @@ pub fn parse_dynamic_security(
     let mut found = DynamicSecurity::default();
     found.acls.insert(shared_groups_rule());
     found.notes.extend(left_out);
-    let mut names = file.roles.iter().map(|it| &it.rolename);
-    if let Some(name) = names.find(|it| *it == DEFAULT_ROLE || it.starts_with(COPY_PREFIX)) {
+    let mut names = file.roles.iter().map(|role| &role.rolename);
+    if let Some(name) =
+        names.find(|rolename| *rolename == DEFAULT_ROLE || rolename.starts_with(COPY_PREFIX))
+    {
         let text = format!("the import needs the role name {name}: rename that role");
         return Err(BadLines(vec![LineNote { line: 1, text }]));
     }
@@ -168,12 +171,16 @@ pub fn parse_dynamic_security(
         }
     }
     let anonymous = file.groups.iter();
-    let anonymous = anonymous.filter(|it| file.anonymous_group.as_ref() == Some(&it.groupname));
+    let anonymous =
+        anonymous.filter(|group| file.anonymous_group.as_ref() == Some(&group.groupname));
     let anonymous: Vec<_> = anonymous.flat_map(|group| &group.roles).collect();
     let mut strict = BTreeSet::new();
     for role in &file.roles {
         let mut principals = vec![format!("Role:{}", role.rolename)];
-        if anonymous.iter().any(|it| it.rolename == role.rolename) {
+        if anonymous
+            .iter()
+            .any(|other| other.rolename == role.rolename)
+        {
             principals.push(Principal::anonymous().0.to_string());
         }
         for rule in &role.acls {
@@ -208,7 +215,7 @@ fn covers(wide: &str, narrow: &str) -> bool {
 // === impl Defaults ===
 
 impl Defaults {
-    /// What they allow where no rule decides.
+    /// Returns the rights that apply where no rule matches.
     fn rights(&self) -> Vec<(&'static str, Operation)> {
         let mut rights = Vec::new();
         if self.publish_client_send {
@@ -221,9 +228,9 @@ impl Defaults {
     }
 }
 
-// === impl Kind ===
+// === impl AclType ===
 
-impl Kind {
+impl AclType {
     fn is_subscribe(self) -> bool {
         matches!(self, Self::Subscribe | Self::SubscribeLiteral)
     }
@@ -232,29 +239,37 @@ impl Kind {
 // === impl File ===
 
 impl File {
-    /// Whether it has passwords, and only in the form that Mosquitto 2.0 cannot read. Other keys of 2.1
-    /// prove nothing, because 2.0 ignores them.
+    /// Whether the file has passwords, all in the form that Mosquitto 2.0 cannot read. Other keys
+    /// of 2.1 prove nothing, because 2.0 ignores unknown keys.
     fn needs_2_1(&self) -> bool {
-        self.clients.iter().any(|it| it.encoded_password.is_some())
-            && self.clients.iter().all(|it| it.password.is_none())
+        self.clients
+            .iter()
+            .any(|client| client.encoded_password.is_some())
+            && self.clients.iter().all(|client| client.password.is_none())
     }
 
     /// Whether this level of `rule` has a `%u` or `%c` that Mosquitto may have taken as plain text.
     fn is_literal(&self, rule: &Rule, level: &str) -> bool {
         let is_replaced = self.version == Some(Version::V2_1)
-            && rule.acltype != Kind::SubscribeLiteral
+            && rule.acltype != AclType::SubscribeLiteral
             && PLACEHOLDERS.contains(&level);
-        !is_replaced && PLACEHOLDERS.iter().any(|it| level.contains(it))
+        !is_replaced
+            && PLACEHOLDERS
+                .iter()
+                .any(|placeholder| level.contains(placeholder))
     }
 
     fn has_literal_placeholder(&self, rule: &Rule) -> bool {
-        rule.topic.split('/').any(|it| self.is_literal(rule, it))
+        rule.topic
+            .split('/')
+            .any(|level| self.is_literal(rule, level))
     }
 
-    /// The filter of a denying `rule`. No filter here has a plain `%u` or `%c`, so `+` stands for such a level.
+    /// Returns the filter of a denying `rule`. A Mainstem filter cannot contain a literal `%u` or
+    /// `%c`, so `+` replaces such a level.
     fn denied(&self, rule: &Rule) -> String {
         let levels = rule.topic.split('/').enumerate().map(|(at, level)| {
-            // `+` does not match such a first level.
+            // `+` does not match a first level that starts with `$`.
             let is_reserved = at == 0 && level.starts_with('$');
             match self.is_literal(rule, level) && !is_reserved {
                 true => "+",
@@ -264,19 +279,20 @@ impl File {
         levels.collect::<Vec<_>>().join("/")
     }
 
-    /// The filters on which an allowing `rule` gives its right. Reading takes both rights, within one role.
+    /// Returns the filters on which an allowing `rule` grants access. Read requires the rights to
+    /// subscribe and to receive in the same role.
     fn allowed<'a>(&self, role: &'a Role, rule: &'a Rule) -> Vec<&'a str> {
         let is_whole = match rule.acltype {
-            Kind::Send => true,
-            Kind::Receive => self.defaults.subscribe,
+            AclType::Send => true,
+            AclType::Receive => self.defaults.subscribe,
             _ => self.defaults.publish_client_receive,
         };
         if is_whole {
             return vec![rule.topic.as_str()];
         }
         let others = role.acls.iter().filter(|other| match rule.acltype {
-            Kind::Receive => other.acltype.is_subscribe(),
-            _ => other.acltype == Kind::Receive,
+            AclType::Receive => other.acltype.is_subscribe(),
+            _ => other.acltype == AclType::Receive,
         });
         let others = others.filter(|other| other.allow && !self.has_literal_placeholder(other));
         let narrower = others.filter_map(|other| {
@@ -287,29 +303,31 @@ impl File {
         narrower.collect()
     }
 
-    /// Whether Mosquitto, where `deny` matches, allows by default or could go on to a rule that allows.
+    /// Whether `deny` has an effect: without the rule, Mosquitto would allow by default or could
+    /// reach a rule that allows.
     fn is_needed(&self, role: &Role, deny: &Rule) -> bool {
         let by_default = match deny.acltype {
-            Kind::Send => self.defaults.publish_client_send,
-            Kind::Receive => self.defaults.publish_client_receive,
+            AclType::Send => self.defaults.publish_client_send,
+            AclType::Receive => self.defaults.publish_client_receive,
             _ => self.defaults.subscribe,
         };
         let mut allows = self.contradicting(deny);
-        // Mosquitto asks a role's literal filters before its patterns, whatever their priority.
-        let is_literal = deny.acltype == Kind::SubscribeLiteral;
+        // Mosquitto checks a role's literal filters before the patterns, regardless of priority.
+        let is_literal = deny.acltype == AclType::SubscribeLiteral;
         by_default
-            || allows.any(|(of, it)| {
-                is_literal || of.rolename != role.rolename || it.priority <= deny.priority
+            || allows.any(|(of, allow)| {
+                is_literal || of.rolename != role.rolename || allow.priority <= deny.priority
             })
     }
 
     /// Whether a client can read the topics of this denied literal filter through other filters.
     fn is_avoidable(&self, deny: &Rule) -> bool {
         let mut allows = self.contradicting(deny);
-        deny.topic.contains(['#', '+']) && allows.all(|(_, it)| it.acltype == Kind::Subscribe)
+        deny.topic.contains(['#', '+'])
+            && allows.all(|(_, allow)| allow.acltype == AclType::Subscribe)
     }
 
-    /// The rules that allow some of what `deny` denies.
+    /// Returns the rules that allow a part of what `deny` denies.
     fn contradicting<'a>(&'a self, deny: &'a Rule) -> impl Iterator<Item = (&'a Role, &'a Rule)> {
         let roles = self.roles.iter();
         let rules = roles.flat_map(|role| role.acls.iter().map(move |rule| (role, rule)));
@@ -338,12 +356,12 @@ impl DynamicSecurity {
         };
         let denied = file.denied(rule);
         let (permission, filters) = match (rule.acltype, rule.allow) {
-            (Kind::Unsubscribe, true) => return,
-            (Kind::Unsubscribe, false) => return note("a client may always unsubscribe"),
+            (AclType::Unsubscribe, true) => return,
+            (AclType::Unsubscribe, false) => return note("a client may always unsubscribe"),
             (_, true) if file.has_literal_placeholder(rule) => {
                 return note(&format!("it is left out, because {why}"));
             }
-            (Kind::SubscribeLiteral, false) if file.is_avoidable(rule) => {
+            (AclType::SubscribeLiteral, false) if file.is_avoidable(rule) => {
                 return note("a rule cannot deny one filter and allow its topics");
             }
             (_, true) => (Permission::Allow, file.allowed(role, rule)),
@@ -364,13 +382,14 @@ impl DynamicSecurity {
             note("reading needs the rights to subscribe and to receive in the same role");
         }
         let operation = match rule.acltype {
-            Kind::Send => Operation::Write,
+            AclType::Send => Operation::Write,
             _ => Operation::Read,
         };
         for filter in filters {
             for principal in principals {
                 let acl = filter_rule(principal, filter, operation, permission);
-                // An invalid Deny stays, and fails the import: without it the role would get more.
+                // An invalid Deny is kept and fails the import, because dropping the rule would
+                // give the role more rights.
                 match Authorizer::validate(&acl) {
                     Err(error) if rule.allow => note(&error.message),
                     _ => _ = self.acls.insert(acl),
@@ -389,7 +408,7 @@ impl DynamicSecurity {
             let name = name.clone();
             ImportedUser { name, hash }.check().err()
         });
-        // The user stays, so that its roles bind a certificate of that name.
+        // A locked user is still created, so that the roles apply to a certificate with that name.
         let locked = if client.disabled {
             Some("it is disabled".to_owned())
         } else if client.clientid.is_some() {
@@ -407,10 +426,14 @@ impl DynamicSecurity {
             self.notes.push(note);
         }
         let groups = file.groups.iter();
-        let groups = groups.filter(|group| group.clients.iter().any(|it| it.username == *name));
-        let roles = client.roles.iter().chain(groups.flat_map(|it| &it.roles));
+        let groups =
+            groups.filter(|group| group.clients.iter().any(|member| member.username == *name));
+        let roles = client
+            .roles
+            .iter()
+            .chain(groups.flat_map(|group| &group.roles));
         let mut roles: BTreeSet<_> = roles.map(|role| role.rolename.clone()).collect();
-        roles.retain(|role| file.roles.iter().any(|it| it.rolename == *role));
+        roles.retain(|role| file.roles.iter().any(|defined| defined.rolename == *role));
         if !file.defaults.rights().is_empty() {
             roles.insert(DEFAULT_ROLE.to_owned());
         }

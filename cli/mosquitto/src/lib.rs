@@ -1,8 +1,9 @@
-//! Parsers of Mosquitto's files: configuration, passwords, ACLs, dynamic security and the database. They are pure.
+//! Parsers of Mosquitto's files: configuration, passwords, ACLs, dynamic security and the database.
+//! The parsers do no I/O.
 //!
-//! A line means what Mosquitto 2 makes of it. A line that would grant more or other rights here than
-//! there is an error, and so is one that Mosquitto would skip silently. What editors add is accepted:
-//! a UTF-8 byte order mark, CRLF, indentation, trailing blanks, and comments in any encoding.
+//! Each line is interpreted as Mosquitto 2 does. A line is an error if Mainstem would grant more or
+//! different rights, or if Mosquitto would skip the line silently. The parsers accept what editors
+//! add: a UTF-8 byte order mark, CRLF, indentation, trailing blanks, and comments in any encoding.
 //!
 //! No error quotes a password or a hash.
 
@@ -35,13 +36,13 @@ const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 /// An error or a warning about one line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LineNote {
-    /// The line's number, from 1.
+    /// The line number, counted from 1.
     pub line: usize,
-    /// What is wrong with it.
     pub text: String,
 }
 
-/// Why a file cannot be imported: its first bad lines, at least one and at most [`BAD_LINES_MAX`].
+/// The error for a file that cannot be imported: the first bad lines, at least one and at most
+/// [`BAD_LINES_MAX`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BadLines(pub Vec<LineNote>);
 
@@ -70,10 +71,11 @@ fn for_each_line<'a>(
     }
 }
 
-/// `None` for a blank line or a comment.
+/// Returns the trimmed text of a line, or `None` for a blank line or a comment.
 fn content(line: &[u8]) -> Result<Option<&str>, String> {
     let line = line.trim_ascii();
-    // Before comments: in a file with CR for line ends, one comment would hide all that follows.
+    // This check precedes the check for comments: if lines end in CR, one comment would hide the
+    // rest of the file.
     if line.contains(&b'\r') {
         return Err("carriage return inside the line: end lines with LF or CRLF".to_owned());
     }

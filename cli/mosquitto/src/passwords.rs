@@ -1,4 +1,4 @@
-//! Mosquitto's `password_file`: one `NAME:HASH` per line.
+//! Parses Mosquitto's `password_file`, which has one `NAME:HASH` pair per line.
 
 use std::collections::HashMap;
 
@@ -6,22 +6,21 @@ use mainstem_broker::security::ImportedUser;
 
 use super::{BadLines, for_each_line};
 
-/// A user of a password file. Never `Debug`.
+/// A user in a password file. Must not implement `Debug`.
 #[derive(Clone, Copy)]
 pub struct PasswordLine<'a> {
-    /// The line's number, from 1.
+    /// The line number, counted from 1.
     pub line: usize,
-    /// The user's name.
     pub name: &'a str,
-    /// The hash of its password.
+    /// The password hash.
     pub hash: &'a str,
 }
 
-/// The users of a password file, in its order and each once.
+/// Parses a password file into users, in file order and without duplicates.
 ///
 /// # Errors
-/// A line is not a legal name with a well-formed hash, or gives a user a second hash: versions of
-/// Mosquitto differ in which of the two counts.
+/// A line is not a legal name with a well-formed hash, or gives a user a second hash. Versions of
+/// Mosquitto disagree on which of two hashes applies.
 pub fn parse_passwords(file: &[u8]) -> Result<Vec<PasswordLine<'_>>, BadLines> {
     let mut users = Vec::new();
     let mut seen: HashMap<&str, (usize, &str)> = HashMap::new();

@@ -1,7 +1,9 @@
-//! Roles of dynamic security with `"allowwildcardsubs": false`, whose holders cannot subscribe with wildcards.
+//! Converts dynamic security roles with `"allowwildcardsubs": false`, whose holders cannot
+//! subscribe with wildcards.
 //!
-//! Read on a filter with a wildcard allows subscribing to that filter. So such a holder gets no such Read
-//! from any role. Where others share that role, it gets a copy without those rules.
+//! In Mainstem, Read on a filter with a wildcard allows subscribing to that filter. A holder of
+//! such a role must therefore not get a wildcard Read from any role. If another of the holder's
+//! roles has a wildcard Read, the holder gets a copy of that role without the rule.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +11,11 @@ use mainstem_broker::security::{Acl, Operation, Permission};
 
 use super::DynamicSecurity;
 
-/// What the name of a role's copy begins with.
+/// The name prefix of a copied role.
 pub(super) const COPY_PREFIX: &str = "mosquitto-exact-";
 
-/// Takes reading with wildcards from the principals in `strict`, and from the users with such a role.
+/// Removes wildcard Reads from the principals in `strict`, and from the users who have a role in
+/// `strict`.
 pub(super) fn forbid(found: &mut DynamicSecurity, strict: &BTreeSet<String>) {
     let DynamicSecurity { users, acls, notes } = found;
     acls.retain(|acl| {

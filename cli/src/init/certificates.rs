@@ -1,4 +1,4 @@
-//! A new certificate authority, and a node's certificate from it.
+//! Generates a certificate authority, and a node certificate signed by that authority.
 
 use std::time::Duration;
 
@@ -8,23 +8,24 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
 };
 
-/// Devices keep their CA for long.
+/// The CA's validity. Devices keep a CA for many years.
 const CA_DAYS: u32 = 20 * 365;
-/// The most that Apple's systems accept of a server's certificate.
+/// The longest validity that Apple's systems accept for a server certificate.
 pub(super) const NODE_DAYS: u32 = 825;
 const DAY: Duration = Duration::from_secs(86_400);
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Each as PEM.
-pub(super) struct Issued {
+/// The generated certificates and keys, in PEM format.
+pub(super) struct IssuedCertificates {
     pub(super) ca_certificate: String,
     pub(super) ca_key: String,
     /// The node's certificate and key.
     pub(super) node: String,
 }
 
-/// All keys are ECDSA P-256, which every client library supports.
-pub(super) fn issue(env: &Env, hosts: &[String]) -> Result<Issued, rcgen::Error> {
+/// Generates the CA and a node certificate for `hosts` and loopback. All keys are ECDSA P-256,
+/// which every client library supports.
+pub(super) fn issue(env: &Env, hosts: &[String]) -> Result<IssuedCertificates, rcgen::Error> {
     // Distinct names keep the CAs of several clusters apart in one trust store.
     let name = format!("Mainstem CA {:08x}", env.random_u64() >> 32);
     let mut ca = parameters(env, &name, Vec::new(), CA_DAYS)?;
@@ -41,11 +42,11 @@ pub(super) fn issue(env: &Env, hosts: &[String]) -> Result<Issued, rcgen::Error>
     let mut node = parameters(env, "Mainstem node", names, NODE_DAYS)?;
     node.is_ca = IsCa::ExplicitNoCa;
     node.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    // Not for clients: the node's key must not log in as a user.
+    // Client authentication is left out, because the node's key must not log in as a user.
     node.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     node.use_authority_key_identifier_extension = true;
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-    Ok(Issued {
+    Ok(IssuedCertificates {
         node: node.signed_by(&key, &ca)?.pem() + &key.serialize_pem(),
         ca_certificate: ca.pem(),
         ca_key: ca.key().serialize_pem(),
@@ -64,7 +65,7 @@ fn parameters(
         .distinguished_name
         .push(DnType::CommonName, common_name);
     let now = Duration::from_secs(env.wall_ms().unsigned_abs() / 1000);
-    // From yesterday, for clients whose clocks are behind.
+    // The validity starts a day early, for clients whose clocks are behind.
     parameters.not_before = date_time_ymd(1970, 1, 1) + now - DAY;
     parameters.not_after = parameters.not_before + DAY * days;
     Ok(parameters)

@@ -1,4 +1,4 @@
-//! `mainstem init`: a directory from which a secured node starts.
+//! `mainstem init` creates the directory from which a secured node starts.
 
 mod certificates;
 mod texts;
@@ -52,11 +52,11 @@ struct NewFile {
     content: String,
 }
 
-/// Exit codes: 0 written, 1 nothing was written.
+/// Runs the command. The exit code is 0 on success, and 1 if nothing was written.
 pub(crate) fn run(arguments: &InitArguments) -> ExitCode {
     match init(&Env::real(), arguments) {
         Ok(next_steps) => {
-            // A closed standard output is no failure.
+            // A closed standard output is not a failure.
             let _ = io::stdout().write_all(next_steps.as_bytes());
             ExitCode::SUCCESS
         }
@@ -98,7 +98,7 @@ fn init(env: &Env, arguments: &InitArguments) -> Result<String, InitError> {
     Ok(deployment.next_steps())
 }
 
-/// Creates all files or none, and replaces none.
+/// Creates all files or none, and never overwrites a file.
 fn create_all(dir: &Path, files: &[NewFile]) -> Result<(), InitError> {
     let mut paths = files.iter().map(|file| dir.join(file.name));
     if let Some(path) = paths.find(|path| path.symlink_metadata().is_ok()) {
@@ -117,7 +117,7 @@ fn create_all(dir: &Path, files: &[NewFile]) -> Result<(), InitError> {
     });
     if written.is_err() {
         for path in created {
-            // The first error is the one to report.
+            // Cleanup errors are ignored, so that the original error is reported.
             let _ = fs::remove_file(path);
         }
     }
@@ -129,7 +129,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> InitError {
     move |source| InitError::Io { path, source }
 }
 
-/// A host name in lower case, or an IP address without brackets.
+/// Normalises a host: a name becomes lower case, and an IP address loses the brackets.
 fn host(text: &str) -> Result<String, &'static str> {
     let text = text.trim();
     let bare = text.trim_start_matches('[').trim_end_matches(']');

@@ -1,4 +1,5 @@
-//! The configuration files that `mainstem init` writes, and what it prints.
+//! The configuration files that `mainstem init` writes, and the instructions that the command
+//! prints.
 
 use std::net::Ipv6Addr;
 
@@ -6,9 +7,10 @@ use mainstem_process::escape;
 
 use super::certificates::NODE_DAYS;
 
-/// What the texts are made from.
+/// The values that are substituted into the texts.
 pub(super) struct Deployment<'a> {
-    /// Absolute, so that the node starts from any working directory.
+    /// The target directory. The path is absolute, so that the node can start in any working
+    /// directory.
     pub(super) dir: &'a str,
     pub(super) hosts: &'a [String],
     pub(super) password: &'a str,
@@ -17,9 +19,9 @@ pub(super) struct Deployment<'a> {
 // === impl Deployment ===
 
 impl Deployment<'_> {
-    /// `mainstem.toml`.
+    /// Renders `mainstem.toml`.
     pub(super) fn configuration(&self) -> String {
-        // A JSON string is a TOML string too.
+        // A JSON string is also a valid TOML string.
         let path = |name| serde_json::Value::from(self.path(name));
         let (data, password) = (path("data"), path("admin.password"));
         let (node, ca) = (path("node.pem"), path("ca.pem"));
@@ -64,7 +66,7 @@ mqtt.header.format = "text"
         )
     }
 
-    /// `client.properties`.
+    /// Renders `client.properties`.
     pub(super) fn client_properties(&self) -> String {
         let (server, password) = (self.bootstrap_server(), self.password);
         let ca = java_escaped(&self.path("ca.pem"));
@@ -119,14 +121,15 @@ The console is then at https://{console}. Log in as admin.
     }
 }
 
-/// The first CN of a subject. It skips whole attributes, so an escaped comma cannot fake one.
+/// A mapping rule that extracts the first CN of a subject. The pattern skips whole attributes, so
+/// an escaped comma cannot fake a CN.
 const COMMON_NAME: &str = r"RULE:^(?:(?:\\.|[^\\])*?[,+])??CN=((?:\\.|[^\\,+])+).*$/$1/,DEFAULT";
 
 fn is_ipv6(host: &str) -> bool {
     host.parse::<Ipv6Addr>().is_ok()
 }
 
-/// A value of a properties file, which Java reads as Latin-1.
+/// Escapes a value for a properties file, which Java reads as Latin-1.
 fn java_escaped(text: &str) -> String {
     let units = text.encode_utf16().map(|unit| match u8::try_from(unit) {
         Ok(byte @ b' '..=b'~') if byte != b'\\' => char::from(byte).to_string(),

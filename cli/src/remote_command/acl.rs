@@ -1,4 +1,4 @@
-//! `mainstem acl`.
+//! `mainstem acl` adds, removes, lists, checks and imports ACLs.
 
 use std::{
     net::IpAddr,
@@ -126,7 +126,8 @@ struct ResourceArguments {
     mqtt: Option<String>,
 }
 
-/// Kept as written: Kafka's tools store other spellings of an IPv6 address.
+/// Validates a host and keeps the spelling, because Kafka's tools store other spellings of an IPv6
+/// address.
 fn host(text: &str) -> Result<String, &'static str> {
     match text == "*" || text.parse::<IpAddr>().is_ok() {
         true => Ok(text.to_owned()),
@@ -228,7 +229,7 @@ impl Action for AclAction {
         match self {
             Self::Add(rule) => {
                 let acls = rule.acls();
-                // They differ only in their operation.
+                // The ACLs differ only in the operation, so checking the first is enough.
                 acls.iter()
                     .take(1)
                     .flat_map(spelling::doubts)
@@ -294,7 +295,7 @@ impl CheckArguments {
 // === impl ResourceArguments ===
 
 impl ResourceArguments {
-    /// The type and the name that the resource has in an ACL.
+    /// Returns the resource's type and name in the form that an ACL uses.
     fn in_acl(&self) -> (ResourceType, String) {
         let filter_rule = self
             .mqtt

@@ -1,4 +1,4 @@
-//! `mainstem backup` and `mainstem restore`, and their file.
+//! `mainstem backup` and `mainstem restore`, including the reading and writing of backup files.
 
 use std::{
     collections::BTreeMap,
@@ -29,11 +29,11 @@ use super::{
     output,
 };
 
-/// The users that a warning names.
+/// The maximum number of users that a warning names.
 const NAMED_USERS_MAX: usize = 20;
-/// How long the node has to create all topics.
+/// The timeout for the request in which the node creates all topics.
 const BEGIN_WAIT_MAX: Duration = Duration::from_secs(3600);
-/// The warning of every backup to a file, and of every restore from one.
+/// The warning printed by every backup to a file and every restore from a file.
 const NO_RECORDS_WARNING: &str =
     "a backup file holds no records of topics; `mainstem backup --to DIRECTORY` includes them";
 const PARTIAL_BACKUP_ADVICE: &str = "the backup holds all but these records; keep an older backup that \
@@ -41,7 +41,7 @@ const PARTIAL_BACKUP_ADVICE: &str = "the backup holds all but these records; kee
     topic are given up with `mainstem topic trim`";
 const PARTIAL_RESTORE_ADVICE: &str = "the cluster is restored without these records, and consumers pass \
     over them; an older backup may have them, which `mainstem backup verify` shows";
-/// What every restore ends with.
+/// The warning printed at the end of every restore.
 const OFFSETS_WARNING: &str = "take a new backup now, so that a later restore knows the offsets of this \
     cluster; if another cluster was restored from this backup and then recovered uncleanly, reset \
     consumers that keep their own offsets";
@@ -117,7 +117,7 @@ pub(crate) struct RestoreArguments {
     options: ConnectionOptions,
 }
 
-/// What a backup holds.
+/// The number of topics in a backup, and the number of records per store.
 #[derive(Default, Serialize)]
 struct Summary {
     topics: usize,
@@ -175,7 +175,8 @@ impl BackupArguments {
                 };
                 run_job(
                     &self.options,
-                    ("/backup/start", &body),
+                    "/backup/start",
+                    &body,
                     "backed up",
                     PARTIAL_BACKUP_ADVICE,
                 )
@@ -194,7 +195,7 @@ impl BackupArguments {
         let file = options.write(true).create_new(true).mode(0o600).open(path);
         let file = file.map_err(|error| CommandError::file(path, error))?;
         let written = Self::write(&client, path, file).inspect_err(|_| {
-            // A restore would reject what is left anyway.
+            // Cleanup errors are ignored, because a restore would reject an incomplete file anyway.
             let _ = fs::remove_file(path);
         });
         let code = written?.show(&self.options, "backed up")?;
@@ -234,12 +235,14 @@ impl BackupArguments {
         };
         Store::ALL.into_iter().try_for_each(&mut copy)?;
         let mut catalog: Box<Catalog> = client.post("/backup/catalog", &())?;
-        // An older node does not know this store. Its offsets must not lie beyond the catalog's ends.
+        // An older node does not have the share store. The catalog is fetched again after the copy,
+        // because the store's offsets must not exceed the catalog's end offsets.
         if catalog.has(Store::Shares) {
             copy(Store::Shares)?;
             catalog = client.post("/backup/catalog", &())?;
         }
-        // Nor does it know these. Their records depend on no offsets, so they may be newer.
+        // An older node lacks these two stores as well. The records depend on no offsets, and may
+        // therefore be newer than the catalog.
         for store in [Store::Delayed, Store::SetAside] {
             if catalog.has(store) {
                 copy(store)?;
@@ -252,7 +255,7 @@ impl BackupArguments {
     }
 }
 
-/// Fails if `path` is the URL of a store, which belongs behind `flag`.
+/// Fails if `path` is the URL of a store, which must be passed with `flag`.
 fn check_is_file(path: &Path, flag: &str) -> Result<(), CommandError> {
     let text = path.to_string_lossy();
     if text.starts_with("file://") || text.starts_with("s3://") {
@@ -262,7 +265,8 @@ fn check_is_file(path: &Path, flag: &str) -> Result<(), CommandError> {
     Ok(())
 }
 
-/// Fails if `path` is a mistyped subcommand, for which nobody wants a file of credentials.
+/// Fails if `path` looks like a mistyped subcommand, so that a typing mistake does not create a
+/// file of credentials.
 fn check_is_no_subcommand(path: &Path) -> Result<(), CommandError> {
     let name = path.to_string_lossy();
     let is_near =
@@ -276,7 +280,7 @@ fn check_is_no_subcommand(path: &Path) -> Result<(), CommandError> {
     }
 }
 
-/// Gives each line to `each`, and fails unless the file is whole.
+/// Passes each line of a backup file to `each`. Fails if the file is incomplete or corrupt.
 fn read(
     path: &Path,
     mut each: impl FnMut(Line) -> Result<(), CommandError>,
@@ -324,7 +328,8 @@ impl RestoreArguments {
             };
             let code = run_job(
                 &self.options,
-                ("/restore/start", &body),
+                "/restore/start",
+                &body,
                 "restored",
                 PARTIAL_RESTORE_ADVICE,
             )?;

@@ -1,4 +1,5 @@
-//! Backups in an object store: following a node's job, and `mainstem backup list` and `verify`.
+//! Commands for backups in an object store: following a node's backup or restore job,
+//! `mainstem backup list` and `mainstem backup verify`.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::{arguments, log_command};
 
-/// The pause between two requests for the status.
+/// The interval between status requests.
 const POLL_PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Subcommand)]
@@ -52,17 +53,17 @@ enum Line {
     Damage { damage: String, id: Option<Uuid> },
 }
 
-/// What a job has done.
+/// The result of a finished job.
 #[derive(Serialize)]
-struct Done {
+struct FinishedJob {
     #[serde(flatten)]
     backup: BackupInfo,
     transferred_bytes: u64,
 }
 
-/// The URL of a store that is given as a URL or as the path of a directory.
+/// Converts a directory path to a `file://` URL. A URL is returned unchanged.
 pub(super) fn store_url(text: &str) -> Result<String, std::io::Error> {
-    // A mistyped URL is the node's to reject.
+    // The node rejects a mistyped URL.
     if text.is_empty() || text.contains(":/") {
         return Ok(text.to_owned());
     }
@@ -90,7 +91,8 @@ fn describe(backup: &BackupInfo) -> String {
     )
 }
 
-/// Names the records that `backup` lacks. Returns the exit code for a command that would else end with `code`.
+/// Warns about each range of records that is missing from `backup`. Returns the exit code for
+/// corruption if there is such a range, and otherwise `code`.
 fn report_missing(backup: &BackupInfo, code: ExitCode) -> ExitCode {
     for range in &backup.missing {
         output::warn(&format!("{range} are missing"));
@@ -127,11 +129,12 @@ pub(super) fn show_status(options: &ConnectionOptions) -> Result<ExitCode, Comma
     Ok(status.error.map_or(code, |_| ExitCode::FAILURE))
 }
 
-/// Starts a job by a request to `path`, and shows its progress and its result. `advice` follows a result
-/// that lacks records.
+/// Starts a job with a request to `path`, and prints the job's progress and result. `advice` is
+/// printed if records are missing from the result.
 pub(super) fn run_job(
     options: &ConnectionOptions,
-    (path, body): (&str, &impl Serialize),
+    path: &str,
+    body: &impl Serialize,
     verb: &str,
     advice: &str,
 ) -> Result<ExitCode, CommandError> {
@@ -156,7 +159,7 @@ pub(super) fn run_job(
     let Some(backup) = status.backup else {
         return Err(CommandError::rejected(status.error.unwrap_or_default()));
     };
-    let done = Done {
+    let done = FinishedJob {
         backup,
         transferred_bytes: status.bytes,
     };
@@ -181,7 +184,7 @@ async fn inspect(
         id,
     };
     let (backups, damage) = archive.list(None, id).await?;
-    let mut lines: Vec<Line> = damage.into_iter().map(|it| line(it, None)).collect();
+    let mut lines: Vec<Line> = damage.into_iter().map(|error| line(error, None)).collect();
     let mut progress = ProgressLines::new();
     for backup in backups {
         let (id, total) = (backup.info.id, backup.info.bytes >> 20);
@@ -192,7 +195,7 @@ async fn inspect(
             true => archive.verify(&backup, &mut show).await,
             false => Ok(()),
         };
-        // Its cluster may have pruned it meanwhile.
+        // The cluster may have pruned the backup during the verification.
         if verified.is_err() && archive.list(None, Some(id)).await?.0.is_empty() {
             continue;
         }
@@ -226,7 +229,7 @@ impl StoreAction {
             flags: arguments::settings(&set),
         };
         let mut loaded = settings::load(options.node_file().as_deref(), sources);
-        // They are the node's to report.
+        // Configuration warnings are left for the node to report.
         loaded.warnings.clear();
         let Some(config) = settings::report(&loaded) else {
             return Ok(ExitCode::from(settings::INVALID));
@@ -264,7 +267,7 @@ impl StoreAction {
             }
         }
         Ok(
-            match lines.iter().any(|it| matches!(it, Line::Damage { .. })) {
+            match lines.iter().any(|line| matches!(line, Line::Damage { .. })) {
                 true => ExitCode::from(log_command::DAMAGED),
                 false => code,
             },

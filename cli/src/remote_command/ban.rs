@@ -1,4 +1,4 @@
-//! `mainstem ban`.
+//! `mainstem ban` adds, removes and lists bans.
 
 use std::{num::NonZeroU32, process::ExitCode};
 

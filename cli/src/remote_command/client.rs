@@ -13,29 +13,29 @@ use tokio::runtime::Runtime;
 
 use super::{
     CommandError, hints,
-    options::{ConnectionOptions, Target},
+    options::{ConnectionOptions, ConnectionTarget},
     output,
 };
 
-/// The maximum size of a response. All ACLs of a cluster fit.
+/// The maximum size of a response, which is enough for all ACLs of a cluster.
 const RESPONSE_BYTES_MAX: usize = 256 << 20;
-/// The longest query string that is sent, which proxies pass too.
+/// The longest query string that is sent. Proxies also accept this length.
 const QUERY_BYTES_MAX: usize = 4 << 10;
-/// How long the node has for a request, which may be an import of all ACLs.
+/// The timeout of a request, which must allow for an import of all ACLs.
 pub(super) const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(120);
 
-/// Where the routes are that older versions lack.
+/// The prefix of the routes that older versions do not serve.
 const API_V1: &str = "/api/v1/";
-/// One of them that needs no rights.
+/// A route under `API_V1` that requires no rights.
 const API_V1_INFO: &str = "/api/v1/info";
 
 pub(super) struct Client {
     runtime: Runtime,
-    target: Target,
+    target: ConnectionTarget,
     limits: Limits,
 }
 
-/// Whether requests to it leave this machine in clear text.
+/// Whether requests to `server` leave this machine in clear text.
 fn is_exposed(server: &Server) -> bool {
     let mut addresses = server.addresses.iter();
     server.tls.is_none() && addresses.any(|one| !one.ip().to_canonical().is_loopback())
@@ -62,7 +62,7 @@ impl Client {
         Ok(client)
     }
 
-    /// As [`Self::new`], for requests that carry passwords or hashes themselves.
+    /// Like [`Self::new`], for requests whose bodies carry passwords or hashes.
     pub(super) fn for_secrets(options: &ConnectionOptions) -> Result<Self, CommandError> {
         let client = Self::new(options)?;
         if client.target.login.is_none() {
@@ -71,7 +71,7 @@ impl Client {
         Ok(client)
     }
 
-    /// The same with another time limit for each request.
+    /// Sets the timeout of each request.
     pub(super) fn waiting(mut self, wait_max: Duration) -> Self {
         self.limits.wait_max = wait_max;
         self
@@ -90,7 +90,8 @@ impl Client {
         result.map_err(|error| self.with_hint(error, path, parameters))
     }
 
-    /// As [`Self::query`], at a route that takes long parameters in a POST.
+    /// Like [`Self::query`], but sends long parameters in a POST. The route must accept both
+    /// methods.
     pub(super) fn look_up<T: DeserializeOwned>(
         &self,
         path: &str,
@@ -111,7 +112,7 @@ impl Client {
         result.map_err(|error| self.with_hint(error, path, body))
     }
 
-    /// Adds what to try to the rejection of a name that does not exist.
+    /// Appends a hint to an error about a name that does not exist.
     fn with_hint(
         &self,
         mut error: CommandError,
@@ -175,7 +176,7 @@ impl Client {
         response.map_err(|error| self.failed(&error))
     }
 
-    /// The error with what to do about it.
+    /// Converts an HTTP error to a command error with advice.
     fn failed(&self, error: &HttpError) -> CommandError {
         let hint = match error {
             HttpError::Connect(_) => "; is the node running, and is this its admin.listen?",
@@ -210,7 +211,7 @@ impl Client {
                 index,
                 status: Some(status),
             },
-            // The node is starting, and says at which step.
+            // The node is starting, and the body names the current step.
             Err(_) if status == StatusCode::SERVICE_UNAVAILABLE => {
                 self.unreachable(String::from_utf8_lossy(body).trim_end().to_owned())
             }

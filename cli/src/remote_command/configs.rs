@@ -1,4 +1,4 @@
-//! `cluster config` and `group config`, and what they share with `topic alter`.
+//! `cluster config` and `group config`, and the code that both share with `topic alter`.
 
 use std::{collections::BTreeMap, process::ExitCode};
 
@@ -48,7 +48,7 @@ fn line(config: &Config) -> String {
     format!("config={name} value={value} source={source}")
 }
 
-/// Prints the new values, and warns of the records that they delete.
+/// Prints the new values, and warns about records that the change deletes.
 pub(super) fn show_altered(
     options: &ConnectionOptions,
     altered: &ConfigsAltered,

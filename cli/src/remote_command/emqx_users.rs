@@ -1,4 +1,5 @@
-//! The users of EMQX's built-in database, for `mainstem user import --emqx`. Pure.
+//! Parses exports of EMQX's built-in user database, for `mainstem user import --emqx`. The parser
+//! does no I/O.
 //!
 //! ```text
 //! EMQX 5, CSV    user_id,password_hash,salt,is_superuser       a header, and a line for each user
@@ -6,8 +7,9 @@
 //! EMQX 4         {"auth_mnesia": [{"login": …, "type": "username", "password": …}]}
 //! ```
 //!
-//! Hashes are hexadecimal, except those of bcrypt, and a salt counts as the text that it is. EMQX 4's password is
-//! base64 of a salt of four bytes and the hash. No file names its algorithm. No error quotes a hash.
+//! Hashes are hexadecimal, except for bcrypt, and a salt is used as literal text. An EMQX 4
+//! password is the base64 of a four-byte salt and the hash. No export names the hash algorithm. No
+//! error quotes a hash.
 
 use std::collections::HashSet;
 
@@ -16,7 +18,7 @@ use clap::{Args, ValueEnum};
 use mainstem_broker::security::ImportedUser;
 use serde_json::{Map, Value};
 
-/// The bytes of a salt in EMQX 4.
+/// The length of a salt in EMQX 4.
 const V4_SALT_BYTES: usize = 4;
 
 /// EMQX's `password_hash_algorithm`.
@@ -59,16 +61,17 @@ enum SaltPosition {
     Disable,
 }
 
-/// How the hashes of a file were made.
+/// The password hashing scheme of an export.
 pub(super) struct Scheme {
-    /// What a stored hash has before its salt; `None` for bcrypt, whose text is stored as it is.
+    /// The part of a stored hash before the salt. `None` for bcrypt, whose text is stored
+    /// unchanged.
     head: Option<String>,
     is_salted: bool,
 }
 
-/// A user of a file. Never `Debug`.
+/// A user in an export. Must not implement `Debug`.
 pub(super) struct EmqxUser {
-    /// Such as `line 3`.
+    /// The position in the file, such as `line 3`.
     pub(super) place: String,
     pub(super) user: ImportedUser,
     pub(super) is_superuser: bool,
@@ -76,7 +79,7 @@ pub(super) struct EmqxUser {
 
 type Entry = (String, Map<String, Value>);
 
-/// The users of a file, in its order. The error names the first that is bad.
+/// Parses an export into users, in file order. The error names the first invalid user.
 pub(super) fn parse(file: &[u8], scheme: &Scheme) -> Result<Vec<EmqxUser>, String> {
     let text = decode(file).ok_or(
         "the file is not UTF-8; expected EMQX's CSV or JSON, not the archive of `emqx ctl data export`",
@@ -102,7 +105,7 @@ pub(super) fn parse(file: &[u8], scheme: &Scheme) -> Result<Vec<EmqxUser>, Strin
     users.collect()
 }
 
-/// The text of a file in UTF-8, or in the UTF-16 that spreadsheets call Unicode text.
+/// Decodes a file in UTF-8, or in the UTF-16 that spreadsheets call Unicode text.
 fn decode(file: &[u8]) -> Option<String> {
     let unit = match file {
         [0xFF, 0xFE, ..] => u16::from_le_bytes,
@@ -131,7 +134,8 @@ fn json_entries(text: &str) -> Result<Vec<Entry>, String> {
     entries.collect()
 }
 
-/// Spreadsheets separate fields by commas, semicolons or tabs, and may add a line `sep=;` and empty rows.
+/// Parses CSV as spreadsheets write it: fields separated by commas, semicolons or tabs, possibly
+/// with a `sep=;` line and empty rows.
 fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let delimiter = text.bytes().find(|byte| b",;\t".contains(byte));
@@ -145,7 +149,7 @@ fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
     for row in reader.records() {
         let row = row.map_err(|error| format!("invalid CSV: {error}"))?;
         let number = row.position().map_or(0, |position| {
-            // The position lies before the blank lines that precede the row.
+            // The reported position precedes any blank lines before the row.
             let rest = text
                 .bytes()
                 .skip(usize::try_from(position.byte()).unwrap_or(0));
@@ -171,7 +175,7 @@ fn csv_entries(text: &str) -> Result<Vec<Entry>, String> {
     Ok(entries)
 }
 
-/// The user, and whether it is a super user.
+/// Converts one entry to a user. The flag is true for a super user.
 fn user_of(fields: &Map<String, Value>, scheme: &Scheme) -> Result<(ImportedUser, bool), String> {
     let text = |name: &str| {
         let value = fields.get(name).and_then(Value::as_str);
@@ -187,7 +191,7 @@ fn user_of(fields: &Map<String, Value>, scheme: &Scheme) -> Result<(ImportedUser
         if !scheme
             .head
             .as_ref()
-            .is_some_and(|it| it.ends_with("$prefix"))
+            .is_some_and(|head| head.ends_with("$prefix"))
             || !scheme.is_salted
         {
             return Err("an export of EMQX 4 needs --salt-position prefix".to_owned());
@@ -217,8 +221,8 @@ fn user_of(fields: &Map<String, Value>, scheme: &Scheme) -> Result<(ImportedUser
     user.check()?;
     let flag = fields.get("is_superuser");
     let is_true = |text: &str| text.eq_ignore_ascii_case("true") || text == "1";
-    let is_superuser =
-        flag.is_some_and(|it| *it == true || *it == 1 || it.as_str().is_some_and(is_true));
+    let is_superuser = flag
+        .is_some_and(|value| *value == true || *value == 1 || value.as_str().is_some_and(is_true));
     Ok((user, is_superuser))
 }
 
@@ -233,7 +237,8 @@ fn from_hex(text: &str) -> Option<Vec<u8>> {
 // === impl HashArguments ===
 
 impl HashArguments {
-    /// Nothing has a default: with a wrong guess the import would succeed, and every login fail.
+    /// Builds the scheme from the options. No option has a default, because with a wrong guess the
+    /// import would succeed and every login would fail.
     pub(super) fn scheme(&self) -> Result<Scheme, &'static str> {
         let digest = match self.algorithm.ok_or("--emqx needs --algorithm")? {
             Algorithm::Md5 => "md5",
@@ -262,7 +267,7 @@ impl HashArguments {
 // === impl Scheme ===
 
 impl Scheme {
-    /// The hash as a node stores it.
+    /// Converts a hash to the format that a node stores.
     fn stored(&self, salt: &[u8], hash: &str) -> Result<String, String> {
         let Some(head) = &self.head else {
             return match hash.starts_with("$2") {

@@ -1,4 +1,5 @@
-//! `mainstem group`.
+//! `mainstem group` lists, describes, resets, deletes and configures consumer groups and share
+//! groups.
 
 use std::process::ExitCode;
 
@@ -167,7 +168,8 @@ fn reset_lines(reset: &GroupReset) -> Vec<String> {
     std::iter::once(summary).chain(moves).collect()
 }
 
-/// Warns if the reset creates its group, which a typing mistake does too, and asks a terminal.
+/// Warns if the reset would create the group, which may be a typing mistake. If `asks` is set, a
+/// terminal user must confirm.
 fn announce_creation(client: &Client, reset: &ResetGroup, asks: bool) -> Result<(), CommandError> {
     let found = client.look_up::<Group>("/api/v1/groups/show", &json!({ "id": reset.id }));
     let Err(missing) = found else {
@@ -175,11 +177,11 @@ fn announce_creation(client: &Client, reset: &ResetGroup, asks: bool) -> Result<
     };
     match missing.status() {
         Some(StatusCode::NOT_FOUND) => {}
-        // The reset names the right that it lacks.
+        // The reset itself will report the missing right.
         Some(StatusCode::FORBIDDEN) => return Ok(()),
         _ => return Err(missing),
     }
-    // A reset that would fail creates nothing, so its error comes first.
+    // A reset that fails creates nothing, so a dry run reports any error before the warning.
     let mut trial = serde_json::to_value(reset)?;
     trial["dry_run"] = json!(true);
     client.post::<GroupReset>("/api/v1/groups/reset", &trial)?;

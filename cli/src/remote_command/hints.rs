@@ -1,4 +1,5 @@
-//! What to try when the node does not know a name: a similar name, or the command that lists them.
+//! Hints for a name that the node does not know: a similar name, or the command that lists the
+//! names.
 
 use mainstem_config::edit_distance;
 use mainstem_process::escape;
@@ -6,20 +7,20 @@ use serde_json::{Value, json};
 
 use super::{client::Client, output};
 
-/// How many names one request for a suggestion asks for.
+/// The number of candidate names to fetch in one request.
 const NAMES_MAX: usize = 1_000;
-/// No suggestion is sought for a longer name: the work grows with the square.
+/// The longest name that gets a suggestion. The cost of the edit distance is quadratic.
 const NAME_BYTES_MAX: usize = 256;
-/// Names further apart than this are no typing mistakes.
+/// The largest edit distance that counts as a typing mistake.
 const DISTANCE_MAX: usize = 3;
 
-/// Where the names of one kind are listed.
+/// The command and the API route that list one kind of name.
 struct Listing {
     command: &'static str,
     path: &'static str,
-    /// The parameter that narrows the listing to the names that have some text.
+    /// The query parameter that filters the names by text.
     search: &'static str,
-    /// The key of the list in a page, and that of the name in an item.
+    /// The JSON key of the list in a page. `name` is the key of the name in an item.
     items: &'static str,
     name: &'static str,
 }
@@ -57,7 +58,7 @@ const CLIENTS: Listing = Listing {
     ..SESSIONS
 };
 
-/// The routes whose subjects get no suggestion, each with the command that lists them.
+/// The routes that get no suggestion, each with the listing command to recommend.
 const OTHERS: [(&str, &str); 6] = [
     ("/acls/remove", "acl list"),
     ("/bans/remove", "ban list"),
@@ -67,8 +68,8 @@ const OTHERS: [(&str, &str); 6] = [
     ("/mqtt/retained/delete", "mqtt retained"),
 ];
 
-/// The hint for a request that the node has answered with 404 and `reason`. The API has no codes
-/// that say which of a request's names is unknown, so the reason does.
+/// Returns the hint for a request that failed with 404 and `reason`. The API has no error code for
+/// which name is unknown, so the function matches the text of `reason`.
 pub(super) fn for_missing(
     client: &Client,
     path: &str,
@@ -99,13 +100,13 @@ pub(super) fn for_missing(
     Some(listing.hint(client, name))
 }
 
-/// Warns if `principal` names a user that is not stored. A node that cannot tell causes no warning.
+/// Warns if `principal` names a user that is not stored. A failed lookup causes no warning.
 pub(super) fn warn_of_unknown_user(client: &Client, principal: &str) {
     let name = principal.strip_prefix("User:");
     let Some(name) = name.filter(|name| !name.contains('*') && *name != "ANONYMOUS") else {
         return;
     };
-    // Of the names that begin with it, the name itself is the first.
+    // An exact match sorts first among the names with that prefix.
     let found = USERS.page(client, Some(name), 1);
     if found.is_some_and(|(names, _)| !names.iter().any(|stored| stored == name)) {
         output::warn(&format!(
@@ -124,7 +125,7 @@ fn see(command: &str) -> String {
     format!("see `mainstem {command}`")
 }
 
-/// The one of `names` that was probably meant by `name`.
+/// Returns the entry of `names` that `name` is most likely a misspelling of.
 pub(super) fn nearest<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
     if name.len() > NAME_BYTES_MAX {
         return None;
@@ -142,7 +143,8 @@ pub(super) fn nearest<'a>(name: &str, names: &'a [String]) -> Option<&'a str> {
 // === impl Listing ===
 
 impl Listing {
-    /// The node lists only what the user may describe, so a hint reveals nothing else.
+    /// Suggests a similar name, or else the listing command. The node lists only what the user may
+    /// describe, so a hint reveals no other name.
     fn hint(&self, client: &Client, name: &str) -> String {
         let (mut names, has_more) = self.page(client, None, NAMES_MAX).unwrap_or_default();
         if has_more {
@@ -156,7 +158,8 @@ impl Listing {
         }
     }
 
-    /// The first names, and whether more follow. `None` if the request fails.
+    /// Fetches the first page of names, and whether more follow. Returns `None` if the request
+    /// fails.
     fn page(
         &self,
         client: &Client,

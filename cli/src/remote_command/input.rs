@@ -1,5 +1,5 @@
-//! What the commands read: passwords, certificates, payloads and files to import. Any of them may be
-//! a pipe, which `Env`'s file system does not open.
+//! Reads the commands' inputs: passwords, certificates, payloads and files to import. Any input may
+//! be a pipe, which `Env`'s file system does not open.
 
 use std::{
     fs::File,
@@ -12,36 +12,36 @@ use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 
 use super::CommandError;
 
-/// The maximum size of a password: what MQTT can carry.
+/// The maximum size of a password, which is the most that MQTT can carry.
 const PASSWORD_BYTES_MAX: usize = 65_535;
 /// The maximum size of a PEM file.
 const PEM_BYTES_MAX: u64 = 16 << 20;
 /// The maximum size of a file to import: about seven million users.
 const IMPORT_BYTES_MAX: u64 = 1 << 30;
 
-/// The first line of standard input.
+/// Reads a password from the first line of standard input.
 pub(super) fn password_stdin() -> Result<String, CommandError> {
     let line = first_line(io::stdin().lock()).map_err(|error| error.to_string());
     let text = |line| String::from_utf8(line).map_err(|_| "the password is not UTF-8".to_owned());
     line.and_then(text).map_err(CommandError::Input)
 }
 
-/// The first line of a file. As for the node, it need not be text.
+/// Reads a password from the first line of a file. As in the node, the password need not be text.
 pub(super) fn password_file(path: &Path) -> Result<Vec<u8>, CommandError> {
     let line = File::open(path).and_then(|file| first_line(BufReader::new(file)));
     line.map_err(|error| CommandError::file(path, error))
 }
 
-/// The certificates of a PEM file: at least one.
+/// Reads the certificates of a PEM file. Fails if there is none.
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, CommandError> {
     let pem = read(path, PEM_BYTES_MAX)?;
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
-    // The parser's errors quote the file, which may hold a key.
+    // The parser's errors are dropped, because they quote the file, which may hold a key.
     let all = all.ok().filter(|all| !all.is_empty());
     all.ok_or_else(|| CommandError::file(path, "expected certificates in PEM format"))
 }
 
-/// The node's certificate in its keystore.
+/// Reads the node's certificate from the node's keystore.
 pub(super) fn own_certificate(
     path: &Path,
     password: Option<&str>,
@@ -55,7 +55,7 @@ pub(super) fn import_file(path: &Path) -> Result<Vec<u8>, CommandError> {
     read(path, IMPORT_BYTES_MAX)
 }
 
-/// The payload of a message: a whole file, or all of standard input.
+/// Reads a message payload: a whole file, or all of standard input.
 pub(super) fn payload(file: Option<&Path>) -> Result<Vec<u8>, CommandError> {
     let bytes_max = STORED_PACKET_BYTES_MAX as u64;
     match file {
@@ -65,7 +65,8 @@ pub(super) fn payload(file: Option<&Path>) -> Result<Vec<u8>, CommandError> {
     }
 }
 
-/// Asks a terminal, and fails unless the answer is yes. A script is never asked.
+/// Asks for confirmation on a terminal, and fails unless the answer is yes. Without a terminal,
+/// succeeds without asking.
 pub(super) fn confirm(question: &str) -> Result<(), CommandError> {
     if !(io::stdin().is_terminal() && io::stderr().is_terminal()) {
         return Ok(());
@@ -80,7 +81,7 @@ pub(super) fn confirm(question: &str) -> Result<(), CommandError> {
     }
 }
 
-/// The value of an option, for clap.
+/// Parses a `NAME=VALUE` option for clap.
 pub(super) fn name_and_value(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
@@ -100,10 +101,11 @@ fn read_all(source: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Without a byte order mark and the line end. Blanks belong to the password.
+/// Reads the first line, without a byte order mark or the line ending. Blanks are part of the
+/// password.
 fn first_line(source: impl BufRead) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
-    // Twice the limit leaves room for what is stripped.
+    // Reading twice the limit leaves room for the bytes that are stripped.
     let mut source = source.take(2 * PASSWORD_BYTES_MAX as u64);
     source.read_until(b'\n', &mut line)?;
     let password = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&line);

@@ -1,4 +1,4 @@
-//! `mainstem link`.
+//! `mainstem link` manages the links to other brokers.
 
 use std::{ffi::OsString, process::ExitCode};
 
@@ -186,11 +186,13 @@ pub(crate) struct LinkArguments {
     create_topics: bool,
 }
 
-/// After `link add` or `link alter`, turns `--ca` into `--remote-ca`. To clap, `--ca` is the connection
-/// option. The command must have been hoisted.
+/// Rewrites `--ca` to `--remote-ca` after `link add` or `link alter`, because clap would read
+/// `--ca` as the connection option. `hoist_command` must run first.
 pub(crate) fn rename_ca(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let is_link = arguments.get(1).is_some_and(|command| command == "link");
-    let action = arguments.iter().position(|it| it == "add" || it == "alter");
+    let action = arguments
+        .iter()
+        .position(|word| word == "add" || word == "alter");
     let first = action.filter(|_| is_link).unwrap_or(arguments.len());
     for argument in &mut arguments[first..] {
         let rest = argument.to_str().and_then(|word| word.strip_prefix("--ca"));
@@ -201,7 +203,7 @@ pub(crate) fn rename_ca(mut arguments: Vec<OsString>) -> Vec<OsString> {
     arguments
 }
 
-/// `--from` as the API has it.
+/// Converts the value of `--from` to the API's form.
 fn start(text: &str) -> Result<String, &'static str> {
     match (text, origin::parse(text)) {
         ("now" | "earliest", _) => Ok(text.to_owned()),
@@ -289,7 +291,7 @@ fn details(link: &LinkInfo) -> Vec<String> {
 }
 
 impl LinkArguments {
-    /// The options that are given.
+    /// Returns the options given on the command line, as the API's JSON fields.
     fn given(&self) -> Result<Map<String, Value>, CommandError> {
         let mut options = object(self)?;
         options.retain(|_, value| match value {
@@ -386,8 +388,8 @@ impl Action for LinkAction {
             Self::Remove(link) => {
                 let gone: LinkName =
                     Client::new(options)?.post("/api/v1/links/remove", &link.body())?;
-                output::show(options, &gone, |it| {
-                    vec![format!("removed link {}", escape::value(&it.name))]
+                output::show(options, &gone, |link| {
+                    vec![format!("removed link {}", escape::value(&link.name))]
                 })
             }
             Self::Show(link) => {

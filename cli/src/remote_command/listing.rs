@@ -1,4 +1,4 @@
-//! What the listings share: paging, and output that is written page by page.
+//! Paging and page-by-page output, shared by the listing commands.
 
 use std::{
     collections::BTreeSet,
@@ -31,9 +31,9 @@ pub(crate) struct PageArguments {
 }
 
 /// The `limit` and the `cursor` of a request.
-pub(super) type Position = (Option<String>, Option<String>);
+pub(super) type PagePosition = (Option<String>, Option<String>);
 
-/// Writes to standard output. A reader that has seen enough, as `head` has, is no failure.
+/// Writes to standard output. A pipe that the reader has closed, as `head` does, is not a failure.
 pub(super) fn print(
     write: impl FnOnce(&mut dyn Write) -> Result<(), CommandError>,
 ) -> Result<ExitCode, CommandError> {
@@ -46,7 +46,8 @@ pub(super) fn print(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Rejects options of a listing before a subcommand, which would ignore them.
+/// Rejects listing options that precede a subcommand, because the subcommand would ignore the
+/// options.
 pub(super) fn check_unused<T: Default + PartialEq>(options: &T) -> Result<(), CommandError> {
     match *options == T::default() {
         true => Ok(()),
@@ -56,7 +57,7 @@ pub(super) fn check_unused<T: Default + PartialEq>(options: &T) -> Result<(), Co
     }
 }
 
-/// Warns once of each node that is missing from a result.
+/// Warns about each unreachable node that is not yet in `known`, and adds the node to `known`.
 pub(super) fn warn_of(unreachable: Vec<Unreachable>, known: &mut Vec<Unreachable>) {
     let nodes: BTreeSet<_> = known.iter().map(|one| one.node).collect();
     for one in unreachable {
@@ -67,7 +68,8 @@ pub(super) fn warn_of(unreachable: Vec<Unreachable>, known: &mut Vec<Unreachable
     }
 }
 
-/// The items of every page of a lookup. `query` is an object with its other parameters.
+/// Fetches all pages of a lookup and returns the items. `query` is a JSON object with the
+/// parameters other than paging.
 pub(super) fn all<T: DeserializeOwned>(
     client: &Client,
     path: &str,
@@ -87,12 +89,12 @@ pub(super) fn all<T: DeserializeOwned>(
     }
 }
 
-/// One line of JSON.
+/// Serialises `value` as one line of JSON.
 pub(super) fn json(value: &impl Serialize) -> Result<String, CommandError> {
     Ok(escape::json(&serde_json::to_string(value)?))
 }
 
-/// The value of a `name=value` pair, or `-` for none.
+/// Formats the value of a `name=value` pair, with `-` for `None`.
 pub(super) fn optional(text: Option<&str>) -> String {
     match text {
         None => "-".to_owned(),
@@ -109,7 +111,7 @@ pub(super) fn time(wall_ms: Option<i64>) -> String {
     wall_ms.map_or_else(|| "-".to_owned(), rfc3339)
 }
 
-/// `name="text"` or `name_base64=…`.
+/// Formats bytes as `name="text"` or `name_base64=…`.
 pub(super) fn binary(name: &str, binary: &Binary) -> String {
     match binary {
         Binary::Text(text) => format!("{name}={}", escape::quoted(text)),
@@ -120,23 +122,23 @@ pub(super) fn binary(name: &str, binary: &Binary) -> String {
 // === impl PageArguments ===
 
 impl PageArguments {
-    /// Fetches pages until the limit is reached, and prints each item as a `line`. With `--json` the
-    /// output is one page that holds them all.
+    /// Fetches pages up to the limit, and prints each item with `line`. With `--json`, the output
+    /// is a single page with all items.
     pub(super) fn list<T: Serialize>(
         &self,
         options: &ConnectionOptions,
-        fetch: impl Fn(Position) -> Result<Page<T>, CommandError>,
+        fetch: impl Fn(PagePosition) -> Result<Page<T>, CommandError>,
         line: impl Fn(&T) -> String,
     ) -> Result<ExitCode, CommandError> {
         let hint = output::has_tables().then_some("nothing to list");
         self.list_or_hint(options, fetch, line, hint)
     }
 
-    /// As [`Self::list`]. If there is nothing at all to list, `hint` goes to standard error.
+    /// Like [`Self::list`], but prints `hint` to standard error if the listing is empty.
     pub(super) fn list_or_hint<T: Serialize>(
         &self,
         options: &ConnectionOptions,
-        fetch: impl Fn(Position) -> Result<Page<T>, CommandError>,
+        fetch: impl Fn(PagePosition) -> Result<Page<T>, CommandError>,
         line: impl Fn(&T) -> String,
         hint: Option<&str>,
     ) -> Result<ExitCode, CommandError> {
@@ -147,7 +149,8 @@ impl PageArguments {
         print(|out| {
             let mut write = |text: String| out.write_all(text.as_bytes());
             let (mut cursor, mut count, mut unreachable) = (self.cursor.clone(), 0, Vec::new());
-            // A table needs all its rows. Many short pages make one, of a bounded size.
+            // A table's layout needs all rows, so short pages are combined into one table of
+            // bounded size.
             let (mut rows, has_tables) = (Vec::new(), output::has_tables());
             loop {
                 let wanted = (limit - count).min(PAGE_ITEMS_MAX);

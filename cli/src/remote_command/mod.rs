@@ -1,6 +1,6 @@
-//! The commands that call a running node's admin listener: `topic`, `group`, `user`, `acl`,
-//! `quota`, `ban`, `mqtt`, `cluster`, `tier` and `debug`. Each module has the arguments of one
-//! command and what it prints.
+//! The commands that call a running node's admin listener, such as `topic`, `group`, `user`, `acl`,
+//! `quota`, `ban`, `mqtt`, `cluster`, `tier` and `debug`. Each module defines the arguments and the
+//! output of one command.
 
 pub(crate) mod acl;
 pub(crate) mod backup;
@@ -47,7 +47,7 @@ use self::options::ConnectionOptions;
 
 pub(crate) use self::options::hoist_command;
 
-/// The exit code for a wrong command line, as clap's.
+/// The exit code for a usage error, the same as clap's.
 const USAGE: u8 = 2;
 
 /// A subcommand with the options that all of these commands share.
@@ -65,13 +65,13 @@ pub(crate) trait Action: Subcommand {
     fn run(&self, options: &ConnectionOptions) -> Result<ExitCode, CommandError>;
 }
 
-/// Why a command fails.
+/// The error of a command.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CommandError {
-    /// The command line is wrong in a way that clap cannot see.
+    /// A usage error that clap cannot detect.
     #[error("{0}")]
     Usage(String),
-    /// The errors have been printed.
+    /// The configuration is invalid. The individual errors are already printed.
     #[error("{}: invalid configuration", .0.display())]
     Config(PathBuf),
     #[error("{}: {reason}", path.display())]
@@ -82,18 +82,19 @@ pub(crate) enum CommandError {
     Input(String),
     #[error("standard output: {0}")]
     Output(io::Error),
-    /// The request has not reached the node's API.
+    /// The request did not reach the node's API.
     #[error("{node}: {reason}")]
     Unreachable { node: String, reason: String },
-    /// The request may have been sent, but there is no response, or none of Mainstem's.
+    /// The request may have been sent, but no response arrived, or the response is not from
+    /// Mainstem.
     #[error("{node}: {reason}")]
     Unanswered { node: String, reason: String },
-    /// The node has rejected the request, or the item at `index` of its list.
+    /// The node rejected the request, or the request's list item at `index`.
     #[error("{reason}")]
     Rejected {
         reason: String,
         index: Option<usize>,
-        /// `None` if the command itself has found the fault.
+        /// The HTTP status. `None` if the command itself detected the fault.
         status: Option<StatusCode>,
     },
     #[error("{source}; {done} of {all} users were imported, and the import may be repeated")]
@@ -121,7 +122,8 @@ impl<A: Action> Invocation<A> {
     }
 }
 
-/// Reports a failure. Exit codes: 0 done, 1 failed, 2 wrong command line, or the command's own.
+/// Prints the error, if any, and returns the exit code: 1 for a failure, 2 for a usage error, and
+/// otherwise the command's own code.
 pub(crate) fn exit_code(result: Result<ExitCode, CommandError>) -> ExitCode {
     result.unwrap_or_else(|error| {
         let report = |text: &str| eprintln!("mainstem: {}", escape::line(text));
@@ -149,7 +151,7 @@ impl CommandError {
         }
     }
 
-    /// The status of the node's rejection.
+    /// Returns the HTTP status if the node rejected the request.
     fn status(&self) -> Option<StatusCode> {
         match self {
             Self::Rejected { status, .. } => *status,
@@ -157,9 +159,9 @@ impl CommandError {
         }
     }
 
-    /// Whether the request may have taken effect all the same.
+    /// Whether the request may have taken effect despite the error.
     fn is_outcome_unknown(&self) -> bool {
-        let is_server_error = self.status().is_some_and(|it| it.is_server_error());
+        let is_server_error = self.status().is_some_and(|status| status.is_server_error());
         is_server_error || matches!(self, Self::Unanswered { .. })
     }
 

@@ -1,4 +1,7 @@
-//! The options that say which node to call, how to trust it and who calls.
+//! The connection options: the node to call, the certificates to trust, and the login.
+//!
+//! An option that is not on the command line comes from a profile or from a node's configuration
+//! file. A stored password is never sent under another user name.
 
 use std::{
     ffi::OsString,
@@ -18,12 +21,12 @@ use super::{
     profile::{self, Profile},
 };
 
-/// The commands that take these options.
+/// The commands that take connection options.
 const COMMANDS: [&str; 14] = [
     "link", "backup", "restore", "user", "acl", "quota", "ban", "mqtt", "cluster", "tier", "topic",
     "group", "debug", "profile",
 ];
-/// Those of the options that take a value.
+/// The connection options that take a value.
 const VALUED_OPTIONS: [&str; 6] = [
     "--profile",
     "--config",
@@ -66,22 +69,23 @@ pub(crate) struct ConnectionOptions {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct AdminAddress {
-    /// `None` if it has no scheme.
+    /// `None` if the address has no scheme.
     has_tls: Option<bool>,
-    /// As in a URL.
+    /// The host in URL form, so an IPv6 address has brackets.
     host: String,
     socket: SocketAddr,
 }
 
-/// What the options come to. Never `Debug`.
-pub(super) struct Target {
+/// The server and login that result from the options. Must not implement `Debug`.
+pub(super) struct ConnectionTarget {
     pub(super) server: Server,
     /// The user's name and password.
     pub(super) login: Option<(String, Vec<u8>)>,
 }
 
-/// Moves the command before the connection options that precede it, as in `mainstem --config FILE
-/// user list`. clap cannot take them there: `serve` and `log` have options of the same names.
+/// Moves the command in front of any preceding connection options, as in
+/// `mainstem --config FILE user list`. clap cannot accept the options at the top level, because
+/// `serve` and `log` have options with the same names.
 pub(crate) fn hoist_command(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let mut index = 1;
     while let Some(argument) = arguments.get(index).map(|one| one.to_string_lossy()) {
@@ -104,17 +108,17 @@ fn load_config(file: &Path) -> Result<Config, CommandError> {
     let sources = Sources {
         file: None,
         env: process_env(),
-        // Nothing listens here, and the node may have been started with `--insecure`.
+        // The command opens no listener, and the node may have been started with `--insecure`.
         flags: vec![("insecure".to_owned(), "true".to_owned())],
     };
     let mut loaded = settings::load(Some(file), sources);
-    // They are the node's to report.
+    // Configuration warnings are left for the node to report.
     loaded.warnings.clear();
     let config = settings::report(&loaded).cloned();
     config.ok_or_else(|| CommandError::Config(file.to_owned()))
 }
 
-/// Trusts the certificate that the node serves from its keystore.
+/// Pins the certificate in the node's keystore.
 fn pinned(keystore: &Path, password: Option<&str>) -> Result<Trust, CommandError> {
     match input::own_certificate(keystore, password) {
         Ok(certificate) => Ok(Trust::Pinned(certificate)),
@@ -126,8 +130,9 @@ fn pinned(keystore: &Path, password: Option<&str>) -> Result<Trust, CommandError
     }
 }
 
-/// The path from any directory, of a file that later commands can read too.
-fn lasting(file: &Path) -> Result<PathBuf, CommandError> {
+/// Returns the absolute path of a file for a profile. Fails unless the file is a regular file,
+/// which later commands can read again.
+fn absolute_regular_file(file: &Path) -> Result<PathBuf, CommandError> {
     match file.is_file() {
         true => std::path::absolute(file).map_err(|error| CommandError::file(file, error)),
         false => Err(CommandError::file(
@@ -150,17 +155,19 @@ impl ConnectionOptions {
         self.admin.is_some() || self.ca.is_some() || self.profile.is_some() || has_login
     }
 
-    /// The configuration file, for a command that calls no node.
+    /// Returns the configuration file, for a command that calls no node.
     pub(super) fn node_file(&self) -> Option<PathBuf> {
         self.config.clone().or_else(config_from_environment)
     }
 
-    /// Reads the files that the options, the environment or a profile name.
-    pub(super) fn target(&self) -> Result<Target, CommandError> {
+    /// Resolves the server and login, reading the files that the options, the environment or a
+    /// profile name.
+    pub(super) fn target(&self) -> Result<ConnectionTarget, CommandError> {
         self.completed()?.read_target()
     }
 
-    /// What `profile add` stores. The files are read once, so that a mistake shows now.
+    /// Builds the profile that `profile add` stores. The named files are read once, so that a
+    /// mistake is reported immediately.
     pub(super) fn to_profile(&self) -> Result<Profile, CommandError> {
         if self.profile.is_none() && self.config.is_none() && self.admin.is_none() {
             return Err(usage("a profile needs --admin or --config"));
@@ -168,23 +175,32 @@ impl ConnectionOptions {
         let options = self.completed()?;
         let config = options.config.as_deref().map(load_config).transpose()?;
         let profile = Profile {
-            // Always stored, so that the environment of a later command cannot redirect the login.
+            // The address is always stored, so that the environment of a later command cannot
+            // redirect the login.
             admin: Some(options.address(config.as_ref())?.text()),
-            ca: options.ca.as_deref().map(lasting).transpose()?,
+            ca: options
+                .ca
+                .as_deref()
+                .map(absolute_regular_file)
+                .transpose()?,
             login: options.login.clone(),
             login_password_file: options
                 .login_password_file
                 .as_deref()
-                .map(lasting)
+                .map(absolute_regular_file)
                 .transpose()?,
-            config: options.config.as_deref().map(lasting).transpose()?,
+            config: options
+                .config
+                .as_deref()
+                .map(absolute_regular_file)
+                .transpose()?,
         };
         options.read_target()?;
         Ok(profile)
     }
 
-    /// What stands in for the options that are not given. If the command line names a node, that is
-    /// only a profile that it names too, so that no login goes to a node that it is not meant for.
+    /// Returns the defaults for options that are not given. If the command line names a node, only
+    /// an explicit `--profile` applies, so that no login goes to the wrong node.
     fn fallback(&self) -> Result<Profile, CommandError> {
         if let Some(name) = &self.profile {
             if self.config.is_some() {
@@ -207,7 +223,7 @@ impl ConnectionOptions {
         })
     }
 
-    /// These options, with the fallback for those that are not given.
+    /// Returns the options with missing values filled in from the fallback.
     fn completed(&self) -> Result<Self, CommandError> {
         let (fallback, mut options) = (self.fallback()?, self.clone());
         if let (None, Some(text)) = (&self.admin, &fallback.admin) {
@@ -228,7 +244,7 @@ impl ConnectionOptions {
         Ok(options)
     }
 
-    fn read_target(&self) -> Result<Target, CommandError> {
+    fn read_target(&self) -> Result<ConnectionTarget, CommandError> {
         let config = self.config.as_deref().map(load_config).transpose()?;
         let address = self.address(config.as_ref())?;
         let trust = self.trust(&address, config.as_ref())?;
@@ -246,20 +262,23 @@ impl ConnectionOptions {
             tls,
         };
         let login = self.login(config.as_ref())?;
-        Ok(Target { server, login })
+        Ok(ConnectionTarget { server, login })
     }
 
     fn address(&self, config: Option<&Config>) -> Result<AdminAddress, CommandError> {
         if let Some(address) = &self.admin {
             return Ok(address.clone());
         }
-        let listen = config.map_or_else(|| Config::default().admin_listen, |it| it.admin_listen);
+        let listen = config.map_or_else(
+            || Config::default().admin_listen,
+            |loaded| loaded.admin_listen,
+        );
         let socket = listen.filter(|socket| socket.port() != 0);
         let missing = || usage("admin.listen is off or has no fixed port: give --admin");
         socket.map(AdminAddress::of).ok_or_else(missing)
     }
 
-    /// `None` for plain HTTP.
+    /// Returns the certificates to trust, or `None` for plain HTTP.
     fn trust(
         &self,
         address: &AdminAddress,
@@ -272,7 +291,7 @@ impl ConnectionOptions {
             (Some(false), Some(_), _) => return Err(usage("--ca needs https://, not http://")),
             (Some(false), None, _) | (None, None, None) => None,
             (_, Some(ca), _) => Some(Trust::Authorities(input::certificates(ca)?)),
-            // The node's own certificate, so neither its CA nor its host names matter.
+            // The node's own certificate is pinned, so the CA and the host names do not matter.
             (_, None, Some(keystore)) => Some(pinned(keystore, password)?),
             (Some(true), None, None) => Some(Trust::System),
         })
@@ -285,7 +304,8 @@ impl ConnectionOptions {
         let name = name.or(security.map(|security| &security.bootstrap_user));
         // The bootstrap password is never sent under another name.
         let bootstrap = security.filter(|security| Some(&security.bootstrap_user) == name);
-        let bootstrap_file = bootstrap.and_then(|it| it.bootstrap_password_file.as_ref());
+        let bootstrap_file =
+            bootstrap.and_then(|security| security.bootstrap_password_file.as_ref());
         match (name, self.login_password_file.as_ref().or(bootstrap_file)) {
             (None, None) => Ok(None),
             (Some(name), _) if name.contains(':') => Err(usage(
@@ -301,7 +321,7 @@ impl ConnectionOptions {
 // === impl AdminAddress ===
 
 impl AdminAddress {
-    /// An address in any form of `admin.listen`, or as a URL.
+    /// Parses an address in any form that `admin.listen` accepts, or a URL.
     fn parse(text: &str) -> Result<Self, AddressError> {
         let text = text.trim().trim_end_matches('/');
         let (has_tls, text) = match text.split_once("://") {
@@ -319,7 +339,8 @@ impl AdminAddress {
         Ok(address)
     }
 
-    /// What [`Self::parse`] reads. A host name stays one, so that each command resolves it anew.
+    /// Formats the address for [`Self::parse`]. A host name is kept, so that each command resolves
+    /// the name again.
     fn text(&self) -> String {
         let scheme = match self.has_tls {
             Some(true) => "https://",
@@ -329,7 +350,7 @@ impl AdminAddress {
         format!("{scheme}{}:{}", self.host, self.socket.port())
     }
 
-    /// A listener on every interface is reached over loopback.
+    /// Builds the address of a listener. A listener on all interfaces is reached over loopback.
     fn of(mut socket: SocketAddr) -> Self {
         if socket.ip().is_unspecified() {
             socket.set_ip(match socket {

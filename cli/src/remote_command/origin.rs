@@ -1,4 +1,4 @@
-//! The value of `--from` and `--to`: a place in a partition.
+//! Parses a position in a partition, as given to `--from` and `--to`.
 
 use chrono::{DateTime, NaiveDate, NaiveTime};
 use mainstem_broker::operator_api::Origin;
@@ -7,7 +7,7 @@ use mainstem_env::Env;
 const EXPECTED: &str = "expected earliest, latest, an offset, an age such as 15m (s, m, h or d), \
     a time such as 2026-01-31T08:00:00Z, a date such as 2026-01-31, or @MILLISECONDS";
 
-/// For clap. An age counts back from this machine's clock.
+/// Parses a position for clap. An age counts back from this machine's clock.
 pub(super) fn parse(text: &str) -> Result<Origin, &'static str> {
     parse_at(text, Env::real().wall_ms()).ok_or(EXPECTED)
 }
@@ -25,11 +25,11 @@ fn parse_at(text: &str, now_ms: i64) -> Option<Origin> {
         Some(digits) => number(digits)?,
         None => age_ms(text).map_or_else(|| calendar_ms(text), |age| Some(now_ms - age))?,
     };
-    // In Kafka's protocol a negative time stands for something else.
+    // Kafka's protocol gives negative timestamps special meanings.
     Some(Origin::TimeMs(time_ms.max(0)))
 }
 
-/// Digits only: a sign would suggest a relative offset.
+/// Parses digits only, because a sign would suggest a relative offset.
 fn number(text: &str) -> Option<i64> {
     let is_digits = text.bytes().all(|byte| byte.is_ascii_digit());
     text.parse().ok().filter(|_| is_digits)
@@ -42,12 +42,12 @@ fn age_ms(text: &str) -> Option<i64> {
         .find_map(|(unit, seconds)| number(text.strip_suffix(unit)?)?.checked_mul(seconds * 1_000))
 }
 
-/// RFC 3339, or the start of a day in UTC.
+/// Parses an RFC 3339 time, or a date as the start of that day in UTC.
 fn calendar_ms(text: &str) -> Option<i64> {
     if let Ok(time) = DateTime::parse_from_rfc3339(text) {
         return Some(time.timestamp_millis());
     }
-    // chrono would take `26-01-31` for the first century.
+    // chrono would read `26-01-31` as a date in the first century.
     let day: NaiveDate = text.parse().ok().filter(|_| text.find('-') == Some(4))?;
     Some(day.and_time(NaiveTime::MIN).and_utc().timestamp_millis())
 }

@@ -1,6 +1,7 @@
-//! What the commands print. Callers escape the names in their text.
+//! Prints the results of commands, as text or JSON. Callers must escape any names in the text.
 //!
-//! A terminal gets lines of `name=value` pairs as tables. Anything else gets them as they are.
+//! On a terminal, lines of `name=value` pairs are laid out as tables. A pipe or a file gets the
+//! lines unchanged.
 
 use std::{
     io::{self, IsTerminal as _, Write as _},
@@ -12,7 +13,7 @@ use serde::Serialize;
 
 use super::{CommandError, listing::number, options::ConnectionOptions, table};
 
-/// Prints `value` with `--json`, and otherwise the lines that `text` makes of it.
+/// Prints `value` as JSON with `--json`, and otherwise as the lines that `text` returns.
 pub(super) fn show<T: Serialize>(
     options: &ConnectionOptions,
     value: &T,
@@ -21,7 +22,7 @@ pub(super) fn show<T: Serialize>(
     unless_closed(show_or_fail(options, value, text))
 }
 
-/// Prints one line per item: a JSON object with `--json`, and otherwise what `text` makes of it.
+/// Prints one line per item: a JSON object with `--json`, and otherwise the result of `text`.
 pub(super) fn show_lines<T: Serialize>(
     options: &ConnectionOptions,
     items: &[T],
@@ -43,14 +44,14 @@ pub(super) fn has_tables() -> bool {
     io::stdout().is_terminal()
 }
 
-/// The lines as standard output gets them.
+/// Lays the lines out as tables if standard output is a terminal.
 pub(super) fn laid_out(lines: Vec<String>) -> Vec<String> {
     if !has_tables() {
         return lines;
     }
     let size = rustix::termios::tcgetwinsize(io::stdout());
     match size.map_or(0, |size| usize::from(size.ws_col)) {
-        // A serial line, for one, does not know its width.
+        // Some terminals, such as a serial line, report no width.
         0 => table::lay_out(&lines, usize::MAX),
         width => table::lay_out(&lines, width),
     }
@@ -58,7 +59,7 @@ pub(super) fn laid_out(lines: Vec<String>) -> Vec<String> {
 
 fn unless_closed(printed: Result<ExitCode, CommandError>) -> Result<ExitCode, CommandError> {
     match printed {
-        // The reader has seen enough, as `head` does.
+        // The reader has closed the pipe, as `head` does.
         Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
             Ok(ExitCode::SUCCESS)
         }
@@ -66,7 +67,7 @@ fn unless_closed(printed: Result<ExitCode, CommandError>) -> Result<ExitCode, Co
     }
 }
 
-/// As [`show`], for what must not be lost: a closed pipe is a failure.
+/// Like [`show`], but a closed pipe is a failure. For output that must not be lost.
 pub(super) fn show_or_fail<T: Serialize>(
     options: &ConnectionOptions,
     value: &T,
@@ -91,7 +92,7 @@ pub(super) fn warn(text: &str) {
     eprintln!("mainstem: warning: {}", escape::line(text));
 }
 
-/// The items as one value of a `name=value` pair: separated by commas, or `-` for none.
+/// Formats a list as the value of a `name=value` pair: separated by commas, or `-` if empty.
 pub(super) fn list(items: &[String]) -> String {
     let item = |item: &String| match item.contains(',') || item == "-" {
         true => escape::quoted(item),
@@ -103,7 +104,7 @@ pub(super) fn list(items: &[String]) -> String {
     }
 }
 
-/// The pair `NAME_bytes=31670`, or on a terminal `NAME=30.9KiB`.
+/// Formats a size as `NAME_bytes=31670`, or on a terminal as `NAME=30.9KiB`.
 pub(super) fn size(name: &str, bytes: Option<u64>) -> String {
     match has_tables() {
         true => format!("{name}={}", number(bytes.map(rounded_size))),
@@ -119,7 +120,7 @@ fn rounded_size(bytes: u64) -> String {
     }
 }
 
-/// `1 user`, `2 users`.
+/// Formats a count with a noun, such as `1 user` or `2 users`.
 pub(super) fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

@@ -1,4 +1,4 @@
-//! `mainstem profile`, and the file that keeps connection options under names.
+//! `mainstem profile`, and the file that stores named sets of connection options.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ use super::{
     Action, CommandError, hints, input, listing::optional, options::ConnectionOptions, output,
 };
 
-/// The maximum size of the file: some thousands of profiles.
+/// The maximum size of the file, enough for thousands of profiles.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 const NAME_BYTES_MAX: usize = 64;
 
@@ -82,10 +82,11 @@ fn parse_name(text: &str) -> Result<String, String> {
     }
 }
 
-/// Where the profiles are kept.
+/// Returns the path of the profiles file.
 fn location() -> Result<PathBuf, CommandError> {
     let directory = variable("XDG_CONFIG_HOME").map(PathBuf::from);
-    let directory = directory.or_else(|| variable(HOME).map(|it| Path::new(&it).join(".config")));
+    let directory =
+        directory.or_else(|| variable(HOME).map(|home| Path::new(&home).join(".config")));
     let homeless = || CommandError::Usage("profiles need HOME or XDG_CONFIG_HOME".to_owned());
     let file = directory.map(|directory| directory.join("mainstem/profiles.json"));
     file.ok_or_else(homeless)
@@ -95,8 +96,8 @@ pub(super) fn named(name: &str) -> Result<Profile, CommandError> {
     Profiles::read(&location()?)?.get(name).cloned()
 }
 
-/// The profile that `profile use` has chosen. A service account often has no home directory, or
-/// inherits one that it cannot enter: it has no profiles.
+/// Returns the default profile set by `profile use`. A missing or inaccessible home directory,
+/// which is common for a service account, means that there are no profiles.
 pub(super) fn chosen() -> Result<Option<Profile>, CommandError> {
     let Some(file) = location().ok().filter(|file| file.exists()) else {
         return Ok(None);
@@ -106,7 +107,7 @@ pub(super) fn chosen() -> Result<Option<Profile>, CommandError> {
     name.map(|name| all.get(name).cloned()).transpose()
 }
 
-/// Replaces the file in one step, so that no command reads half of it.
+/// Replaces the file atomically, so that no command reads a partial file.
 fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
     if let Some(directory) = file.parent() {
         DirBuilder::new()
@@ -121,7 +122,7 @@ fn replace(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let written = out.write_all(bytes).and_then(|()| out.sync_all());
     let renamed = written.and_then(|()| fs::rename(&partial, file));
     if renamed.is_err() {
-        // The first error is the one to report.
+        // Cleanup errors are ignored, so that the original error is reported.
         let _ = fs::remove_file(&partial);
     }
     renamed

@@ -1,11 +1,11 @@
-//! Progress of long work, on standard error.
+//! Rate-limited progress lines on standard error, for long operations.
 
 use std::time::Duration;
 
 use mainstem_env::Env;
 use mainstem_process::escape;
 
-/// The time before the first line, and between two.
+/// The delay before the first line, and between lines.
 const INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) struct ProgressLines {

@@ -1,4 +1,4 @@
-//! `mainstem quota`.
+//! `mainstem quota` sets, removes and lists client quotas.
 
 use std::process::ExitCode;
 
@@ -79,7 +79,7 @@ fn key_and_value(text: &str) -> Result<(QuotaKey, f64), String> {
 }
 
 fn line(EntityQuotas { entity, quotas }: &EntityQuotas) -> String {
-    // In reverse, so that the user precedes the client id.
+    // The order is reversed, so that the user precedes the client id.
     let parts = entity.0.iter().rev().map(|(kind, name)| {
         let name = match name.as_deref() {
             None => DEFAULT_NAME.to_owned(),

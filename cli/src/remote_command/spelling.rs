@@ -1,10 +1,10 @@
-//! Names that a node would store, but that do not mean what their writer expects.
+//! Detects names that a node would accept, but that do not mean what the operator probably intends.
 
 use mainstem_broker::security::{Acl, FILTER_PREFIX, PatternType, ResourceType};
 
 use super::CommandError;
 
-/// Rejects a principal in the place of a user's name.
+/// Rejects a principal where a user name is expected.
 pub(super) fn check_user(name: &str) -> Result<(), CommandError> {
     let problem = match name.split_once(':') {
         Some(("User", bare)) => format!("a user is named without User: here; write `{bare}`"),
@@ -14,7 +14,7 @@ pub(super) fn check_user(name: &str) -> Result<(), CommandError> {
     Err(CommandError::Usage(problem))
 }
 
-/// Rejects a principal or a list in the place of a role's name.
+/// Rejects a principal or a list where a role name is expected.
 pub(super) fn check_role(role: &str) -> Result<(), CommandError> {
     let problem = match (role.contains(','), role.starts_with("Role:")) {
         (true, _) => "--role takes one role, and may be repeated",
@@ -34,7 +34,7 @@ pub(super) fn check_role(role: &str) -> Result<(), CommandError> {
     )))
 }
 
-/// Why a valid ACL may never match.
+/// Returns the reasons why a valid ACL may never match.
 pub(super) fn doubts(acl: &Acl) -> Vec<&'static str> {
     let filter = acl.name.strip_prefix(FILTER_PREFIX);
     let filter = filter

@@ -1,16 +1,17 @@
-//! Lays lines of `name=value` pairs out as tables, for a terminal. Pure.
+//! Lays out lines of `name=value` pairs as tables for a terminal. The module does no I/O.
 //!
-//! A command writes one form only, the lines that a pipe gets. Adjacent lines with the same
-//! indentation, label and first name become one table, and every other line stays as it is. Values
-//! keep their quotes and escapes, and are never cut.
+//! A command produces only one form of output, the lines for a pipe. Adjacent lines with the same
+//! indentation, label and first name become one table, and all other lines are unchanged. Values
+//! keep quotes and escapes, and are never truncated.
 
 use std::collections::BTreeSet;
 
-/// The blanks between two columns.
+/// The number of blanks between two columns.
 const GAP: usize = 2;
-/// A wider value pushes the rest of its own row aside, and does not widen its column.
+/// The widest value that widens a column. A wider value only shifts the rest of the same row.
 const CELL_WIDTH_MAX: usize = 72;
-/// How many leading columns each part of a split table may repeat, to tell its rows apart.
+/// The maximum number of leading columns that each part of a split table repeats to identify the
+/// rows.
 const KEY_COLUMNS_MAX: usize = 2;
 
 /// A line of two or more pairs.
@@ -27,7 +28,7 @@ struct Column<'a> {
     width: usize,
 }
 
-/// The lines for a terminal that has room for `width` characters in each.
+/// Lays out `lines` for a terminal that is `width` characters wide.
 pub(super) fn lay_out(lines: &[String], width: usize) -> Vec<String> {
     let (mut shown, mut rows) = (Vec::new(), Vec::<Row<'_>>::new());
     for line in lines {
@@ -47,7 +48,7 @@ pub(super) fn lay_out(lines: &[String], width: usize) -> Vec<String> {
     shown
 }
 
-/// The line with the pair of that name first, for lines whose pairs are in alphabetical order.
+/// Moves the pair called `name` to the front of a line whose pairs are in alphabetical order.
 pub(super) fn leading_with(name: &str, line: &str) -> String {
     let mut words = words(line);
     words.sort_by_key(|word| pair(word).is_none_or(|(found, _)| found != name));
@@ -67,9 +68,12 @@ fn table(rows: &[Row<'_>], width: usize) -> Vec<String> {
     let columns: Vec<_> = owned.iter().collect();
     let body = match (total_width(&columns) <= width, rows.len()) {
         (true, _) => grid(&columns),
-        (false, 1) => upright(&columns),
+        (false, 1) => vertical(&columns),
         (false, _) => {
-            let grids: Vec<_> = split(&columns, width).iter().map(|it| grid(it)).collect();
+            let grids: Vec<_> = split(&columns, width)
+                .iter()
+                .map(|part| grid(part))
+                .collect();
             grids.join(&String::new())
         }
     };
@@ -78,7 +82,7 @@ fn table(rows: &[Row<'_>], width: usize) -> Vec<String> {
     lines
 }
 
-/// One for each name that any row has, in the order of their first appearance.
+/// Builds one column for each name in any row, in order of first appearance.
 fn columns<'a>(rows: &[Row<'a>]) -> Vec<Column<'a>> {
     let mut seen = BTreeSet::new();
     let names = rows.iter().flat_map(|row| &row.pairs).map(|pair| pair.0);
@@ -102,7 +106,7 @@ fn total_width(columns: &[&Column<'_>]) -> usize {
     widths.sum::<usize>().saturating_sub(GAP)
 }
 
-/// The headings, and a line for each row.
+/// Renders the headings and one line for each row.
 fn grid(columns: &[&Column<'_>]) -> Vec<String> {
     let count = columns.first().map_or(0, |column| column.cells.len());
     let mut lines = vec![String::new(); count + 1];
@@ -115,8 +119,8 @@ fn grid(columns: &[&Column<'_>]) -> Vec<String> {
     lines
 }
 
-/// A single row, with a line for each column.
-fn upright(columns: &[&Column<'_>]) -> Vec<String> {
+/// Renders a single row vertically, with one line for each column.
+fn vertical(columns: &[&Column<'_>]) -> Vec<String> {
     let widths = columns.iter().map(|column| column.heading.len());
     let width = widths.max().unwrap_or(0);
     let mut lines = Vec::new();
@@ -128,8 +132,8 @@ fn upright(columns: &[&Column<'_>]) -> Vec<String> {
     lines
 }
 
-/// Divides the columns into parts that fit `width`, each of which begins with those that tell the
-/// rows apart. Without such columns the parts could not be matched up, so the table stays whole.
+/// Divides the columns into parts that fit `width`. Each part begins with key columns that identify
+/// the rows. Without key columns the parts could not be matched up, so the table stays whole.
 fn split<'c, 'a>(columns: &[&'c Column<'a>], width: usize) -> Vec<Vec<&'c Column<'a>>> {
     let candidates = (1..=KEY_COLUMNS_MAX).filter_map(|count| columns.split_at_checked(count));
     let mut candidates = candidates.filter(|(keys, _)| total_width(keys) <= width / 2);
@@ -152,13 +156,14 @@ fn tell_rows_apart(keys: &[&Column<'_>]) -> bool {
     grid(keys).into_iter().skip(1).all(|row| seen.insert(row))
 }
 
-/// The text, filled up to `width`, and the gap after it.
+/// Pads `text` to `width`, and appends the column gap.
 fn padded(text: &str, width: usize) -> String {
     let blanks = width.saturating_sub(display_width(text)) + GAP;
     format!("{text}{:blanks$}", "")
 }
 
-/// The cells that it takes on a terminal: right for accents, East Asian scripts and most emoji.
+/// Returns the number of terminal cells that `text` occupies. The count is correct for accents,
+/// East Asian scripts and most emoji.
 fn display_width(text: &str) -> usize {
     let width = |c: char| match c {
         '\u{300}'..='\u{36f}' | '\u{fe00}'..='\u{fe0f}' => 0,
@@ -209,7 +214,7 @@ impl<'a> Row<'a> {
         let mut words = words(text).into_iter().peekable();
         let label = words.next_if(|word| is_name(word));
         let pairs = words.map(pair).collect::<Option<Vec<_>>>()?;
-        // A repeated name would lose one of its values in a table.
+        // A table has one cell per name, so a repeated name would lose a value.
         let names: BTreeSet<_> = pairs.iter().map(|(name, _)| *name).collect();
         let is_row = pairs.len() >= 2 && names.len() == pairs.len();
         is_row.then_some(Self {
@@ -219,7 +224,7 @@ impl<'a> Row<'a> {
         })
     }
 
-    /// What the rows of one table have in common.
+    /// Returns the indentation, label and first name, which all rows of one table share.
     fn kind(&self) -> (usize, Option<&'a str>, Option<&'a str>) {
         let first_name = self.pairs.first().map(|(name, _)| *name);
         (self.indent, self.label, first_name)

@@ -1,4 +1,4 @@
-//! `mainstem user`.
+//! `mainstem user` adds, changes, removes, lists and imports users.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -26,7 +26,7 @@ use super::{
     user_test::TestArguments,
 };
 
-/// How long a removal waits for the count of what it would withhold.
+/// The timeout for counting the retained messages that a removal would withhold.
 const COUNT_WAIT: Duration = Duration::from_secs(5);
 /// The time that a person has to interrupt a removal that withholds messages.
 const REMOVAL_PAUSE: Duration = Duration::from_secs(5);
@@ -109,14 +109,15 @@ pub(crate) struct UserArguments {
     roles: Vec<String>,
 }
 
-/// Says what a removal is about to withhold. It asks nothing, since a script may run on a terminal too.
+/// Warns about the retained messages that a removal will withhold. No confirmation is requested,
+/// because a script may also run on a terminal.
 fn announce_removal(client: &Client, name: &str) {
     let body = RemoveUser {
         name: name.to_owned(),
         keep_retained: false,
         dry_run: true,
     };
-    // A failure must not stop a revocation, and an older node knows no dry run.
+    // A failure must not stop a revocation, and an older node does not support dry runs.
     let counted = client.post::<UserRemoved>("/users/remove", &body).ok();
     let count = counted.and_then(|counted| counted.retained_withheld);
     let Some(count) = count.filter(|count| *count > 0) else {
@@ -192,7 +193,7 @@ fn import_mosquitto(options: &ConnectionOptions, path: &Path) -> Result<ExitCode
     let file = input::import_file(path)?;
     let users = mainstem_mosquitto::parse_passwords(&file);
     let users = users.map_err(|lines| CommandError::import(path, lines))?;
-    import(options, (&client, path), &users, |line, text| {
+    import(options, &client, path, &users, |line, text| {
         CommandError::import(path, BadLines(vec![LineNote { line, text }]))
     })
 }
@@ -207,18 +208,19 @@ fn import_emqx(
     let client = Client::for_secrets(options)?;
     let found = emqx_users::parse(&input::import_file(path)?, &scheme);
     let found = found.map_err(|reason| CommandError::file(path, reason))?;
-    let users = found.iter().enumerate().map(|(line, it)| PasswordLine {
+    let users = found.iter().enumerate().map(|(line, entry)| PasswordLine {
         line,
-        name: &it.user.name,
-        hash: &it.user.hash,
+        name: &entry.user.name,
+        hash: &entry.user.hash,
     });
     let code = import(
         options,
-        (&client, path),
+        &client,
+        path,
         &Vec::from_iter(users),
         |index, text| CommandError::file(path, format!("{}: {text}", found[index].place)),
     )?;
-    for super_user in found.iter().filter(|it| it.is_superuser) {
+    for super_user in found.iter().filter(|entry| entry.is_superuser) {
         output::warn(&format!(
             "{} is a super user in EMQX, and has no rights here until an ACL gives them",
             escape::value(&super_user.user.name)
@@ -227,17 +229,19 @@ fn import_emqx(
     Ok(code)
 }
 
-/// `bad_line` is the error for the `line` of a user that the node rejects.
+/// Imports `users` in batches. `bad_line` builds the error for a user that the node rejects, from
+/// the user's `line`.
 fn import(
     options: &ConnectionOptions,
-    (client, path): (&Client, &Path),
+    client: &Client,
+    path: &Path,
     users: &[PasswordLine<'_>],
     bad_line: impl Fn(usize, String) -> CommandError,
 ) -> Result<ExitCode, CommandError> {
     if users.is_empty() {
         output::warn(&format!("{}: the file has no users", path.display()));
     }
-    // The node has reasons of its own to reject a user, so it checks all before any is written.
+    // The node has additional checks, so all users are validated before any user is written.
     for batch in users.chunks(IMPORT_BATCH_USERS) {
         send(client, batch, true).map_err(|error| with_line(error, batch, &bad_line))?;
     }
@@ -277,7 +281,7 @@ fn send(
     client.post("/users/import", &body)
 }
 
-/// Names the line of the user that the node has rejected.
+/// Converts the rejection of one user to an error that names the user's line.
 fn with_line(
     error: CommandError,
     batch: &[PasswordLine<'_>],
@@ -346,7 +350,7 @@ impl Action for UserAction {
 // === impl UserArguments ===
 
 impl UserArguments {
-    /// The request without its password.
+    /// Builds the request, without the password.
     fn body(&self, sets_roles: bool) -> Result<SetUser, CommandError> {
         self.roles
             .iter()

@@ -21,7 +21,7 @@ pub(crate) struct TestArguments {
     kafka: bool,
 }
 
-/// The rights of a login, one on each line and in the order in which they decide.
+/// Formats the rights of a login, one per line, in the order of evaluation.
 pub(super) fn rights_lines(rights: &ShownRights) -> Vec<String> {
     let mut lines = Vec::new();
     if !rights.roles.is_empty() {
@@ -69,7 +69,7 @@ impl TestArguments {
                 false => "checked by the node itself",
             };
             let reason = tested.reason.as_deref().map(escape::line);
-            let reason = reason.map(|it| format!(": {it}")).unwrap_or_default();
+            let reason = reason.map(|text| format!(": {text}")).unwrap_or_default();
             let mut lines = vec![format!("{verdict} ({checker}){reason}")];
             let end = tested.expires_at_ms.map(rfc3339);
             lines.extend(end.map(|end| format!("expires: {end}")));

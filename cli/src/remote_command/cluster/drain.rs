@@ -10,7 +10,7 @@ use crate::remote_command::{
     CommandError, client::Client, options::ConnectionOptions, output, progress::ProgressLines,
 };
 
-/// The pause between two requests for the status.
+/// The interval between status requests.
 const POLL_PAUSE: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
@@ -70,7 +70,7 @@ fn start(client: &Client, node: i32) -> Result<DrainStatus, CommandError> {
     Ok(status)
 }
 
-/// Polls until the drain is over.
+/// Polls until the drain ends. Fails if the drain is cancelled.
 fn wait(client: &Client, mut status: DrainStatus) -> Result<DrainStatus, CommandError> {
     let (node, mut lines) = (status.node, ProgressLines::new());
     while status.state == DrainState::Draining {

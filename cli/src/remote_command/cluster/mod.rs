@@ -16,7 +16,8 @@ use serde_json::Value;
 
 use super::{Action, CommandError, client::Client, options::ConnectionOptions, output, table};
 
-/// How long the node has. It waits for other nodes for at most a second, and scripts poll it.
+/// The timeout of a status request. The node waits at most a second for other nodes, and scripts
+/// poll the status.
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Subcommand)]
@@ -101,7 +102,7 @@ impl Action for ClusterAction {
     }
 }
 
-/// One line per value of an object, one line per item of a list.
+/// Formats a response with one line per field of an object, or one line per item of a list.
 fn shown(answer: &Value) -> String {
     let mut text = String::new();
     let line = |value: &Value| match value {
@@ -113,7 +114,7 @@ fn shown(answer: &Value) -> String {
         }
         other => other.to_string(),
     };
-    // Writing to a string does not fail.
+    // Writing to a string cannot fail.
     match answer {
         Value::Array(items) => {
             for item in items.iter().filter_map(Value::as_object) {

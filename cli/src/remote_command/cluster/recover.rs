@@ -1,4 +1,5 @@
-//! `mainstem cluster recover`: works on the data directory of a stopped node.
+//! `mainstem cluster recover` recovers from a lost majority, offline, in the data directory of a
+//! stopped node.
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
@@ -14,11 +15,12 @@ use serde::Serialize;
 
 use crate::remote_command::{CommandError, options::ConnectionOptions, output};
 
-/// How long a node that is given up has to accept a connection.
+/// The timeout for probing whether a supposedly lost node accepts connections.
 const PROBE_MAX: Duration = Duration::from_secs(1);
 /// The exit code of a run that has only shown the plan.
 const NOT_CONFIRMED: u8 = 3;
-/// A survivor's metadata lists it as in sync however long it was away.
+/// The losses that the plan cannot list. A survivor's own metadata shows the survivor as in sync,
+/// however long the survivor was disconnected.
 const UNKNOWN: &str = "what the other nodes acknowledged after the survivors last reached them; every \
                        such record, in any partition, and every such metadata change is lost";
 
@@ -35,7 +37,7 @@ pub(crate) struct RecoverArguments {
     yes: bool,
 }
 
-/// What is printed.
+/// The recovery plan as the command prints it.
 #[derive(Serialize)]
 struct Report {
     node: i32,
@@ -46,16 +48,16 @@ struct Report {
     partitions: usize,
     losses: Vec<Loss>,
     brokers_needed: usize,
-    /// What may be lost besides `losses`.
+    /// A description of the possible losses beyond `losses`.
     unknown: &'static str,
 }
 
-/// Offsets of one partition that may be lost.
+/// A range of offsets in one partition that may be lost.
 #[derive(Serialize)]
 struct Loss {
     partition: String,
     from: i64,
-    /// Excluded; `None` is the end of the log.
+    /// The exclusive end, or `None` for the end of the log.
     to: Option<i64>,
 }
 
@@ -128,7 +130,7 @@ impl RecoverArguments {
         env: &Env,
         options: &ConnectionOptions,
     ) -> Result<ExitCode, CommandError> {
-        // Before the lock, which would create the directory.
+        // The identity is read first, because taking the lock would create the directory.
         let identity = Identity::read(env, &self.data_dir).await;
         identity.map_err(|error| CommandError::rejected(format!("no data directory: {error}")))?;
         let _lock = data_dir::lock(env, &self.data_dir).map_err(|error| match error {

@@ -60,7 +60,9 @@ fn show<T: Serialize + DeserializeOwned>(
 ) -> Result<ExitCode, CommandError> {
     let reports: Reports<T> = Client::new(options)?.get(path)?;
     listing::warn_of(reports.unreachable.clone(), &mut Vec::new());
-    output::show(options, &reports, |it| it.items.iter().map(line).collect())
+    output::show(options, &reports, |reports| {
+        reports.items.iter().map(line).collect()
+    })
 }
 
 impl UsageArguments {

@@ -1,4 +1,4 @@
-//! `mainstem cluster wait`: the pause between two nodes of a rolling restart.
+//! `mainstem cluster wait` waits until a node can stop safely, for example in a rolling restart.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -13,14 +13,15 @@ use crate::remote_command::{
     CommandError, client::Client, listing, options::ConnectionOptions, output,
 };
 
-/// The pause between two requests for the status.
+/// The interval between status requests.
 const POLL_PAUSE: Duration = Duration::from_secs(1);
-/// How long the node has for one. The command can outlast its timeout by this much.
+/// The timeout of one request. The command can exceed `--timeout` by this much.
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(5);
-/// How long requests may fail in a row: longer than a node takes to reload a renewed certificate. A node that
-/// stays silent hangs or is starting, and its replacement must not be held up.
+/// The longest run of failed requests. The limit exceeds the time that a node takes to reload a
+/// renewed certificate. A node that stays silent for longer is hung or starting, and must not delay
+/// its replacement.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// How many partitions the warning names.
+/// The maximum number of partitions that the warning names.
 const NAMED_MAX: usize = 20;
 
 #[derive(Debug, Args)]
@@ -33,9 +34,9 @@ pub(crate) struct WaitArguments {
     majority: bool,
 }
 
-/// A part of `/cluster/status`.
+/// The fields of `/cluster/status` that the command needs.
 #[derive(Deserialize)]
-struct Status {
+struct ClusterStatus {
     node_id: i32,
     leader: Option<i32>,
     #[serde(default)]
@@ -44,18 +45,19 @@ struct Status {
     draining: Vec<i32>,
     leaderless: u64,
     under_replicated: u64,
-    /// Nodes of release 0.2.0 and earlier lack it.
+    /// `None` from nodes of release 0.2.0 and earlier.
     under_replicated_here: Option<u64>,
 }
 
-/// Warns of the partitions of topics with one replica that go offline with `node`.
+/// Warns about the partitions whose only replica is on `node`, because stopping the node takes such
+/// partitions offline.
 fn warn_of_only_replicas(client: &Client, node: i32) -> Result<(), CommandError> {
     let env = Env::real();
     let deadline = env.now() + RESPONSE_WAIT_MAX;
     let query = json!({ "internal": "true" });
     let topics: Vec<Topic> = listing::all(client, "/api/v1/topics", &query, &mut Vec::new())?;
     let (mut names, mut is_partial) = (Vec::new(), false);
-    for topic in topics.iter().filter(|it| it.replication_factor == 1) {
+    for topic in topics.iter().filter(|topic| topic.replication_factor == 1) {
         if names.len() > NAMED_MAX || env.now() >= deadline {
             is_partial = true;
             break;
@@ -65,8 +67,8 @@ fn warn_of_only_replicas(client: &Client, node: i32) -> Result<(), CommandError>
             is_partial = true;
             continue;
         };
-        let here = all.iter().filter(|it| it.replicas == [node]);
-        names.extend(here.map(|it| format!("{}-{}", topic.name, it.partition)));
+        let here = all.iter().filter(|partition| partition.replicas == [node]);
+        names.extend(here.map(|partition| format!("{}-{}", topic.name, partition.partition)));
     }
     if is_partial || names.len() > NAMED_MAX {
         names.truncate(NAMED_MAX);
@@ -81,15 +83,15 @@ fn warn_of_only_replicas(client: &Client, node: i32) -> Result<(), CommandError>
     Ok(())
 }
 
-// === impl Status ===
+// === impl ClusterStatus ===
 
-impl Status {
-    /// Why the metadata quorum cannot do without the node now.
+impl ClusterStatus {
+    /// Returns the reasons why the metadata quorum currently needs the node.
     fn quorum_obstacles(&self) -> Vec<String> {
         let is_online = |id: &&i32| !self.fenced.contains(id) && !self.draining.contains(id);
         let others = self.voters.iter().filter(|id| **id != self.node_id);
         let has_majority = others.filter(is_online).count() > self.voters.len() / 2;
-        // With fewer than three voters, no wait can help.
+        // With fewer than three voters, waiting cannot help.
         if self.voters.len() < 3 || !self.voters.contains(&self.node_id) {
             Vec::new()
         } else if self.leader.is_none() || !has_majority {
@@ -99,7 +101,8 @@ impl Status {
         }
     }
 
-    /// Why the node should not stop now. Its own faults are no reason: a restart may be their cure.
+    /// Returns the reasons why the node should not stop yet. The node's own faults do not count,
+    /// because a restart may be the cure.
     fn obstacles(&self) -> Vec<String> {
         let mut found = Vec::new();
         if self.leader.is_none() {
@@ -135,7 +138,7 @@ impl WaitArguments {
         })
     }
 
-    /// Returns the id of the node.
+    /// Waits until the node can stop, and returns the node's id.
     fn wait(&self, options: &ConnectionOptions) -> Result<i32, CommandError> {
         let connect = || Client::new(options).map(|client| client.waiting(RESPONSE_WAIT_MAX));
         let (env, mut client) = (Env::real(), connect()?);
@@ -143,7 +146,7 @@ impl WaitArguments {
         let deadline = answered + Duration::from_secs(self.timeout.into());
         let mut shown = String::new();
         loop {
-            let answer = client.get::<Status>("/cluster/status");
+            let answer = client.get::<ClusterStatus>("/cluster/status");
             let now = env.now();
             match answer {
                 Ok(status) => {
@@ -154,7 +157,8 @@ impl WaitArguments {
                         status.obstacles().join("; ")
                     };
                     if obstacles.is_empty() {
-                        // A controller, for one, lists no topics, and can stop all the same.
+                        // Errors are ignored: a controller, for example, lists no topics but can
+                        // still stop.
                         warn_of_only_replicas(&client, node).ok();
                         return Ok(node);
                     }
@@ -168,7 +172,7 @@ impl WaitArguments {
                     (answered, shown) = (now, obstacles);
                 }
                 Err(error) if now >= deadline.min(answered + SILENCE_MAX) => return Err(error),
-                // Reads the node's certificate again.
+                // A new client reads the node's certificate again.
                 Err(_) => client = connect()?,
             }
             std::thread::sleep(POLL_PAUSE.min(deadline.saturating_sub(now)));
@@ -189,7 +193,7 @@ mod tests {
         for (name, value) in changes.as_object().expect("an object") {
             status[name.as_str()] = value.clone();
         }
-        let status: Status = serde_json::from_value(status).expect("a status");
+        let status: ClusterStatus = serde_json::from_value(status).expect("a status");
         status.obstacles().join("; ")
     }
 

@@ -1,4 +1,4 @@
-//! A gzipped tar archive of regular files, in the ustar format of POSIX.
+//! Writes a gzipped tar archive of regular files, in the POSIX ustar format.
 
 use std::io::{self, Write};
 
@@ -9,7 +9,7 @@ const BLOCK_BYTES: usize = 512;
 const NAME_BYTES_MAX: usize = 100;
 /// The largest size or time: eleven octal digits.
 const NUMBER_MAX: u64 = (1 << 33) - 1;
-/// Where a header has its checksum.
+/// The byte offset of the checksum in a header.
 const CHECKSUM_AT: usize = 148;
 
 pub(super) struct Archive<W: Write> {
@@ -36,17 +36,17 @@ impl<W: Write> Archive<W> {
         let (size, time) = (format!("{size:011o}"), format!("{time:011o}"));
         let fields = [
             (0, name),
-            // The mode, the owner and the group.
+            // The next three fields are the mode, the owner and the group.
             (100, "0000600"),
             (108, "0000000"),
             (116, "0000000"),
             (124, size.as_str()),
             (136, time.as_str()),
-            // The checksum counts its own field as blanks.
+            // The checksum is computed with blanks in the checksum field.
             (CHECKSUM_AT, "        "),
-            // A regular file.
+            // The type flag 0 marks a regular file.
             (156, "0"),
-            // The magic and the version.
+            // The last two fields are the magic and the version.
             (257, "ustar"),
             (263, "00"),
         ];
@@ -62,7 +62,7 @@ impl<W: Write> Archive<W> {
         self.out.write_all(&[0; BLOCK_BYTES][..padding])
     }
 
-    /// Ends the archive, and returns its output.
+    /// Ends the archive, and returns the underlying writer.
     pub(super) fn finish(mut self) -> io::Result<W> {
         self.out.write_all(&[0; 2 * BLOCK_BYTES])?;
         self.out.finish()

@@ -1,4 +1,4 @@
-//! `mainstem debug`: what a bug report needs.
+//! `mainstem debug` collects the diagnostic files of all nodes into one archive for a bug report.
 
 mod archive;
 
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use self::archive::Archive;
 use super::{Action, CommandError, client::Client, options::ConnectionOptions, output};
 
-/// The directory in the archive.
+/// The top-level directory in the archive.
 const ROOT: &str = "mainstem-debug";
 
 #[derive(Debug, Subcommand)]
@@ -38,33 +38,33 @@ pub(crate) enum DebugAction {
     },
 }
 
-/// What is read of `/cluster/status`.
+/// The field of `/cluster/status` that the command needs.
 #[derive(Deserialize)]
 struct AskedNode {
     node_id: i32,
 }
 
-/// What is read of an item of `/cluster/nodes`.
+/// The field of a `/cluster/nodes` item that the command needs.
 #[derive(Deserialize)]
 struct ListedNode {
     node: i32,
 }
 
-/// What the archive holds and lacks: its `manifest.json`.
+/// The archive's `manifest.json`, which lists what is included and what is missing.
 #[derive(Serialize)]
 struct Manifest {
     command_version: &'static str,
     created_ms: u64,
     asked_node: i32,
-    /// The nodes of which it has every file.
+    /// The nodes whose files are all included.
     nodes: Vec<i32>,
-    /// The others. It has the files that they sent before they failed.
+    /// The nodes that failed. Files received before the failure are included.
     unreachable: Vec<Unreachable>,
-    /// The files that lack their last lines.
+    /// The files whose last lines are cut off.
     truncated: Vec<String>,
 }
 
-/// What the command prints.
+/// The command's output.
 #[derive(Serialize)]
 struct Summary {
     file: String,
@@ -83,7 +83,8 @@ impl Action for DebugAction {
         let out = open.write(true).create_new(true).mode(0o600).open(&path);
         let out = out.map_err(|error| CommandError::file(&path, error))?;
         let manifest = write(&client, &path, out, created_ms).inspect_err(|_| {
-            // What is left is no archive, and the first error is the one to report.
+            // An incomplete archive is useless. Cleanup errors are ignored, so that the original
+            // error is reported.
             let _ = fs::remove_file(&path);
         })?;
         for Unreachable { node, error } in &manifest.unreachable {
@@ -113,7 +114,10 @@ fn write(
     let failed = |error: io::Error| CommandError::file(path, error);
     let AskedNode { node_id } = client.get("/cluster/status")?;
     let listed: Vec<ListedNode> = client.get("/cluster/nodes")?;
-    let others = listed.iter().map(|it| it.node).filter(|id| *id != node_id);
+    let others = listed
+        .iter()
+        .map(|entry| entry.node)
+        .filter(|id| *id != node_id);
     let mut archive = Archive::new(out, created_ms / 1000);
     let mut manifest = Manifest {
         command_version: env!("CARGO_PKG_VERSION"),
@@ -128,9 +132,11 @@ fn write(
             let read = client.post::<Content>("/api/v1/debug/file", &ReadFile { node, file });
             let content = match read {
                 Ok(content) => content,
-                // As for a missing right: no other node would do better.
+                // An error of the asked node, such as a missing right, would repeat for every other
+                // node.
                 Err(error) if node == node_id => return Err(error),
-                // A silent node is waited for once, not for each file.
+                // The node's remaining files are skipped, so that a silent node costs only one
+                // timeout.
                 Err(error) => {
                     let error = error.to_string();
                     manifest.unreachable.push(Unreachable { node, error });

@@ -1,4 +1,4 @@
-//! `mainstem mqtt delayed`.
+//! `mainstem mqtt delayed` lists and cancels delayed messages.
 
 use std::process::ExitCode;
 

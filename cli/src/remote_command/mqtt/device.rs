@@ -1,4 +1,4 @@
-//! `mainstem mqtt device`.
+//! `mainstem mqtt device` shows one client's session, counters, backlog and rights.
 
 use std::process::ExitCode;
 
@@ -38,14 +38,14 @@ fn backlog_lines(backlog: &Backlog) -> Vec<String> {
         "backlog messages={} payload_bytes={} complete={}",
         backlog.messages, backlog.payload_bytes, backlog.complete
     )];
-    lines.extend(backlog.oldest.iter().map(|it| {
+    lines.extend(backlog.oldest.iter().map(|message| {
         format!(
             "  topic={} qos={} published_at={} payload_bytes={} {}",
-            escape::value(&it.topic),
-            it.qos,
-            time(Some(it.timestamp_ms)),
-            it.payload_bytes,
-            listing::binary("payload", &it.payload),
+            escape::value(&message.topic),
+            message.qos,
+            time(Some(message.timestamp_ms)),
+            message.payload_bytes,
+            listing::binary("payload", &message.payload),
         )
     }));
     lines
@@ -60,7 +60,12 @@ fn rights_lines(rights: &Rights) -> Vec<String> {
         output::list(&rights.roles),
         rights.acl_count,
     )];
-    lines.extend(rights.acls.iter().map(|it| format!("  {}", acl::line(it))));
+    lines.extend(
+        rights
+            .acls
+            .iter()
+            .map(|rule| format!("  {}", acl::line(rule))),
+    );
     lines
 }
 
@@ -71,15 +76,15 @@ fn lines(described: &Described) -> Vec<String> {
     lines.extend(
         device
             .counters
-            .map(|it| format!("counters {}", counters(it))),
+            .map(|totals| format!("counters {}", counters(totals))),
     );
-    lines.extend(device.last_disconnect.as_ref().map(|it| {
+    lines.extend(device.last_disconnect.as_ref().map(|disconnect| {
         format!(
             "last_disconnect at={} node={} reason={} {}",
-            time(Some(it.at_ms)),
-            it.node,
-            escape::value(&it.reason),
-            counters(it.counters),
+            time(Some(disconnect.at_ms)),
+            disconnect.node,
+            escape::value(&disconnect.reason),
+            counters(disconnect.counters),
         )
     }));
     lines.extend(device.backlog.iter().flat_map(backlog_lines));

@@ -1,4 +1,4 @@
-//! `mainstem mqtt`. Each module has the arguments of one subcommand and what it prints.
+//! `mainstem mqtt`. Each module defines the arguments and the output of one subcommand.
 
 mod delayed;
 mod device;

@@ -93,13 +93,17 @@ impl Action for RouteAction {
                     from_now: arguments.from_now,
                 };
                 let added: MqttRoute = client.post("/mqtt/routes/add", &body)?;
-                output::show(options, &added, |it| vec![format!("added {}", line(it))])
+                output::show(options, &added, |route| {
+                    vec![format!("added {}", line(route))]
+                })
             }
             Self::Remove { filter } => {
                 let filter = filter.clone();
                 let gone: MqttRoute =
                     client.post("/mqtt/routes/remove", &RemoveRoute { filter })?;
-                output::show(options, &gone, |it| vec![format!("removed {}", line(it))])
+                output::show(options, &gone, |route| {
+                    vec![format!("removed {}", line(route))]
+                })
             }
             Self::List => {
                 let routes: Vec<MqttRoute> = client.get("/mqtt/routes")?;

@@ -17,7 +17,7 @@ use crate::remote_command::{
     output,
 };
 
-/// The pause between two reads.
+/// The interval between reads of the trace's events.
 const READ_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
@@ -58,7 +58,7 @@ fn line(event: &Event) -> String {
     words.join(" ")
 }
 
-/// Prints the events until the trace is over.
+/// Prints the events until the trace ends.
 fn follow(
     client: &Client,
     trace: Trace,
@@ -106,7 +106,7 @@ impl TraceArguments {
         eprintln!("mainstem: tracing {client_id} for {} s", trace.seconds);
         let id = trace.id.clone();
         let code = listing::print(|out| follow(&client, trace, options.json, out))?;
-        // If this fails, the nodes remove the trace because it is not read.
+        // A failure is ignored, because the nodes remove a trace that nobody reads.
         let _ = client.post::<OfTrace>("/mqtt/traces/stop", &OfTrace { id });
         Ok(code)
     }

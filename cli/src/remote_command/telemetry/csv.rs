@@ -1,8 +1,9 @@
-//! CSV (RFC 4180) in which no cell is a formula to a spreadsheet. The console has the same rules.
+//! Writes CSV (RFC 4180) in which a spreadsheet interprets no cell as a formula. The console
+//! follows the same rules.
 
 use mainstem_broker::mqtt_api::Binary;
 
-/// Text as it is, and other bytes as `base64:…`.
+/// Returns text unchanged, and other bytes as `base64:…`.
 pub(super) fn text(content: &Binary) -> String {
     match content {
         Binary::Text(text) => text.clone(),
@@ -10,8 +11,9 @@ pub(super) fn text(content: &Binary) -> String {
     }
 }
 
-/// Puts an apostrophe before what could begin a formula. That is also after a semicolon, a tab or a
-/// line break, since a spreadsheet may split cells there. A number stays a number.
+/// Quotes a cell, and puts an apostrophe before any character that could begin a formula. A formula
+/// can also begin after a semicolon, a tab or a line break, where a spreadsheet may split cells.
+/// Numbers are unchanged.
 fn cell(text: &str) -> String {
     if text.trim() == text && text.parse::<serde_json::Number>().is_ok() {
         return text.to_owned();
@@ -30,7 +32,7 @@ fn cell(text: &str) -> String {
 }
 
 pub(super) fn row(cells: impl IntoIterator<Item = impl AsRef<str>>) -> String {
-    let cells: Vec<_> = cells.into_iter().map(|it| cell(it.as_ref())).collect();
+    let cells: Vec<_> = cells.into_iter().map(|text| cell(text.as_ref())).collect();
     cells.join(",")
 }
 

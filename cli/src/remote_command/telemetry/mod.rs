@@ -1,5 +1,5 @@
-//! `mainstem topic search`, `mainstem topic plot` and `mainstem mqtt tree`: reads in which the node
-//! does the work, one bounded page at a time.
+//! `mainstem topic search`, `mainstem topic plot` and `mainstem mqtt tree`. For all three commands,
+//! the node scans the records and returns one bounded page at a time.
 
 mod csv;
 mod plot;
@@ -62,7 +62,8 @@ impl Source {
 }
 
 impl Reading {
-    /// Gives `each` the items of every page up to the present end, and the query, which it may change.
+    /// Fetches all pages up to the current end. `each` receives the items of each page, and may
+    /// change the query for the next page.
     fn pages<T: DeserializeOwned>(
         &self,
         client: &Client,

@@ -12,7 +12,7 @@ use crate::remote_command::{
     CommandError, client::Client, listing, options::ConnectionOptions, output,
 };
 
-/// The length of the bar of the greatest mean.
+/// The length of the bar for the greatest mean, in characters.
 const BAR_WIDTH: f64 = 30.0;
 
 #[derive(Debug, Args)]
@@ -41,8 +41,8 @@ struct Point {
     max: f64,
 }
 
-/// Doubles its step whenever it has too many points. Steps begin at multiples of their length, so two
-/// of them make one of the next length.
+/// A time series whose step doubles whenever there are too many points. Steps begin at multiples of
+/// the step length, so two steps merge exactly into one.
 struct Series {
     step_ms: i64,
     points: BTreeMap<i64, Point>,
@@ -61,7 +61,8 @@ impl Series {
         entry.or_insert(Point { time_ms, ..point });
     }
 
-    /// `points_max` is at least 2, which a step of 2^62 ms reaches for any timestamps.
+    /// Doubles the step until at most `points_max` points remain. `points_max` must be at least 2,
+    /// which a step of 2^62 ms reaches for any timestamps.
     fn coarsen(&mut self, points_max: usize) {
         while self.points.len() > points_max {
             self.step_ms = self.step_ms.saturating_mul(2);

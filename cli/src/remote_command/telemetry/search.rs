@@ -31,9 +31,11 @@ pub(crate) struct SearchArguments {
     csv: bool,
 }
 
-/// The values of [`COLUMNS`], of the fields and of the payload.
+/// Returns a record's cells: the [`COLUMNS`], the requested fields and the payload.
 fn cells(record: &Record) -> Vec<String> {
-    let text = |part: Option<&Excerpt>| part.map_or_else(String::new, |it| csv::text(&it.content));
+    let text = |part: Option<&Excerpt>| {
+        part.map_or_else(String::new, |excerpt| csv::text(&excerpt.content))
+    };
     let mut cells = vec![
         listing::time(Some(record.timestamp_ms).filter(|ms| *ms >= 0)),
         record.topic.clone(),
@@ -42,11 +44,11 @@ fn cells(record: &Record) -> Vec<String> {
         record
             .mqtt
             .as_ref()
-            .map_or_else(String::new, |it| it.topic.clone()),
-        text(record.kafka.as_ref().and_then(|it| it.key.as_ref())),
+            .map_or_else(String::new, |mqtt| mqtt.topic.clone()),
+        text(record.kafka.as_ref().and_then(|kafka| kafka.key.as_ref())),
     ];
     cells.extend(record.fields.iter().map(|field| text(field.as_ref())));
-    let decoded = record.decoded.as_ref().map(|it| &it.json);
+    let decoded = record.decoded.as_ref().map(|payload| &payload.json);
     cells.push(text(decoded.or(record.value.as_ref())));
     cells
 }
@@ -92,7 +94,8 @@ impl SearchArguments {
                     let mut lines = lines.collect::<Result<Vec<_>, _>>()?;
                     printed += lines.len() as u64;
                     if !options.json && !self.csv {
-                        // Each page is a table of its own, so that a match shows when it is found.
+                        // Each page is a separate table, so that a match appears as soon as the
+                        // node finds the match.
                         lines = output::laid_out(lines);
                     }
                     for text in lines {

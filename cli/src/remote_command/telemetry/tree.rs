@@ -12,9 +12,9 @@ use crate::remote_command::{
     CommandError, client::Client, listing, options::ConnectionOptions, output,
 };
 
-/// The memory that the command spends on topics. It stops at the page that exceeds it.
+/// The memory limit for collected topics. The command stops at the page that exceeds the limit.
 const BYTES_MAX: usize = 256 << 20;
-/// What a topic takes besides its name, at most.
+/// An upper bound on the memory of one topic, excluding the name.
 const TOPIC_BYTES: usize = 2 << 10;
 
 #[derive(Debug, Args)]
@@ -27,7 +27,7 @@ pub(crate) struct TreeArguments {
 }
 
 fn line(summary: &Summary) -> String {
-    let decoded = summary.decoded.as_ref().map(|it| &it.json);
+    let decoded = summary.decoded.as_ref().map(|payload| &payload.json);
     let value = match decoded.or(summary.value.as_ref()) {
         Some(value) if value.truncated => listing::binary("value", &value.content) + "...",
         Some(value) => listing::binary("value", &value.content),

@@ -11,7 +11,7 @@ use crate::remote_command::{
     CommandError, client::Client, options::ConnectionOptions, output, progress::ProgressLines,
 };
 
-/// The pause between two requests for the status.
+/// The interval between status requests.
 const POLL_PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]

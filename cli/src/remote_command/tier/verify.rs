@@ -101,7 +101,7 @@ impl VerifyArguments {
             flags: arguments::settings(&self.set),
         };
         let mut loaded = settings::load(options.node_file().as_deref(), sources);
-        // They are the node's to report.
+        // Configuration warnings are left for the node to report.
         loaded.warnings.clear();
         let Some(config) = settings::report(&loaded) else {
             return Ok(ExitCode::from(settings::INVALID));
@@ -116,7 +116,8 @@ impl VerifyArguments {
             reason,
         })?;
         let code = output::show_lines(options, &lines(&report), text)?;
-        // Without the metadata, what a deleted topic has left looks like a topic that has lost objects.
+        // Without the metadata, the leftovers of a deleted topic look like a topic that has lost
+        // objects.
         let is_of_topic = |key: &String| key.starts_with(Key::TOPICS_PREFIX);
         if report.damage.keys().any(is_of_topic) {
             eprintln!(

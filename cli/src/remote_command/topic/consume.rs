@@ -19,12 +19,13 @@ use crate::remote_command::{
     CommandError, client::Client, listing, options::ConnectionOptions, output,
 };
 
-/// How long one request waits for new records.
+/// The longest wait for new records in one request.
 const FOLLOW_WAIT_MS: u64 = 10_000;
-/// How long unavailable partitions are retried once the others are read: enough for a fail-over.
+/// The time for which unavailable partitions are retried after the others are read. The time is
+/// enough for a failover.
 pub(super) const UNAVAILABLE_WAIT_MAX: Duration = Duration::from_secs(10);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// How many unavailable partitions a message names.
+/// The maximum number of unavailable partitions that a message names.
 const NAMED_PARTITIONS_MAX: usize = 10;
 
 #[derive(Debug, Args)]
@@ -61,7 +62,8 @@ pub(crate) struct ConsumeArguments {
     format: FormatArguments,
 }
 
-/// Names the partitions, with the error of the first; `None` if there are none.
+/// Describes the unavailable partitions, with the first partition's error. Returns `None` if the
+/// list is empty.
 pub(super) fn describe(unavailable: &[Unavailable]) -> Option<String> {
     let error = &unavailable.first()?.error;
     let named = unavailable.iter().take(NAMED_PARTITIONS_MAX);
@@ -75,7 +77,7 @@ pub(super) fn describe(unavailable: &[Unavailable]) -> Option<String> {
     Some(format!("cannot read {}{more}: {error}", names.join(", ")))
 }
 
-/// The parameters of a first page that begins at `origin`.
+/// Returns the query parameters for a first page that begins at `origin`.
 fn parameters_of(origin: Origin) -> Value {
     match origin {
         Origin::Earliest => json!({ "from": "earliest" }),
@@ -145,7 +147,8 @@ impl ConsumeArguments {
                     let wait_ms = is_waiting.then(|| FOLLOW_WAIT_MS.to_string());
                     json!({ "cursor": page.next, "wait_ms": wait_ms })
                 }
-                // The end of the first page, or a busy topic would never be read to its end.
+                // Reading stops at the end that the first page reported, or a busy topic would
+                // never finish.
                 false => json!({ "cursor": page.next, "until": end.get_or_insert(page.tail) }),
             };
         }
@@ -155,8 +158,8 @@ impl ConsumeArguments {
         Ok(())
     }
 
-    /// Prints the last records, if they are asked for. Returns how many it has printed, and the
-    /// parameters that say where the next page begins.
+    /// Prints the last records, if requested. Returns the number of records printed, and the query
+    /// parameters for the next page.
     fn begin(
         &self,
         client: &Client,
@@ -177,7 +180,7 @@ impl ConsumeArguments {
             printed += 1;
         }
         out.flush().map_err(CommandError::Output)?;
-        // Without --follow, nothing that was written since belongs to the output.
+        // Without --follow, records written after the first page are not printed.
         let until = (!self.follow).then_some(&records.tail);
         Ok((printed, json!({ "cursor": records.tail, "until": until })))
     }

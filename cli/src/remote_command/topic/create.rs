@@ -32,22 +32,25 @@ pub(crate) struct CreateArguments {
 }
 
 #[derive(Serialize)]
-struct Outcome<'a> {
+struct CreateOutcome<'a> {
     name: &'a str,
     created: bool,
-    /// `None` if it existed.
+    /// `None` if the topic already existed.
     topic: Option<TopicDetails>,
 }
 
-/// In `topic create`, turns Kafka's `--config KEY=VALUE` into `--topic-config`. To clap, `--config`
-/// is the connection option that names a file. The command must have been hoisted.
+/// Rewrites Kafka's `--config KEY=VALUE` to `--topic-config` in `topic create`, because clap would
+/// read `--config` as the connection option that names a file. `hoist_command` must run first.
 pub(crate) fn rename_topic_configs(mut arguments: Vec<OsString>) -> Vec<OsString> {
     let is_topic = arguments.get(1).is_some_and(|command| command == "topic");
     let action = arguments.iter().position(|word| word == "create");
     let Some(action) = action.filter(|_| is_topic) else {
         return arguments;
     };
-    let is_setting = |text: &str| text.split_once('=').is_some_and(|it| !it.0.contains('/'));
+    let is_setting = |text: &str| {
+        text.split_once('=')
+            .is_some_and(|pair| !pair.0.contains('/'))
+    };
     for index in action..arguments.len() {
         let next = arguments.get(index + 1).and_then(|next| next.to_str());
         let rest = arguments[index].to_str();
@@ -85,7 +88,7 @@ impl CreateArguments {
             }
             result => Some(result?),
         };
-        let outcome = Outcome {
+        let outcome = CreateOutcome {
             name: &self.topic,
             created: topic.is_some(),
             topic,

@@ -121,10 +121,10 @@ fn lines(description: &Description) -> Vec<String> {
     let size = output::size("size", topic.size_bytes);
     let first = format!("{line} id={id} {size} disk_share_percent={share}");
     let mut lines = vec![first];
-    lines.extend(description.per_second.map(|it| {
+    lines.extend(description.per_second.map(|rates| {
         format!(
             "  records_in_per_s={:.1} bytes_in_per_s={:.0} records_out_per_s={:.1} bytes_out_per_s={:.0}",
-            it.records_in, it.bytes_in, it.records_out, it.bytes_out
+            rates.records_in, rates.bytes_in, rates.records_out, rates.bytes_out
         )
     }));
     lines.extend(configs.iter().flatten().map(config_line));
@@ -142,7 +142,7 @@ impl DescribeArguments {
         let query = json!({ "name": name });
         let mut topic: TopicDetails = client.look_up("/api/v1/topics/show", &query)?;
         match &mut topic.configs {
-            Some(configs) => configs.retain(|it| self.all_configs || it.source == "topic"),
+            Some(configs) => configs.retain(|config| self.all_configs || config.source == "topic"),
             None => output::warn("configs are not shown: they need DescribeConfigs on the topic"),
         }
         let path = "/api/v1/topics/partitions";

@@ -1,4 +1,4 @@
-//! How `mainstem topic consume` prints a record.
+//! The output formats of `mainstem topic consume`.
 
 use std::{ffi::OsString, io::Write};
 
@@ -11,7 +11,7 @@ use mainstem_process::escape;
 
 use crate::remote_command::{CommandError, listing};
 
-/// Where the details on a terminal cut an MQTT topic, a key, a value or a header.
+/// The length at which a terminal's details truncate an MQTT topic, a key, a value or a header.
 const TERMINAL_BYTES_MAX: usize = 1_024;
 
 #[derive(Debug, Args)]
@@ -40,15 +40,16 @@ pub(super) enum Format<'a> {
 }
 
 pub(super) struct Values<'a> {
-    /// `None`: without keys.
+    /// `None` if keys are not printed.
     key_separator: Option<&'a [u8]>,
     delimiter: &'a [u8],
-    /// Whether the MQTT topic stands for the key.
+    /// Whether the MQTT topic is printed in place of the key.
     is_mqtt: bool,
     is_escaped: bool,
 }
 
-/// `name="text"`, `name_base64=…` or `name=null`, and the whole size if it is cut.
+/// Formats an excerpt as `name="text"`, `name_base64=…` or `name=null`, followed by the full size
+/// if truncated.
 fn pair(name: &str, excerpt: Option<&Excerpt>) -> String {
     let Some(excerpt) = excerpt else {
         return format!("{name}=null");
@@ -101,9 +102,12 @@ impl FormatArguments {
         is_terminal: bool,
         is_mqtt: bool,
     ) -> Result<Format<'_>, CommandError> {
-        let separator = self.key_separator.as_ref().map(|it| it.as_encoded_bytes());
+        let separator = self
+            .key_separator
+            .as_ref()
+            .map(|text| text.as_encoded_bytes());
         let key_separator = separator.or(self.keys.then_some(b"\t"));
-        let delimiter = self.delimiter.as_ref().map(|it| it.as_encoded_bytes());
+        let delimiter = self.delimiter.as_ref().map(|text| text.as_encoded_bytes());
         let wants_values = key_separator.is_some() || delimiter.is_some();
         if is_json && (wants_values || self.details) {
             let text =
@@ -129,7 +133,7 @@ impl FormatArguments {
 // === impl Format ===
 
 impl Format<'_> {
-    /// How much of a key, a value or a header is needed; `None` for all of it.
+    /// Returns the number of bytes needed of each key, value or header, or `None` for all bytes.
     pub(super) fn bytes_max(&self) -> Option<usize> {
         matches!(self, Self::Details { is_cut: true }).then_some(TERMINAL_BYTES_MAX)
     }
@@ -155,7 +159,8 @@ impl Format<'_> {
 // === impl Values ===
 
 impl Values<'_> {
-    /// `None` if something is cut or is invalid base64. Null prints as nothing.
+    /// Renders a record, with null as empty. Returns `None` if a part is truncated or is invalid
+    /// base64.
     fn render(&self, record: Record) -> Option<Vec<u8>> {
         let whole = |excerpt: Option<Excerpt>| match excerpt {
             None => Some(Vec::new()),

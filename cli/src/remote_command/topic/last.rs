@@ -1,4 +1,5 @@
-//! The last records of a topic or filter: read newest first, and printed oldest first.
+//! Reads the last records of a topic or filter. The records are fetched newest first, and buffered
+//! so that the command can print oldest first.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use super::{
 };
 use crate::remote_command::{CommandError, origin};
 
-/// The most records, and the most bytes of output, that are held to be printed in reverse.
+/// The maximum number of buffered records. `BYTES_MAX` limits the buffered output.
 const RECORDS_MAX: usize = 100_000;
 const BYTES_MAX: usize = 256 << 20;
 
@@ -20,25 +21,25 @@ const BYTES_MAX: usize = 256 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Begin {
     At(Origin),
-    /// This many records before the end.
+    /// The given number of records before the end.
     Last(usize),
 }
 
 pub(super) struct LastRecords {
-    /// As they are printed, oldest first.
+    /// The formatted records, oldest first.
     pub(super) printed: Vec<Vec<u8>>,
-    /// The cursor that reads on after them.
+    /// The cursor that continues after the newest record.
     pub(super) tail: String,
 }
 
-/// The value of `--last`, for clap.
+/// Parses the value of `--last` for clap.
 pub(super) fn parse_count(text: &str) -> Result<usize, String> {
     let count = text.parse::<usize>().ok();
     let count = count.filter(|count| (1..=RECORDS_MAX).contains(count));
     count.ok_or_else(|| format!("expected a number of records from 1 to {RECORDS_MAX}"))
 }
 
-/// The value of `--from`, for clap.
+/// Parses the value of `--from` for clap.
 pub(super) fn parse_begin(text: &str) -> Result<Begin, String> {
     match text.strip_prefix('-') {
         Some(count) => parse_count(count).map(Begin::Last),
@@ -46,7 +47,7 @@ pub(super) fn parse_begin(text: &str) -> Result<Begin, String> {
     }
 }
 
-/// Reads the last `count` records. `fetch` takes the start of a page and its limit.
+/// Reads the last `count` records. `fetch` takes a page's start parameters and limit.
 pub(super) fn read(
     count: usize,
     format: &Format<'_>,
@@ -58,7 +59,8 @@ pub(super) fn read(
     loop {
         let limit = (count - printed.len()).min(RECORDS_PAGE_MAX);
         let page = fetch(start.clone(), limit as u64)?;
-        // The missing partition may hold newer records than this page, so the page is asked again.
+        // An unavailable partition may hold newer records than this page, so the page is requested
+        // again.
         if let Some(problem) = describe(&page.unavailable) {
             let since = *stalled_since.get_or_insert_with(|| env.now());
             if env.now().saturating_sub(since) >= UNAVAILABLE_WAIT_MAX {
@@ -81,7 +83,7 @@ pub(super) fn read(
                 BYTES_MAX >> 20
             )));
         }
-        // The first page has fixed the end from which all of them count back.
+        // The first page fixes the end from which all pages count back.
         let end = tail.take().unwrap_or(page.tail);
         if printed.len() == count || !page.more {
             printed.reverse();

@@ -1,4 +1,4 @@
-//! `mainstem topic`. Each module has the arguments of one subcommand and what it prints.
+//! `mainstem topic`. Each module defines the arguments and the output of one subcommand.
 
 mod change;
 mod consume;
@@ -100,7 +100,8 @@ fn line(topic: &Topic) -> String {
     )
 }
 
-/// Only a terminal gets the size, because scripts rely on the pairs of a pipe.
+/// Formats a topic for `topic list`. Only a terminal gets the size, because scripts rely on the
+/// pairs in piped output.
 fn listed_line(topic: &Topic) -> String {
     match output::has_tables() {
         true => format!("{} {}", line(topic), output::size("size", topic.size_bytes)),
@@ -108,7 +109,7 @@ fn listed_line(topic: &Topic) -> String {
     }
 }
 
-/// Fails for a topic that nobody can delete.
+/// Prints what a deletion would lose. Fails for an internal or protected topic.
 fn preview_deletion(name: &str, options: &ConnectionOptions) -> Result<ExitCode, CommandError> {
     let query = json!({ "name": name });
     let found: TopicDetails = Client::new(options)?.look_up("/api/v1/topics/show", &query)?;
@@ -116,13 +117,18 @@ fn preview_deletion(name: &str, options: &ConnectionOptions) -> Result<ExitCode,
         return Err(CommandError::rejected("cannot delete an internal topic"));
     }
     let mut configs = found.configs.iter().flatten();
-    if configs.any(|it| it.name == change::PROTECTION && it.value.as_deref() == Some("true")) {
+    if configs
+        .any(|config| config.name == change::PROTECTION && config.value.as_deref() == Some("true"))
+    {
         return Err(CommandError::rejected(
             "the topic is protected against deletion; see `mainstem topic protect --off`",
         ));
     }
     output::show(options, &found.topic, |topic| {
-        let records = match topic.records.and_then(|it| usize::try_from(it).ok()) {
+        let records = match topic
+            .records
+            .and_then(|records| usize::try_from(records).ok())
+        {
             Some(count) => output::counted(count, "record"),
             None => "an unknown number of records".to_owned(),
         };

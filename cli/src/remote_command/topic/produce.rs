@@ -21,9 +21,10 @@ use crate::remote_command::{
     CommandError, client::Client, input, options::ConnectionOptions, output,
 };
 
-/// The size of the keys, values and headers in a request, unless one record is larger.
+/// The maximum size of the keys, values and headers in one request. A single record may exceed the
+/// limit.
 const BATCH_BYTES_MAX: usize = 512 << 10;
-/// The maximum size of a line: that of a whole file, and of an MQTT payload.
+/// The maximum size of a line, the same as for a whole file or an MQTT payload.
 const LINE_BYTES_MAX: usize = STORED_PACKET_BYTES_MAX;
 
 #[derive(Debug, Args)]
@@ -57,21 +58,22 @@ pub(crate) struct ProduceArguments {
     tombstone: bool,
 }
 
-/// Sends records in batches, one request at a time, which keeps their order.
+/// Sends records in batches, with one request in flight at a time to preserve the order.
 struct Producer<'a> {
     arguments: &'a ProduceArguments,
     client: Client,
     /// The next request.
     batch: Produce,
     batch_bytes: usize,
-    /// How many records were in a request whose outcome is unknown.
+    /// The number of records in a request whose outcome is unknown.
     in_doubt: usize,
-    stored: BTreeMap<i32, Stored>,
+    stored: BTreeMap<i32, ProducedRange>,
 }
 
-/// The acknowledged records of one partition. Those of other producers may lie between them.
+/// The acknowledged records of one partition. Records of other producers may lie within the offset
+/// range.
 #[derive(Serialize)]
-struct Stored {
+struct ProducedRange {
     partition: i32,
     records: usize,
     first_offset: i64,
@@ -82,7 +84,7 @@ struct Stored {
 struct Summary<'a> {
     topic: &'a str,
     records: usize,
-    partitions: Vec<&'a Stored>,
+    partitions: Vec<&'a ProducedRange>,
 }
 
 fn split<'a>(line: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
@@ -91,7 +93,7 @@ fn split<'a>(line: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
     Some((&line[..start], &line[start + separator.len()..]))
 }
 
-/// Reads a line, without its line feed, into `line`. Returns `false` at the end of the input.
+/// Reads one line into `line`, without the line feed. Returns `false` at the end of the input.
 fn read_line(source: &mut BufReader<impl Read>, line: &mut Vec<u8>) -> io::Result<bool> {
     line.clear();
     let mut bounded = source.take(LINE_BYTES_MAX as u64 + 1);
@@ -183,7 +185,7 @@ impl Producer<'_> {
         let mut source = BufReader::with_capacity(BATCH_BYTES_MAX, io::stdin().lock());
         let (arguments, mut line) = (self.arguments, Vec::new());
         loop {
-            // What has arrived is sent before a read that may block.
+            // Pending records are sent before a read that may block.
             if !source.buffer().contains(&b'\n') {
                 self.flush()?;
             }
@@ -195,7 +197,8 @@ impl Producer<'_> {
             match record {
                 Ok((key, value)) => self.push(key, value)?,
                 Err(error) => {
-                    // So that what is stored does not depend on how the input was buffered.
+                    // Flushing first makes the stored records independent of how the input was
+                    // buffered.
                     self.flush()?;
                     let number = self.stored_count() + 1;
                     return Err(CommandError::Input(format!("line {number}: {error}")));
@@ -206,15 +209,19 @@ impl Producer<'_> {
 
     fn push(&mut self, key: Option<&[u8]>, value: &[u8]) -> Result<(), CommandError> {
         let headers = self.arguments.header.iter();
-        // Empty headers count too: a request is also limited in its number of values.
-        let header_bytes: usize = headers.clone().map(|it| 2 + it.0.len() + it.1.len()).sum();
+        // Empty headers count too, because the node also limits the number of values in a request.
+        let header_bytes: usize = headers
+            .clone()
+            .map(|header| 2 + header.0.len() + header.1.len())
+            .sum();
         let bytes = key.map_or(0, <[u8]>::len) + value.len() + header_bytes;
         let is_full = self.batch.records.len() == PRODUCE_RECORDS_MAX;
         if is_full || self.batch_bytes + bytes > BATCH_BYTES_MAX {
             self.flush()?;
         }
         let is_null = self.arguments.tombstone && value.is_empty();
-        let header = |it: &(String, String)| (it.0.clone(), Some(Binary::of(it.1.as_bytes())));
+        let header =
+            |pair: &(String, String)| (pair.0.clone(), Some(Binary::of(pair.1.as_bytes())));
         self.batch_bytes += bytes;
         self.batch.records.push(NewRecord {
             key: key.map(Binary::of),
@@ -234,7 +241,7 @@ impl Producer<'_> {
         }
         let Produced { records, .. } = answer?;
         for &Position { partition, offset } in &records {
-            let stored = self.stored.entry(partition).or_insert(Stored {
+            let stored = self.stored.entry(partition).or_insert(ProducedRange {
                 partition,
                 records: 0,
                 first_offset: offset,
@@ -243,7 +250,7 @@ impl Producer<'_> {
             stored.records += 1;
             stored.last_offset = offset;
         }
-        // Records without a key stay in the partition of the first, or they would have no order.
+        // Records without a key stay in the first record's partition, which preserves the order.
         if self.arguments.key.is_none() && self.arguments.key_separator.is_none() {
             self.batch.partition = records.first().map(|first| first.partition);
         }
@@ -256,7 +263,7 @@ impl Producer<'_> {
         self.stored.values().map(|stored| stored.records).sum()
     }
 
-    /// What has become of the input, after a failure.
+    /// Describes which records were stored, for the error message after a failure.
     fn account(&self) -> String {
         let records = |first: usize, count: usize| match count {
             1 => format!("record {first}"),
