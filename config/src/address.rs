@@ -1,24 +1,24 @@
-//! Listen addresses as people write them: `127.0.0.1:9092`, `localhost:9092`, `:9092`, `node1:9092`.
+//! Parses listen addresses such as `127.0.0.1:9092`, `localhost:9092`, `:9092` and `node1:9092`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
 
 use crate::{listeners::HostPort, value::Setting};
 
-/// The part of an address before its port.
+/// The host part of an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Host<'a> {
     Ip(IpAddr),
-    /// Nothing or `*`: every interface.
+    /// An empty host or `*`, meaning all interfaces.
     Any,
-    /// Always 127.0.0.1, whatever the resolver says.
+    /// `localhost`, which always means 127.0.0.1 regardless of the resolver.
     Localhost,
     Name(&'a str),
 }
 
-/// Why a text is no address.
+/// The error for an address that cannot be parsed or resolved.
 #[derive(Debug, thiserror::Error)]
 pub enum AddressError {
-    /// It has another form.
+    /// The text is not of the form `HOST:PORT`.
     #[error("expected HOST:PORT, for example 127.0.0.1:9404, localhost:9404 or [::1]:9404")]
     Form,
     /// The resolver does not know the name.
@@ -26,13 +26,14 @@ pub enum AddressError {
     Resolve(std::io::Error),
 }
 
-/// The host and the port of an address.
+/// Splits an address into host and port. Returns `None` if the address is malformed.
 pub(crate) fn split(text: &str) -> Option<(Host<'_>, u16)> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Some((Host::Ip(address.ip()), address.port()));
     }
     let (host, port) = text.rsplit_once(':')?;
-    // A resolver would read `10.1` or `127.0.0.256` in its own way.
+    // A name must contain a letter, because a resolver would interpret `10.1` or `127.0.0.256`
+    // unpredictably.
     let is_name = HostPort::parse(&format!("{host}:1")).is_some()
         && !host.starts_with('[')
         && host.contains(|c: char| c.is_ascii_alphabetic());
@@ -45,11 +46,11 @@ pub(crate) fn split(text: &str) -> Option<(Host<'_>, u16)> {
     Some((host, port.parse().ok()?))
 }
 
-/// The socket address that a text means. A name is resolved now, to IPv4 if it has both kinds; no host
-/// is 0.0.0.0.
+/// Resolves `text` to a socket address. A host name is resolved immediately, preferring IPv4. An
+/// empty host means 0.0.0.0.
 ///
 /// # Errors
-/// [`AddressError`].
+/// The text is malformed, or the host name does not resolve.
 pub fn resolve_address(text: &str) -> Result<SocketAddr, AddressError> {
     if let Ok(address) = text.parse() {
         return Ok(address);
@@ -79,7 +80,7 @@ pub(crate) fn is_loopback_text(text: &str) -> bool {
     }
 }
 
-/// The name of this machine.
+/// Returns this machine's host name.
 pub(crate) fn host_name() -> Option<String> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
     Some(name.trim().to_owned())

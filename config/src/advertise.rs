@@ -1,5 +1,8 @@
-//! What a listener advertises if its address was written without an IP address and nothing else is set.
-//! As in Kafka: the name that was written, or the machine's name for `:9092`.
+//! Derives the advertised address of a listener that has neither a literal IP address nor an
+//! explicit advertised address.
+//!
+//! As in Kafka, the listener advertises the configured host name, or the machine's name for
+//! `:9092`.
 
 use std::net::Ipv4Addr;
 
@@ -11,10 +14,10 @@ use crate::{
     value::Setting,
 };
 
-/// The keys whose written form [`Loader::imply_advertised`] needs.
+/// The keys whose original text [`Loader::imply_advertised`] needs.
 pub(crate) const KEYS: [&str; 3] = ["kafka.listen", "kafka.listeners", "cluster.listen"];
 
-/// `None` where the bound address will do.
+/// Returns the address to advertise for `listen`, or `None` if the bound address suffices.
 pub(crate) fn implied(listen: &str) -> Option<HostPort> {
     let (host, port) = split(listen.trim())?;
     let host = match host {
@@ -54,9 +57,10 @@ impl Loader {
             return;
         };
         if cluster.advertise.is_none() && !matches!(host, Host::Ip(_)) {
-            // A seed must advertise exactly its entry in the list.
+            // A seed must advertise exactly the address that the seed list contains.
             let is_own = |seed: &&String| {
-                let is_local = is_loopback_text(seed) && split(seed).is_some_and(|it| it.1 == port);
+                let is_local =
+                    is_loopback_text(seed) && split(seed).is_some_and(|parts| parts.1 == port);
                 seed.eq_ignore_ascii_case(written)
                     || **seed == listen.to_string()
                     || (host == Host::Any && is_local)
@@ -68,7 +72,8 @@ impl Loader {
                 self.inherit_place("cluster.advertise", "cluster.listen");
             }
         }
-        // Kafka's sample files have this shape. No other machine could use the listener.
+        // Kafka's sample files listen on all interfaces and advertise localhost. No other machine
+        // could use such a listener, so loopback is enough.
         let cluster = &mut self.config.cluster;
         let is_local = |advertised: &str| match split(advertised) {
             Some((Host::Ip(ip), _)) => ip == Ipv4Addr::LOCALHOST,

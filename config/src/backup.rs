@@ -26,10 +26,12 @@ section! {
 }
 
 impl Config {
-    /// A copy whose `mainstem.tier.url` is a store of backups: `url`, or else `mainstem.backup.url`.
+    /// Returns a copy of the configuration in which `mainstem.tier.url` points to the backup store:
+    /// `url`, or else `mainstem.backup.url`.
     ///
     /// # Errors
-    /// What to change. The text does not repeat the URL, which may hold a secret.
+    /// The URL is invalid, or S3 credentials are missing. The message omits the URL, which may hold
+    /// a secret.
     pub fn with_backup_store(&self, url: Option<&str>) -> Result<Self, &'static str> {
         let url = url.map_or_else(
             || Some(self.backup.url.clone()),

@@ -1,4 +1,4 @@
-//! Keys that concern a node as one of several.
+//! The keys for cluster membership and replication.
 
 use std::net::SocketAddr;
 
@@ -9,30 +9,29 @@ use crate::{
     value::{Allowed, BOOLEAN, Setting, ints, loopback, words},
 };
 
-/// The port of connections between nodes, where no address is given.
+/// The default port for inter-node connections.
 const CLUSTER_PORT: u16 = 9301;
-/// Bytes of the shortest and the longest secret.
+/// The minimum length of the cluster secret.
 const SECRET_BYTES_MIN: usize = 16;
 const SECRET_BYTES_MAX: usize = 1024;
-/// Seeds, and so first voters, of a cluster.
+/// The maximum number of seeds, which are also the initial voters.
 const SEEDS_MAX: usize = 15;
 
 /// The values of `replica.selector.class`, which are the names of Kafka's classes.
 const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareReplicaSelector";
 const LEADER_SELECTOR: &str = "org.apache.kafka.common.replica.LeaderSelector";
-/// Bytes of the longest rack name.
+/// The maximum length of a rack name.
 const RACK_BYTES_MAX: usize = 255;
 
-/// What a node does in its cluster.
+/// The roles of a node in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProcessRoles {
-    /// It holds data and serves clients.
+    /// Stores data and serves clients.
     Broker,
-    /// It votes on metadata, and holds no data and serves no clients.
+    /// Votes on metadata, but stores no data and serves no clients.
     Controller,
-    /// Both.
     BrokerAndController,
-    /// It serves clients, and holds no data and never votes.
+    /// Serves clients, but stores no data and never votes.
     Gateway,
 }
 
@@ -140,22 +139,22 @@ section! {
 // === impl ProcessRoles ===
 
 impl ProcessRoles {
-    /// Whether it holds segments.
+    /// Whether the node stores segments.
     pub fn is_broker(self) -> bool {
         matches!(self, Self::Broker | Self::BrokerAndController)
     }
 
-    /// Whether it serves clients from the data of other nodes.
+    /// Whether the node serves clients from the data of other nodes.
     pub fn is_gateway(self) -> bool {
         self == Self::Gateway
     }
 
-    /// Whether it has client listeners: a broker or a gateway.
+    /// Whether the node has client listeners, as brokers and gateways do.
     pub fn serves_clients(self) -> bool {
         self != Self::Controller
     }
 
-    /// The name of each role.
+    /// Returns the name of each role.
     pub fn names(self) -> &'static [&'static str] {
         match self {
             Self::Broker => &["broker"],
@@ -165,7 +164,7 @@ impl ProcessRoles {
         }
     }
 
-    /// Whether it may vote on metadata.
+    /// Whether the node may vote on metadata.
     pub fn is_controller(self) -> bool {
         matches!(self, Self::Controller | Self::BrokerAndController)
     }
@@ -174,13 +173,13 @@ impl ProcessRoles {
 // === impl ClusterConfig ===
 
 impl ClusterConfig {
-    /// Whether consumers may fetch from followers in their rack.
+    /// Whether a consumer may fetch from a follower in the consumer's rack.
     pub fn fetches_from_followers(&self) -> bool {
         self.replica_selector
             .eq_ignore_ascii_case(RACK_AWARE_SELECTOR)
     }
 
-    /// Where other nodes connect; `None` if this node is to have no connections to others.
+    /// Returns the address of the inter-node listener, or `None` if the node has no such listener.
     pub fn listen_address(&self) -> Option<SocketAddr> {
         self.listen
             .or_else(|| (!self.seeds.is_empty()).then(|| loopback(CLUSTER_PORT)))

@@ -1,14 +1,15 @@
-//! The defaults that shrink on a small disk.
+//! Scales down the default journal size and free-space reserve on a small disk.
 
 use crate::node::Config;
 
-/// By default, all journals together take at most this part of the disk.
+/// By default, all journals together take at most the disk size divided by this number.
 const JOURNALS_PART: u64 = 32;
-/// By default, the reserve of free space is at most this part of the disk.
+/// By default, the free-space reserve is at most the disk size divided by this number.
 const RESERVE_PART: u64 = 16;
 
 impl Config {
-    /// Lowers the journals and the reserve to suit a disk of `disk_bytes`, unless their keys were set.
+    /// Lowers the journal size and the reserve to suit a disk of `disk_bytes`. Explicitly set keys
+    /// are unchanged.
     pub fn fit_to_disk(&mut self, disk_bytes: u64) {
         let is_default = |name: &str| self.configured_value_of(name).is_none();
         let fits_journals =

@@ -1,4 +1,4 @@
-//! The environment as a layer: which variable sets which key.
+//! The environment layer of the configuration, which maps variables to keys.
 
 use std::collections::HashMap;
 
@@ -11,22 +11,22 @@ use crate::{
     tier::S3Credentials,
 };
 
-/// What the variable of every key begins with.
+/// The prefix of every variable that sets a key.
 ///
-/// One that is no key only warns, since Kubernetes sets such variables in every pod beside a Service
-/// whose name begins with `mainstem`.
+/// An unknown variable with this prefix causes only a warning, because Kubernetes sets such
+/// variables in every pod when a Service's name begins with `mainstem`.
 pub const ENV_PREFIX: &str = "MAINSTEM_";
-/// The variable that names the configuration file. It sets no key.
+/// The variable that names the configuration file. The variable sets no key.
 pub const CONFIG_VARIABLE: &str = "MAINSTEM_CONFIG";
-/// The variable that names a profile of the command line. It sets no key.
+/// The variable that names a command-line profile. The variable sets no key.
 pub const PROFILE_VARIABLE: &str = "MAINSTEM_PROFILE";
 /// The variable that `~` stands for.
 pub const HOME: &str = "HOME";
-/// The variables from which AWS's tools take the region. The first that is set counts.
+/// The variables from which AWS tools take the region, in order of precedence.
 const AWS_REGIONS: [&str; 2] = ["AWS_REGION", "AWS_DEFAULT_REGION"];
 
-/// The variables of this process that [`load`](crate::load) looks at. Bytes that are no UTF-8 are
-/// replaced, so that the value is rejected with its place instead of ending the process.
+/// Returns the process's variables that [`load`](crate::load) uses. Invalid UTF-8 is replaced, so
+/// that the loader rejects the value and names the variable, instead of the process panicking.
 pub fn process_env() -> Vec<(String, String)> {
     std::env::vars_os()
         .map(|(name, value)| {
@@ -39,22 +39,23 @@ pub fn process_env() -> Vec<(String, String)> {
         .collect()
 }
 
-/// The variable that sets a key. The word `mainstem` is not repeated.
+/// Returns the variable that sets `key`. A leading `mainstem.` in the key is not repeated.
 pub(crate) fn env_name(key: &str) -> String {
     env_alias(key.strip_prefix("mainstem.").unwrap_or(key))
 }
 
-/// The variable with the whole key after the prefix.
+/// Returns the alternative variable for `key`, which has the whole key after the prefix.
 pub(crate) fn env_alias(key: &str) -> String {
     let upper = key.to_ascii_uppercase();
     format!("{ENV_PREFIX}{}", upper.replace(['.', '-'], "_"))
 }
 
-/// Every name that has a variable.
+/// Returns every key that a variable can set.
 pub(crate) fn settable_names() -> impl Iterator<Item = &'static str> {
     let ours = broker_keys().iter().map(|key| key.name);
     ours.chain(KAFKA_UNITS.map(|(name, _)| name))
-        // `MAINSTEM_LOG_DIR` would read as the place of log files, and move the data.
+        // `MAINSTEM_LOG_DIR` is excluded: the name suggests log files, but the value would move the
+        // data.
         .chain(TRANSLATED.into_iter().filter(|name| *name != "log.dir"))
 }
 
@@ -70,7 +71,7 @@ impl Loader {
             .filter(|(name, _)| name.starts_with(ENV_PREFIX))
             .filter(|(name, _)| ![CONFIG_VARIABLE, PROFILE_VARIABLE].contains(&name.as_str()))
             .collect();
-        // The environment has no order; messages should.
+        // The environment has no order, so sorting makes the messages deterministic.
         ours.sort();
         for (name, value) in &ours {
             let place = Place::Env { name: name.clone() };
@@ -90,7 +91,8 @@ impl Loader {
         }
     }
 
-    /// Credentials from the environment bring their region along, unless the key is set.
+    /// Takes the S3 region from AWS's variables if the credentials come from the environment and
+    /// the key is not set.
     pub(crate) fn imply_s3_region(&mut self, variables: &[(String, String)]) {
         let key = "mainstem.tier.s3.region";
         if self.config.tier.s3_credentials != S3Credentials::Environment
@@ -110,7 +112,8 @@ impl Loader {
 
     fn unknown_variable(&mut self, name: &str, place: Place) {
         let bare = name.strip_prefix(ENV_PREFIX).unwrap_or(name);
-        // Those of a Service called just `mainstem` are in every usual deployment.
+        // The variables of a Service named exactly `mainstem` appear in every typical deployment,
+        // and cause no warning.
         if is_service_link(bare) {
             return;
         }
@@ -123,8 +126,9 @@ impl Loader {
     }
 }
 
-/// Whether Kubernetes makes a variable of a Service's name and this ending: `PORT`,
-/// `PORT_<number>_<protocol>` alone or with a detail, `SERVICE_HOST`, or `SERVICE_PORT` alone or with a name.
+/// Whether `rest` is a suffix that Kubernetes appends to a Service's name to form a variable:
+/// `PORT`, `PORT_<number>_<protocol>` with an optional detail, `SERVICE_HOST`, or `SERVICE_PORT`
+/// with an optional name.
 pub(crate) fn is_service_link(rest: &str) -> bool {
     let is_port_name = |text: &str| {
         let legal = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
@@ -135,7 +139,7 @@ pub(crate) fn is_service_link(rest: &str) -> bool {
         || rest.strip_prefix("PORT_").is_some_and(is_linked_port)
 }
 
-/// `<number>_<protocol>`, alone or with a detail.
+/// Whether `text` is `<number>_<protocol>`, with an optional detail.
 fn is_linked_port(text: &str) -> bool {
     let mut parts = text.split('_');
     let number = parts.next().is_some_and(|part| part.parse::<u16>().is_ok());

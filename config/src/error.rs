@@ -1,132 +1,114 @@
-//! What is wrong with a configuration, and where.
+//! Configuration errors and warnings, each with the place where the value was set.
 
 use std::{fmt, io, path::PathBuf};
 
-/// Where a value was set.
+/// The place where a value was set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Place {
-    /// Nowhere: it is the default.
+    /// The value is the default.
     Default,
-    /// A line of the file, from 1 on.
+    /// A line of the configuration file.
     File {
-        /// The file as it was named.
+        /// The path as the user gave it.
         path: PathBuf,
-        /// The line.
+        /// The line number, counted from 1. Zero means the whole file.
         line: usize,
     },
-    /// A variable of the environment.
+    /// An environment variable.
     Env {
-        /// The name of the variable.
         name: String,
     },
-    /// The command line.
     CommandLine,
 }
 
-/// What is wrong.
+/// The reason for a configuration error or warning.
 #[derive(Debug, thiserror::Error)]
 pub enum Problem {
-    /// There is no such key.
     #[error("unknown key{}", suggestion.as_ref().map(|s| format!("; did you mean {s}?")).unwrap_or_default())]
     UnknownKey {
-        /// The nearest key, written as it would be in this place.
+        /// The most similar known key.
         suggestion: Option<String>,
     },
-    /// A variable has our prefix and is no key.
+    /// A variable has the `MAINSTEM_` prefix but matches no key.
     #[error("unknown variable, ignored{}", suggestion.as_ref().map(|s| format!("; did you mean {s}?")).unwrap_or_default())]
     UnknownVariable {
-        /// The variable of the nearest key.
+        /// The variable of the most similar key.
         suggestion: Option<String>,
     },
-    /// The setting has no effect, for this reason.
+    /// The setting has no effect, for the given reason.
     #[error("ignored: {0}")]
     Ignored(String),
-    /// Anything else, in words.
+    /// Any other problem, as a message.
     #[error("{0}")]
     Other(String),
     /// The value is not allowed.
     #[error("invalid value {value:?}: {reason}")]
     Invalid {
-        /// The value as given.
         value: String,
-        /// What is allowed.
+        /// A description of the allowed values.
         reason: String,
     },
-    /// The same key twice in the file, in two ways of writing it.
+    /// The file sets the same key twice, in two different notations.
     #[error("duplicate key: already set on line {first_line}")]
-    Duplicate {
-        /// Where it was set first.
-        first_line: usize,
-    },
-    /// The listener can be reached from outside, and is not protected.
+    Duplicate { first_line: usize },
+    /// An unprotected listener is reachable from other machines.
     #[error(
         "listener {address} is reachable from other machines, so it needs {missing} (see `mainstem init`); or add --insecure to allow it"
     )]
     Exposed {
-        /// The address.
         address: std::net::SocketAddr,
-        /// The protection that it lacks.
+        /// The missing protection.
         missing: &'static str,
     },
     /// A TLS listener has no certificate.
     #[error("listener {address} uses TLS, which needs ssl.keystore.location")]
-    NoKeystore {
-        /// The address.
-        address: std::net::SocketAddr,
-    },
-    /// The setting does not work without this other one.
+    NoKeystore { address: std::net::SocketAddr },
+    /// The setting does not work without the named setting.
     #[error("needs {0}")]
     Needs(&'static str),
-    /// Other machines reach nodes that prove nothing.
+    /// An inter-node address is reachable from other machines, but nodes do not authenticate each
+    /// other.
     #[error("{address} is reachable from other machines: set cluster.secret to authenticate nodes")]
-    SecretNeeded {
-        /// The address.
-        address: String,
-    },
-    /// Nodes cannot connect to what would be advertised.
+    SecretNeeded { address: String },
+    /// Other nodes cannot connect to the address that would be advertised.
     #[error(
         "other nodes cannot connect to {address}: set cluster.advertise to the host:port they use"
     )]
     NotReachable {
-        /// The listening address.
+        /// The listen address.
         address: std::net::SocketAddr,
     },
-    /// There is nothing to advertise.
+    /// An inter-node address is advertised, but the node has no inter-node listener.
     #[error("cluster.advertise requires cluster.listen or cluster.seeds")]
     NotListening,
-    /// Two listeners want the same address.
+    /// Two listeners have the same address.
     #[error("{address} is already used by {other}")]
     SameAddress {
-        /// The address.
         address: std::net::SocketAddr,
         /// The key of the other listener.
         other: &'static str,
     },
-    /// No client can connect to what would be advertised.
+    /// Kafka clients cannot connect to the address that would be advertised.
     #[error("Kafka clients cannot connect to {address}: set {key} to the host:port they use")]
     NotAdvertisable {
-        /// The key that says it.
+        /// The key that sets the advertised address.
         key: &'static str,
-        /// The listening address.
+        /// The listen address.
         address: std::net::SocketAddr,
     },
-    /// Clients of no listener would be told this.
+    /// An advertised address names a listener that does not exist.
     #[error("kafka.listeners has no listener '{name}'")]
-    NoListener {
-        /// The name.
-        name: String,
-    },
-    /// A node that only votes on metadata has nobody to vote for.
+    NoListener { name: String },
+    /// A controller-only node has no inter-node listener, so no broker can join.
     #[error("a controller-only node needs other nodes: set cluster.seeds or cluster.listen")]
     NoBroker,
-    /// A value is larger than another that bounds it.
+    /// A value exceeds the value of another key, which is the upper bound.
     #[error("{value} exceeds {other}, which is {bound}")]
     AboveOther {
-        /// The value.
         value: i128,
-        /// The key that bounds it.
+        /// The key that sets the bound.
         other: &'static str,
-        /// The value of that key.
+        /// The value of `other`.
         bound: i128,
     },
     /// The file is neither TOML nor Java properties.
@@ -137,19 +119,17 @@ pub enum Problem {
     Unreadable(#[source] io::Error),
 }
 
-/// One thing that is wrong.
+/// One configuration error or warning.
 #[derive(Debug, thiserror::Error)]
 #[error("{place}: {}{problem}", if key.is_empty() { String::new() } else { format!("{key}: ") })]
 pub struct ConfigError {
-    /// Where the value was set.
     pub place: Place,
-    /// The key; empty if it concerns the whole file.
+    /// The key, or empty if the problem concerns the whole file.
     pub key: String,
-    /// What is wrong.
     pub problem: Problem,
 }
 
-/// Everything that is wrong. Shown one a line: `place: key: what is wrong, what is allowed`.
+/// All errors of a configuration, displayed one per line as `place: key: problem`.
 #[derive(Debug, thiserror::Error)]
 pub struct ConfigErrors(pub Vec<ConfigError>);
 
@@ -168,7 +148,7 @@ impl ConfigError {
 // === impl Place ===
 
 impl Place {
-    /// A higher layer overrides a lower one.
+    /// Returns the precedence of the place. A higher layer overrides a lower one.
     pub(crate) fn layer(&self) -> u8 {
         match self {
             Self::Default => 0,
@@ -178,7 +158,7 @@ impl Place {
         }
     }
 
-    /// The line of a file; 0 for anything else.
+    /// Returns the line number in a file, or 0 for any other place.
     pub(crate) fn line(&self) -> usize {
         match self {
             Self::File { line, .. } => *line,

@@ -1,11 +1,11 @@
-//! Which keys were set, as opposed to left at their defaults.
+//! Tracks which keys were set explicitly, as opposed to left at the default.
 
 use std::collections::BTreeSet;
 
 use crate::{node::Config, table::broker_key};
 
-/// The broker keys that the file, the environment or the command line has set, to whatever value.
-/// It takes no part in comparisons: configurations with the same values are equal.
+/// The broker keys that the file, the environment or the command line has set, even if to the
+/// default value. Comparisons ignore this set, so configurations with the same values are equal.
 #[derive(Debug, Clone, Default)]
 pub struct ExplicitKeys(pub(crate) BTreeSet<&'static str>);
 
@@ -18,8 +18,8 @@ impl PartialEq for ExplicitKeys {
 // === impl Config ===
 
 impl Config {
-    /// The value of a broker key as text if it was set, or follows from another key that was:
-    /// Kafka's source `STATIC_BROKER_CONFIG`.
+    /// Returns the value of a broker key as text if the key was set, or derived from a key that was
+    /// set. This corresponds to Kafka's source `STATIC_BROKER_CONFIG`.
     pub fn configured_value_of(&self, name: &str) -> Option<String> {
         let key = broker_key(name)?;
         let value = (key.get)(self);

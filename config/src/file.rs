@@ -1,4 +1,4 @@
-//! A configuration file becomes a list of keys with their texts and lines.
+//! Parses a configuration file into a flat list of keys, each with a value and a line number.
 
 use std::path::Path;
 
@@ -16,59 +16,63 @@ use crate::{
     value::{Allowed, ConfigKind},
 };
 
-/// Deeper tables than this hold no keys: the longest key has fewer parts.
+/// The maximum nesting of tables. Even the longest key has fewer parts.
 const DEPTH_MAX: usize = 16;
-/// Lines of one assignment, where a document is read statement by statement.
+/// The maximum number of lines in one assignment, when a document is parsed statement by statement.
 const STATEMENT_LINES_MAX: usize = 256;
 
-/// A key of a file and its value as text.
+/// A key in a file, with the value as text.
 pub(crate) struct Entry {
     pub(crate) key: String,
     pub(crate) text: String,
     pub(crate) line: usize,
 }
 
-/// All entries of a document, and everything that is wrong with its form.
+/// The entries and syntax errors of a file.
 #[derive(Default)]
 pub(crate) struct Document {
     pub(crate) entries: Vec<Entry>,
     pub(crate) errors: Vec<ConfigError>,
-    /// A key may be set twice, as in Java properties.
+    /// True if a key may be set twice, as in Java properties.
     pub(crate) last_duplicate_wins: bool,
 }
 
-struct Reader<'a> {
+struct TomlReader<'a> {
     path: &'a Path,
-    /// The text that spans refer to, and the number of its first line.
+    /// The text that spans refer to. `first_line` is the line number at which the text begins.
     contents: &'a str,
     first_line: usize,
     document: Document,
 }
 
-/// Reads TOML, or else Java properties if the name or the text says so.
+/// Parses TOML, or Java properties if the file name or the contents indicate that format.
 pub(crate) fn read(path: &Path, contents: &str) -> Document {
-    let mut reader = Reader {
+    let mut reader = TomlReader {
         path,
         contents,
         first_line: 1,
         document: Document::default(),
     };
     let (table, errors) = DeTable::parse_recoverable(contents);
-    let is_toml = path.extension().is_some_and(|it| it == "toml");
+    let is_toml = path
+        .extension()
+        .is_some_and(|extension| extension == "toml");
     if errors.is_empty() {
         reader.table(table.get_ref(), "", 0);
     } else if is_properties(path) || (!is_toml && properties::looks_like(contents)) {
         return properties::read(path, contents);
     } else if let Err(broken) = reader.statements() {
-        // Of a torn document only the syntax is reported: what was recovered may be misleading.
+        // For a malformed document only syntax errors are reported, because the recovered entries
+        // may be misleading.
         (reader.contents, reader.first_line) = (contents, 1);
         reader.document = Document::default();
         let line_of = |error: &toml::de::Error| {
             let span = error.span();
             span.map_or(broken, |span| reader.line_of(span.start))
         };
-        let mut errors: Vec<_> = errors.iter().map(|it| (line_of(it), it)).collect();
-        // Others may only be about names that are both a value and a table.
+        let mut errors: Vec<_> = errors.iter().map(|error| (line_of(error), error)).collect();
+        // Only the first real error is kept. The others may merely concern names that are both a
+        // value and a table.
         let first = errors.iter().map(|(line, _)| *line);
         if let Some(first) = first.filter(|line| *line >= broken).min() {
             errors.retain(|(line, _)| *line == first);
@@ -82,7 +86,7 @@ pub(crate) fn read(path: &Path, contents: &str) -> Document {
     document
 }
 
-/// The key prefix that a table header alone stands for.
+/// Returns the key prefix of a table header that was parsed alone.
 fn prefix_of(mut header: &DeTable<'_>) -> Option<String> {
     let mut names = Vec::new();
     while let Some((name, value)) = header.iter().next() {
@@ -92,11 +96,12 @@ fn prefix_of(mut header: &DeTable<'_>) -> Option<String> {
     Some(names.join("."))
 }
 
-// === impl Reader ===
+// === impl TomlReader ===
 
-impl Reader<'_> {
-    /// Reads each header and each assignment by itself. TOML forbids a name that is both a value and a
-    /// table, as in `mainstem.flush` beside `mainstem.flush.interval.ms`; our keys are flat.
+impl TomlReader<'_> {
+    /// Parses each header and each assignment separately. Mainstem's keys are flat, but TOML
+    /// forbids a name that is both a value and a table, as in `mainstem.flush` beside
+    /// `mainstem.flush.interval.ms`.
     ///
     /// # Errors
     /// The line of the first statement that is not valid alone.
@@ -150,7 +155,7 @@ impl Reader<'_> {
     fn value(&mut self, key: String, value: &Spanned<DeValue<'_>>, line: usize) {
         let known = broker_key(&key);
         let of_kafka = || server_properties::treatment(&key).map(|_| ConfigKind::List);
-        // The loader judges the keys of named listeners, which may have any type.
+        // The keys of named listeners may have any type here, and the loader validates the values.
         let of_listener = key
             .starts_with(crate::MQTT_LISTENERS_PREFIX)
             .then_some(ConfigKind::List);
@@ -174,8 +179,8 @@ impl Reader<'_> {
     }
 }
 
-/// The text of a value, if a key of that type can be written so in TOML. A number or a boolean may
-/// be quoted; text may not be left unquoted.
+/// Converts a TOML value to text, or returns `None` if the TOML type does not suit `kind`. A number
+/// or a boolean may be quoted, but text must be quoted.
 fn text_of(value: &DeValue<'_>, kind: Option<ConfigKind>) -> Option<String> {
     let is_text = matches!(
         kind,
@@ -212,7 +217,7 @@ fn wrong_type(allowed: &Allowed, kind: Option<ConfigKind>, value: &DeValue<'_>) 
     )
 }
 
-/// How the value is written, cut to one short line.
+/// Returns the source text of a value, truncated to one short line.
 fn source_of(contents: &str, value: &Spanned<DeValue<'_>>) -> String {
     const SHOWN_CHARS_MAX: usize = 80;
     let source = contents.get(value.span()).unwrap_or_default();

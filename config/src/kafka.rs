@@ -1,4 +1,4 @@
-//! Keys that concern Kafka clients and consumer groups.
+//! The keys for Kafka clients and consumer groups.
 
 use crate::{
     network::{IpNetwork, NETWORKS},
@@ -11,22 +11,22 @@ pub use group::GroupConfig;
 /// A server-side assignor of the consumer protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Assignor {
-    /// Balances the partitions of all topics, and moves few.
+    /// Balances the partitions of all topics, and moves as few as possible.
     Uniform,
     /// Splits each topic into consecutive ranges.
     Range,
 }
 
-/// In which directions a group with members may change its protocol.
+/// The directions in which a group with members may change protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MigrationPolicy {
-    /// In both.
+    /// Both directions.
     Bidirectional,
     /// From the classic to the consumer protocol.
     Upgrade,
     /// From the consumer to the classic protocol.
     Downgrade,
-    /// In neither.
+    /// Neither direction.
     Disabled,
 }
 
@@ -40,7 +40,7 @@ words!(MigrationPolicy {
 // === impl Assignor ===
 
 impl Assignor {
-    /// The name that clients and the configuration use.
+    /// Returns the name that clients and the configuration use.
     pub fn name(self) -> &'static str {
         match self {
             Self::Uniform => "uniform",
@@ -48,7 +48,7 @@ impl Assignor {
         }
     }
 
-    /// The assignor with this name.
+    /// Returns the assignor called `name`, if any.
     pub fn from_name(name: &str) -> Option<Self> {
         let mut all = [Self::Uniform, Self::Range].into_iter();
         all.find(|assignor| assignor.name() == name)

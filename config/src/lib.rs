@@ -2,22 +2,24 @@
 //!
 //! Concepts:
 //! - A **broker key** ([`BrokerKey`]) is one setting of the process: a dotted name, a type, a
-//!   default, what is allowed and one sentence of documentation. Kafka's name where Kafka has the
-//!   thing, ours begin with `mqtt.`, `kafka.` or `mainstem.`.
-//! - A **topic key** ([`TopicKey`]) is one config of a topic. Most have a broker synonym, the broker
-//!   key that holds the default of all topics.
-//! - Each key is written once, in the tables of `node.rs`, `cluster.rs`, `kafka.rs`, `mqtt.rs`, `storage.rs`,
-//!   `tier.rs` and `topic.rs`. The structs, their defaults, the parsing, the answers to DescribeConfigs and the
-//!   reference file `config/mainstem.toml` all come from there and cannot disagree.
-//! - **Layers**: defaults, then the file (TOML, where a table is a dot, or Java properties), then
-//!   the environment (`MAINSTEM_` + upper case, `_` for dots and dashes), then the command line.
-//!   [`load`] reports every unknown key and every invalid value at once, each with its place.
-//! - The types of keys parse as strictly as Kafka's admin API. The layers also take **other
-//!   spellings** (`64MiB`, `7d`, `:9092`; `spelling.rs`) and Kafka's own keys (`server_properties`).
+//!   default, the allowed values and one sentence of documentation. A setting that Kafka also has
+//!   uses Kafka's name. Mainstem's own keys begin with `mqtt.`, `kafka.` or `mainstem.`.
+//! - A **topic key** ([`TopicKey`]) is one config of a topic. Most topic keys have a broker
+//!   synonym, the broker key that holds the default for all topics.
+//! - Each key is declared once, in the tables of `node.rs`, `cluster.rs`, `kafka.rs`, `mqtt.rs`,
+//!   `storage.rs`, `tier.rs` and `topic.rs`. The structs, the defaults, the parsing, the responses
+//!   to DescribeConfigs and the reference file `config/mainstem.toml` are all generated from these
+//!   tables, and so cannot disagree.
+//! - **Layers** apply in this order: defaults, the file (TOML, where a table is a key prefix, or
+//!   Java properties), the environment (`MAINSTEM_` + upper case, `_` for dots and dashes), and the
+//!   command line. [`load`] reports every unknown key and invalid value at once, each with the
+//!   place where the value was set.
+//! - Values parse as strictly as in Kafka's admin API. The layers also accept **other spellings**
+//!   (`64MiB`, `7d`, `:9092`; `spelling.rs`) and Kafka's own keys (`server_properties`).
 //!
-//! No behaviour may live here: nothing that listens, stores or decides at run time, and no I/O
-//! except the reading of the file ([`load_file`]) and of the environment ([`process_env`]), and the
-//! look-ups for host names and `~`.
+//! This crate must hold no run-time behaviour: nothing that listens, stores or decides. The only
+//! I/O is reading the file ([`load_file`]) and the environment ([`process_env`]), and the lookups
+//! for host names and `~`.
 
 mod address;
 mod advertise;
@@ -90,15 +92,15 @@ pub use topic::{
 pub use transaction::TransactionConfig;
 pub use value::{Allowed, ConfigKind};
 
-/// The broker keys that can be set at run time though they are no defaults of topic configs: the rates
-/// that `kafka-reassign-partitions --throttle` sets.
+/// The replication rates that `kafka-reassign-partitions --throttle` sets. These broker keys can
+/// change at run time although neither is the default of a topic config.
 pub const THROTTLE_KEYS: [&str; 2] = [
     "follower.replication.throttled.rate",
     "leader.replication.throttled.rate",
 ];
 
-/// The other broker keys that can be set at run time, as in Kafka. Code that uses one
-/// must look for a dynamic value each time.
+/// The other broker keys that can change at run time, as in Kafka. Code that uses such a key must
+/// look up the dynamic value on each use.
 pub const RUN_TIME_KEYS: [&str; 9] = [
     "log.cleaner.backoff.ms",
     "log.cleaner.dedupe.buffer.size",

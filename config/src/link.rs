@@ -22,7 +22,7 @@ section! {
 }
 
 impl Config {
-    /// `mainstem.link.secrets.dir`, or its default.
+    /// Returns `mainstem.link.secrets.dir`, or by default `link-secrets` in the data directory.
     pub fn link_secrets_dir(&self) -> PathBuf {
         let chosen = self.link.secrets_dir.clone();
         chosen.unwrap_or_else(|| self.data_dir.join("link-secrets"))

@@ -1,26 +1,26 @@
-//! Listeners with names, as Kafka writes them (`NAME://ADDRESS`), and what clients are told of them.
+//! Named listeners in Kafka's notation (`NAME://ADDRESS`), and advertised addresses.
 
 use std::{collections::BTreeMap, fmt, net::Ipv6Addr};
 
 use crate::value::Setting;
 
-/// Listeners beside that of `kafka.listen`.
+/// The maximum number of listeners besides `kafka.listen`.
 const NAMED_MAX: usize = 15;
-/// Bytes of the longest name of a listener.
+/// The maximum length of a listener name.
 const NAME_BYTES_MAX: usize = 64;
 /// The longest host name (RFC 1035).
 const HOST_BYTES_MAX: usize = 253;
 
-/// Something for each of several listeners, by name. Names are in lower case, whatever was written.
+/// One value per listener, by name. Names are converted to lower case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ByListener<T>(pub BTreeMap<String, T>);
 
-/// Where somebody is told to connect; written as `host:port`, IPv6 addresses in brackets.
+/// An advertised address, written as `host:port` with IPv6 addresses in brackets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostPort {
-    /// A name or an address, without brackets.
+    /// A host name or an IP address, without brackets.
     pub host: String,
-    /// A port that one can connect to.
+    /// The port, which is never 0.
     pub port: u16,
 }
 
@@ -51,7 +51,7 @@ impl<T: Setting> Setting for ByListener<T> {
     }
 }
 
-/// `kafka` is the listener of `kafka.listen`.
+/// Whether `text` is a legal listener name. The name `kafka` is reserved for `kafka.listen`.
 fn is_name(text: &str) -> bool {
     let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     (1..=NAME_BYTES_MAX).contains(&text.len())
@@ -94,7 +94,7 @@ impl Setting for HostPort {
     }
 }
 
-/// An empty text is none.
+/// An empty text parses as `None`.
 impl Setting for Option<HostPort> {
     fn parse(text: &str) -> Option<Self> {
         if text.is_empty() {
@@ -108,7 +108,7 @@ impl Setting for Option<HostPort> {
     }
 }
 
-/// Empty, or `host:port`.
+/// Whether `text` is empty or a valid `host:port`.
 pub(crate) fn is_advertisable(text: &str) -> bool {
     Option::<HostPort>::parse(text).is_some()
 }

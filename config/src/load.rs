@@ -1,4 +1,7 @@
-//! The layers, put on top of one another.
+//! Builds a configuration from the layers: defaults, file, environment and command line.
+//!
+//! The loader collects all errors and warnings instead of stopping at the first, and remembers
+//! where each value was set, so that one run reports every mistake.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -10,9 +13,9 @@ use crate::{
     env::HOME,
     error::{ConfigError, ConfigErrors, Place, Problem},
     file, log_level,
-    mqtt_listeners::{ListenerKey, MQTT_LISTENERS_PREFIX, Settings},
+    mqtt_listeners::{ListenerKey, ListenerSettings, MQTT_LISTENERS_PREFIX},
     node::Config,
-    server_properties::{self, Written},
+    server_properties::{self, KafkaSetting},
     source::FileSource,
     spelling::{expand_home, respell},
     suggest::nearest,
@@ -21,15 +24,15 @@ use crate::{
     value::ConfigKind,
 };
 
-/// Kafka's keys of coarser units, and the key that they set. The finest unit that is set counts,
-/// wherever it is.
+/// Kafka's keys with coarser units, each with the millisecond key that it sets. The finest unit
+/// that is set wins, regardless of the layer.
 pub(crate) const KAFKA_UNITS: [(&str, &str); 4] = [
     ("log.retention.hours", "log.retention.ms"),
     ("log.retention.minutes", "log.retention.ms"),
     ("log.roll.hours", "log.roll.ms"),
     ("log.roll.jitter.hours", "log.roll.jitter.ms"),
 ];
-/// Ours and Kafka's key of the time between syncs: Kafka's counts where ours is not set.
+/// The key for the time between syncs. Kafka's key applies if Mainstem's is not set.
 const INTERVAL_KEY: &str = "mainstem.flush.interval.ms";
 const KAFKA_INTERVAL_KEY: &str = "log.flush.interval.ms";
 /// The keys whose value is a path.
@@ -48,29 +51,30 @@ const PATH_KEYS: [&str; 12] = [
     "ssl.truststore.location",
 ];
 
-/// Where the values come from.
+/// The inputs of [`load`].
 #[derive(Debug, Clone, Default)]
 pub struct Sources {
     /// The configuration file, if there is one.
     pub file: Option<FileSource>,
-    /// Variables of the environment (name, value). Only `HOME`, those of the AWS region and those with
-    /// the prefix are looked at.
+    /// Environment variables as names and values. Only `HOME`, the AWS region variables and
+    /// variables with the `MAINSTEM_` prefix are used.
     pub env: Vec<(String, String)>,
-    /// Keys and values of the command line, `--set` and dedicated flags alike; later ones win.
+    /// The keys and values from the command line, from both `--set` and dedicated flags. Later
+    /// entries win.
     pub flags: Vec<(String, String)>,
 }
 
-/// Where each key that is not at its default was set last.
+/// The place where each key was last set. Keys that were never set have no entry.
 pub(crate) type Places = HashMap<&'static str, Place>;
 
-/// The layers together.
+/// The detailed result of loading a configuration.
 #[derive(Debug)]
 pub struct Loaded {
     /// The configuration, or every unknown key, invalid value and contradiction.
     pub config: Result<Config, ConfigErrors>,
-    /// What was ignored or taken otherwise than written.
+    /// The settings that were ignored, or interpreted differently than written.
     pub warnings: Vec<ConfigError>,
-    /// Where each key that is not at its default was set last.
+    /// The place where each key was last set. Keys that were never set have no entry.
     pub places: HashMap<&'static str, Place>,
     /// The keys of named MQTT listeners that were set.
     pub listener_keys: Vec<ListenerKey>,
@@ -80,20 +84,21 @@ pub struct Loaded {
 pub(crate) struct Loader {
     pub(crate) config: Config,
     pub(crate) places: Places,
-    /// Listen addresses as they were written.
+    /// The original text of the listen addresses.
     pub(crate) written: HashMap<&'static str, String>,
-    /// Keys of Kafka that are yet to be translated.
-    pub(crate) kafka: HashMap<&'static str, Written>,
-    /// The milliseconds of the unit in which keys were set, of those that have several.
+    /// The Kafka keys that are not translated yet.
+    pub(crate) kafka: HashMap<&'static str, KafkaSetting>,
+    /// The unit in which each key was set, in milliseconds, for choosing among keys with several
+    /// units.
     units: HashMap<&'static str, i64>,
-    /// Named MQTT listeners that are yet to be resolved.
-    pub(crate) listeners: BTreeMap<String, Settings>,
+    /// The named MQTT listeners that are not resolved yet.
+    pub(crate) listeners: BTreeMap<String, ListenerSettings>,
     pub(crate) listener_keys: Vec<ListenerKey>,
     pub(crate) errors: Vec<ConfigError>,
     pub(crate) warnings: Vec<ConfigError>,
 }
 
-/// Puts the layers together: defaults, file, environment, command line.
+/// Loads a configuration from the layers: defaults, file, environment, command line.
 ///
 /// # Errors
 /// Every unknown key, every invalid value and every contradiction, at once.
@@ -101,7 +106,7 @@ pub fn load(sources: Sources) -> Result<Config, ConfigErrors> {
     load_in_detail(sources).config
 }
 
-/// As [`load`], with the warnings and the place of each value.
+/// Like [`load`], but also returns the warnings and the place of each value.
 pub fn load_in_detail(sources: Sources) -> Loaded {
     let mut loader = Loader::default();
     if let Some(source) = &sources.file {
@@ -121,13 +126,13 @@ pub fn load_in_detail(sources: Sources) -> Loaded {
     loader.finish()
 }
 
-/// Stands for Kafka's -1, which means never.
+/// The substitute for Kafka's -1, which means never.
 const A_CENTURY_MS: &str = "3153600000000";
 
 // === impl Loader ===
 
 impl Loader {
-    /// Puts further keys on top of `config`.
+    /// Creates a loader that sets further keys on top of `config`.
     pub(crate) fn over(config: Config) -> Self {
         Self {
             config,
@@ -143,7 +148,8 @@ impl Loader {
             line,
         };
         let entries = document.entries.iter();
-        let last_lines: HashMap<&str, usize> = entries.map(|it| (&*it.key, it.line)).collect();
+        let last_lines: HashMap<&str, usize> =
+            entries.map(|entry| (&*entry.key, entry.line)).collect();
         let mut first_lines: HashMap<&str, usize> = HashMap::new();
         for file::Entry { key, text, line } in &document.entries {
             let last_line = last_lines.get(key.as_str()).filter(|last| *last != line);
@@ -159,7 +165,7 @@ impl Loader {
         self.errors.sort_by_key(|error| error.place.line());
     }
 
-    /// Sets a key of ours or of Kafka.
+    /// Sets a Mainstem or Kafka key. An unknown key or an invalid value is recorded as an error.
     pub(crate) fn set(&mut self, name: &str, value: &str, place: Place) {
         let is_unlimited = value.trim() == "-1";
         if is_unlimited && name == "queued.max.request.bytes" {
@@ -186,10 +192,10 @@ impl Loader {
             unreachable!("{name} ends with its unit");
         };
         let ms = match value.trim().parse::<i64>() {
-            // No limit has no unit.
+            // A negative value means no limit, and is not scaled.
             Ok(count @ ..0) => Ok(Some(count.into())),
             Ok(count) => Ok(Some(count.saturating_mul(unit_ms).into())),
-            // With a unit of its own it need not be whole hours.
+            // A value with an explicit unit need not be a whole number of hours.
             Err(_) if value.contains(char::is_alphabetic) => Unit::Time(1).parse(value.trim()),
             Err(_) => Ok(None),
         };
@@ -208,7 +214,7 @@ impl Loader {
 
     fn set_key(&mut self, key: &BrokerKey, value: &str, place: Place) {
         let text = value.trim();
-        // What is valid as written is never read in another way.
+        // A value that is valid as written is never reinterpreted.
         let set = (key.set)(&mut self.config, text).or_else(|reason| {
             let canonical = respell(key, text)?.ok_or(reason)?;
             (key.set)(&mut self.config, &canonical)
@@ -222,12 +228,12 @@ impl Loader {
                 }
             }
             Err(reason) => {
-                // A secret that is too short is one all the same.
+                // An invalid secret, such as one that is too short, must still stay hidden.
                 let value = match key.kind {
                     ConfigKind::Password => "(not shown)".to_owned(),
-                    // A URL may have a user and a password.
+                    // A URL may contain a user and a password.
                     _ if value.contains("://") && value.contains('@') => "(not shown)".to_owned(),
-                    // A mistyped URL may lack its `://`.
+                    // A mistyped URL may lack the `://`.
                     _ if key.name.ends_with(".url") && value.contains('?') => {
                         format!("{}?(hidden)", value.split('?').next().unwrap_or_default())
                     }
@@ -238,7 +244,7 @@ impl Loader {
         }
     }
 
-    /// Puts `home` in place of the leading `~` of every path.
+    /// Replaces the leading `~` of every path with `home`.
     pub(crate) fn expand_paths(&mut self, home: &Path) {
         for key in PATH_KEYS {
             let written = PathBuf::from(self.config.value_of(key).unwrap_or_default());
@@ -247,7 +253,8 @@ impl Loader {
             };
             let place = self.place_of(key);
             if written.exists() {
-                // A node whose data is there must not start empty somewhere else.
+                // A node with data in a directory literally named `~` must not start empty
+                // elsewhere.
                 let note =
                     "`~` is not expanded, because this path exists below the working directory";
                 self.warn(key, place, Problem::Other(note.to_owned()));
@@ -296,7 +303,7 @@ impl Loader {
         self.places.get(key).cloned().unwrap_or(Place::Default)
     }
 
-    /// The value of `key` follows from that of `from`.
+    /// Records that the value of `key` is derived from the key `from`.
     pub(crate) fn inherit_place(&mut self, key: &'static str, from: &str) {
         self.places.insert(key, self.place_of(from));
     }

@@ -1,8 +1,10 @@
-//! The value of `mainstem.log.level`: directives of `tracing`'s `EnvFilter`, separated by commas.
+//! Validates `mainstem.log.level`, a comma-separated list of directives for `tracing`'s
+//! `EnvFilter`.
 //!
-//! That filter takes any unknown word for a module, and then logs nothing else. So words are checked here.
+//! The filter reads any unknown word as a module name, and then logs nothing else. This module
+//! therefore rejects unknown words.
 
-/// The levels, and the numbers that the filter also takes for them.
+/// The level names, and the numbers that the filter accepts as levels.
 const LEVELS: [&str; 12] = [
     "off", "error", "warn", "info", "debug", "trace", "0", "1", "2", "3", "4", "5",
 ];
@@ -11,21 +13,24 @@ fn is_level(word: &str) -> bool {
     LEVELS.iter().any(|level| level.eq_ignore_ascii_case(word))
 }
 
-/// What a directive selects, up to and with its `=`, and the rest.
+/// Splits a directive into the selector, including the `=`, and the level.
 fn split(directive: &str) -> (&str, &str) {
-    // A span selector may hold `=` itself.
+    // A span selector may itself contain `=`.
     let after_span = directive.rfind(']').map_or(0, |at| at + 1);
     let equals = directive[after_span..].find('=');
     directive.split_at(after_span + equals.map_or(0, |at| at + 1))
 }
 
-/// A module without a level has all of them.
+/// Whether `word` looks like a module name. A module without a level logs at all levels.
 fn is_module(word: &str) -> bool {
     matches!(word, "mainstem" | "openraft") || word.starts_with("mainstem_") || word.contains("::")
 }
 
 pub(crate) fn is_valid(text: &str) -> bool {
-    let mut directives = text.split(',').filter(|it| !it.is_empty()).peekable();
+    let mut directives = text
+        .split(',')
+        .filter(|directive| !directive.is_empty())
+        .peekable();
     directives.peek().is_some()
         && directives.all(|directive| match split(directive) {
             _ if directive.contains(char::is_whitespace) && !directive.contains('[') => false,
@@ -35,7 +40,7 @@ pub(crate) fn is_valid(text: &str) -> bool {
         })
 }
 
-/// Without blanks, and with `warn` for `warning`.
+/// Removes blanks, and replaces `warning` with `warn`.
 pub(crate) fn respell(text: &str) -> String {
     let directives = text.split(',').map(|directive| {
         let (selector, level) = split(directive);
@@ -51,7 +56,7 @@ pub(crate) fn respell(text: &str) -> String {
     directives.collect::<Vec<_>>().join(",")
 }
 
-/// Whether it gives a level for the modules that it does not name.
+/// Whether `text` sets a default level for the modules that no directive names.
 pub(crate) fn has_default(text: &str) -> bool {
     text.split(',').any(is_level)
 }

@@ -1,4 +1,4 @@
-//! Keys that concern MQTT clients.
+//! The keys for MQTT clients.
 
 use crate::{
     network::{IpNetwork, NETWORKS},
@@ -6,10 +6,10 @@ use crate::{
     value::{Allowed, BOOLEAN, int_from, ints, long_from, words},
 };
 
-/// The Kafka topic that holds what has no Kafka topic of its own.
+/// The Kafka topic for MQTT messages that have no Kafka topic of their own.
 pub const OVERFLOW_TOPIC: &str = "mqtt.messages";
 
-/// What happens to a PUBLISH that is refused and came by MQTT 3, which cannot say no.
+/// The handling of a rejected PUBLISH in MQTT 3, which has no negative acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum V3Rejection {
     /// The connection is closed.
@@ -20,16 +20,16 @@ pub enum V3Rejection {
 
 words!(V3Rejection { "disconnect" => V3Rejection::Disconnect, "drop" => V3Rejection::AckAndDrop });
 
-/// How a shared subscription chooses the member for a message.
+/// The strategy by which a shared subscription chooses the member for a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShareStrategy {
     /// The members take turns.
     RoundRobin,
     /// The member that has been in the group the longest.
     Sticky,
-    /// By the message's topic.
+    /// A hash of the message's topic selects the member.
     HashTopic,
-    /// By the publisher's client id.
+    /// A hash of the publisher's client id selects the member.
     HashClientId,
 }
 
@@ -40,7 +40,7 @@ words!(ShareStrategy {
     "hash_clientid" => ShareStrategy::HashClientId
 });
 
-/// The form of the record headers that hold a number.
+/// The encoding of numeric record headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NumberHeaders {
     /// Big-endian.

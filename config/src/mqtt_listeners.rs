@@ -1,7 +1,8 @@
-//! MQTT listeners: the four that have keys of their own, and those of `mqtt.listeners.NAME.*`.
+//! MQTT listeners: the four with dedicated keys, and the named listeners of
+//! `mqtt.listeners.NAME.*`.
 //!
-//! Most settings of a named listener stand for a broker key. They are set on a copy of the
-//! configuration, so that they have that key's syntax and errors.
+//! Most settings of a named listener correspond to a broker key. The loader sets that key on a
+//! separate configuration, so that the setting has the same syntax and errors as the key.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -16,14 +17,15 @@ use crate::{
     value::{Setting, words},
 };
 
-/// What the keys of named listeners begin with.
+/// The prefix of the keys of named listeners.
 pub const MQTT_LISTENERS_PREFIX: &str = "mqtt.listeners.";
-/// Bytes of the longest name.
+/// The maximum length of a listener name.
 const NAME_BYTES_MAX: usize = 64;
 const TRANSPORT: &str = "transport";
 const IPV6_ONLY: &str = "ipv6.only";
 
-/// The settings beside `transport` and `ipv6.only`, each with the broker key whose syntax it has.
+/// The settings other than `transport` and `ipv6.only`, each with the broker key that defines the
+/// syntax.
 const SETTINGS: [(&str, &str); 20] = [
     ("listen", "mqtt.listen"),
     ("allow.anonymous", "mqtt.allow.anonymous"),
@@ -46,17 +48,14 @@ const SETTINGS: [(&str, &str); 20] = [
     ("crl.location", "mainstem.ssl.crl.location"),
     ("principal.mapping.rules", "ssl.principal.mapping.rules"),
 ];
-/// How many of [`SETTINGS`], from the first, apply without TLS.
+/// The number of leading [`SETTINGS`] that apply without TLS.
 const SETTINGS_WITHOUT_TLS: usize = 6;
 
-/// What carries the packets of an MQTT listener.
+/// The transport of an MQTT listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MqttTransport {
-    /// TCP.
     Tcp,
-    /// A WebSocket.
     WebSocket,
-    /// TLS.
     Tls,
     /// A WebSocket inside TLS.
     SecureWebSocket,
@@ -69,44 +68,41 @@ words!(MqttTransport {
     "wss" => MqttTransport::SecureWebSocket,
 });
 
-/// One MQTT listener, with all that applies to it.
+/// The complete settings of one MQTT listener.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MqttListener {
     /// `None` for `mqtt.listen`, `mqtt.ws.listen`, `mqtt.tls.listen` and `mqtt.wss.listen`.
     pub name: Option<String>,
-    /// Where it listens.
     pub address: SocketAddr,
-    /// Whether its IPv6 address accepts no IPv4 clients.
+    /// Whether a listener on an IPv6 address accepts no IPv4 clients.
     pub is_ipv6_only: bool,
-    /// What carries its packets.
     pub transport: MqttTransport,
-    /// Its TLS files and MQTT's TLS settings. They apply if the transport has TLS.
+    /// The TLS files and MQTT's TLS settings, used only if the transport has TLS.
     pub tls: TlsConfig,
     /// Whether clients without credentials are admitted.
     pub allow_anonymous: bool,
-    /// Whether other machines may reach it without TLS.
+    /// Whether other machines may reach the listener without TLS.
     pub allow_plaintext: bool,
-    /// Connections at a time.
+    /// The maximum number of concurrent connections.
     pub connections_max: usize,
     /// Whether connections begin with a PROXY header.
     pub proxy_protocol: bool,
-    /// The proxies that may connect; empty: any.
+    /// The proxies that may connect. Empty means any address.
     pub proxy_trusted: Vec<IpNetwork>,
 }
 
-/// A key of a named listener as it was set last.
+/// A key of a named listener, with the last value that was set.
 #[derive(Debug)]
 pub struct ListenerKey {
-    /// The whole key.
+    /// The full key, including the prefix.
     pub name: String,
     /// `None` for a password.
     pub value: Option<String>,
-    /// Where it was set.
     pub place: Place,
 }
 
 /// The text and place of each setting of one listener.
-pub(crate) type Settings = BTreeMap<&'static str, (String, Place)>;
+pub(crate) type ListenerSettings = BTreeMap<&'static str, (String, Place)>;
 
 fn setting_names() -> impl Iterator<Item = &'static str> {
     SETTINGS
@@ -115,7 +111,7 @@ fn setting_names() -> impl Iterator<Item = &'static str> {
         .chain([TRANSPORT, IPV6_ONLY])
 }
 
-/// The key of a named listener that a variable of the environment sets.
+/// Returns the key of a named listener that an environment variable sets, if any.
 pub(crate) fn key_of_variable(variable: &str) -> Option<String> {
     let rest = variable.strip_prefix(&env_alias(MQTT_LISTENERS_PREFIX))?;
     let rest = rest.to_ascii_lowercase();
@@ -125,13 +121,15 @@ pub(crate) fn key_of_variable(variable: &str) -> Option<String> {
     })
 }
 
-/// What a named listener starts from: the node's TLS files and connection limit, and otherwise the
-/// defaults. So nothing that opens or weakens another listener applies to it.
-fn inherited(node: &Config, settings: &Settings) -> Config {
+/// Returns the starting configuration of a named listener: the node's TLS files and connection
+/// limit, and otherwise the defaults. A named listener thus inherits no setting that opens or
+/// weakens another listener.
+fn inherited(node: &Config, settings: &ListenerSettings) -> Config {
     let mut config = Config::default();
     config.mqtt.connections_max = node.mqtt.connections_max;
     let (own, node) = (&mut config.tls, node.tls.clone());
-    // Where pre-shared keys are the only credentials, a certificate would admit clients without one.
+    // A listener with pre-shared keys inherits no certificate, because a certificate would admit
+    // clients without a key.
     if !settings.contains_key("keystore.location") && !settings.contains_key("psk.file") {
         own.keystore = node.keystore;
         own.keystore_password = node.keystore_password;
@@ -176,7 +174,7 @@ impl MqttListener {
 // === impl Config ===
 
 impl Config {
-    /// Every MQTT listener that the node binds, the named ones last.
+    /// Returns every MQTT listener that the node binds, with the named listeners last.
     pub fn mqtt_listeners(&self) -> Vec<MqttListener> {
         if !self.cluster.roles.serves_clients() {
             return Vec::new();
@@ -198,7 +196,8 @@ impl Config {
 // === impl Loader ===
 
 impl Loader {
-    /// Notes a key that begins with [`MQTT_LISTENERS_PREFIX`]; `rest` is what follows that.
+    /// Records a setting of a named listener. `rest` is the part of the key after
+    /// [`MQTT_LISTENERS_PREFIX`].
     pub(crate) fn set_of_listener(&mut self, rest: &str, value: &str, place: Place) {
         let (name, setting) = rest.split_once('.').unwrap_or((rest, ""));
         let is_legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
@@ -220,7 +219,7 @@ impl Loader {
         }
     }
 
-    /// Puts the named listeners into the configuration, once all layers are read.
+    /// Adds the named listeners to the configuration. Must run after all layers are read.
     pub(crate) fn resolve_listeners(&mut self, home: &std::path::Path) {
         for (name, settings) in std::mem::take(&mut self.listeners) {
             let key = |setting: &str| format!("{MQTT_LISTENERS_PREFIX}{name}.{setting}");
@@ -259,11 +258,11 @@ impl Loader {
         }
     }
 
-    /// Returns what is wrong with the listener, by setting.
+    /// Adds one named listener, and returns any problems, each with the setting concerned.
     fn add_listener(
         &mut self,
         name: &str,
-        settings: &Settings,
+        settings: &ListenerSettings,
         own: &Config,
     ) -> Vec<(&'static str, Problem)> {
         let other = |setting, why: &str| vec![(setting, Problem::Other(why.to_owned()))];
@@ -300,7 +299,8 @@ impl Loader {
             is_ipv6_only,
             ..MqttListener::of(own, address, transport)
         };
-        // Without a list, anyone could claim any address.
+        // The node's list of proxies is inherited, because without a list any client could claim
+        // any address.
         if listener.proxy_protocol && !settings.contains_key("proxy.trusted.addresses") {
             let trusted = &self.config.mqtt.proxy_trusted;
             listener.proxy_trusted.clone_from(trusted);

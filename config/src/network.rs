@@ -4,11 +4,11 @@ use std::{fmt, net::IpAddr};
 
 use crate::value::{Allowed, Setting};
 
-/// A list of networks.
+/// The description of a value that is a list of networks.
 pub(crate) const NETWORKS: Allowed =
     Allowed::Any("IP addresses or networks such as 10.0.0.0/8, separated by commas, or empty");
 
-/// The addresses that share a prefix.
+/// An IP network: the addresses that share a prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct IpNetwork {
     address: IpAddr,
@@ -18,11 +18,16 @@ pub struct IpNetwork {
 // === impl IpNetwork ===
 
 impl IpNetwork {
-    /// Whether `address` is in it. An IPv4-mapped IPv6 address counts as the IPv4 address.
+    /// Whether the network contains `address`. An IPv4-mapped IPv6 address counts as the IPv4
+    /// address.
     pub fn contains(&self, address: IpAddr) -> bool {
         let common_bits = match (self.address, address.to_canonical()) {
-            (IpAddr::V4(own), IpAddr::V4(it)) => (own.to_bits() ^ it.to_bits()).leading_zeros(),
-            (IpAddr::V6(own), IpAddr::V6(it)) => (own.to_bits() ^ it.to_bits()).leading_zeros(),
+            (IpAddr::V4(own), IpAddr::V4(other)) => {
+                (own.to_bits() ^ other.to_bits()).leading_zeros()
+            }
+            (IpAddr::V6(own), IpAddr::V6(other)) => {
+                (own.to_bits() ^ other.to_bits()).leading_zeros()
+            }
             _ => return false,
         };
         common_bits >= self.prefix_bits
@@ -32,8 +37,10 @@ impl IpNetwork {
         let mut parts = text.trim().splitn(2, '/');
         let address: IpAddr = parts.next()?.parse().ok()?;
         let bits = if address.is_ipv4() { 32 } else { 128 };
-        let prefix_bits = parts.next().map_or(Some(bits), |it| it.parse().ok())?;
-        // A network of mapped addresses would contain nothing.
+        let prefix_bits = parts
+            .next()
+            .map_or(Some(bits), |prefix| prefix.parse().ok())?;
+        // A network of IPv4-mapped addresses is rejected, because `contains` would never match.
         (prefix_bits <= bits && address == address.to_canonical()).then_some(Self {
             address,
             prefix_bits,

@@ -1,4 +1,4 @@
-//! The whole configuration, and the keys of the node itself.
+//! The top-level [`Config`], and the keys of the node itself.
 
 use std::{net::SocketAddr, path::PathBuf};
 
@@ -20,21 +20,21 @@ use crate::{
     value::{Allowed, BOOLEAN, LISTEN, PATH, int_from, ints, loopback, words},
 };
 
-/// How log lines look.
+/// The format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Human,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
 words!(LogFormat { "human" => LogFormat::Human, "json" => LogFormat::Json });
 
-/// Which threads run a node's tasks.
+/// The scheduler that runs a node's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SchedulerKind {
-    /// Ours, which run a message to completion on one thread.
+    /// Mainstem's own scheduler, which runs a message to completion on one thread.
     Mainstem,
     /// Tokio's work-stealing workers, and a thread for each I/O shard.
     Tokio,
@@ -130,7 +130,8 @@ section! {
 // === impl Config ===
 
 impl Config {
-    /// The value of a broker key as text, for DescribeConfigs; `None` if there is no such key.
+    /// Returns the value of a broker key as text, for DescribeConfigs. Returns `None` for an
+    /// unknown key.
     pub fn value_of(&self, name: &str) -> Option<String> {
         broker_key(name).map(|key| (key.get)(self))
     }

@@ -1,5 +1,5 @@
-//! A Java properties file becomes a list of keys with their texts and lines, as in
-//! `java.util.Properties.load`.
+//! Parses a Java properties file, as `java.util.Properties.load` does, into a list of keys with
+//! values and line numbers.
 
 use std::path::Path;
 
@@ -10,7 +10,8 @@ use crate::{
 
 const BLANK: [char; 3] = [' ', '\t', '\x0c'];
 
-/// Whether a text that is not valid TOML was written as properties: no tables and no quoted values.
+/// Whether a file that is not valid TOML looks like properties, which have no tables and no quoted
+/// values.
 pub(crate) fn looks_like(contents: &str) -> bool {
     logical_lines(contents).iter().all(|(_, line)| {
         let (key, value) = split(line);
@@ -42,7 +43,8 @@ pub(crate) fn read(path: &Path, contents: &str) -> Document {
     document
 }
 
-/// The lines that are no comments, joined where one ends in a backslash, each with its first number.
+/// Returns the logical lines, each with the number of the first physical line. Comments are
+/// dropped, and a line that ends in a backslash is joined with the next.
 fn logical_lines(contents: &str) -> Vec<(usize, String)> {
     let mut found: Vec<(usize, String)> = Vec::new();
     let mut continues = false;
@@ -62,7 +64,7 @@ fn logical_lines(contents: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// The key ends at the first `=`, `:` or blank that is not escaped.
+/// Splits a line into key and value. The key ends at the first unescaped `=`, `:` or blank.
 fn split(line: &str) -> (&str, &str) {
     let mut escaped = false;
     let end = line.find(|c: char| {
@@ -77,7 +79,7 @@ fn split(line: &str) -> (&str, &str) {
 }
 
 fn unescape(text: &str) -> Option<String> {
-    // Java's escapes are UTF-16 units: two of them may make one character.
+    // Java's escapes are UTF-16 code units, so two escapes may form one character.
     let mut units: Vec<u16> = Vec::new();
     let mut chars = text.chars();
     while let Some(c) = chars.next() {

@@ -1,5 +1,5 @@
-//! Values of topic and broker configs as operators write and read them: `7d`, `10GB`, `unlimited`.
-//! The metadata and Kafka's admin API have only plain numbers.
+//! Converts config values between plain numbers and readable forms such as `7d`, `10GB` and
+//! `unlimited`. The metadata and Kafka's admin API hold only plain numbers.
 
 use crate::{
     table::broker_key,
@@ -21,7 +21,7 @@ const SIZES: [(i64, &str); 8] = [
     (1_000, "kB"),
 ];
 
-/// `None` unless the key is a size or a duration.
+/// Returns the key's unit, or `None` unless the key is a size or a duration.
 fn unit_of(key: &str) -> Option<Unit> {
     let kind = topic_key(key).map(|key| key.kind);
     let kind = kind.or_else(|| broker_key(key).map(|key| key.kind))?;
@@ -32,7 +32,7 @@ fn unit_of(key: &str) -> Option<Unit> {
     Some(Unit::of(key)).filter(|unit| is_number && matches!(unit, Unit::Bytes | Unit::Time(_)))
 }
 
-/// The number that means no limit.
+/// Returns the value that means "no limit" for `key`.
 fn unlimited(key: &str) -> i64 {
     match key.strip_prefix("log.").unwrap_or(key) {
         "retention.ms" | "retention.bytes" | "local.retention.ms" | "local.retention.bytes" => -1,
@@ -40,11 +40,11 @@ fn unlimited(key: &str) -> i64 {
     }
 }
 
-/// The plain number that a size or duration with a unit means. Any other text is returned as it is,
-/// and is left to the key's own check.
+/// Converts a size or duration with a unit to a plain number. Any other text is returned unchanged,
+/// for the key's own validation to judge.
 ///
 /// # Errors
-/// What is wrong with the unit.
+/// The unit is invalid for the key.
 pub fn plain_value(key: &str, text: &str) -> Result<String, &'static str> {
     let trimmed = text.trim();
     let number = match unit_of(key) {
@@ -55,11 +55,11 @@ pub fn plain_value(key: &str, text: &str) -> Result<String, &'static str> {
     Ok(number.map_or_else(|| text.to_owned(), |number| number.to_string()))
 }
 
-/// A size or duration in the largest unit that divides it, so that [`plain_value`] gives the same
-/// number again. `None` if no unit does.
+/// Formats a size or duration in the largest unit that divides the value, so that [`plain_value`]
+/// returns the same number. Returns `None` if no unit divides the value.
 pub fn readable_value(key: &str, value: &str) -> Option<String> {
     let unit = unit_of(key)?;
-    // Kafka's default of a rate.
+    // Kafka's default for a rate is the largest double.
     if value.parse::<f64>().is_ok_and(|rate| rate >= f64::MAX) {
         return Some(UNLIMITED.to_owned());
     }

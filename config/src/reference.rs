@@ -1,4 +1,4 @@
-//! The reference file, `config/mainstem.toml`.
+//! Generates the reference file, `config/mainstem.toml`.
 
 use crate::{
     env::env_name,
@@ -6,7 +6,7 @@ use crate::{
     value::ConfigKind,
 };
 
-/// Columns of a comment.
+/// The maximum width of a comment line.
 const WIDTH: usize = 96;
 
 const HEAD: &str = "\
@@ -21,8 +21,8 @@ const HEAD: &str = "\
 # Sizes and durations may have a unit, in quotes: \"64MiB\", \"10MB\", \"30s\", \"7d\".
 ";
 
-/// The text of the reference file: every broker key with its documentation, what is allowed, the
-/// variable of the environment and the default, commented out.
+/// Renders the reference file: every broker key with documentation, allowed values, environment
+/// variable and commented-out default.
 pub fn reference_toml() -> String {
     let mut text = HEAD.to_owned();
     let mut section = "";
@@ -44,7 +44,8 @@ pub fn reference_toml() -> String {
     text
 }
 
-/// Quoted where another key goes on after a dot: a bare one would be a table and a value at once.
+/// Returns the key's name for TOML. A name that is also the prefix of another key is quoted,
+/// because the bare name would be both a table and a value.
 fn written_name(key: &BrokerKey) -> String {
     let table = format!("{}.", key.name);
     if broker_keys()
@@ -57,7 +58,7 @@ fn written_name(key: &BrokerKey) -> String {
     }
 }
 
-/// The TOML assignment that gives a key this value.
+/// Returns the TOML assignment of `value` to `key`.
 pub fn toml_assignment(key: &BrokerKey, value: &str) -> String {
     format!("{} = {}", written_name(key), toml_value(key, value))
 }
@@ -73,7 +74,7 @@ fn toml_value(key: &BrokerKey, value: &str) -> String {
     }
 }
 
-/// Adds comment lines, broken between words.
+/// Appends `sentence` as comment lines, wrapped between words.
 fn comment(text: &mut String, sentence: &str) {
     let mut line = String::from("#");
     for word in sentence.split_whitespace() {

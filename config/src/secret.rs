@@ -1,14 +1,16 @@
-//! Values that are never shown: those of secret keys, and the parts of a URL that may hold a secret.
+//! Hides secrets from output: the values of secret keys, and the parts of a URL that may hold a
+//! secret.
 
 use std::fmt;
 
 use crate::value::Setting;
 
-/// A secret that is shown to nobody, also not in an error or a log line.
+/// A secret value that never appears in output, including errors and log lines.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(Option<String>);
 
-/// The text up to where a URL in it may hold a secret: its query, or with an `@` all after its scheme.
+/// Hides the parts of a URL in `text` that may hold a secret: the query, or everything after the
+/// scheme if the URL contains `@`.
 pub fn without_url_secrets(text: &str) -> String {
     let Some((before, rest)) = text.split_once("://") else {
         return text.to_owned();
@@ -23,12 +25,12 @@ pub fn without_url_secrets(text: &str) -> String {
 // === impl Secret ===
 
 impl Secret {
-    /// Its text; `None` if there is none.
+    /// Returns the secret as text, or `None` if the secret is not set.
     pub fn text(&self) -> Option<&str> {
         self.0.as_deref()
     }
 
-    /// Its bytes; `None` if there is none.
+    /// Returns the secret as bytes, or `None` if the secret is not set.
     pub fn bytes(&self) -> Option<&[u8]> {
         self.0.as_deref().map(str::as_bytes)
     }
@@ -45,7 +47,7 @@ impl Setting for Secret {
         Some(Self((!text.is_empty()).then(|| text.to_owned())))
     }
 
-    /// Nothing: a secret has no text.
+    /// Returns an empty string, so that the secret is never shown.
     fn show(&self) -> String {
         String::new()
     }

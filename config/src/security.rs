@@ -20,12 +20,12 @@ pub enum SaslMechanism {
     OauthBearer,
 }
 
-/// How the response of the login service is read.
+/// The interpretation of the login service's response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResponseMode {
-    /// By its status and its JSON body, as in EMQX 5.
+    /// The status and the JSON body decide, as in EMQX 5.
     Emqx,
-    /// By its status alone.
+    /// The status alone decides.
     Status,
 }
 
@@ -151,12 +151,12 @@ section! {
 // === impl SecurityConfig ===
 
 impl SecurityConfig {
-    /// The principals of `super.users`, each as `User:NAME`.
+    /// Returns the principals of `super.users`, each as `User:NAME`.
     pub fn super_user_principals(&self) -> impl Iterator<Item = &str> {
         principals(&self.super_users)
     }
 
-    /// Whether a JWT can log in.
+    /// Whether clients can log in with a JWT.
     pub fn has_tokens(&self) -> bool {
         self.jwks_url.is_some() || self.jwt_secret_file.is_some()
     }
@@ -172,7 +172,7 @@ impl SaslMechanism {
         Self::OauthBearer,
     ];
 
-    /// Its IANA name.
+    /// Returns the mechanism's IANA name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Plain => "PLAIN",
@@ -182,7 +182,7 @@ impl SaslMechanism {
         }
     }
 
-    /// The mechanism with exactly this name.
+    /// Returns the mechanism with exactly this name, if any.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|one| one.name() == name)
     }
@@ -207,7 +207,8 @@ fn principals(text: &str) -> impl Iterator<Item = &str> {
 fn are_super_users(text: &str) -> bool {
     principals(text).all(|one| {
         let name = one.strip_prefix("User:");
-        // A subject has commas, but `User:a,User:b` is a list with the wrong separator.
+        // A certificate subject may contain commas, but `User:a,User:b` is a list with the wrong
+        // separator.
         let is_list = |name: &str| name.split(',').any(|part| part.trim().starts_with("User:"));
         name.is_some_and(|name| !matches!(name, "" | "*") && !is_list(name))
     })
@@ -221,7 +222,8 @@ fn are_audiences(text: &str) -> bool {
     text.is_empty() || text.split(',').all(|one| !one.trim().is_empty())
 }
 
-/// A node starts although its issuer is down, so a URL that can never work is rejected here.
+/// Validates the JWKS URL. A node starts even if the issuer is down, so a URL that can never work
+/// must be rejected here.
 fn is_jwks_url(text: &str) -> bool {
     text.is_empty() || text.starts_with("file:") || is_protected(text) == Some(true)
 }
@@ -230,7 +232,8 @@ fn is_service_url(text: &str) -> bool {
     text.is_empty() || is_protected(text).is_some()
 }
 
-/// Whether a URL has `https:` or is on loopback; `None` if it is no well-formed HTTP URL.
+/// Whether a URL uses `https:` or a loopback host. Returns `None` unless `text` is a well-formed
+/// HTTP URL.
 pub(crate) fn is_protected(text: &str) -> Option<bool> {
     let (scheme, rest) = text.split_once("://")?;
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();

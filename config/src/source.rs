@@ -1,4 +1,4 @@
-//! Reading a configuration file, in the encodings that editors and shells write.
+//! Reads a configuration file, in any encoding that common editors and shells write.
 
 use std::{
     fs,
@@ -8,22 +8,21 @@ use std::{
 
 use crate::error::{ConfigError, ConfigErrors, Place, Problem};
 
-/// Bytes of the largest configuration file.
+/// The maximum size of a configuration file.
 pub const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// A configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileSource {
-    /// The path, for messages and for its extension.
+    /// The path, used in messages and to detect the format.
     pub path: PathBuf,
-    /// The text.
     pub contents: String,
 }
 
 /// Reads a configuration file.
 ///
 /// # Errors
-/// It cannot be read, is neither UTF-8 nor UTF-16, or has more than [`FILE_BYTES_MAX`] bytes.
+/// The file cannot be read, is neither UTF-8 nor UTF-16, or exceeds [`FILE_BYTES_MAX`].
 pub fn load_file(path: &Path) -> Result<FileSource, ConfigErrors> {
     match read_bounded(path).and_then(|bytes| decode(&bytes, is_properties(path))) {
         Ok(contents) => Ok(FileSource {
@@ -41,10 +40,10 @@ pub fn load_file(path: &Path) -> Result<FileSource, ConfigErrors> {
     }
 }
 
-/// Whether the name says that it is a Java properties file.
+/// Whether the extension marks a Java properties file.
 pub(crate) fn is_properties(path: &Path) -> bool {
     let extension = path.extension();
-    extension.is_some_and(|it| it.eq_ignore_ascii_case("properties"))
+    extension.is_some_and(|extension| extension.eq_ignore_ascii_case("properties"))
 }
 
 fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
@@ -58,14 +57,15 @@ fn read_bounded(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 fn decode(bytes: &[u8], is_properties: bool) -> io::Result<String> {
-    // Without a byte order mark, the first character tells: it is ASCII in any configuration.
+    // Without a byte order mark, the first character reveals the encoding, because that character
+    // is ASCII in any configuration.
     let text = match bytes {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, ..] => return Err(invalid("it is not UTF-8 or UTF-16")),
         [0xff, 0xfe, ..] | [_, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
         [0xfe, 0xff, ..] | [0, _, ..] => utf16(bytes, u16::from_be_bytes)?,
         _ => match str::from_utf8(bytes) {
             Ok(text) => text.to_owned(),
-            // The encoding in which Java reads properties.
+            // Java reads properties as Latin-1.
             Err(_) if is_properties => bytes.iter().copied().map(char::from).collect(),
             Err(_) => utf8_outside_comments(bytes)?,
         },
@@ -81,7 +81,8 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> io::Result<String> {
     text.ok_or_else(|| invalid("it is not valid UTF-16"))
 }
 
-/// The encoding of a comment does not matter; that of a value is not guessed.
+/// Decodes a file that has invalid UTF-8 only in comments. Invalid UTF-8 in a value is an error,
+/// because the encoding is never guessed.
 fn utf8_outside_comments(bytes: &[u8]) -> io::Result<String> {
     for (number, line) in (1..).zip(bytes.split(|byte| *byte == b'\n')) {
         if str::from_utf8(line).is_err() && !line.trim_ascii_start().starts_with(b"#") {

@@ -1,5 +1,5 @@
-//! Other spellings of a value, for files, variables and flags. Kafka's admin API does not come through
-//! here, and stays as strict as Kafka's.
+//! Accepts alternative spellings of values in files, variables and flags. Kafka's admin API does
+//! not use this module, and stays as strict as in Kafka.
 
 use std::path::{Path, PathBuf};
 
@@ -11,10 +11,11 @@ use crate::{
     value::{Allowed, ConfigKind},
 };
 
-/// The canonical spelling of a text that `key` has rejected; `Ok(None)` if it has none.
+/// Returns the canonical spelling of a value that `key` has rejected, or `Ok(None)` if there is
+/// none.
 ///
 /// # Errors
-/// A reason that says more than the key's own.
+/// The value is invalid, and the reason is more specific than the key's own.
 pub(crate) fn respell(key: &BrokerKey, text: &str) -> Result<Option<String>, String> {
     match key.kind {
         ConfigKind::Boolean => Ok(boolean(text).map(|value| value.to_string())),
@@ -26,7 +27,7 @@ pub(crate) fn respell(key: &BrokerKey, text: &str) -> Result<Option<String>, Str
         ConfigKind::String | ConfigKind::List => match key.name {
             "mainstem.log.level" => Ok(Some(log_level::respell(text))),
             "kafka.listeners" => named_addresses(text),
-            // In lower case these would name something else.
+            // These values are case-sensitive, so lower case would change the meaning.
             "mainstem.bootstrap.user"
             | "mainstem.tier.url"
             | "mainstem.backup.url"
@@ -38,7 +39,7 @@ pub(crate) fn respell(key: &BrokerKey, text: &str) -> Result<Option<String>, Str
     }
 }
 
-/// `path` with `home` in place of a leading `~`; `None` if it has none.
+/// Replaces a leading `~` in `path` with `home`. Returns `None` if the path has no leading `~`.
 pub fn expand_home(path: &Path, home: &Path) -> Option<PathBuf> {
     let rest = path.strip_prefix("~").ok()?;
     Some(home.components().chain(rest.components()).collect())
@@ -52,7 +53,7 @@ fn boolean(text: &str) -> Option<bool> {
     }
 }
 
-/// In the letter case of the key's own words, and without blanks around commas.
+/// Converts `text` to the letter case of the allowed words, and removes blanks around commas.
 fn word(allowed: &Allowed, text: &str) -> String {
     let items: Vec<&str> = text.split(',').map(str::trim).collect();
     let text = items.join(",");

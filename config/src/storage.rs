@@ -9,7 +9,7 @@ fn is_rate(text: &str) -> bool {
     text.parse().is_ok_and(|rate: f64| rate >= 1.0)
 }
 
-/// The shortest and the longest ring that the log takes.
+/// The journal sizes that the log accepts.
 const JOURNAL_BYTES: std::ops::RangeInclusive<u64> = 131_072..=4_294_967_296;
 
 fn is_journal_size(text: &str) -> bool {

@@ -1,14 +1,14 @@
-//! The key that was probably meant by an unknown one.
+//! Suggests a known key for a misspelt key.
 
 use crate::table::broker_keys;
 
-/// Names further apart than this are no typing mistakes.
+/// The largest edit distance that counts as a typing mistake.
 const SUGGESTION_DISTANCE_MAX: usize = 5;
-/// No suggestion is sought for longer names than this: the work grows with the square.
+/// The longest name that gets a suggestion. The cost of the edit distance is quadratic.
 const SUGGESTION_BYTES_MAX: usize = 128;
 
-/// The key that someone who wrote `name` probably meant: the broker key of a topic config,
-/// one that ends with it (the first part left out), or the nearest by spelling.
+/// Returns the key that `name` probably means: the broker synonym of a topic config, a key that
+/// ends with `name`, or the key with the nearest spelling.
 pub(crate) fn nearest(name: &str) -> Option<&'static str> {
     if name.is_empty() || name.len() > SUGGESTION_BYTES_MAX {
         return None;
@@ -23,7 +23,8 @@ pub(crate) fn nearest(name: &str) -> Option<&'static str> {
     }
     let tail = format!(".{name}");
     names().find(|key| key.ends_with(&tail)).or_else(|| {
-        // Variables leave this word out.
+        // Environment variables omit the `mainstem.` prefix, so the distance is also measured
+        // without the prefix.
         let short = |key: &str| distance(key.strip_prefix("mainstem.").unwrap_or(key), name);
         names()
             .map(|key| (distance(key, name).min(short(key)), key))
@@ -33,7 +34,7 @@ pub(crate) fn nearest(name: &str) -> Option<&'static str> {
     })
 }
 
-/// Levenshtein distance in bytes.
+/// Returns the Levenshtein distance, counted in bytes.
 pub fn distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.len()).collect();
     for (i, left) in a.bytes().enumerate() {

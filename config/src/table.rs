@@ -1,4 +1,4 @@
-//! The table of broker keys, put together from those of the sections.
+//! The table of all broker keys, assembled from the sections.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -16,14 +16,13 @@ pub struct BrokerKey {
     pub name: &'static str,
     /// The type that DescribeConfigs reports.
     pub kind: ConfigKind,
-    /// One sentence or two, for people.
+    /// The documentation for operators, in a sentence or two.
     pub doc: &'static str,
     /// The default, as text.
     pub default: String,
-    /// What is accepted.
     pub allowed: Allowed,
-    /// Whether it can change only with a restart: all but the defaults of topic configs, the throttles
-    /// and [`RUN_TIME_KEYS`](crate::RUN_TIME_KEYS).
+    /// Whether a change requires a restart. True for all keys except the defaults of topic configs,
+    /// the throttles and [`RUN_TIME_KEYS`](crate::RUN_TIME_KEYS).
     pub read_only: bool,
     /// The heading in the reference file.
     pub(crate) section: &'static str,
@@ -32,10 +31,10 @@ pub struct BrokerKey {
 }
 
 impl BrokerKey {
-    /// A value as the key prints it.
+    /// Parses `text` and returns the value in canonical form.
     ///
     /// # Errors
-    /// What was expected instead.
+    /// The value is invalid. The message describes the expected values.
     pub fn normalize(&self, text: &str) -> Result<String, String> {
         let mut config = Config::default();
         (self.set)(&mut config, text)?;
@@ -43,10 +42,10 @@ impl BrokerKey {
     }
 }
 
-/// Declares a section: the struct, its defaults and its keys.
+/// Declares a section: the struct, the defaults and the keys.
 ///
-/// `at root` puts the fields into [`Config`] itself, `at x` into its field `x`. `also` lists fields
-/// that are no keys; they start at their own default.
+/// `at root` puts the fields into [`Config`] itself, and `at x` into the field `x` of [`Config`].
+/// `also` lists fields that are not keys, which start at `Default::default()`.
 macro_rules! section {
     (
         $(#[doc = $about:literal])*
@@ -116,7 +115,7 @@ macro_rules! section {
     };
 }
 
-/// A field of a section, as a place.
+/// Expands to a section's field, as a place expression.
 macro_rules! field {
     ($config:ident, root, $field:ident) => {
         $config.$field
@@ -143,8 +142,8 @@ static KEYS: LazyLock<Vec<BrokerKey>> = LazyLock::new(|| {
     keys.extend(backup::keys(&defaults));
     keys.extend(crate::link::keys(&defaults));
     let of_topics = topic::synonym_keys(&defaults);
-    // A synonym that the storage section declares too is that section's key; `Config::settle`
-    // copies it to the topic defaults.
+    // A synonym that the storage section also declares belongs to that section. `Config::settle`
+    // copies the value to the topic defaults.
     let own: Vec<BrokerKey> = of_topics
         .into_iter()
         .filter(|of_topic| keys.iter().all(|key| key.name != of_topic.name))
@@ -158,12 +157,12 @@ static BY_NAME: LazyLock<HashMap<&'static str, usize>> = LazyLock::new(|| {
     entries.map(|(index, key)| (key.name, index)).collect()
 });
 
-/// Every broker key, in the order of the reference file.
+/// Returns every broker key, in the order of the reference file.
 pub fn broker_keys() -> &'static [BrokerKey] {
     &KEYS
 }
 
-/// The broker key of that name.
+/// Returns the broker key called `name`, if any.
 pub fn broker_key(name: &str) -> Option<&'static BrokerKey> {
     BY_NAME.get(name).and_then(|index| KEYS.get(*index))
 }

@@ -10,16 +10,18 @@ use crate::{
     value::{Allowed, BOOLEAN, Setting, int_from, ints, long_from, words},
 };
 
-/// Bytes of the longest prefix. S3 allows 1024 for a whole key, of which ours take up to 125.
+/// The maximum length of the prefix. S3 allows 1024 bytes for a whole key, of which Mainstem's part
+/// takes up to 125.
 const PREFIX_BYTES_MAX: usize = 768;
-/// Bytes of the longest access key id or secret access key.
+/// The maximum length of an access key id or a secret access key.
 const CREDENTIAL_BYTES_MAX: usize = 1024;
-/// Bytes of the longest session token. Those of AWS usually have less than 4096.
+/// The maximum length of a session token. AWS's tokens usually have fewer than 4096 bytes.
 const TOKEN_BYTES_MAX: usize = 16_384;
-/// A pack ends with a segment of up to 2 GiB, and S3 takes 10,000 parts of 16 MiB.
+/// The maximum of `mainstem.tier.pack.bytes`. A pack can exceed the setting by a last segment of up
+/// to 2 GiB, and S3 accepts 10,000 parts of 16 MiB.
 const PACK_BYTES_MAX: i128 = 64 << 30;
 
-/// Where the object store is.
+/// The location of the object store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum TierUrl {
     /// The directory `tier` in `data.dir`.
@@ -29,17 +31,16 @@ pub enum TierUrl {
     Directory(PathBuf),
     /// A bucket.
     S3 {
-        /// Its name.
         bucket: String,
         /// The prefix of all keys, with no slash at either end; may be empty.
         prefix: String,
     },
 }
 
-/// Where the credentials for S3 come from.
+/// The source of the S3 credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum S3Credentials {
-    /// The two keys of the configuration.
+    /// The access key id and the secret access key in the configuration.
     Static,
     /// The `AWS_*` variables, or the role of the pod, task or instance.
     Environment,
@@ -50,12 +51,12 @@ words!(S3Credentials {
     "environment" => S3Credentials::Environment,
 });
 
-/// Where a request to S3 names the bucket.
+/// The part of an S3 request that names the bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum S3Addressing {
-    /// In the path.
+    /// The URL's path.
     Path,
-    /// In the host.
+    /// The host name.
     Virtual,
 }
 
@@ -151,7 +152,8 @@ impl TierConfig {
     pub(crate) fn is_endpoint_exposed(&self) -> bool {
         let endpoint = self.s3_endpoint.as_deref().unwrap_or_default();
         let plain = endpoint.strip_prefix("http://");
-        // `BUCKET.localhost` is whatever the resolver makes of it.
+        // `BUCKET.localhost` may resolve to any address, so virtual addressing never counts as
+        // loopback.
         let is_virtual = self.s3_addressing == S3Addressing::Virtual;
         plain.is_some_and(|authority| is_virtual || !is_loopback_text(&with_port(authority)))
     }
@@ -199,7 +201,7 @@ impl Setting for TierUrl {
     }
 }
 
-/// Not empty, and of letters, digits and `others`.
+/// Whether `text` is non-empty and has only letters, digits and characters in `others`.
 fn is_name(text: &str, others: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || others.contains(c);
     !text.is_empty() && text.chars().all(is_allowed)
@@ -225,7 +227,8 @@ fn is_checksum(text: &str) -> bool {
     matches!(text, "" | "sha256" | "crc64nvme")
 }
 
-/// No path, and no user or password: the endpoint is shown.
+/// Whether `text` is a valid endpoint. A path is not allowed, nor is a user or password, because
+/// the endpoint appears in output.
 fn is_endpoint(text: &str) -> bool {
     let authority = text.strip_prefix("https://");
     match authority
@@ -237,7 +240,7 @@ fn is_endpoint(text: &str) -> bool {
     }
 }
 
-/// The `host:port` of what follows the scheme of an endpoint.
+/// Converts the part of an endpoint after the scheme to `host:port`, with port 80 if none is given.
 fn with_port(authority: &str) -> String {
     let authority = authority.strip_suffix('/').unwrap_or(authority);
     match authority.ends_with(']') || !authority.contains(':') {

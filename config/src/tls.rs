@@ -1,4 +1,4 @@
-//! Keys of TLS, and of which listeners use it.
+//! The keys for TLS, and for the listeners that use TLS.
 
 use std::{collections::BTreeMap, fmt, net::SocketAddr, path::PathBuf};
 
@@ -13,10 +13,10 @@ pub(crate) const PROTOCOL_MAP: &str = "listener.security.protocol.map";
 const CLIENT_AUTH: Allowed = Allowed::OneOf(&["none", "requested", "required"]);
 const PASSWORD: Allowed = Allowed::Matching(has_no_nul, "a password, or empty");
 
-/// How the clients of a Kafka listener are encrypted and authenticated.
+/// The encryption and authentication of a Kafka listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SecurityProtocol {
-    /// Neither.
+    /// Neither TLS nor SASL.
     Plaintext,
     /// TLS, and a client certificate if `ssl.client.auth` asks for one.
     Ssl,
@@ -36,11 +36,11 @@ words!(SecurityProtocol {
 /// Whether a TLS listener asks for a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// It does not.
+    /// No certificate is requested.
     None,
-    /// A client may have none.
+    /// A certificate is optional.
     Requested,
-    /// A client must have one.
+    /// A certificate is mandatory.
     Required,
 }
 
@@ -53,9 +53,9 @@ words!(ClientAuth {
 /// The TLS library of an MQTT listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TlsProvider {
-    /// Only what is considered strong today.
+    /// Accepts only the algorithms that are considered strong today.
     Rustls,
-    /// Also what old devices need.
+    /// Also accepts the algorithms that old devices need.
     Openssl,
 }
 
@@ -64,12 +64,12 @@ words!(TlsProvider {
     "openssl" => TlsProvider::Openssl,
 });
 
-/// What names the user of an MQTT client that has a certificate or a pre-shared key.
+/// The source of the user name for an MQTT client that has a certificate or a pre-shared key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UserFrom {
-    /// That certificate or key.
+    /// The certificate or the pre-shared key.
     Certificate,
-    /// Its MQTT login.
+    /// The MQTT login.
     Password,
 }
 
@@ -81,11 +81,9 @@ words!(UserFrom {
 /// Whether connections between nodes use TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterTls {
-    /// Never.
     Off,
-    /// With every node that supports it.
+    /// TLS is used with every node that supports TLS.
     Prefer,
-    /// Always.
     Require,
 }
 
@@ -162,7 +160,7 @@ section! {
     also {}
 }
 
-/// OpenSSL takes C strings.
+/// Whether `text` has no NUL byte. OpenSSL takes C strings.
 fn has_no_nul(text: &str) -> bool {
     !text.contains('\0')
 }
@@ -170,7 +168,7 @@ fn has_no_nul(text: &str) -> bool {
 // === impl Config ===
 
 impl Config {
-    /// The security protocol of the Kafka listener with this name, in lower case.
+    /// Returns the security protocol of a Kafka listener. The name must be in lower case.
     pub fn listener_protocol(&self, listener: &str) -> SecurityProtocol {
         match self.tls.protocols.get(listener) {
             Some(protocol) => *protocol,
@@ -179,7 +177,7 @@ impl Config {
         }
     }
 
-    /// `cluster.tls`, or its default.
+    /// Returns `cluster.tls`, which defaults to `Require` with security and otherwise to `Off`.
     pub fn cluster_tls(&self) -> ClusterTls {
         match self.tls.cluster {
             Some(mode) => mode,
@@ -209,7 +207,7 @@ impl fmt::Display for SecurityProtocol {
     }
 }
 
-/// Names are kept in lower case, as those of listeners are.
+/// Listener names are converted to lower case, as everywhere else.
 impl Setting for BTreeMap<String, SecurityProtocol> {
     fn parse(text: &str) -> Option<Self> {
         let mut items = Vec::<String>::parse(text)?;

@@ -19,14 +19,14 @@ pub use types::{
 };
 pub use validate::{InvalidValue, validate_topic};
 
-/// The largest batch that may be accepted: replicas take it in one message between nodes, of 16 MiB
-/// with what is around it.
+/// The hard limit on the size of a batch. A batch is replicated in one inter-node message, which
+/// holds 16 MiB including the framing.
 pub const BATCH_BYTES_MAX: usize = (16 << 20) - 4096;
 
-/// The name of the topic config that has MQTT batches repacked.
+/// The name of the topic config that enables repacking of MQTT batches.
 pub const HISTORY_COMPRESSION_CONFIG: &str = "mqtt.history.compression";
 
-/// The smallest size at which segments roll: every roll is a metadata command.
+/// The smallest size at which a segment rolls. Every roll costs a metadata command.
 const SEGMENT_BYTES_MIN: u64 = 16_384;
 
 /// The broker's defaults of topic configs.
@@ -35,17 +35,16 @@ pub type TopicDefaults = TopicConfig;
 /// One config of a topic.
 #[derive(Debug, Clone)]
 pub struct TopicKey {
-    /// The name, Kafka's where Kafka has the thing.
+    /// The config's name, the same as in Kafka if Kafka has the config.
     pub name: &'static str,
-    /// The broker key that holds the default of all topics.
+    /// The broker key that holds the default for all topics, if any.
     pub broker_synonym: Option<&'static str>,
     /// The type that DescribeConfigs reports.
     pub kind: ConfigKind,
-    /// One sentence or two, for people.
+    /// The documentation for operators, in a sentence or two.
     pub doc: &'static str,
-    /// The default of the product, as text.
+    /// The built-in default, as text.
     pub default: String,
-    /// What is accepted.
     pub allowed: Allowed,
     pub(crate) set: fn(&mut TopicConfig, &str) -> Result<(), String>,
     pub(crate) get: fn(&TopicConfig) -> String,
@@ -53,7 +52,7 @@ pub struct TopicKey {
     broker_get: fn(&Config) -> String,
 }
 
-/// Declares the topic configs: the struct, its defaults and its keys.
+/// Declares the topic configs: the struct, the defaults and the keys.
 macro_rules! topic_table {
     ($(
         $(#[doc = $doc:literal])*
@@ -266,18 +265,18 @@ static BY_NAME: LazyLock<HashMap<&'static str, usize>> = LazyLock::new(|| {
     entries.map(|(index, key)| (key.name, index)).collect()
 });
 
-/// Every topic config: all of Kafka 4.x and ours.
+/// Returns every topic config: all configs of Kafka 4.x, and Mainstem's own.
 pub fn topic_keys() -> &'static [TopicKey] {
     &KEYS
 }
 
-/// The topic config of that name.
+/// Returns the topic config called `name`, if any.
 pub fn topic_key(name: &str) -> Option<&'static TopicKey> {
     BY_NAME.get(name).and_then(|index| KEYS.get(*index))
 }
 
-/// The topic config whose default that broker key holds. These are the broker keys that can change
-/// at run time.
+/// Returns the topic config whose default is the broker key `name`. Such broker keys can change at
+/// run time.
 pub fn topic_key_of_synonym(name: &str) -> Option<&'static TopicKey> {
     KEYS.iter().find(|key| key.broker_synonym == Some(name))
 }
@@ -285,12 +284,12 @@ pub fn topic_key_of_synonym(name: &str) -> Option<&'static TopicKey> {
 // === impl TopicConfig ===
 
 impl TopicConfig {
-    /// The configs of a topic: `defaults`, and what the topic overrides. Unknown keys and invalid
-    /// values, which an older or newer version may have stored, leave the default.
+    /// Applies a topic's `overrides` to `defaults`. Unknown keys and invalid values, which an older
+    /// or newer version may have stored, are ignored.
     ///
-    /// A topic that sets `flush.messages` or `flush.ms` and not `mainstem.flush` gets the policy that
-    /// those mean, whatever the broker's `mainstem.flush` says; one that sets `flush.ms` and not
-    /// `mainstem.flush.interval.ms` gets the interval that it means.
+    /// If the topic sets `flush.messages` or `flush.ms` but not `mainstem.flush`, Kafka's keys
+    /// decide the policy, regardless of the broker's `mainstem.flush`. If the topic sets `flush.ms`
+    /// but not `mainstem.flush.interval.ms`, `flush.ms` decides the interval.
     pub fn resolve<'a>(
         defaults: &TopicDefaults,
         overrides: impl Iterator<Item = (&'a str, &'a str)>,
@@ -314,8 +313,8 @@ impl TopicConfig {
         config
     }
 
-    /// The configs as they are enforced: where Kafka accepts a value beyond a hard limit of ours,
-    /// that limit.
+    /// Returns the configs as enforced. A value that Kafka accepts but that exceeds a hard limit of
+    /// Mainstem is clamped to the limit.
     #[must_use]
     pub fn enforced(mut self) -> Self {
         self.max_message_bytes = i32::try_from(self.batch_bytes_max()).unwrap_or(i32::MAX);
@@ -325,13 +324,13 @@ impl TopicConfig {
         self
     }
 
-    /// The largest batch that the topic stores.
+    /// Returns the size of the largest batch that the topic stores.
     pub fn batch_bytes_max(&self) -> usize {
         let configured = usize::try_from(self.max_message_bytes).unwrap_or(0);
         configured.min(BATCH_BYTES_MAX)
     }
 
-    /// How much of a tiered topic stays on local disks: never more than its total retention.
+    /// Returns the local retention of a tiered topic, which never exceeds the total retention.
     pub fn local_retention(&self) -> LocalRetention {
         let within = |local: i64, total: i64| match (local, total) {
             (..0, _) => total.max(-1),
@@ -344,7 +343,8 @@ impl TopicConfig {
         }
     }
 
-    /// The compression of stored batches; `None` if each keeps its producer's.
+    /// Returns the compression of stored batches, or `None` if each batch keeps the producer's
+    /// codec.
     pub fn compression(&self) -> Option<Compression> {
         let CompressionType::Codec(codec) = self.compression_type else {
             return None;
@@ -352,10 +352,11 @@ impl TopicConfig {
         Some(self.at_level(codec))
     }
 
-    /// The compression of repacked MQTT batches; `None` if they stay as they are.
+    /// Returns the compression of repacked MQTT batches, or `None` if batches are not repacked.
     pub fn history_compression(&self) -> Option<Compression> {
         let codec = self.mqtt_history_compression;
-        // Its consumers may have no codec at all, and the broker sets one for the topics that it creates.
+        // `uncompressed` takes precedence: the topic's consumers may support no codec, and the
+        // broker sets a history codec on the topics that it creates.
         let is_uncompressed = self.compression_type == CompressionType::Codec(Codec::None);
         (codec != Codec::None && !is_uncompressed).then(|| self.at_level(codec))
     }
@@ -370,21 +371,24 @@ impl TopicConfig {
         Compression { codec, level }
     }
 
-    /// The value of a topic config as text, for DescribeConfigs; `None` if there is no such key.
+    /// Returns the value of a topic config as text, for DescribeConfigs. Returns `None` for an
+    /// unknown key.
     pub fn value_of(&self, key: &str) -> Option<String> {
         topic_key(key).map(|key| (key.get)(self))
     }
 
-    /// As [`Self::value_of`], if it is not the built-in default.
+    /// Like [`Self::value_of`], but returns `None` for the built-in default.
     pub fn changed_value_of(&self, key: &str) -> Option<String> {
         let built_in = Self::default().value_of(key);
         let value = self.value_of(key);
         value.filter(|value| Some(value) != built_in.as_ref())
     }
 
-    /// The flush policy of a segment with so many replicas: what is set; else what Kafka's own keys
-    /// mean; else `always` for one replica, which has nothing else to lean on, and for two of which one is
-    /// enough, as each is alone while the other is away; and `interval` for more.
+    /// Returns the flush policy of a segment with `replicas` replicas.
+    ///
+    /// `mainstem.flush` takes precedence, followed by Kafka's flush keys. Otherwise the policy is
+    /// `always` if one replica may hold the only copy: with one replica, or with two if
+    /// `min.insync.replicas` lets one continue alone. In all other cases the policy is `interval`.
     pub fn flush_policy(&self, replicas: usize) -> FlushPolicy {
         let by_count = if replicas <= 1 || (replicas == 2 && self.min_insync_replicas < 2) {
             FlushPolicy::Always
@@ -396,14 +400,15 @@ impl TopicConfig {
             .unwrap_or(by_count)
     }
 
-    /// Takes the time of `flush.ms` as the interval, if it is not left at its default.
+    /// Uses `flush.ms` as the flush interval, unless `flush.ms` is at the default.
     pub(crate) fn take_kafka_interval(&mut self) {
         if self.flush_ms != i64::MAX {
             self.flush_interval_ms = self.flush_ms.max(1).unsigned_abs();
         }
     }
 
-    /// What `flush.messages` and `flush.ms` mean; `None` if they are left at their defaults.
+    /// Returns the policy that `flush.messages` and `flush.ms` imply, or `None` if both are at the
+    /// default.
     fn kafka_flush(&self) -> Option<FlushPolicy> {
         if self.flush_messages == 1 {
             Some(FlushPolicy::Always)
@@ -415,7 +420,7 @@ impl TopicConfig {
     }
 }
 
-/// The broker keys that hold the defaults of topic configs.
+/// Returns the broker keys that hold the defaults of topic configs.
 pub(crate) fn synonym_keys(defaults: &Config) -> Vec<BrokerKey> {
     let keys = KEYS.iter().filter_map(|key| {
         Some(BrokerKey {
@@ -433,13 +438,14 @@ pub(crate) fn synonym_keys(defaults: &Config) -> Vec<BrokerKey> {
     keys.collect()
 }
 
-/// -1, or from 1 to 9.
+/// Whether `text` is -1, or a level from 1 to 9.
 fn is_gzip_level(text: &str) -> bool {
     text.parse::<i32>()
         .is_ok_and(|level| level == -1 || (1..=9).contains(&level))
 }
 
-/// Kafka's throttled-replica list: `*`, or `partition:broker` pairs and empty items.
+/// Whether `text` is a valid list of throttled replicas in Kafka: `*`, or `partition:broker` pairs
+/// and empty items.
 fn is_throttled_list(text: &str) -> bool {
     let is_id = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let is_item = |item: &str| {

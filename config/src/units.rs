@@ -1,10 +1,10 @@
 //! Sizes and durations with units, such as `64MiB` and `7d`.
 
-/// What the plain number of a key counts.
+/// The unit of a key's plain number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unit {
     Bytes,
-    /// So many milliseconds.
+    /// A time unit of the given number of milliseconds.
     Time(i64),
     Percent,
     Count,
@@ -15,7 +15,7 @@ pub(crate) const MINUTE: i64 = 60 * SECOND;
 pub(crate) const HOUR: i64 = 60 * MINUTE;
 pub(crate) const DAY: i64 = 24 * HOUR;
 
-/// The keys whose names do not give their unit.
+/// The keys whose unit is not part of the name.
 const UNNAMED: [(&str, Unit); 7] = [
     ("log.cleaner.dedupe.buffer.size", Unit::Bytes),
     ("mqtt.max.keepalive", Unit::Time(SECOND)),
@@ -45,10 +45,11 @@ impl Unit {
         named.unwrap_or(Self::Count)
     }
 
-    /// The plain number that `text` means. `Ok(None)`: it does not begin with a number.
+    /// Converts `text` to a plain number in this unit. Returns `Ok(None)` if `text` does not have
+    /// the form of a number with a unit.
     ///
     /// # Errors
-    /// What is wrong with its unit.
+    /// The unit is unknown, or the result is not a whole number.
     pub(crate) fn parse(self, text: &str) -> Result<Option<i128>, &'static str> {
         let Some(terms) = terms(text) else {
             return Ok(None);
@@ -61,7 +62,7 @@ impl Unit {
         for term in &terms {
             let factor = match (self, term.unit) {
                 (_, "") if terms.len() == 1 => per,
-                // Only durations add up, as in `1h30m`.
+                // Only a duration may have several terms, as in `1h30m`.
                 (Self::Time(_), unit) => milliseconds(unit).ok_or(TIME_UNITS)?.into(),
                 _ if terms.len() > 1 => return Ok(None),
                 (Self::Bytes, unit) => bytes(unit).ok_or(SIZE_UNITS)?,
@@ -69,7 +70,8 @@ impl Unit {
                 (Self::Percent | Self::Count, _) => return Ok(None),
             };
             let scaled = term.digits * factor;
-            // `1.000` is a thousand in much of the world.
+            // A fraction without a unit is rejected, because `1.000` means a thousand in much of
+            // the world.
             if term.unit.is_empty() && term.divisor > 1 {
                 return Ok(None);
             }
@@ -86,11 +88,12 @@ impl Unit {
 }
 
 const TIME_UNITS: &str = "expected a number, or a duration with the units ms, s, m, h, d or w";
-/// `M` alone is a power of 1024 to Java and of 1000 to Kubernetes, so it is not guessed.
+/// The error for an unknown size unit. A bare `M` is rejected, because the letter means a power of
+/// 1024 to Java and a power of 1000 to Kubernetes.
 const SIZE_UNITS: &str = "expected bytes, or a size in kB, MB, GB, TB (powers of 1000) or KiB, MiB, \
                           GiB, TiB (powers of 1024)";
 
-/// A number, `digits / divisor`, and the word after it.
+/// A number, `digits / divisor`, and the unit that follows.
 struct Term<'a> {
     digits: i128,
     divisor: i128,
@@ -98,7 +101,8 @@ struct Term<'a> {
 }
 
 fn terms(text: &str) -> Option<Vec<Term<'_>>> {
-    /// With these bounds no product or sum overflows.
+    /// The limit on digits. Together with `TERMS_MAX`, the limit prevents overflow in products and
+    /// sums.
     const DIGITS_MAX: usize = 20;
     const TERMS_MAX: usize = 6;
     let mut terms = Vec::new();
@@ -124,7 +128,7 @@ fn terms(text: &str) -> Option<Vec<Term<'_>>> {
 }
 
 fn milliseconds(unit: &str) -> Option<i64> {
-    // It may mean months.
+    // A capital `M` may mean months.
     if unit == "M" {
         return None;
     }

@@ -1,4 +1,4 @@
-//! How the text of a value becomes a typed one, and what is allowed.
+//! Parses the text of a value into a typed value, and describes the allowed values.
 
 use std::{
     fmt,
@@ -22,46 +22,41 @@ pub enum ConfigKind {
     Long = 5,
     /// A floating point number.
     Double = 6,
-    /// Texts, separated by commas.
+    /// A comma-separated list.
     List = 7,
-    /// The name of a Java class; none of ours.
+    /// The name of a Java class. No Mainstem key has this type.
     Class = 8,
     /// A secret, never shown.
     Password = 9,
 }
 
-/// What a key accepts.
+/// The values that a key accepts.
 #[derive(Debug, Clone, Copy)]
 pub enum Allowed {
-    /// Whatever the type accepts; the text describes it.
+    /// Any value of the key's type, with a description.
     Any(&'static str),
-    /// An integer within bounds, both included.
-    Int {
-        /// The smallest value.
-        min: i128,
-        /// The largest value.
-        max: i128,
-    },
+    /// An integer within inclusive bounds.
+    Int { min: i128, max: i128 },
     /// A number from 0 to 1.
     Ratio,
     /// One of these words.
     OneOf(&'static [&'static str]),
-    /// What the function accepts; the text describes it.
+    /// Any value that the function accepts, with a description.
     Matching(fn(&str) -> bool, &'static str),
 }
 
 /// A type that a key can have.
 pub(crate) trait Setting: Sized {
-    /// The typed value of a trimmed text; `None` if it has none.
+    /// Parses trimmed text. Returns `None` if the text is invalid.
     fn parse(text: &str) -> Option<Self>;
-    /// The text that [`Self::parse`] turns into this value.
+    /// Returns the text that [`Self::parse`] converts back to this value.
     fn show(&self) -> String;
 }
 
 // === impl ConfigKind ===
 
 impl ConfigKind {
-    /// The code in a DescribeConfigs response.
+    /// Returns the type's code in a DescribeConfigs response.
     pub fn code(self) -> i8 {
         self as i8
     }
@@ -74,18 +69,18 @@ pub(crate) const fn ints(min: i128, max: i128) -> Allowed {
     Allowed::Int { min, max }
 }
 
-/// A 32-bit integer from `min` on.
+/// A 32-bit integer of at least `min`.
 pub(crate) const fn int_from(min: i128) -> Allowed {
     ints(min, i32::MAX as i128)
 }
 
-/// A 64-bit integer from `min` on.
+/// A 64-bit integer of at least `min`.
 pub(crate) const fn long_from(min: i128) -> Allowed {
     ints(min, i64::MAX as i128)
 }
 
 impl Allowed {
-    /// Whether a trimmed text is within. Types parse on top of it.
+    /// Whether trimmed text is allowed. The key's type must also be able to parse the text.
     pub(crate) fn permits(&self, text: &str) -> bool {
         match *self {
             Self::Any(_) => true,
@@ -115,7 +110,7 @@ impl fmt::Display for Allowed {
     }
 }
 
-/// Sets `slot` from a text, or tells what is allowed.
+/// Parses `text` into `slot`. The error describes the allowed values.
 pub(crate) fn assign<T: Setting>(
     slot: &mut T,
     text: &str,
@@ -155,14 +150,14 @@ impl Setting for f64 {
     }
 
     fn show(&self) -> String {
-        // The form of Java's `Double.toString` for such values: 1.0, not 1.
+        // The debug format matches Java's `Double.toString` for such values: 1.0, not 1.
         format!("{self:?}")
     }
 }
 
 impl Setting for bool {
     fn parse(text: &str) -> Option<Self> {
-        // As Kafka: any case, no other words.
+        // As in Kafka, `true` and `false` are accepted in any case, and no other words.
         if text.eq_ignore_ascii_case("true") {
             Some(true)
         } else if text.eq_ignore_ascii_case("false") {
@@ -187,7 +182,7 @@ impl Setting for String {
     }
 }
 
-/// An empty text is none.
+/// An empty text parses as `None`.
 impl Setting for Option<String> {
     fn parse(text: &str) -> Option<Self> {
         Some((!text.is_empty()).then(|| text.to_owned()))
@@ -198,7 +193,7 @@ impl Setting for Option<String> {
     }
 }
 
-/// Separated by commas; an empty text is no item.
+/// Items are separated by commas. An empty text is an empty list.
 impl Setting for Vec<String> {
     fn parse(text: &str) -> Option<Self> {
         if text.is_empty() {
@@ -213,7 +208,7 @@ impl Setting for Vec<String> {
     }
 }
 
-/// An empty text is none.
+/// An empty text parses as `None`.
 impl Setting for Option<SocketAddr> {
     fn parse(text: &str) -> Option<Self> {
         if text.is_empty() {
@@ -237,7 +232,7 @@ impl Setting for PathBuf {
     }
 }
 
-/// An empty text is none.
+/// An empty text parses as `None`.
 impl Setting for Option<PathBuf> {
     fn parse(text: &str) -> Option<Self> {
         Some(PathBuf::parse(text))
@@ -281,20 +276,17 @@ macro_rules! words {
 
 pub(crate) use words;
 
-// === what several keys allow ===
+// === values that several keys allow ===
 
-/// A boolean.
 pub(crate) const BOOLEAN: Allowed = Allowed::Any("true or false");
 /// An address to listen on.
 pub(crate) const LISTEN: Allowed = Allowed::Any(
     "HOST:PORT such as localhost:9092 or [::1]:9092, :PORT for all interfaces, or empty for no listener",
 );
-/// A path.
 pub(crate) const PATH: Allowed = Allowed::Any("a non-empty path");
-/// A path, or none.
 pub(crate) const OPTIONAL_PATH: Allowed = Allowed::Any("a path, or empty");
 
-/// An address of loopback, for defaults.
+/// Returns a loopback address with `port`, for defaults.
 pub(crate) const fn loopback(port: u16) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)
 }

@@ -1,4 +1,7 @@
-//! What must hold between several keys.
+//! Checks the constraints between configuration keys.
+//!
+//! Each value can be valid alone while the combination is unsafe or cannot work, such as an exposed
+//! listener without TLS. The loader runs these checks after all layers are applied.
 
 mod mqtt_listeners;
 mod security;
@@ -13,13 +16,13 @@ pub(crate) use self::security::{is_default_protocol_entry, security_warnings};
 
 /// A listener for clients or administrators.
 struct Listener {
-    /// The key that has its address.
+    /// The key that sets the address.
     key: &'static str,
     address: SocketAddr,
     has_tls: bool,
 }
 
-/// Every contradiction, with the key at which it is reported.
+/// Returns every contradiction, each with the key at which to report the problem.
 pub(crate) fn contradictions(config: &Config) -> Vec<(&'static str, Problem)> {
     let mut found = Vec::new();
     let mut fail = |key, problem| found.push((key, problem));
@@ -47,7 +50,7 @@ pub(crate) fn contradictions(config: &Config) -> Vec<(&'static str, Problem)> {
     found
 }
 
-/// The name and address of each Kafka listener that the node binds, with the key that has the address.
+/// Returns the key, name and address of each Kafka listener that the node binds.
 fn kafka_listeners(config: &Config) -> impl Iterator<Item = (&'static str, &str, SocketAddr)> {
     let first = config
         .kafka_listen
@@ -61,7 +64,7 @@ fn kafka_listeners(config: &Config) -> impl Iterator<Item = (&'static str, &str,
         .filter(move |_| serves_clients)
 }
 
-/// The listeners that the node binds, except the one for other nodes.
+/// Returns the listeners that the node binds, except the inter-node listener.
 fn listeners(config: &Config) -> Vec<Listener> {
     let mut all: Vec<_> = kafka_listeners(config)
         .map(|(key, name, address)| (key, Some(address), config.listener_protocol(name).has_tls()))
@@ -85,7 +88,8 @@ fn listeners(config: &Config) -> Vec<Listener> {
     bound.collect()
 }
 
-/// Nothing unprotected is reachable from other machines, and no two listeners share an address.
+/// Checks that no unprotected listener is reachable from other machines, and that no two listeners
+/// share an address.
 fn check_addresses(
     config: &Config,
     listeners: &[Listener],
@@ -108,7 +112,8 @@ fn check_addresses(
         }
     }
     let mut all: Vec<_> = listeners.iter().map(|one| (one.key, one.address)).collect();
-    // What protects this one is the secret.
+    // The inter-node listener is checked only for collisions, because the cluster secret protects
+    // that listener.
     all.extend(
         config
             .cluster
@@ -123,7 +128,8 @@ fn check_addresses(
     }
 }
 
-/// A list of proxies that is not enforced must not look like a protection.
+/// Rejects a list of trusted proxies without the PROXY protocol, because such a list only looks
+/// like protection.
 fn check_proxies(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) {
     if !config.mqtt.proxy_protocol && !config.mqtt.proxy_trusted.is_empty() {
         let needs = Problem::Needs("mqtt.proxy.protocol");
@@ -135,7 +141,7 @@ fn check_proxies(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) 
     }
 }
 
-/// Clients of every listener are given an advertised address that they can connect to.
+/// Checks that every Kafka listener advertises an address that clients can connect to.
 fn check_advertised(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) {
     let advertised = &config.kafka_advertised_listeners.0;
     let mut check = |listener, address: SocketAddr, key, is_advertised: bool| {
@@ -216,7 +222,7 @@ fn check_cluster(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) 
     }
 }
 
-/// Pairs of which the first must not exceed the second.
+/// Returns pairs of keys and values in which the first value must not exceed the second.
 fn bounds(config: &Config) -> [(&'static str, i128, &'static str, i128); 3] {
     [
         (
@@ -240,7 +246,7 @@ fn bounds(config: &Config) -> [(&'static str, i128, &'static str, i128); 3] {
     ]
 }
 
-/// As [`bounds`], for the consumer protocol and share groups.
+/// Like [`bounds`], for the consumer protocol and share groups.
 fn group_bounds(config: &Config) -> Vec<(&'static str, i128, &'static str, i128)> {
     macro_rules! ascending {
         ($kind:literal, $name:literal) => {
@@ -278,11 +284,12 @@ fn group_bounds(config: &Config) -> Vec<(&'static str, i128, &'static str, i128)
 }
 
 fn is_loopback(address: &SocketAddr) -> bool {
-    // An IPv4 address written as IPv6 is what it maps to.
+    // An IPv4-mapped IPv6 address counts as the IPv4 address.
     address.ip().to_canonical().is_loopback()
 }
 
-/// Whether both cannot be bound: the same port, and the same address or one that includes the other.
+/// Whether two addresses cannot both be bound: the ports are equal, and one IP address equals or
+/// includes the other.
 fn collide(a: &SocketAddr, b: &SocketAddr) -> bool {
     // `[::]` includes IPv4, but `0.0.0.0` includes no IPv6 address.
     let includes = |wide: &SocketAddr, other: &SocketAddr| {

@@ -1,4 +1,4 @@
-//! What must hold for a named MQTT listener.
+//! Checks the constraints on a named MQTT listener.
 
 use super::{collide, is_loopback, listeners};
 use crate::{
@@ -8,8 +8,8 @@ use crate::{
     tls::{ClientAuth, TlsProvider},
 };
 
-/// Every contradiction, with the listener's setting at which it is reported. `config` has the named
-/// listeners before this one.
+/// Returns every contradiction, each with the listener setting at which to report the problem.
+/// `config` must contain only the named listeners that precede `listener`.
 pub(crate) fn of_named_listener(
     config: &Config,
     listener: &MqttListener,

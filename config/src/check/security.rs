@@ -1,4 +1,4 @@
-//! What must hold between the keys of security and TLS.
+//! Checks the constraints between the security and TLS keys.
 
 use super::{Listener, is_loopback, kafka_listeners};
 use crate::{
@@ -16,7 +16,7 @@ const JWT_SECRET: &str = "mainstem.auth.jwt.secret.file";
 const SERVICE: &str = "mainstem.auth.http.url";
 const TRUSTSTORE: &str = "ssl.truststore.location, the CAs of client certificates";
 
-/// Keys whose presence suggests that clients log in, which they do only with security.
+/// Keys that suggest that clients log in, but have no effect without security.
 const LOGIN_KEYS: [&str; 10] = [
     "mainstem.bootstrap.user",
     "mainstem.bootstrap.password.file",
@@ -41,7 +41,7 @@ pub(super) fn check(
     check_login_sources(config, fail);
 }
 
-/// Settings that are valid, and do less than they seem to.
+/// Returns warnings for valid settings that do less than the operator may expect.
 pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)> {
     let mut found = Vec::new();
     let mut ignored = |key, why: &str| found.push((key, Problem::Ignored(why.to_owned())));
@@ -78,7 +78,9 @@ pub(crate) fn security_warnings(config: &Config) -> Vec<(&'static str, Problem)>
             "neither mqtt.tls.listen nor mqtt.wss.listen is set",
         );
     }
-    for (name, _) in unknown_listeners(config).filter(|(_, it)| changes_nothing(config, *it)) {
+    for (name, _) in
+        unknown_listeners(config).filter(|(_, protocol)| changes_nothing(config, *protocol))
+    {
         ignored(PROTOCOL_MAP, &format!("there is no listener '{name}'"));
     }
     let cluster = config.cluster.listen_address();
@@ -95,7 +97,7 @@ pub(crate) fn is_default_protocol_entry(name: &str, protocol: SecurityProtocol) 
     name == "controller" || name.eq_ignore_ascii_case(&protocol.show())
 }
 
-/// The entries of the protocol map that name no listener.
+/// Returns the entries of the protocol map that name no listener.
 fn unknown_listeners(config: &Config) -> impl Iterator<Item = (&str, SecurityProtocol)> {
     let entries = config.tls.protocols.iter();
     let entries = entries.map(|(name, protocol)| (name.as_str(), *protocol));
@@ -107,14 +109,16 @@ fn unknown_listeners(config: &Config) -> impl Iterator<Item = (&str, SecurityPro
     })
 }
 
-/// Whether a listener that was meant to have this protocol has it anyway.
+/// Whether `protocol` is what a listener gets anyway, so that a misspelt listener name is harmless.
 fn changes_nothing(config: &Config, protocol: SecurityProtocol) -> bool {
     protocol == SecurityProtocol::Plaintext && !config.security.enable
 }
 
 fn check_protocols(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) {
-    // A misspelt name would leave its listener with less protection than was meant.
-    for (name, _) in unknown_listeners(config).filter(|(_, it)| !changes_nothing(config, *it)) {
+    // A misspelt name would leave the intended listener with less protection.
+    for (name, _) in
+        unknown_listeners(config).filter(|(_, protocol)| !changes_nothing(config, *protocol))
+    {
         let why = format!(
             "there is no listener '{name}': expected 'kafka', which is kafka.listen, or a name in kafka.listeners"
         );

@@ -1,4 +1,4 @@
-//! What must hold between the keys of tiered storage.
+//! Checks the constraints between the keys of tiered storage.
 
 use crate::{
     error::Problem,
@@ -9,7 +9,8 @@ use crate::{
 const URL: &str = "mainstem.tier.url";
 const ENDPOINT: &str = "mainstem.tier.s3.endpoint";
 
-/// The store's keys are checked with tiering off too: `mainstem tier verify` uses them.
+/// Checks the store's keys even if tiering is off, because `mainstem tier verify` uses the store
+/// too.
 pub(super) fn check(config: &Config, fail: &mut impl FnMut(&'static str, Problem)) {
     let tier = &config.tier;
     check_requests(tier, fail);
@@ -29,7 +30,7 @@ pub(super) fn check(config: &Config, fail: &mut impl FnMut(&'static str, Problem
     let in_s3 = urls
         .into_iter()
         .find(|(_, url)| matches!(url, TierUrl::S3 { .. }));
-    // Otherwise history would silently stay on a local disk.
+    // An unused endpoint is an error, or history would silently stay on a local disk.
     let is_unused = in_s3.is_none() || (tier.enable && tier.url == TierUrl::Default);
     if is_unused && tier.s3_endpoint.is_some() {
         fail(ENDPOINT, Problem::Needs("mainstem.tier.url = s3://BUCKET"));
@@ -61,7 +62,7 @@ pub(super) fn check(config: &Config, fail: &mut impl FnMut(&'static str, Problem
     }
 }
 
-/// The keys that shape the requests to S3.
+/// Checks the keys that affect S3 requests.
 fn check_requests(tier: &TierConfig, fail: &mut impl FnMut(&'static str, Problem)) {
     if tier.s3_addressing == S3Addressing::Virtual && tier.is_endpoint_numeric() {
         let needs = Problem::Needs("a host name in mainstem.tier.s3.endpoint, not an IP address");

@@ -1,20 +1,20 @@
-//! What becomes of each broker key of Kafka 3.x and 4.x that is not also ours.
+//! The treatment of each Kafka 3.x and 4.x broker key that Mainstem does not share.
 
-/// What becomes of a key.
+/// The loader's handling of a Kafka key.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Treatment {
-    /// It sets keys of ours.
+    /// The key is translated to Mainstem keys.
     Translated(&'static str),
-    /// An error, unless its value is empty or among `unless`, which blanks separate.
+    /// The key is an error, unless the value is empty or in the space-separated list `unless`.
     Rejected {
         why: &'static str,
         unless: &'static str,
     },
-    /// A warning.
+    /// The key is ignored with a warning.
     Ignored(&'static str),
 }
 
-/// The keys that set keys of ours, or whose effect depends on keys of ours.
+/// The Kafka keys that set Mainstem keys, or whose effect depends on Mainstem keys.
 pub(crate) const TRANSLATED: [&str; 13] = [
     "advertised.listeners",
     "allow.everyone.if.no.acl.found",
@@ -39,7 +39,8 @@ const NOT_PER_LISTENER: &str = "security settings of one listener are not suppor
 const NO_SUCH_SECURITY: &str = "not supported, and ignoring it could change who has access; \
     docs/tasks/security.md lists the settings of TLS, SASL and ACLs";
 
-/// A name that ends with a dot stands for all keys that begin with it. The first match counts.
+/// The treatments, each with a space-separated list of keys. A name that ends with a dot is a
+/// prefix. The first match wins.
 const KEYS: &[(Treatment, &str)] = &[
     (
         rejected(
@@ -173,12 +174,13 @@ const fn rejected(why: &'static str, unless: &'static str) -> Treatment {
     Treatment::Rejected { why, unless }
 }
 
-/// `None` if Kafka has no such key either.
+/// Returns the treatment of a key, or `None` if Kafka has no such key either.
 pub(crate) fn treatment(name: &str) -> Option<Treatment> {
     if let Some(known) = TRANSLATED.iter().find(|known| **known == name) {
         return Some(Treatment::Translated(known));
     }
-    // `listener.name.external.ssl.keystore.location`, with a SASL mechanism before the key or without.
+    // These keys look like `listener.name.external.ssl.keystore.location`, optionally with a SASL
+    // mechanism before the setting.
     let mut of_listener = name.strip_prefix("listener.name.").into_iter();
     let is_security = |word| matches!(word, "ssl" | "sasl" | "principal" | "reauth");
     if of_listener.any(|rest| rest.split('.').skip(1).any(is_security)) {

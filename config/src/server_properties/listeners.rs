@@ -1,10 +1,11 @@
-//! Kafka's `listeners` and `advertised.listeners`, as our listen and advertise keys.
+//! Translates Kafka's `listeners` and `advertised.listeners` to Mainstem's listen and advertise
+//! keys.
 //!
-//! The controller listener becomes the cluster listener. Of the others, the one for traffic between
-//! brokers becomes `kafka.listen`, because it has the same name on every node, and the rest
-//! `kafka.listeners`.
+//! The controller listener becomes the cluster listener. The inter-broker listener becomes
+//! `kafka.listen`, because that listener has the same name on every node. The remaining listeners
+//! become `kafka.listeners`.
 
-use super::Written;
+use super::KafkaSetting;
 use crate::{
     address::{Host, is_loopback_text, split},
     advertise,
@@ -21,8 +22,8 @@ pub(super) struct Listener {
     address: String,
 }
 
-/// The names that decide which of our keys a listener sets.
-pub(super) struct Roles {
+/// The listener names that decide which Mainstem key each listener sets.
+pub(super) struct ListenerRoles {
     pub(super) controllers: Vec<String>,
     pub(super) main: String,
     /// The listener over which Kafka would replicate, if the file names one.
@@ -32,36 +33,38 @@ pub(super) struct Roles {
 // === impl Loader ===
 
 impl Loader {
-    /// `own_voter` is this node's entry in `controller.quorum.voters`.
-    pub(super) fn translate_listeners(&mut self, own_voter: Option<Written>) {
+    /// Translates the listener keys. `own_voter` is this node's entry in
+    /// `controller.quorum.voters`.
+    pub(super) fn translate_listeners(&mut self, own_voter: Option<KafkaSetting>) {
         let advertised = self.kafka_value("advertised.listeners");
         let written = self.kafka_value("listeners").or_else(|| {
-            let default = |advertised| Written {
+            let default = |advertised| KafkaSetting {
                 text: DEFAULT_LISTENERS.to_owned(),
                 ..advertised
             };
             let is_needed = !self.places.contains_key("kafka.listen");
             advertised.clone().filter(|_| is_needed).map(default)
         });
-        let listeners = written.as_ref().map(|it| self.parse_listeners(it));
-        let told = advertised.as_ref().map(|it| self.parse_listeners(it));
-        let mut told = told.unwrap_or_default();
-        let roles = self.roles(listeners.as_deref().unwrap_or(&told));
+        let listeners = written.as_ref().map(|value| self.parse_listeners(value));
+        let advertised_listeners = advertised.as_ref().map(|value| self.parse_listeners(value));
+        let mut advertised_listeners = advertised_listeners.unwrap_or_default();
+        let roles = self.roles(listeners.as_deref().unwrap_or(&advertised_listeners));
         if let Some((written, listeners)) = written.as_ref().zip(listeners.as_ref()) {
             let keys = ["kafka.listen", "kafka.listeners", "cluster.listen"];
             self.translate_each(written, listeners, &roles, keys);
-            if listeners.iter().all(|it| it.name != roles.main) {
+            if listeners.iter().all(|listener| listener.name != roles.main) {
                 self.translate(written, "kafka.listen", "");
             }
         }
         if let Some(written) = &advertised {
-            for one in &mut told {
+            for one in &mut advertised_listeners {
                 if matches!(split(&one.address), Some((Host::Any, _)))
                     && let Some(implied) = advertise::implied(&one.address)
                 {
                     one.address = implied.to_string();
                 }
-                let is_known = |all: &Vec<Listener>| all.iter().any(|it| it.name == one.name);
+                let is_known =
+                    |all: &Vec<Listener>| all.iter().any(|listener| listener.name == one.name);
                 if !listeners.as_ref().is_none_or(is_known) {
                     let why = format!("{} is not in listeners; or set kafka.advertise", one.name);
                     self.reject(written, why);
@@ -72,27 +75,29 @@ impl Loader {
                 "kafka.advertised.listeners",
                 "cluster.advertise",
             ];
-            self.translate_each(written, &told, &roles, keys);
+            self.translate_each(written, &advertised_listeners, &roles, keys);
         }
         if let Some(own) = own_voter.filter(|_| self.config.cluster.advertise.is_none()) {
             self.translate(&own, "cluster.advertise", &own.text);
         }
         self.check_cluster_listener();
-        // Beside `kafka.listen`, the advertised listeners alone say which protocol it has.
+        // If the file uses `kafka.listen` instead of `listeners`, only the advertised listeners
+        // give the protocol.
         let listed = written
             .zip(listeners)
-            .or_else(|| advertised.map(|it| (it, told)));
+            .or_else(|| advertised.map(|value| (value, advertised_listeners)));
         self.translate_protocols(listed, &roles);
     }
 
-    fn parse_listeners(&mut self, written: &Written) -> Vec<Listener> {
+    fn parse_listeners(&mut self, written: &KafkaSetting) -> Vec<Listener> {
         let mut listeners: Vec<Listener> = Vec::new();
         for item in written.items() {
             let parts = item.split_once("://");
             let parts = parts.map(|(name, address)| (name.to_ascii_uppercase(), address));
             match parts {
                 Some((name, address))
-                    if split(address).is_some() && listeners.iter().all(|it| it.name != name) =>
+                    if split(address).is_some()
+                        && listeners.iter().all(|listener| listener.name != name) =>
                 {
                     let address = address.to_owned();
                     listeners.push(Listener { name, address });
@@ -109,7 +114,7 @@ impl Loader {
         listeners
     }
 
-    fn roles(&mut self, listeners: &[Listener]) -> Roles {
+    fn roles(&mut self, listeners: &[Listener]) -> ListenerRoles {
         let controllers: Vec<String> = match self.kafka_value("controller.listener.names") {
             Some(names) => names.items().map(str::to_ascii_uppercase).collect(),
             None => vec!["CONTROLLER".to_owned()],
@@ -132,10 +137,11 @@ impl Loader {
                 .contains_key(&name.to_ascii_lowercase())
         };
         let has_list = self.kafka_value("listeners").is_some();
-        // Without Kafka's list, a name in `kafka.listeners` is that listener and not the main one.
+        // Without Kafka's `listeners`, a name in `kafka.listeners` refers to that named listener,
+        // not to the main listener.
         let clients = clients.filter(|name| has_list || !is_ours(name));
         let main = clients.min_by_key(|name| **name != wanted).cloned();
-        Roles {
+        ListenerRoles {
             main: main.unwrap_or(wanted),
             controllers,
             between_brokers,
@@ -145,9 +151,9 @@ impl Loader {
     /// Sets the keys of the main listener, of the other client listeners, and of the cluster listener.
     fn translate_each(
         &mut self,
-        written: &Written,
+        written: &KafkaSetting,
         listeners: &[Listener],
-        roles: &Roles,
+        roles: &ListenerRoles,
         [main, named, cluster]: [&'static str; 3],
     ) {
         let mut others = Vec::new();
@@ -168,7 +174,8 @@ impl Loader {
         }
     }
 
-    /// A Kafka broker has no controller listener, while each of our nodes must be reachable by the others.
+    /// Requires `cluster.listen` if the quorum is remote. A Kafka broker has no controller
+    /// listener, but every Mainstem node must be reachable by the others.
     fn check_cluster_listener(&mut self) {
         let cluster = &self.config.cluster;
         let is_remote = !cluster.seeds.iter().all(|seed| is_loopback_text(seed));

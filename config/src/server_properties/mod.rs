@@ -1,7 +1,8 @@
-//! The keys of Kafka's `server.properties` that are not also ours.
+//! Handles the keys of Kafka's `server.properties` that Mainstem does not share.
 //!
-//! A key that says where data is, how nodes are reached or who may connect is translated to our keys,
-//! or is an error. The rest tunes parts that Mainstem does not have, and only warns.
+//! Ignoring a key about data locations, node addresses or access could lose data or open the
+//! broker. Such a key is therefore translated to Mainstem keys, or is an error. The other keys tune
+//! parts that Mainstem does not have, and cause only a warning.
 
 mod keys;
 mod listeners;
@@ -14,17 +15,17 @@ use crate::{
     load::Loader,
 };
 
-/// The value of a key that is translated once all layers are read.
+/// The value of a Kafka key, kept for translation after all layers are read.
 #[derive(Debug, Clone)]
-pub(crate) struct Written {
+pub(crate) struct KafkaSetting {
     name: &'static str,
     text: String,
     place: Place,
 }
 
-// === impl Written ===
+// === impl KafkaSetting ===
 
-impl Written {
+impl KafkaSetting {
     fn items(&self) -> impl Iterator<Item = &str> {
         let items = self.text.split(',').map(str::trim);
         items.filter(|item| !item.is_empty())
@@ -41,13 +42,14 @@ fn is_among(text: &str, values: &str) -> bool {
 // === impl Loader ===
 
 impl Loader {
-    /// Takes a key of Kafka. Values are never shown: some are passwords.
+    /// Applies the treatment `how` to a Kafka key. Messages never include the value, which may be a
+    /// password.
     pub(crate) fn set_kafka(&mut self, name: &str, how: Treatment, text: &str, place: Place) {
         let text = text.trim();
         match how {
             Treatment::Translated(name) => {
                 let text = text.to_owned();
-                self.kafka.insert(name, Written { name, text, place });
+                self.kafka.insert(name, KafkaSetting { name, text, place });
             }
             Treatment::Rejected { unless, .. } if text.is_empty() || is_among(text, unless) => {}
             Treatment::Rejected { why, .. } => {
@@ -57,7 +59,7 @@ impl Loader {
         }
     }
 
-    /// Sets our keys from Kafka's.
+    /// Translates the collected Kafka keys to Mainstem keys.
     pub(crate) fn translate_kafka(&mut self) {
         if let Some(id) = self.kafka_value("broker.id").filter(|id| id.text != "-1") {
             self.translate(&id, "node.id", &id.text);
@@ -76,7 +78,8 @@ impl Loader {
         if let Some(zookeeper) = self.kafka_value("zookeeper.connect") {
             let why = "Mainstem does not use ZooKeeper; nodes find each other by cluster.seeds";
             let hosts = zookeeper.text.split('/').next().unwrap_or_default();
-            // Otherwise each broker of a real cluster would silently become a cluster of its own.
+            // A remote ZooKeeper without seeds is an error, or each broker of a real cluster would
+            // silently become a separate cluster.
             if is_loopback_text(hosts) || self.places.contains_key("cluster.seeds") {
                 self.warn(
                     zookeeper.name,
@@ -89,8 +92,9 @@ impl Loader {
         }
     }
 
-    /// The controllers become the seeds. Returns the entry of this node among static voters.
-    fn translate_quorum(&mut self) -> Option<Written> {
+    /// Translates the controller quorum to `cluster.seeds`. Returns this node's entry among the
+    /// static voters, if any.
+    fn translate_quorum(&mut self) -> Option<KafkaSetting> {
         let voters = self.kafka_value("controller.quorum.voters");
         let Some(voters) = voters else {
             let servers = self.kafka_value("controller.quorum.bootstrap.servers")?;
@@ -112,24 +116,25 @@ impl Loader {
         self.translate(&voters, "cluster.seeds", &seeds.join(","));
         let (_, own) = entries.iter().find(|(id, _)| *id == self.config.node_id)?;
         let is_seed = self.config.cluster.seeds.iter().any(|seed| seed == own);
-        is_seed.then(|| Written {
+        is_seed.then(|| KafkaSetting {
             text: (*own).to_owned(),
             ..voters.clone()
         })
     }
 
-    /// A key of Kafka that is set and not empty.
-    fn kafka_value(&self, name: &str) -> Option<Written> {
+    /// Returns the value of a Kafka key, or `None` if the key is unset or empty.
+    fn kafka_value(&self, name: &str) -> Option<KafkaSetting> {
         let written = self.kafka.get(name);
-        written.filter(|it| !it.text.is_empty()).cloned()
+        written.filter(|value| !value.text.is_empty()).cloned()
     }
 
-    /// Whether our key is set in the layer of Kafka's, or in a later one.
-    fn is_overridden(&self, from: &Written, key: &str) -> bool {
+    /// Whether the Mainstem key `key` is set in the same layer as the Kafka key `from`, or in a
+    /// higher layer.
+    fn is_overridden(&self, from: &KafkaSetting, key: &str) -> bool {
         self.place_of(key).layer() >= from.place.layer()
     }
 
-    fn translate(&mut self, from: &Written, key: &'static str, text: &str) {
+    fn translate(&mut self, from: &KafkaSetting, key: &'static str, text: &str) {
         if !self.is_overridden(from, key) {
             self.set(key, text, from.place.clone());
         } else if self.place_of(key).layer() == from.place.layer()
@@ -140,7 +145,7 @@ impl Loader {
         }
     }
 
-    fn reject(&mut self, written: &Written, why: impl Into<String>) {
+    fn reject(&mut self, written: &KafkaSetting, why: impl Into<String>) {
         let problem = Problem::Other(why.into());
         self.fail(written.name, written.place.clone(), problem);
     }

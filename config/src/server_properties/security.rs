@@ -1,11 +1,11 @@
-//! Kafka's security protocols and authorizer. What Kafka would protect is never opened with less
-//! protection.
+//! Translates Kafka's security protocols and authorizer. A listener that Kafka would protect is
+//! never opened with less protection.
 
 use std::collections::BTreeMap;
 
 use super::{
-    Written,
-    listeners::{Listener, Roles},
+    KafkaSetting,
+    listeners::{Listener, ListenerRoles},
 };
 use crate::{
     check::is_default_protocol_entry,
@@ -15,7 +15,7 @@ use crate::{
     value::Setting,
 };
 
-/// Kafka's own authorizers, whose rules are ours.
+/// Kafka's built-in authorizers, which follow the same rules as Mainstem's.
 const AUTHORIZERS: [&str; 3] = [
     "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
     "kafka.security.authorizer.AclAuthorizer",
@@ -25,11 +25,11 @@ const AUTHORIZERS: [&str; 3] = [
 // === impl Loader ===
 
 impl Loader {
-    /// Rewrites the protocol map from the names in Kafka's list of listeners to ours.
+    /// Rewrites the protocol map from Kafka's listener names to Mainstem's.
     pub(super) fn translate_protocols(
         &mut self,
-        listed: Option<(Written, Vec<Listener>)>,
-        roles: &Roles,
+        listed: Option<(KafkaSetting, Vec<Listener>)>,
+        roles: &ListenerRoles,
     ) {
         self.check_inter_node(roles);
         let Some((written, listeners)) = listed else {
@@ -62,7 +62,8 @@ impl Loader {
                 && !roles.controllers.contains(&upper)
                 && !is_default_protocol_entry(&name, protocol)
             {
-                // Each listener has its protocol, so this entry is no misspelling that opens one.
+                // Every listener has a protocol by now, so this entry cannot be a misspelling that
+                // leaves a listener open.
                 let problem = Problem::Ignored(format!("there is no listener {upper}"));
                 self.warn(PROTOCOL_MAP, self.place_of(PROTOCOL_MAP), problem);
             }
@@ -71,14 +72,16 @@ impl Loader {
         self.places.entry(PROTOCOL_MAP).or_insert(written.place);
     }
 
-    /// The protocol that Kafka gives a listener: that of the map, or its own name.
+    /// Returns the protocol that Kafka gives a listener: the entry in the map, or else the
+    /// listener's name.
     fn kafka_protocol(&self, name: &str) -> Option<SecurityProtocol> {
         let mapped = self.config.tls.protocols.get(&name.to_ascii_lowercase());
         mapped.copied().or_else(|| SecurityProtocol::parse(name))
     }
 
-    /// What Kafka sends over its controller and inter-broker listeners goes over `cluster.listen`.
-    fn check_inter_node(&mut self, roles: &Roles) {
+    /// Checks that `cluster.listen` is as well protected as Kafka's controller and inter-broker
+    /// listeners, whose traffic it carries.
+    fn check_inter_node(&mut self, roles: &ListenerRoles) {
         if self.config.cluster.listen_address().is_none() {
             return;
         }
@@ -103,7 +106,8 @@ impl Loader {
         }
     }
 
-    /// There is one authorizer. It is on with security, and denies what no ACL allows.
+    /// Checks Kafka's authorizer keys. Mainstem has one authorizer, which is active with security
+    /// and denies whatever no ACL allows.
     pub(super) fn check_authorizer(&mut self) {
         let is_secured = self.config.security.enable;
         if let Some(class) = self.kafka_value("authorizer.class.name") {
@@ -117,7 +121,7 @@ impl Loader {
         }
         let everyone = self.kafka_value("allow.everyone.if.no.acl.found");
         if let Some(everyone) =
-            everyone.filter(|it| is_secured && bool::parse(&it.text) != Some(false))
+            everyone.filter(|value| is_secured && bool::parse(&value.text) != Some(false))
         {
             let why = "only false is supported: what no ACL allows is denied; add ACLs for User:* instead";
             self.reject(&everyone, why);

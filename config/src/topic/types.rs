@@ -1,53 +1,53 @@
-//! The types of topic configs that are no numbers.
+//! The types of non-numeric topic configs.
 
 use mainstem_record::{Codec, TimestampType};
 use serde::{Deserialize, Serialize};
 
 use crate::value::{Setting, words};
 
-/// What retention does with old records. With neither, they stay.
+/// The cleanup policy for old records. If neither flag is set, all records are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CleanupPolicy {
-    /// Segments go by age and size.
+    /// Segments are deleted by age and size.
     pub delete: bool,
-    /// Only the last record of each key stays.
+    /// Only the last record of each key is kept.
     pub compact: bool,
 }
 
-/// The limits on the local segments of a tiered partition; -1 is no limit.
+/// The retention limits for the local segments of a tiered partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LocalRetention {
-    /// Their age.
+    /// The maximum age in milliseconds, or -1 for no limit.
     pub ms: i64,
-    /// Their size.
+    /// The maximum size in bytes, or -1 for no limit.
     pub bytes: i64,
 }
 
 /// The compression of stored batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum CompressionType {
-    /// What the producer chose.
+    /// Each batch keeps the producer's codec.
     Producer,
-    /// This codec; other batches are recompressed.
+    /// Batches with a different codec are recompressed with this one.
     Codec(Codec),
 }
 
-/// When acknowledged records are on the disk.
+/// The policy for syncing acknowledged records to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum FlushPolicy {
-    /// When the operating system likes: durable by replication only.
+    /// The operating system decides, so durability comes only from replication.
     Os,
-    /// Some bytes or milliseconds later, whichever comes first (`mainstem.flush.interval.bytes`,
-    /// `mainstem.flush.interval.ms`).
+    /// A sync starts after `mainstem.flush.interval.bytes` or `mainstem.flush.interval.ms`,
+    /// whichever comes first.
     Interval,
-    /// Before the acknowledgement; one sync serves all that wait for it.
+    /// Records are synced before the acknowledgement. One sync serves all waiting appends.
     Always,
 }
 
-/// What MQTT clients may do with a topic.
+/// The access that MQTT clients have to a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum MqttAccess {
-    /// Nothing, as if the topic did not exist.
+    /// No access, as if the topic did not exist.
     None,
     /// Subscribe only.
     Read,
@@ -57,21 +57,21 @@ pub enum MqttAccess {
     Both,
 }
 
-/// Which records MQTT subscribers get.
+/// The isolation level of MQTT subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Isolation {
-    /// Those below the last stable offset, without aborted ones.
+    /// Records below the last stable offset, excluding aborted records.
     ReadCommitted,
-    /// All below the high watermark.
+    /// All records below the high watermark.
     ReadUncommitted,
 }
 
-/// Which records of a topic become retained MQTT messages.
+/// The records of a topic that become retained MQTT messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum MqttRetained {
     /// MQTT publishes with the RETAIN flag.
     Flagged,
-    /// Also every other record that has a key.
+    /// Flagged publishes, and every other record that has a key.
     LastValue,
 }
 
@@ -118,12 +118,12 @@ words!(TimestampType {
 // === impl CleanupPolicy ===
 
 impl CleanupPolicy {
-    /// By age and size.
+    /// Deletes segments by age and size.
     pub const DELETE: Self = Self {
         delete: true,
         compact: false,
     };
-    /// To the last record of each key.
+    /// Keeps only the last record of each key.
     pub const COMPACT: Self = Self {
         delete: false,
         compact: true,
@@ -163,7 +163,7 @@ impl Setting for CleanupPolicy {
 // === impl CompressionType ===
 
 impl CompressionType {
-    /// The word for it in configuration and for people.
+    /// Returns the name used in the configuration and in output.
     pub fn name(self) -> String {
         self.show()
     }
@@ -172,7 +172,7 @@ impl CompressionType {
 // === impl FlushPolicy ===
 
 impl FlushPolicy {
-    /// The word for it in configuration and for people.
+    /// Returns the name used in the configuration and in output.
     pub fn name(self) -> &'static str {
         match self {
             Self::Os => "os",

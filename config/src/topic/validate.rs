@@ -1,14 +1,14 @@
-//! Checks of the configs that admin requests set.
+//! Validates the topic configs that admin requests set.
 
 use std::collections::BTreeMap;
 
 use super::{TopicConfig, topic_key};
 use crate::value::ConfigKind;
 
-/// How much of a value an error quotes.
+/// The maximum length of a value that an error quotes.
 const QUOTED_CHARS_MAX: usize = 1024;
 
-/// A topic config that cannot be taken.
+/// An unknown topic config, or an invalid value for a topic config.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid value {value:?} for {key}: {reason}")]
 pub struct InvalidValue {
@@ -16,12 +16,12 @@ pub struct InvalidValue {
     pub key: String,
     /// The value as given, or the start of a very long one.
     pub value: String,
-    /// What is wrong and what is allowed.
+    /// The fault, and the allowed values.
     pub reason: String,
 }
 
-/// Checks the overrides of a topic, as CreateTopics and IncrementalAlterConfigs need it: every
-/// unknown key and every invalid value, in the order of the keys.
+/// Validates a topic's overrides for CreateTopics and IncrementalAlterConfigs. The error lists
+/// every unknown key and invalid value, in key order.
 pub fn validate_topic(overrides: &BTreeMap<String, String>) -> Result<(), Vec<InvalidValue>> {
     let mut scratch = TopicConfig::default();
     let mut invalid = Vec::new();
@@ -55,7 +55,7 @@ pub fn validate_topic(overrides: &BTreeMap<String, String>) -> Result<(), Vec<In
     }
 }
 
-/// Java, and so Kafka, reads `0.5d` and `0.5f` as numbers.
+/// Strips the suffix from a double such as `0.5d` or `0.5f`, which Java and therefore Kafka accept.
 pub(super) fn without_java_suffix(kind: ConfigKind, text: &str) -> &str {
     let number = text.trim_end().strip_suffix(['d', 'D', 'f', 'F']);
     number
