@@ -1,8 +1,8 @@
-//! The wiring of a node: what is started, with which options, in which order, and how it drains.
+//! The wiring of a node: the components, their options, and the order of start and drain.
 //!
 //! The binary, the simulation and the test harnesses all start a node through [`Node::start`], each
-//! with an [`Env`](mainstem_env::Env) and a metadata store of its own. What belongs to a process
-//! is left to the binary: the command line, signals, the data directory's lock and admin HTTP.
+//! with a different [`Env`](mainstem_env::Env) and metadata store. Process-level concerns are left
+//! to the binary: the command line, signals, the data directory's lock and admin HTTP.
 
 mod node;
 

@@ -1,4 +1,5 @@
-//! The binary: it gives the command line the node that the library wires, and runs that node as a process.
+//! The `mainstem` binary. The binary connects the command line to the node that the library wires
+//! up, and runs the node as a process.
 
 mod restart;
 mod serve;
@@ -19,7 +20,7 @@ use mainstem_process::{
 
 /// Tokio's variable for the number of workers that run at once.
 const WORKERS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
-/// As many as there can be I/O shards.
+/// The maximum number of workers, equal to the maximum number of I/O shards.
 const WORKERS_MAX: usize = 1024;
 
 fn main() -> ExitCode {
@@ -53,8 +54,8 @@ async fn start_import_node(env: Env, config: Config) -> Result<ImportNode, Failu
     })
 }
 
-/// Runs a node until it is told to stop. Exit codes: 0 after a drain, 1 on a failure, 2 on a wrong
-/// configuration.
+/// Runs a node until a signal stops the node. The exit code is 0 after a drain, 1 on a failure, and
+/// 2 for an invalid configuration.
 fn serve_command(arguments: &ServeArguments) -> ExitCode {
     let loaded = settings::load(arguments.file().as_deref(), arguments.sources());
     let Ok(config) = &loaded.config else {
@@ -89,7 +90,8 @@ fn run_node(config: Config, count: NonZeroUsize) -> std::io::Result<ExitCode> {
         }
         SchedulerKind::Tokio => Workers::Tokio(TokioWorkers::start(count)?),
     };
-    // Before the watchdog takes the signals over, so that none is missed.
+    // The handlers are registered before the watchdog takes over the signals, so that no signal is
+    // missed.
     let signals = workers.block_on(async { serve::Signals::listen() })?;
     let limits = Limits::new(Duration::from_millis(config.drain_ms));
     watchdog::start(workers.clone(), limits)?;
@@ -105,7 +107,8 @@ fn run_node(config: Config, count: NonZeroUsize) -> std::io::Result<ExitCode> {
     Ok(ExitCode::FAILURE)
 }
 
-/// How many workers run at once: one per core, unless the variable is set. `None` if its value is invalid.
+/// Returns the number of workers: one per core, unless `WORKERS_VARIABLE` is set. Returns `None` if
+/// the variable is invalid.
 fn workers() -> Option<NonZeroUsize> {
     let Some(text) = std::env::var_os(WORKERS_VARIABLE) else {
         return Some(std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN));
@@ -114,7 +117,8 @@ fn workers() -> Option<NonZeroUsize> {
     (count.get() <= WORKERS_MAX).then_some(count)
 }
 
-/// A command that panics, as on a closed pipe, exits with Rust's usual code and dumps no core.
+/// Makes a command that panics, as on a closed pipe, exit with Rust's usual code and without a core
+/// dump.
 fn exit_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -123,12 +127,13 @@ fn exit_on_panic() {
     }));
 }
 
-/// A broken invariant ends the whole process, never one task: what a half-dead broker would
-/// acknowledge nobody knows.
+/// Makes a panic abort the whole process instead of one task. A broker that continued after a
+/// broken invariant might acknowledge anything.
 fn stop_the_process_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         tracing::error!(%panic, "invariant violated; aborting");
-        // Also where the log is switched off. The message may hold text of a client.
+        // The panic is also written to standard error, because logging may be off. The message may
+        // hold a client's text, and is escaped.
         if logging::flush() {
             let thread = std::thread::current();
             let message = format!("thread {:?} {panic}", thread.name().unwrap_or_default());

@@ -1,7 +1,7 @@
-//! A node whose log or metadata store has failed starts anew by itself once its disk works.
+//! Restarts a node whose log or metadata store has failed, once the disk works again.
 //!
-//! Nothing that failed is used again. The process replaces itself, so the way back is the recovery of any
-//! start, which writes again what a failed sync may have left only in the page cache.
+//! A failed component is never used again. Instead the process replaces itself, and the normal
+//! recovery of a start rewrites whatever a failed sync may have left only in the page cache.
 
 use std::{
     io::{self, IoSlice},
@@ -17,24 +17,27 @@ use mainstem_env::{Fs, OpenMode};
 use mainstem_metadata::STORE_DIR;
 use prometheus::{IntGauge, Registry};
 
-/// The time between two looks at the node, and between two probes of its disk.
+/// The interval between health checks of the node, and between disk probes.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// So many probes in a row must succeed: 5 s, and after relapses up to 320 s. A probe does not find a disk
-/// that fails only in some places or under load.
+/// The number of consecutive probes that must succeed: 5 s, doubling with each relapse up to 320 s.
+/// The backoff is needed because a probe misses a disk that fails only in some places or under
+/// load.
 const PROBES_MIN: u32 = 5;
 const DOUBLINGS_MAX: u32 = 6;
 /// A failure within this time of a restart is a relapse.
 const RELAPSE: Duration = Duration::from_secs(600);
-/// Passes the number of restarts in a row to the next process. The disk cannot be relied on for that.
+/// The variable that passes the number of consecutive restarts to the next process. The disk is too
+/// unreliable to hold the count.
 const COUNT_VARIABLE: &str = "_MAINSTEM_DISK_RESTARTS";
 const PROBE_FILE: &str = "probe.tmp";
 const PROBE_BYTES: [u8; 4096] = [0xa5; 4096];
 
-/// How this process starts anew.
+/// The state for restarting this process.
 pub(crate) struct Restart {
-    /// Read at the start: the path of a running program changes when its file is replaced.
+    /// The executable's path, read at the start because the path of a running program changes when
+    /// the file is replaced.
     program: io::Result<PathBuf>,
-    /// The restarts in a row that have led to this process.
+    /// The number of consecutive restarts that led to this process.
     count: u32,
 }
 
@@ -54,7 +57,8 @@ impl Restart {
         Ok(Self { program, count })
     }
 
-    /// Waits until the log or the metadata store has failed, and the disk has worked for a while since.
+    /// Waits until the log or the metadata store has failed, and the disk has then passed enough
+    /// consecutive probes.
     pub(crate) async fn due(&mut self, node: &Node) {
         let (env, began) = (&node.env, node.env.now());
         while node.config.cluster.roles.is_gateway() || !has_failed(node) {
@@ -80,7 +84,8 @@ impl Restart {
         }
     }
 
-    /// Replaces this process by a new one with the same command line. Returns only if that fails.
+    /// Replaces this process with a new one that has the same command line. Returns only on
+    /// failure.
     pub(crate) fn exec(self) -> io::Error {
         match self.program {
             Ok(program) => Command::new(program)
@@ -93,13 +98,18 @@ impl Restart {
 }
 
 fn has_failed(node: &Node) -> bool {
-    node.metadata.health().store_failed || node.log.health().iter().any(|it| it.failure.is_some())
+    node.metadata.health().store_failed
+        || node
+            .log
+            .health()
+            .iter()
+            .any(|shard| shard.failure.is_some())
 }
 
 async fn probe(node: &Node) -> Result<(), String> {
     let (fs, config) = (node.env.fs.clone(), node.config.clone());
     let work = move || {
-        // Each may be on a disk of its own.
+        // The log and the metadata store may be on different disks.
         ["log", STORE_DIR].into_iter().try_for_each(|name| {
             let dir = config.data_dir.join(name);
             probe_dir(&*fs, &config, &dir).map_err(|error| format!("{}: {error}", dir.display()))
@@ -107,12 +117,14 @@ async fn probe(node: &Node) -> Result<(), String> {
     };
     let probed = node.env.blocking("disk probe", work).await;
     probed.ok_or("the node is stopping")??;
-    // Without this note the next start would claim to have all that was acknowledged.
+    // Without a record of the failure, the next start would claim to have every acknowledged
+    // record.
     let noted = node.core.note_disk_failure().await;
     noted.map_err(|error| error.to_string())
 }
 
-/// Writes and syncs a new file. A start needs free space too.
+/// Writes and syncs a new file in `dir`. Also fails if free space is low, because a start needs
+/// space.
 fn probe_dir(fs: &dyn Fs, config: &Config, dir: &Path) -> io::Result<()> {
     if fs.space(dir)?.available < config.storage.low_space_bytes {
         return Err(io::ErrorKind::StorageFull.into());

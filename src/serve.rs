@@ -1,5 +1,5 @@
-//! `mainstem serve`: a node as a process, with its data directory's lock, admin HTTP, the banner and
-//! signals. Admin HTTP starts before the node and stops after it.
+//! `mainstem serve` runs a node as a process, with the data directory's lock, admin HTTP, the
+//! banner and signal handling. Admin HTTP starts before the node and stops after the node.
 
 use std::{io::Write as _, sync::Arc};
 
@@ -20,7 +20,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::{restart::Restart, systemd};
 
-/// Why a node does not start, or cannot go on.
+/// The error for a node that cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ServeError {
     #[error(transparent)]
@@ -37,7 +37,7 @@ pub(crate) enum ServeError {
     Restart(std::io::Error),
 }
 
-/// The signals that stop a node, and the one that reloads its TLS files.
+/// The signals that stop a node, and the signal that reloads the TLS files.
 pub(crate) struct Signals {
     terminate: Signal,
     interrupt: Signal,
@@ -54,7 +54,8 @@ impl Signals {
     }
 }
 
-/// Runs a node until SIGTERM or SIGINT, then drains it. After a disk failure it drains and starts anew.
+/// Runs a node until SIGTERM or SIGINT, and then drains the node. After a disk failure, drains the
+/// node and restarts the process.
 pub(crate) async fn serve(
     env: Env,
     mut config: Config,
@@ -77,7 +78,8 @@ pub(crate) async fn serve(
     let mut restart = Restart::new(&deps.registry)?;
     let (node, admin) = tokio::select! {
         started = start(deps, hangup) => started?,
-        // Nothing is served yet, and every file can be recovered: ending at once is safe.
+        // Exiting immediately is safe, because nothing is served yet and every file can be
+        // recovered.
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
@@ -90,9 +92,11 @@ pub(crate) async fn serve(
         _ = terminate.recv() => tracing::info!("SIGTERM: draining"),
         _ = interrupt.recv() => tracing::info!("SIGINT: draining"),
         () = node.core.removed() => tracing::info!("removed from the cluster: stopping"),
-        // No drain: it would go on acknowledging, and hand over in the name of another process.
+        // An expelled node must not drain: a drain would keep acknowledging, and hand over
+        // partitions in the name of another process.
         why = node.core.expelled() => {
-            // Shards may write until the process ends: so long the directory stays locked.
+            // Shards may write until the process ends, so the directory must stay locked until
+            // then.
             std::mem::forget(data_dir);
             return Err(why.into());
         }
@@ -106,7 +110,7 @@ pub(crate) async fn serve(
     tracing::info!("drained");
     if is_restarting {
         logging::flush();
-        // A signal during the drain asks for the end.
+        // A signal during the drain cancels the restart.
         tokio::select! {
             biased;
             _ = terminate.recv() => {}
@@ -118,7 +122,7 @@ pub(crate) async fn serve(
     Ok(())
 }
 
-/// Returns the node, and its admin listener if it has one.
+/// Starts the node, and returns the node with the admin listener, if configured.
 async fn start(
     mut deps: NodeDeps,
     hangup: Signal,
@@ -159,7 +163,7 @@ async fn start(
         mainstem_admin_api::debug::serve(&env, peers, &admin);
     }
     admin.started(started(&node, addresses, process));
-    // A closed standard output is no reason to stop.
+    // A closed standard output must not stop the node.
     let _ = writeln!(std::io::stdout(), "{banner}");
     let took_ms = (env.now() - began).as_millis();
     tracing::info!(took_ms, "ready");

@@ -1,7 +1,9 @@
-//! Tells systemd what the node does, by the protocol of `sd_notify(3)`. Without `NOTIFY_SOCKET` nothing is sent.
+//! Reports the node's state to systemd with the protocol of `sd_notify(3)`. Without
+//! `NOTIFY_SOCKET`, nothing is sent.
 //!
-//! A node that [replaces its process](crate::restart) keeps its process id and that variable, and stays active for
-//! systemd. It must not send `STOPPING=1`, after which systemd would kill the new process.
+//! A node that [replaces its process](crate::restart) keeps the process id and the variable, and
+//! stays active for systemd. The node must therefore never send `STOPPING=1`, after which systemd
+//! would kill the new process.
 
 use std::{
     ffi::OsStr,
@@ -17,10 +19,10 @@ use std::{
 };
 
 const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
-/// How long a message waits for room in the socket's queue.
+/// The longest wait for room in the socket's queue.
 const SEND_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The node accepts clients, so the units that are ordered after it may start.
+/// Reports that the node accepts clients, so that dependent units may start.
 pub(crate) fn ready() {
     notify("READY=1\nSTATUS=running");
 }

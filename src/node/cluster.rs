@@ -1,4 +1,4 @@
-//! This node's connections to the others, as configured.
+//! Starts the node's inter-node connections and metadata service from the configuration.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -12,19 +12,20 @@ use mainstem_record::BrokerId;
 
 use super::NodeDeps;
 
-/// The connections, where there are any.
+/// The inter-node connections of a node that has a cluster listener.
 pub(super) struct Cluster {
     pub(super) peers: Peers,
-    /// Where other nodes are told to reach this one.
+    /// The `host:port` that is advertised to other nodes.
     pub(super) advertise: String,
-    /// Where it listens.
+    /// The bound address of the cluster listener.
     pub(super) listening: SocketAddr,
 }
 
 // === impl Cluster ===
 
 impl Cluster {
-    /// Listens for other nodes; `None` if the configuration knows of none.
+    /// Starts listening for other nodes. Returns `None` if the configuration has no cluster
+    /// listener.
     pub(super) async fn start(deps: &NodeDeps) -> Result<Option<Self>, PeersError> {
         let config = &deps.config;
         let Some(listen) = config.cluster.listen_address() else {
@@ -53,7 +54,7 @@ impl Cluster {
     }
 }
 
-/// Starts the metadata of a node: alone, or together with others.
+/// Starts the node's metadata service, standalone or as a member of `cluster`.
 pub(super) async fn start_metadata(
     deps: &NodeDeps,
     cluster: Option<&Cluster>,

@@ -1,5 +1,8 @@
-//! Sends clients to other nodes: all at once while this node has lost the cluster, and MQTT clients
-//! gradually while an operator drains it.
+//! Moves clients to other nodes by closing connections.
+//!
+//! A node that has lost the cluster cannot serve clients, so the node closes all connections at
+//! once and rejects new ones. While an operator drains the node, MQTT clients are disconnected
+//! gradually, one cohort at a time.
 
 use std::time::Duration;
 
@@ -7,51 +10,58 @@ use mainstem_broker::Broker;
 use mainstem_env::Env;
 use mainstem_net::{COHORTS, Listening};
 
-/// The pause between two looks.
-const PAUSE: Duration = Duration::from_millis(100);
+/// The interval between checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A node's client listeners at work.
+/// The running client listeners of a node.
 #[derive(Clone, Default)]
-pub(super) struct Serving {
+pub(super) struct RunningListeners {
     pub(super) kafka: Vec<Listening>,
     pub(super) mqtt: Vec<Listening>,
 }
 
-// === impl Serving ===
+// === impl RunningListeners ===
 
-impl Serving {
+impl RunningListeners {
     pub(super) fn all(&self) -> impl Iterator<Item = &Listening> {
         self.mqtt.iter().chain(&self.kafka)
     }
 
-    /// Runs until it is dropped. `rate` is how many MQTT clients a drain moves in a second.
+    /// Evacuates clients until the future is dropped. `rate` is the number of MQTT clients per
+    /// second that a drain disconnects.
     pub(super) async fn evacuate(self, env: Env, broker: Broker, rate: u32) {
         let core = broker.core();
-        let (mut isolated_looks, mut cohort, mut credit) = (0_u32, 0, 0.0);
+        let (mut isolated_checks, mut cohort, mut credit) = (0_u32, 0, 0.0);
         loop {
-            env.sleep(PAUSE).await;
-            // Not at the first look: after a pause of the process, connections may be back by the next.
-            let was_isolated = isolated_looks >= 2;
-            isolated_looks = u32::from(core.is_isolated()) * isolated_looks.saturating_add(1);
-            if was_isolated != (isolated_looks >= 2) {
+            env.sleep(CHECK_INTERVAL).await;
+            // Isolation counts only from the second check, because after a pause of the process the
+            // connections may be back by then.
+            let was_isolated = isolated_checks >= 2;
+            isolated_checks = u32::from(core.is_isolated()) * isolated_checks.saturating_add(1);
+            if was_isolated != (isolated_checks >= 2) {
                 self.set_isolated(!was_isolated);
             }
-            // Not connections: those of health checks and rejected clients would never end a drain.
+            // Clients are counted, not connections: health checks and rejected clients would keep a
+            // drain from ending.
             let clients = broker.mqtt().connected_clients();
             core.set_mqtt_clients(clients as u64);
             if !core.is_decommissioning() {
                 credit = 0.0;
                 continue;
             }
-            // Clients that may be moved by now. A cohort is moved whole, so this can fall below 0.
-            let allowance = f64::from(rate) * PAUSE.as_secs_f64();
+            // `credit` is the number of clients that may be disconnected now. A cohort is
+            // disconnected whole, so the credit can become negative.
+            let allowance = f64::from(rate) * CHECK_INTERVAL.as_secs_f64();
             credit = f64::min(credit + allowance, allowance);
             for _ in 0..COHORTS {
                 if credit <= 0.0 || clients == 0 {
                     break;
                 }
                 cohort = (cohort + 1) % COHORTS;
-                let moved = self.mqtt.iter().map(|it| it.drain_cohort(cohort));
+                let moved = self
+                    .mqtt
+                    .iter()
+                    .map(|listening| listening.drain_cohort(cohort));
                 credit -= moved.sum::<usize>() as f64;
             }
         }

@@ -1,4 +1,4 @@
-//! What a node's listeners share to protect themselves: TLS, and the limits before login.
+//! The protections that a node's listeners share: TLS, and the connection limits before login.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -15,35 +15,36 @@ use mainstem_net::{
 
 use super::StartError;
 
-/// Admin HTTP connections at a time.
+/// The maximum number of concurrent admin HTTP connections.
 const ADMIN_CONNECTIONS_MAX: usize = 1024;
 
-/// Gives each listener its options.
+/// Builds the options of each listener from the shared TLS state and limits.
 pub(super) struct Guards {
-    setups: Vec<Setup>,
-    /// One for each of `setups`.
+    setups: Vec<TlsSetup>,
+    /// The loaded TLS files, in the order of `setups`.
     pub(super) tls: Vec<Tls>,
     pending_limit: PendingLimit,
-    /// It counts at the default too, because a limit can be set at run time.
+    /// The limit per IP address. Connections are counted even without a limit, because a limit can
+    /// be set at run time.
     ip_limit: IpLimit,
     has_logins: bool,
 }
 
-/// What listeners must have in common to share a [`Tls`].
+/// The TLS settings that listeners must have in common to share a [`Tls`].
 #[derive(PartialEq)]
-struct Setup {
+struct TlsSetup {
     files: TlsFiles,
     mapping_rules: String,
 }
 
-/// The TLS of one listener.
-struct Handshake {
-    setup: Setup,
+/// The TLS handshake settings of one listener.
+struct HandshakeSettings {
+    setup: TlsSetup,
     client_auth: ClientAuth,
     timeout_ms: u64,
 }
 
-/// What is wrong with each file of TLS or of logins that would stop a start on this machine.
+/// Returns a message for each TLS or login file that would prevent a start on this machine.
 pub async fn unusable_files(env: &Env, config: &Config) -> Vec<String> {
     let mut problems = Vec::new();
     for setup in setups(config) {
@@ -63,8 +64,8 @@ pub async fn unusable_files(env: &Env, config: &Config) -> Vec<String> {
     problems
 }
 
-/// The different setups of the node's listeners.
-fn setups(config: &Config) -> Vec<Setup> {
+/// Returns the distinct TLS setups of the node's listeners.
+fn setups(config: &Config) -> Vec<TlsSetup> {
     let tls = &config.tls;
     // A keystore that only OpenSSL serves may have a key that rustls cannot use.
     let needs_rustls = tls.mqtt_provider == TlsProvider::Rustls
@@ -72,10 +73,10 @@ fn setups(config: &Config) -> Vec<Setup> {
         || tls.protocols.values().any(|protocol| protocol.has_tls());
     let mut all = Vec::new();
     if tls.keystore.is_some() && needs_rustls {
-        all.push(Setup::of(tls, TlsProvider::Rustls));
+        all.push(TlsSetup::of(tls, TlsProvider::Rustls));
     }
     for listener in config.mqtt_listeners() {
-        let setup = Setup::of(&listener.tls, listener.tls.mqtt_provider);
+        let setup = TlsSetup::of(&listener.tls, listener.tls.mqtt_provider);
         if listener.transport.has_tls() && !all.contains(&setup) {
             all.push(setup);
         }
@@ -83,10 +84,10 @@ fn setups(config: &Config) -> Vec<Setup> {
     all
 }
 
-/// The name of an MQTT listener in metrics and logs.
+/// Returns the name of an MQTT listener in metrics and logs.
 fn label(listener: &MqttListener) -> &'static str {
     match (&listener.name, listener.transport) {
-        // Once for each listener of the process.
+        // The leak happens only once for each listener of the process.
         (Some(name), _) => format!("mqtt.{name}").leak(),
         (None, MqttTransport::Tcp) => "mqtt",
         (None, MqttTransport::WebSocket) => "mqtt-ws",
@@ -95,7 +96,7 @@ fn label(listener: &MqttListener) -> &'static str {
     }
 }
 
-/// An empty list trusts every address.
+/// Builds the PROXY protocol options. An empty `trusted` list trusts every address.
 fn proxy_protocol(trusted: &[IpNetwork], timeout_ms: u64) -> ProxyProtocol {
     let trusted = trusted.to_vec();
     ProxyProtocol::new(Duration::from_millis(timeout_ms), move |address| {
@@ -103,9 +104,9 @@ fn proxy_protocol(trusted: &[IpNetwork], timeout_ms: u64) -> ProxyProtocol {
     })
 }
 
-// === impl Setup ===
+// === impl TlsSetup ===
 
-impl Setup {
+impl TlsSetup {
     fn of(tls: &TlsConfig, provider: TlsProvider) -> Self {
         let key_password = tls.key_password.text().or(tls.keystore_password.text());
         let files = TlsFiles {
@@ -130,13 +131,13 @@ impl Setup {
     }
 }
 
-// === impl Handshake ===
+// === impl HandshakeSettings ===
 
-impl Handshake {
-    /// Of a Kafka or admin listener, which never uses OpenSSL.
+impl HandshakeSettings {
+    /// Returns the settings of a Kafka or admin listener, which never uses OpenSSL.
     fn of_node(config: &Config, client_auth: ClientAuth) -> Self {
         Self {
-            setup: Setup::of(&config.tls, TlsProvider::Rustls),
+            setup: TlsSetup::of(&config.tls, TlsProvider::Rustls),
             client_auth,
             timeout_ms: config.security.login_timeout_ms,
         }
@@ -182,7 +183,7 @@ impl Guards {
         };
         self.guard(
             options,
-            client_auth.map(|it| Handshake::of_node(config, it)),
+            client_auth.map(|auth| HandshakeSettings::of_node(config, auth)),
         )
     }
 
@@ -199,8 +200,8 @@ impl Guards {
                 .then(|| proxy_protocol(&listener.proxy_trusted, timeout_ms)),
             ..ListenerOptions::new(label(listener), listener.address, listener.connections_max)
         };
-        let handshake = Handshake {
-            setup: Setup::of(tls, tls.mqtt_provider),
+        let handshake = HandshakeSettings {
+            setup: TlsSetup::of(tls, tls.mqtt_provider),
             client_auth: tls.mqtt_client_auth,
             timeout_ms,
         };
@@ -220,10 +221,11 @@ impl Guards {
         config: &Config,
         address: SocketAddr,
     ) -> Result<ListenerOptions, StartError> {
-        let handshake = Handshake::of_node(config, ClientAuth::None);
+        let handshake = HandshakeSettings::of_node(config, ClientAuth::None);
         let options = ListenerOptions::new("admin", address, ADMIN_CONNECTIONS_MAX);
         Ok(ListenerOptions {
-            // Clients on an operator's machine must not lock the operator out.
+            // The admin listener has no IP limit, so that clients on an operator's machine cannot
+            // lock the operator out.
             ip_limit: None,
             ..self.guard(options, config.tls.admin.then_some(handshake))?
         })
@@ -232,9 +234,9 @@ impl Guards {
     fn guard(
         &self,
         mut options: ListenerOptions,
-        handshake: Option<Handshake>,
+        handshake: Option<HandshakeSettings>,
     ) -> Result<ListenerOptions, StartError> {
-        if let Some(Handshake {
+        if let Some(HandshakeSettings {
             setup,
             client_auth,
             timeout_ms,

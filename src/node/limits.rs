@@ -1,14 +1,16 @@
-//! Applies the limits that an operator changes at run time: of connections, and of idle producers.
+//! Applies the settings that an operator can change at run time: the connection limits and the
+//! expiry of idle producers.
 
 use mainstem_broker::Broker;
 
-use super::{evacuation::Serving, log::set_producer_expiry};
+use super::{evacuation::RunningListeners, log::set_producer_expiry};
 
-/// Runs until it is dropped, or the metadata has stopped.
-pub(super) async fn follow(serving: Serving, broker: Broker) {
+/// Applies the settings after each metadata change, until the future is dropped or the metadata
+/// service stops.
+pub(super) async fn follow(serving: RunningListeners, broker: Broker) {
     let core = broker.core();
     let (config, mut changes) = (&core.config, core.metadata.changes());
-    // In the order of `serving.mqtt`.
+    // The listeners have the same order as `serving.mqtt`.
     let mqtt = config.mqtt_listeners();
     loop {
         set_producer_expiry(&core.log, config, &core.metadata);

@@ -1,5 +1,6 @@
-//! A node's client listeners: bound first, so that a port in use or a bad certificate ends the start
-//! before anything is recovered, and served last.
+//! A node's client listeners. The listeners are bound first, so that a port in use or a bad
+//! certificate fails the start before any recovery. Connections are accepted last, when the node is
+//! ready.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
@@ -12,32 +13,33 @@ use mainstem_net::{Bound, FileLimit, Handler, Listening, NetMetrics, Tls};
 use mainstem_process::addresses::{ClientAddresses, KafkaAddress, MqttAddress};
 use prometheus::Registry;
 
-use super::{Node, StartError, evacuation::Serving, guards::Guards};
+use super::{Node, StartError, evacuation::RunningListeners, guards::Guards};
 
-/// Every client address, bound; nothing is accepted yet.
+/// The bound client listeners, which accept no connections yet.
 pub struct Listeners {
-    /// `None`: the node serves no clients.
+    /// `None` if the node serves no clients.
     clients: Option<ClientListeners>,
     guards: Guards,
     admin_files: Option<FileLimit>,
 }
 
-/// Of the files that segments leave, clients do not get this part. It is for the metadata store, other nodes,
-/// links, the object store, temporary files and the admin listener.
+/// The divisor for the reserve of file descriptors, taken from those that segments leave. The
+/// reserve is withheld from clients, for the metadata store, other nodes, links, the object store,
+/// temporary files and the admin listener.
 const RESERVED_FILES_PART: usize = 4;
-/// The bounds of that reserve.
+/// The minimum and maximum size of the reserve.
 const RESERVED_FILES: std::ops::RangeInclusive<usize> = 64..=2048;
-/// The admin listener may take this part of the reserve.
+/// The admin listener may use the reserve divided by this number.
 const ADMIN_FILES_PART: usize = 4;
 
 struct ClientListeners {
-    /// By name, each with its advertised address.
+    /// The Kafka listeners by name, each with the advertised address.
     kafka: BTreeMap<String, (Bound, HostPort)>,
-    /// The named ones last.
+    /// The MQTT listeners, with the named listeners last.
     mqtt: Vec<(Bound, MqttListener)>,
 }
 
-/// Makes each client certificate that the listener rejects a failed login.
+/// Records each client certificate that the listener rejects as a failed login in the audit log.
 fn audited(mut bound: Bound, broker: &Broker, protocol: Protocol) -> Bound {
     if let Some(security) = broker.security() {
         let audit = security.audit().clone();
@@ -69,7 +71,8 @@ impl Listeners {
         })
     }
 
-    /// Rejects the connections that would not leave the node enough of these `files` for its own work.
+    /// Limits connections so that the node keeps a reserve of the `files` available descriptors for
+    /// internal work.
     pub fn limit_files(&mut self, files: usize) {
         let reserved =
             (files / RESERVED_FILES_PART).clamp(*RESERVED_FILES.start(), *RESERVED_FILES.end());
@@ -84,12 +87,12 @@ impl Listeners {
         }
     }
 
-    /// The TLS files of the listeners; empty without any.
+    /// Returns the loaded TLS files of the listeners. Empty if no listener uses TLS.
     pub fn tls(&self) -> &[Tls] {
         &self.guards.tls
     }
 
-    /// Binds `admin.listen`, if it is set, and serves it at once.
+    /// Binds `admin.listen` and starts serving immediately. Returns `None` if the key is not set.
     ///
     /// # Errors
     /// The address cannot be bound.
@@ -102,7 +105,8 @@ impl Listeners {
         let Some(address) = config.admin_listen else {
             return Ok(None);
         };
-        // Not exported: the connection metrics are about clients, and a scrape must not move them.
+        // The metrics go to a throwaway registry, because connection metrics are about clients and
+        // a scrape must not change the counts.
         let metrics = NetMetrics::register(&Registry::new())?;
         let options = self.guards.admin(config, address)?;
         let mut bound = Bound::bind(env, options).await?;
@@ -110,7 +114,7 @@ impl Listeners {
         Ok(Some(bound.serve(env, &metrics, handler)))
     }
 
-    /// For [`NodeDeps::advertised`](super::NodeDeps::advertised).
+    /// Returns the value for [`NodeDeps::advertised`](super::NodeDeps::advertised).
     pub fn advertised(&self) -> BTreeMap<String, (String, u16)> {
         let kafka = self.clients.iter().flat_map(|clients| &clients.kafka);
         kafka
@@ -118,13 +122,14 @@ impl Listeners {
             .collect()
     }
 
-    /// For [`NodeDeps::mqtt_addresses`](super::NodeDeps::mqtt_addresses). The host is the one that is
-    /// advertised to Kafka clients, unless none is configured and the listener has an address of its own.
+    /// Returns the value for [`NodeDeps::mqtt_addresses`](super::NodeDeps::mqtt_addresses). The
+    /// host is the one advertised to Kafka clients, unless `kafka.advertise` is unset and the MQTT
+    /// listener has a specific IP address.
     pub fn mqtt_addresses(&self, config: &Config) -> BTreeMap<String, String> {
         let Some(clients) = &self.clients else {
             return BTreeMap::new();
         };
-        // Of several listeners with one transport the first counts, so it is collected last.
+        // The first listener of each transport wins, so the listeners are collected in reverse.
         let addresses = clients.mqtt.iter().rev().filter_map(|(bound, listener)| {
             let (bound, transport) = (bound.local_addr, Transport::from(listener.transport));
             let host = match &config.kafka_advertise {
@@ -141,7 +146,7 @@ impl Listeners {
         addresses.collect()
     }
 
-    /// Where they listen; `None` if the node serves no clients.
+    /// Returns the bound addresses, or `None` if the node serves no clients.
     pub fn addresses(&self) -> Option<ClientAddresses> {
         self.clients.as_ref().map(|clients| ClientAddresses {
             kafka: clients
@@ -171,11 +176,11 @@ impl Listeners {
         })
     }
 
-    pub(super) fn serve(self, node: &Node) -> Result<Serving, StartError> {
+    pub(super) fn serve(self, node: &Node) -> Result<RunningListeners, StartError> {
         Tls::register_all(self.tls(), &node.registry)?;
         match (self.clients, &node.broker) {
             (Some(clients), Some(broker)) => clients.serve(node, broker),
-            _ => Ok(Serving::default()),
+            _ => Ok(RunningListeners::default()),
         }
     }
 }
@@ -210,14 +215,15 @@ impl ClientListeners {
         Ok(Self { kafka, mqtt })
     }
 
-    /// The address of the MQTT listener that has this transport and no name.
+    /// Returns the address of the unnamed MQTT listener with this transport.
     fn unnamed(&self, transport: MqttTransport) -> Option<SocketAddr> {
         let mut all = self.mqtt.iter();
-        let found = all.find(|(_, it)| it.name.is_none() && it.transport == transport);
+        let found =
+            all.find(|(_, listener)| listener.name.is_none() && listener.transport == transport);
         found.map(|(bound, _)| bound.local_addr)
     }
 
-    fn serve(self, node: &Node, broker: &Broker) -> Result<Serving, StartError> {
+    fn serve(self, node: &Node, broker: &Broker) -> Result<RunningListeners, StartError> {
         let (env, config, registry) = (&node.env, &node.config, &node.registry);
         let net = NetMetrics::register(registry)?;
         let kafka = KafkaProtocol::new(KafkaDeps {
@@ -233,7 +239,7 @@ impl ClientListeners {
             broker: broker.clone(),
             registry: registry.clone(),
         })?;
-        let mut serving = Serving::default();
+        let mut serving = RunningListeners::default();
         for (bound, listener) in self.mqtt {
             let mut bound = audited(bound, broker, Protocol::Mqtt);
             bound.pace(mqtt.pacer());

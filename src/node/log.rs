@@ -1,4 +1,4 @@
-//! This node's segment log, as configured.
+//! Starts the node's segment log from the configuration.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,7 +11,8 @@ use tokio::sync::mpsc;
 
 use super::NodeDeps;
 
-/// A registered node has had a log: without it, it must not pose as a new node.
+/// Opens or creates the log. A node that is already registered must find an existing log, so that a
+/// node that lost the log cannot pose as new.
 pub(super) async fn start_log(
     deps: &NodeDeps,
     metadata: &Metadata,
@@ -21,7 +22,7 @@ pub(super) async fn start_log(
     }
     let image = metadata.image();
     let known = image.brokers.get(&BrokerId(deps.config.node_id));
-    // Another directory under the same id belongs to a node that was replaced.
+    // A registration with the same id but another directory belongs to a node that was replaced.
     let is_known = known.is_some_and(|known| known.directory_id == deps.identity.directory_id);
     let (env, options) = (deps.env.clone(), log_options(deps));
     if options.journal_bytes.saturating_mul(options.shards as u64) > options.journal_total_bytes_max
@@ -39,7 +40,7 @@ pub(super) async fn start_log(
     }
 }
 
-/// Gives the log the `producer.id.expiration.ms` that is in force.
+/// Applies the current `producer.id.expiration.ms` to the log.
 pub(super) fn set_producer_expiry(log: &Log, config: &Config, metadata: &Metadata) {
     let image = metadata.image();
     let dynamic = image.dynamic_config(BrokerId(config.node_id), "producer.id.expiration.ms");
@@ -47,7 +48,8 @@ pub(super) fn set_producer_expiry(log: &Log, config: &Config, metadata: &Metadat
     log.set_producer_expiry_ms(dynamic.unwrap_or(config.kafka.producer_id_expiration_ms));
 }
 
-/// The log of a gateway, which never gets a partition: one idle shard, and no file.
+/// Starts the log of a gateway, which never gets a partition: one idle shard on an in-memory file
+/// system.
 async fn start_empty(deps: &NodeDeps) -> Result<(Log, mpsc::Receiver<LogEvent>), LogError> {
     let env = deps.env.clone().with_fs(Arc::new(MemFs::new()));
     let options = LogOptions {

@@ -1,7 +1,8 @@
-//! The start of a node, and its drain.
+//! Starts and drains a node.
 //!
-//! Start: connections to other nodes, metadata, log, broker, clients. Drain: partitions are handed
-//! over, listeners stop accepting, protocols finish what they have, then broker, log, metadata and connections to other nodes close.
+//! The start order is: inter-node connections, metadata, log, broker, clients. A drain first hands
+//! over the partitions, stops accepting connections and lets the protocols finish requests in
+//! flight. The drain then closes the broker, the log, the metadata and the inter-node connections.
 
 mod cluster;
 mod evacuation;
@@ -33,31 +34,30 @@ use self::{
 };
 pub use self::{guards::unusable_files, listeners::Listeners};
 
-/// Why a node does not start.
+/// The error for a node that fails to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// It cannot listen for other nodes.
+    /// The inter-node listener cannot start.
     #[error("cluster: {0}")]
     Cluster(#[from] PeersError),
-    /// Its identity or its metadata cannot be opened.
+    /// The node's identity or metadata cannot be opened.
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    /// Its log cannot be opened.
+    /// The log cannot be opened.
     #[error("log: {0}")]
     Log(#[from] LogError),
-    /// The broker cannot register or load its coordinators.
+    /// The broker cannot register or load the coordinators.
     #[error(transparent)]
     Broker(#[from] BrokerError),
     /// A file that security needs cannot be used.
     #[error(transparent)]
     Security(#[from] SecurityError),
-    /// It cannot listen for clients.
+    /// A client listener cannot start.
     #[error(transparent)]
     Net(#[from] NetError),
     /// A certificate, key or CRL cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// Its principal mapping rules are invalid.
     #[error("ssl.principal.mapping.rules: {0}")]
     MappingRules(#[from] RuleError),
     /// The listener on this address has TLS and no certificate.
@@ -71,56 +71,55 @@ pub enum StartError {
     Metrics(#[from] prometheus::Error),
 }
 
-/// What a node is started with.
+/// The inputs of [`Node::start`].
 pub struct NodeDeps {
-    /// The outside world.
+    /// The file system, network, clock and tasks.
     pub env: Env,
-    /// The node's configuration.
     pub config: Arc<Config>,
-    /// The identity of its data directory.
+    /// The identity of the data directory.
     pub identity: Identity,
-    /// Where its Raft log is kept.
+    /// The store of the Raft log.
     pub store: StoreKind,
-    /// Where its metrics are registered.
+    /// The registry for the node's metrics.
     pub registry: Registry,
-    /// The host and port that it advertises to Kafka clients, by listener name.
+    /// The host and port advertised to Kafka clients, by listener name.
     pub advertised: BTreeMap<String, (String, u16)>,
-    /// Where MQTT clients reach it, as `host:port` by transport.
+    /// The `host:port` for MQTT clients, by transport.
     pub mqtt_addresses: BTreeMap<String, String>,
-    /// How many segment files it may keep open.
+    /// The maximum number of open segment files.
     pub open_files_max: usize,
-    /// Takes the place of the object store that `mainstem.tier.url` names, in the simulation.
+    /// An object store that replaces `mainstem.tier.url`, for the simulation.
     pub tier_store: Option<Arc<dyn Store>>,
-    /// Called as each step of the start begins; some wait long for other nodes.
+    /// Called at the beginning of each step of the start. Some steps wait a long time for other
+    /// nodes.
     pub on_step: Box<dyn Fn(&'static str) + Send + Sync>,
 }
 
-/// A node that has started.
+/// A running node.
 pub struct Node {
-    /// The outside world.
+    /// The file system, network, clock and tasks.
     pub env: Env,
-    /// Its configuration.
     pub config: Arc<Config>,
-    /// Its metrics.
+    /// The registry of the node's metrics.
     pub registry: Registry,
-    /// Its metadata service.
     pub metadata: Metadata,
-    /// Its segment log.
     pub log: Log,
-    /// What every node has, whatever its roles.
+    /// The services that every node has, regardless of roles.
     pub core: Arc<Core>,
-    /// `None` if it only votes on metadata.
+    /// `None` if the node only votes on metadata.
     pub broker: Option<Broker>,
-    /// Answers the admin API of this node and of others; `None` as `broker`.
+    /// Serves admin API requests, both local and from other nodes. `None` if the node only votes on
+    /// metadata.
     pub operator: Option<mainstem_broker::Operator>,
-    /// Runs the links that fall to this node, and changes all; `None` as `broker`.
+    /// Runs the links assigned to this node, and administers all links. `None` if the node only
+    /// votes on metadata.
     pub links: Option<mainstem_links::Links>,
     /// `None` without `mainstem.security.enable`.
     pub security: Option<Security>,
     cluster: Option<Cluster>,
     timekeeper: Timekeeper,
-    serving: evacuation::Serving,
-    /// Ends the evacuation.
+    serving: evacuation::RunningListeners,
+    /// Cancels the tasks for evacuation and connection limits.
     stop: tokio_util::sync::CancellationToken,
 }
 
@@ -132,18 +131,18 @@ fn https_get(env: &Env) -> HttpsGet {
 // === impl NodeDeps ===
 
 impl NodeDeps {
-    /// Reads the identity of the data directory, or creates it. No listener is advertised yet. A
-    /// gateway keeps its identity and its Raft log in memory, whatever `store` says.
+    /// Reads or creates the identity of the data directory. No listener is advertised yet. A
+    /// gateway keeps the identity and the Raft log in memory, regardless of `store`.
     ///
     /// # Errors
-    /// The identity is unreadable, or belongs to another node; or a gateway finds one.
+    /// The identity is unreadable or belongs to another node, or a gateway finds a stored identity.
     pub fn load(
         env: Env,
         config: Arc<Config>,
         store: StoreKind,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
-            // Validated to be at least 0.
+            // The configuration guarantees that the id is not negative.
             let node_id = u64::try_from(config.node_id).unwrap_or(0);
             let dir = &config.data_dir;
             let (identity, store) = match config.cluster.roles.is_gateway() {
@@ -175,7 +174,7 @@ impl Node {
     /// Starts everything but the client protocols, which [`Node::serve`] adds.
     ///
     /// # Errors
-    /// The first part that does not start.
+    /// A component fails to start.
     pub fn start(mut deps: NodeDeps) -> BoxFuture<'static, Result<Self, StartError>> {
         Box::pin(async move {
             let secrets = LoginSecrets::load(&deps.env, &deps.config, https_get(&deps.env)).await?;
@@ -244,7 +243,7 @@ impl Node {
     /// Accepts clients on `listeners` until the drain.
     ///
     /// # Errors
-    /// The protocols cannot register their metrics.
+    /// The protocols' metrics cannot be registered.
     pub fn serve(&mut self, listeners: Listeners) -> Result<(), StartError> {
         self.serving = listeners.serve(self)?;
         if let Some(broker) = &self.broker {
@@ -266,29 +265,30 @@ impl Node {
         Ok(())
     }
 
-    /// Its connections to other nodes; `None` if it is configured to be alone.
+    /// Returns the inter-node connections, or `None` if the node is configured to run alone.
     pub fn peers(&self) -> Option<&Peers> {
         self.cluster.as_ref().map(|cluster| &cluster.peers)
     }
 
-    /// Where it listens for other nodes.
+    /// Returns the address of the inter-node listener, if any.
     pub fn cluster_address(&self) -> Option<SocketAddr> {
         self.cluster.as_ref().map(|cluster| cluster.listening)
     }
 
-    /// Stops it cleanly. Nothing is acknowledged that the next start would not find.
+    /// Stops the node cleanly. Everything that was acknowledged is found by the next start.
     pub async fn drain(&self) {
-        // A failure is in the log.
+        // `try_drain` has already logged any failure.
         let _ = self.try_drain().await;
     }
 
-    /// As [`Node::drain`].
+    /// Like [`Node::drain`], but returns a failure.
     ///
     /// # Errors
-    /// Why the log or the metadata store did not close cleanly. The node has stopped all the same.
+    /// The log or the metadata store did not close cleanly. The node has stopped regardless.
     pub async fn try_drain(&self) -> Result<(), String> {
         self.timekeeper.close().await;
-        // While this node still leads the partitions of their checkpoints.
+        // The links close first, while this node still leads the partitions that hold the
+        // checkpoints.
         if let Some(links) = &self.links {
             links.close().await;
         }
