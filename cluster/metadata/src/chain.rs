@@ -1,4 +1,4 @@
-//! The segments of a partition.
+//! The chain of a partition's segments, as a persistent vector that images share.
 
 use std::{cmp::Ordering, iter, ops::Index, sync::Arc};
 
@@ -9,8 +9,8 @@ use crate::image::SegmentRecord;
 
 /// Segment records, oldest first, shared between images.
 ///
-/// Each is behind a pointer, since a [`Vector`] allocates and copies 64 elements at a time: with the
-/// records inline, that is 17 KB for a partition of one segment.
+/// Each record is behind a pointer, because a [`Vector`] allocates and copies 64 elements at a
+/// time. With inline records, a partition of one segment would take 17 KB.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Chain(Vector<Arc<SegmentRecord>>);
@@ -34,12 +34,12 @@ impl Chain {
         self.0.is_empty()
     }
 
-    /// Oldest first.
+    /// Iterates over the segments, oldest first.
     pub fn iter(&self) -> ChainIter<'_> {
         self.0.iter().map(Arc::as_ref)
     }
 
-    /// The segment at a place.
+    /// Returns the segment at index `place`.
     pub fn get(&self, place: usize) -> Option<&SegmentRecord> {
         self.0.get(place).map(Arc::as_ref)
     }
@@ -54,10 +54,10 @@ impl Chain {
         self.0.last().map(Arc::as_ref)
     }
 
-    /// As [`slice::binary_search_by`].
+    /// Searches the chain as [`slice::binary_search_by`] does.
     ///
     /// # Errors
-    /// The place where such a segment would be.
+    /// If no segment matches, returns the index at which a matching segment would be inserted.
     pub fn binary_search_by(
         &self,
         mut compare: impl FnMut(&SegmentRecord) -> Ordering,
@@ -65,7 +65,8 @@ impl Chain {
         self.0.binary_search_by(|segment| compare(segment))
     }
 
-    /// Copies the record if another image has it too.
+    /// Returns the segment at index `place` for modification, and copies the record first if
+    /// another image shares it.
     pub(crate) fn get_mut(&mut self, place: usize) -> Option<&mut SegmentRecord> {
         self.0.get_mut(place).map(Arc::make_mut)
     }
@@ -86,7 +87,7 @@ impl Chain {
         self.0.pop_back();
     }
 
-    /// Removes and returns the segments from `place` on.
+    /// Removes and returns the segments from index `place` on.
     pub(crate) fn split_off(&mut self, place: usize) -> Self {
         Self(self.0.split_off(place))
     }

@@ -8,16 +8,17 @@ use imbl::OrdMap;
 use mainstem_record::LeaderEpoch;
 use serde::{Deserialize, Serialize};
 
-/// Names that are kept one by one. Beyond that, all share the highest of their floors.
+/// The maximum number of names that have their own floor. Beyond the limit, all names share the
+/// highest floor.
 const NAMES_MAX: usize = 10_000;
-/// How far epochs jump after a lost majority.
+/// The distance that epochs jump after a lost majority.
 const JUMP: i32 = 1 << 20;
 
 /// The first leader epoch of a new topic, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EpochFloors {
-    /// The least floor of every name.
+    /// The floor that applies to every name.
     shared: i32,
     by_name: OrdMap<String, LeaderEpoch>,
 }
@@ -28,7 +29,7 @@ impl EpochFloors {
     /// An epoch above every epoch that a deleted topic of this name has had.
     pub(crate) fn of(&self, name: &str) -> LeaderEpoch {
         let listed = self.by_name.get(name).copied();
-        LeaderEpoch(listed.map_or(self.shared, |it| it.0.max(self.shared)))
+        LeaderEpoch(listed.map_or(self.shared, |epoch| epoch.0.max(self.shared)))
     }
 
     /// Records the deletion of a topic whose highest epoch was `last`.
@@ -42,7 +43,8 @@ impl EpochFloors {
         }
     }
 
-    /// Records that the name is in use again: its partitions carry the floor.
+    /// Drops the floor of a name that is in use again, because the new topic's partitions carry the
+    /// floor.
     pub(crate) fn created(&mut self, name: &str) {
         self.by_name.remove(name);
     }
@@ -55,7 +57,7 @@ impl EpochFloors {
         self.shared = highest.saturating_add(JUMP);
     }
 
-    /// Puts the floor of every name at `epoch` at least.
+    /// Raises the floor of every name to at least `epoch`.
     pub(crate) fn raise(&mut self, epoch: LeaderEpoch) {
         self.shared = self.shared.max(epoch.0);
     }

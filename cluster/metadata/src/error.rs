@@ -1,4 +1,4 @@
-//! Errors of the service.
+//! The errors of the metadata service, its store, and proposals.
 
 use std::{io, path::PathBuf};
 
@@ -6,23 +6,16 @@ use mainstem_record::BrokerId;
 
 use crate::command::ApplyError;
 
-/// Why the metadata service could not start or stop.
+/// The reason why the metadata service could not start or stop.
 #[derive(Debug, thiserror::Error)]
 pub enum MetadataError {
     /// A file or directory could not be read or written.
     #[error("{}: {error}", path.display())]
-    Io {
-        /// Which.
-        path: PathBuf,
-        /// What the operating system says.
-        error: io::Error,
-    },
-    /// The identity file is damaged.
+    Io { path: PathBuf, error: io::Error },
+    /// The identity file is corrupt.
     #[error("{}: identity file is corrupt: {damage}", path.display())]
     IdentityDamaged {
-        /// The file.
         path: PathBuf,
-        /// What is wrong with it.
         damage: IdentityDamage,
     },
     /// The identity file has a format that this build does not know.
@@ -31,11 +24,9 @@ pub enum MetadataError {
         path.display()
     )]
     IdentityFormat {
-        /// The file.
         path: PathBuf,
-        /// Its format.
         found: u64,
-        /// Our format.
+        /// The highest format that this build reads.
         known: u64,
     },
     /// The data directory belongs to another node.
@@ -45,27 +36,25 @@ pub enum MetadataError {
         path.display()
     )]
     IdentityOfOther {
-        /// The identity file.
         path: PathBuf,
-        /// Whose it is.
+        /// The node id in the file.
         found: u64,
-        /// Who we are.
+        /// The node id in this node's configuration.
         configured: u64,
     },
-    /// There is a metadata store, but no identity file: the file was lost, or the directory is put
-    /// together from parts.
+    /// A metadata store exists, but the identity file does not. The file was lost, or the directory
+    /// was assembled from parts.
     #[error(
         "{}: identity file is missing, but metadata store {} exists",
         path.display(),
         store.display()
     )]
     IdentityMissing {
-        /// Where the file should be.
+        /// The expected path of the identity file.
         path: PathBuf,
-        /// The store.
         store: PathBuf,
     },
-    /// The identity file says that a metadata store was made, but it is not there or empty.
+    /// The identity file says that a metadata store was created, but the store is missing or empty.
     #[error(
         "{}: metadata store is missing or empty, but this data directory has been used before; mount \
          it, or in a cluster run `mainstem cluster remove` and start with an empty data directory",
@@ -75,12 +64,11 @@ pub enum MetadataError {
         /// The store's directory.
         path: PathBuf,
     },
-    /// The metadata store cannot be opened, is damaged or has missing files. Nothing was changed.
+    /// The metadata store cannot be opened, is corrupt or has missing files. Nothing was changed.
     #[error("{}: failed to open metadata store: {damage}", path.display())]
     StoreDamaged {
         /// The store's directory.
         path: PathBuf,
-        /// What the store says.
         damage: StoreError,
     },
     /// The metadata store belongs to another cluster than the identity file.
@@ -100,31 +88,28 @@ pub enum MetadataError {
     /// This build has no RocksDB (cargo feature `rocksdb`).
     #[error("built without RocksDB; only the in-memory metadata store is available")]
     StoreNotBuilt,
-    /// The Raft library refused its options or stopped.
+    /// The Raft library rejected its options or stopped.
     #[error("raft: {0}")]
     Raft(String),
-    /// The stored metadata is that of a cluster of several nodes, and this one is to have no
-    /// connections to others.
+    /// The stored metadata belongs to a cluster of several nodes, but this node is configured
+    /// without inter-node connections.
     #[error(
         "this node belongs to a cluster of {nodes} nodes: start it with --cluster-listen ADDRESS"
     )]
-    NoConnections {
-        /// How many there are.
-        nodes: usize,
-    },
+    NoConnections { nodes: usize },
     /// A gateway was started on the data directory of a node with another role.
     #[error(
         "{path} belongs to a broker or controller, which cannot become a gateway; restore its \
          process.roles, or give the gateway its own data directory and node.id"
     )]
     NotForGateway {
-        /// What was found in the directory.
+        /// The file or directory that shows the other role.
         path: PathBuf,
     },
-    /// The cluster, or the seeds that are to make one, cannot take this node: waiting does not help.
+    /// The cluster, or the seeds that are to bootstrap one, rejected this node permanently.
     #[error("cluster: {0}")]
     Rejected(String),
-    /// No leader within the time limit.
+    /// No leader was elected within the time limit.
     #[error("no metadata leader after {0:?}")]
     NoLeader(std::time::Duration),
     /// The first command failed.
@@ -135,46 +120,40 @@ pub enum MetadataError {
     ShuttingDown,
 }
 
-/// What is wrong with an identity file.
+/// The kind of corruption in an identity file.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityDamage {
-    /// Not the JSON that we write.
+    /// The file is not valid JSON, or has unexpected fields.
     #[error("invalid JSON or unexpected fields: {0}")]
     Json(serde_json::Error),
     /// The checksum does not match.
     #[error("checksum mismatch: stored {stored:08x}, computed {computed:08x}")]
-    Checksum {
-        /// What the file says.
-        stored: u32,
-        /// What its content has.
-        computed: u32,
-    },
+    Checksum { stored: u32, computed: u32 },
     /// The cluster id is not 22 characters of base64url.
     #[error("invalid cluster id")]
     ClusterId,
 }
 
-/// Why the metadata store failed.
+/// The reason why the metadata store failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// What RocksDB says.
+    /// An error of the storage engine.
     #[error("{0}")]
     Engine(String),
     /// A stored value cannot be read.
     #[error("invalid {what}: {error}")]
     Decode {
-        /// Which value.
+        /// The name of the value.
         what: &'static str,
-        /// Why.
         error: serde_json::Error,
     },
-    /// A value that must be there is not.
+    /// A required value is missing.
     #[error("{what} is missing")]
     Missing {
-        /// Which value.
+        /// The name of the value.
         what: &'static str,
     },
-    /// The log has a hole or does not reach as far as it must.
+    /// The log has a hole or ends too early.
     #[error("log entry {index} is missing")]
     Hole {
         /// The Raft log index.
@@ -193,47 +172,47 @@ pub enum StoreError {
     /// A snapshot of a format that this build does not know.
     #[error("unsupported snapshot format {found}; this build reads format {known}")]
     SnapshotFormat {
-        /// Its format.
         found: u16,
-        /// Our format.
+        /// The highest format that this build reads.
         known: u16,
     },
     /// The store was closed.
     #[error("store is closed")]
     Closed,
-    /// The runtime dropped the work since it is shutting down.
+    /// The runtime is shutting down, and dropped the operation.
     #[error("runtime is shutting down")]
     ShuttingDown,
 }
 
-/// Why a proposed command has no result.
+/// The reason why a proposed command has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// It was applied, and refused. Proposing it again makes sense only from a newer image.
+    /// The state machine rejected the command. A retry makes sense only from a newer image.
     #[error(transparent)]
     Apply(#[from] ApplyError),
-    /// Not now. Retriable; whether the command may have been applied, or may yet be, tells
-    /// [`Self::is_outcome_unknown`].
+    /// The metadata is temporarily unavailable, and the proposal can be retried.
+    /// [`Self::is_outcome_unknown`] says whether the command may have been applied, or may still
+    /// be.
     #[error("metadata is unavailable: {0}")]
     Unavailable(Unavailability),
-    /// The metadata log has failed for good: only a restart helps. Whether the command was applied
-    /// is not known.
+    /// The metadata log has failed, and only a restart helps. The command may or may not have been
+    /// applied.
     #[error("metadata log has failed")]
     Fatal,
 }
 
-/// Why a command cannot be committed now.
+/// The reason why a command cannot be committed at present.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unavailability {
-    /// Another node leads, or nobody does, or no majority answers. The command was not and will not
+    /// Another node leads, no node leads, or no majority answers. The command was not and will not
     /// be applied.
     #[error("no metadata leader accepted the command; a majority of the voters must be online")]
     NotLeader {
         /// The node that leads, if known.
         leader: Option<BrokerId>,
     },
-    /// A leader took the command and nothing was heard of it in time: it was applied, or may yet be,
-    /// or never will.
+    /// A leader accepted the command, but no result arrived in time. The command may have been
+    /// applied, may still be applied, or may be lost.
     #[error("the outcome of the command is unknown")]
     OutcomeUnknown,
     /// The service is closing or closed.

@@ -1,10 +1,11 @@
-//! The feature level: what every node of the cluster is known to read.
+//! The feature level, which says what every node of the cluster can read.
 //!
-//! A cluster upgrades node by node. So whatever an older node would reject or misread (a metadata
-//! command or field, an inter-node message, an internal record, a config value) belongs to a level, and
-//! is written only once [`Image::feature_level`](crate::Image::feature_level) has reached it. The metadata
-//! leader raises the level when every member of the quorum supports it, and from then on rejects nodes
-//! that do not. It never goes down. A node can hold it back with `mainstem.feature.level.max`.
+//! A cluster upgrades node by node. So anything that an older node would reject or misread (a
+//! metadata command or field, an inter-node message, an internal record, a config value) belongs to
+//! a level, and is written only once [`Image::feature_level`](crate::Image::feature_level) has
+//! reached that level. The metadata leader raises the level when every member of the quorum
+//! supports the new level, and from then on rejects nodes that do not. The level never decreases. A
+//! node can hold the level back with `mainstem.feature.level.max`.
 
 use serde::{Deserialize, Serialize};
 

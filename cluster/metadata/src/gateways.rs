@@ -1,7 +1,8 @@
 //! Gateways in the image.
 //!
-//! A gateway is an entry of [`Image::brokers`] with [`Roles::gateway`], so it has an incarnation and
-//! a session, and is fenced, as a broker is. No segment ever names it, so its entry can be removed.
+//! A gateway is an entry of [`Image::brokers`] with [`Roles::gateway`]. Like a broker, a gateway
+//! has an incarnation and a session, and can be fenced. No segment ever names a gateway, so the
+//! entry can be removed.
 
 use mainstem_record::BrokerId;
 
@@ -45,6 +46,8 @@ impl Image {
     /// The number of registered nodes that are neither gateways nor removed.
     pub fn stateful_nodes(&self) -> usize {
         let nodes = self.brokers.values();
-        nodes.filter(|it| !it.roles.gateway && !it.removed).count()
+        nodes
+            .filter(|node| !node.roles.gateway && !node.removed)
+            .count()
     }
 }

@@ -1,8 +1,9 @@
-//! Who a data directory belongs to: `<data.dir>/mainstem.json`.
+//! The identity file, `<data.dir>/mainstem.json`, which names the cluster and the node that own a
+//! data directory.
 //!
-//! Written before anything else in the directory, so a directory with data but without it is not
-//! ours to use. `store_made` is set once the metadata store has its first commit: from then on a
-//! store that is missing is a loss to report, not a store to make.
+//! The file is written before anything else in the directory, so a directory that has data but no
+//! identity file must not be used. `store_made` is set once the metadata store has its first
+//! commit. From then on, a missing store is reported as lost instead of being created.
 //!
 //! ```json
 //! { "identity": { "format": 2, "cluster_id": "…22 chars…", "node_id": 1,
@@ -25,26 +26,25 @@ use crate::{
 
 /// The name of the file in the data directory.
 pub const IDENTITY_FILE: &str = "mainstem.json";
-/// The format that this build writes. In format 2 the cluster's id is there once it is committed;
-/// format 1 names one from the beginning, which counts only if `store_made` is set.
+/// The format that this build writes. In format 2, the file has the cluster's id only once the id
+/// is committed. Format 1 has an id from the start, which counts only if `store_made` is set.
 pub const IDENTITY_FORMAT: u64 = 2;
 /// The oldest format that this build reads.
 const IDENTITY_FORMAT_MIN: u64 = 1;
-/// A larger file cannot be ours.
+/// The maximum size of an identity file.
 const IDENTITY_BYTES_MAX: usize = 64 * 1024;
-/// 6 bits each, RFC 4648 section 5.
+/// The base64url alphabet (RFC 4648, section 5), in which each digit holds 6 bits.
 const BASE64URL: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
-/// Who a data directory belongs to.
+/// The cluster and the node that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster's id, 22 characters of base64url; empty until the cluster has committed it.
+    /// The cluster's id, 22 characters of base64url. Empty until the cluster has committed the id.
     pub cluster_id: String,
-    /// The node's id.
     pub node_id: u64,
-    /// The directory's own id, made with it.
+    /// The directory's own id, which is drawn when the directory is created.
     pub directory_id: Uuid,
-    /// Whether the metadata store has been made in this directory.
+    /// True once the metadata store has been created in this directory.
     pub store_made: bool,
 }
 
@@ -65,7 +65,7 @@ struct Document<T> {
     crc32c: u32,
 }
 
-/// Read first, since another format may have other fields.
+/// The format number alone, which is decoded first because another format may have other fields.
 #[derive(Deserialize)]
 struct Format {
     format: u64,
@@ -74,11 +74,12 @@ struct Format {
 // === impl Identity ===
 
 impl Identity {
-    /// The identity of the data directory `dir`, which is made, with a fresh one, if it is not there.
+    /// Loads the identity of the data directory `dir`. Creates the directory and a fresh identity
+    /// if there is none.
     ///
     /// # Errors
-    /// The file is damaged, of another format or another node's, or it is missing though there is a
-    /// metadata store. Nothing is changed or deleted then.
+    /// Fails if the file is corrupt, has another format or belongs to another node, or if the file
+    /// is missing although a metadata store exists. Nothing is changed or deleted in that case.
     pub async fn load_or_create(
         env: &Env,
         dir: &Path,
@@ -90,10 +91,10 @@ impl Identity {
             .unwrap_or(Err(MetadataError::ShuttingDown))
     }
 
-    /// The identity of an existing data directory, of any node.
+    /// Reads the identity of an existing data directory, whichever node owns it.
     ///
     /// # Errors
-    /// The file is missing, damaged or of another format.
+    /// Fails if the file is missing, is corrupt or has another format.
     pub async fn read(env: &Env, dir: &Path) -> Result<Self, MetadataError> {
         let (world, path) = (env.clone(), dir.join(IDENTITY_FILE));
         env.blocking("identity", move || load(&world, &path, None))
@@ -101,10 +102,12 @@ impl Identity {
             .unwrap_or(Err(MetadataError::ShuttingDown))
     }
 
-    /// The identity of a gateway process, which is not stored: each start is a new node.
+    /// Creates the identity of a gateway process. The identity is not stored, so each start is a
+    /// new node.
     ///
     /// # Errors
-    /// `dir` is the data directory of a broker or a controller. Nothing in it is changed.
+    /// Fails if `dir` is the data directory of a broker or a controller. The directory is not
+    /// changed.
     pub async fn of_gateway(env: &Env, dir: &Path, node_id: u64) -> Result<Self, MetadataError> {
         let (world, dir) = (env.clone(), dir.to_owned());
         let check = move || {
@@ -129,7 +132,7 @@ impl Identity {
         })
     }
 
-    /// Records durably that the metadata store has been made, and of which cluster.
+    /// Durably records the cluster's id, and that the metadata store has been created.
     pub(crate) async fn set_known(
         mut self,
         env: &Env,
@@ -145,8 +148,8 @@ impl Identity {
     }
 }
 
-/// A fresh cluster id, in the form that Kafka prints: base64url of a random UUID. As in Kafka it does
-/// not begin with `-`, which a command line would take for an option.
+/// Returns a fresh cluster id in the form that Kafka prints: base64url of a random UUID. As in
+/// Kafka, the id never begins with `-`, which a command line would take for an option.
 pub(crate) fn random_cluster_id(env: &Env) -> String {
     let mut bytes = env.random_uuid();
     if bytes[0] >> 2 == 62 {
@@ -238,7 +241,7 @@ fn load(env: &Env, path: &Path, node_id: Option<u64>) -> Result<Identity, Metada
     if body.store_made && !is_cluster_id(&cluster_id) {
         return Err(damaged(IdentityDamage::ClusterId));
     }
-    if let Some(configured) = node_id.filter(|it| *it != body.node_id) {
+    if let Some(configured) = node_id.filter(|id| *id != body.node_id) {
         return Err(MetadataError::IdentityOfOther {
             path: path.to_owned(),
             found: body.node_id,

@@ -1,7 +1,8 @@
 //! The immutable image of the cluster's metadata.
 //!
-//! A request loads one image and works on it to its end, so it never sees half a change. The maps
-//! share structure (imbl): a new image costs as much as what changed in it, and a clone is cheap.
+//! A request loads one image and uses that image throughout, so the request never sees half a
+//! change. The maps share structure (imbl), so a new image costs only as much as the change, and a
+//! clone is cheap.
 
 mod clock;
 mod disk;
@@ -42,26 +43,27 @@ use crate::{
 /// All metadata of the cluster after one command.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Image {
-    /// Raft log index of the last applied command, also when that command was refused; 0 at first.
+    /// The Raft log index of the last applied command, even if that command was rejected. Initially
+    /// 0.
     pub version: u64,
     /// The cluster's id: 22 characters, a UUID in base64url as Kafka prints it. Empty until the
-    /// first start of the first node has set it.
+    /// first node's first start has set the id.
     pub cluster_id: String,
-    /// What every node can read. Nothing of a higher level may be written.
+    /// The level that every node can read. Nothing of a higher level may be written.
     pub feature_level: FeatureLevel,
     /// Brokers and controllers that have ever registered, and gateways until they are removed.
     pub brokers: OrdMap<BrokerId, Broker>,
-    /// The highest incarnation of any removed gateway. A node id that is used again starts above
-    /// it, so that no two processes are ever the same [`Member`].
+    /// The highest incarnation of any removed gateway. A reused node id starts above this floor, so
+    /// that no two processes are ever the same [`Member`].
     pub incarnation_floor: u64,
-    /// How often the set of live gateways has changed, counted from feature level 3. Each change may
-    /// move partitions between gateways.
+    /// The number of changes of the set of live gateways, counted from feature level 3. Each change
+    /// may move partitions between gateways.
     pub gateway_generation: u64,
     /// Topics by name.
     pub topics: OrdMap<String, TopicId>,
     /// The same topics by id.
     pub topics_by_id: OrdMap<TopicId, Arc<Topic>>,
-    /// What is derived from the topics.
+    /// Totals and change tracking, derived from the topics.
     pub topic_index: TopicIndex,
     /// The leader epochs at which topics with reused names start.
     pub epoch_floors: EpochFloors,
@@ -77,15 +79,15 @@ pub struct Image {
     pub per_broker_configs: OrdMap<BrokerId, OrdMap<String, String>>,
     /// The configs of each consumer group that has any, by group id.
     pub group_configs: OrdMap<String, OrdMap<String, String>>,
-    /// What was decided about the first level of MQTT topics.
+    /// The route decisions, by first level of the MQTT topic.
     pub routes: OrdMap<String, Route>,
-    /// The routes that operators have added. They come before `routes`.
+    /// The routes that operators have added, which take precedence over `routes`.
     pub mqtt_routes: Arc<RouteTable>,
     /// ACLs, quotas and bans.
     pub security: SecurityState,
-    /// What is derived from `routes` and the bans.
+    /// Lookup indexes, derived from `routes` and the bans.
     pub reverse_index: ReverseIndex,
-    /// What the cluster knows of its object store.
+    /// The cluster-wide state of the object store.
     pub tier: TierState,
     /// The restore of a backup, once one has begun.
     pub restore: Option<RestoreState>,
@@ -93,7 +95,8 @@ pub struct Image {
     pub links: OrdMap<String, Arc<crate::links::Link>>,
     /// The steps of the cluster's time.
     pub clock: ClockRecord,
-    /// For each store of backups, the token that this cluster has found there and the one that replaces it.
+    /// The claim on each backup store: the token that this cluster found in the store, and the
+    /// token that replaces it.
     pub backup_claims: Vector<[Uuid; 2]>,
 }
 
@@ -103,65 +106,65 @@ pub struct Image {
 pub struct RestoreState {
     /// The id of the backup.
     pub backup: Uuid,
-    /// The id of the one command that may write.
+    /// The id of the only restore run that may write.
     pub run: Uuid,
-    /// Whether it is complete. Until then, no client's state is created.
+    /// True once the restore is complete. Until then, no client state is created.
     pub is_finished: bool,
 }
 
 /// A broker that has registered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Broker {
-    /// Its id.
     pub id: BrokerId,
-    /// Which life of it registered last.
+    /// The most recently registered incarnation.
     pub incarnation: Incarnation,
-    /// The identity of its data directory: another one means that the old data is not there.
+    /// The id of the data directory. A different id means that the broker's previous data is gone.
     pub directory_id: Uuid,
-    /// Where clients reach it, by listener name (`"kafka"`).
+    /// The endpoints for clients, by listener name (`"kafka"`).
     pub listeners: BTreeMap<String, Endpoint>,
-    /// Where other nodes reach it, as `host:port`; `None` if it takes no connections of nodes.
+    /// The address for other nodes, as `host:port`. `None` if the broker accepts no inter-node
+    /// connections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer: Option<String>,
-    /// What it takes part in.
     #[serde(default)]
     pub roles: Roles,
-    /// Its session is over: it leads nothing and is in no ISR of an active segment.
+    /// True if the broker's session has ended. A fenced broker leads nothing and is in no ISR of an
+    /// active segment.
     #[serde(default)]
     pub fenced: bool,
-    /// It is about to stop: nothing new is placed on it.
+    /// True if the broker is shutting down. No new segment is placed on a draining broker.
     #[serde(default)]
     pub draining: bool,
-    /// It was declared lost and has not registered since: its present incarnation is one that nobody
-    /// lives.
+    /// True if the broker was declared lost and has not registered since. No process runs as the
+    /// current incarnation then.
     #[serde(default)]
     pub lost: bool,
-    /// The request that registered it; nil if a build that knew formats 1 and 2 did.
+    /// The id of the request that registered the broker. Nil for a registration of format 1 or 2.
     #[serde(default)]
     pub request: Uuid,
-    /// An operator drains it: its segments and clients move to other brokers. Outlasts restarts.
+    /// True while an operator drains the broker, which moves segments and clients to other brokers.
+    /// The flag outlasts restarts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub decommissioning: bool,
-    /// An operator has removed it: it is `lost`, and its data directory may not return.
+    /// True if an operator has removed the broker. A removed broker is also `lost`, and its data
+    /// directory may not register again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
-    /// What it has reported of its configuration.
     #[serde(default, skip_serializing_if = "BrokerAttributes::is_empty")]
     pub attributes: BrokerAttributes,
-    /// What it has reported of its disk.
     #[serde(default, skip_serializing_if = "DiskState::is_default")]
     pub disk: DiskState,
 }
 
-/// What a node takes part in (`process.roles`).
+/// The roles of a node (`process.roles`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Roles {
-    /// It may vote on and lead the metadata log.
+    /// The node may vote on and lead the metadata log.
     pub controller: bool,
-    /// It may hold segments and serve clients.
+    /// The node may hold segments and serve clients.
     pub broker: bool,
-    /// It serves clients, and has neither other role.
+    /// The node serves clients, and has neither of the other roles.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gateway: bool,
 }
@@ -169,37 +172,35 @@ pub struct Roles {
 /// A host and a port that clients connect to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoint {
-    /// A name or an address.
+    /// A host name or an IP address.
     pub host: String,
-    /// A TCP port.
     pub port: u16,
 }
 
 /// A topic and its partitions.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Topic {
-    /// Its identity; a topic made again under the same name has another one.
+    /// The topic's id. A topic that is recreated under the same name gets a different id.
     pub id: TopicId,
-    /// Its name.
     pub name: String,
-    /// Whether the broker uses it itself; clients see it flagged and may not write it.
+    /// True if the broker itself uses the topic. Clients see the flag, and may not write to the
+    /// topic.
     pub internal: bool,
-    /// Who made it.
     pub origin: TopicOrigin,
-    /// How many replicas each segment is meant to have.
+    /// The target number of replicas of each segment.
     pub replication_factor: i16,
-    /// Topic configs that were set, by Kafka name; what is absent has its default.
+    /// The topic configs that were set, by Kafka name. An absent config has its default.
     pub configs: OrdMap<String, String>,
     /// Partitions, by index from 0.
     pub partitions: Vector<Arc<PartitionRecord>>,
 }
 
-/// Who made a topic.
+/// The creator of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TopicOrigin {
     /// An admin request (Kafka `CreateTopics`).
     Admin,
-    /// A Kafka client that named a topic that was not there.
+    /// A Kafka client that named a topic that did not exist.
     AutoCreated,
     /// An MQTT publish or subscription.
     Mqtt,
@@ -207,17 +208,16 @@ pub enum TopicOrigin {
     Internal,
 }
 
-/// What was decided about a first level of MQTT topics, for good.
+/// The permanent routing decision for a first level of MQTT topics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Route {
-    /// Where its records go.
     pub target: RouteTarget,
-    /// The image version from which on this holds.
+    /// The image version from which the decision applies.
     pub since_version: u64,
 }
 
-/// Where the records of a first level go.
+/// The Kafka topic that stores the records of a first level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RouteTarget {
     /// A Kafka topic of its own.
@@ -244,7 +244,7 @@ impl Image {
         self.topics_by_id.get(&id)
     }
 
-    /// A partition's name for messages; its id if the topic does not exist. It allocates.
+    /// Returns a partition's name for messages, or its id if the topic does not exist. Allocates.
     pub fn partition_name(&self, id: PartitionId) -> PartitionName {
         let topic = self.topic_by_id(id.topic);
         topic.map_or_else(
@@ -253,13 +253,14 @@ impl Image {
         )
     }
 
-    /// A partition.
+    /// Returns the partition, or `None` if the topic or the index is unknown.
     pub fn partition(&self, id: PartitionId) -> Option<&Arc<PartitionRecord>> {
         let index = usize::try_from(id.index.0).ok()?;
         self.topic_by_id(id.topic)?.partitions.get(index)
     }
 
-    /// What a broker config was set to at runtime for that broker, or else for the whole cluster.
+    /// Returns the runtime value of a broker config for `broker`, or else the cluster-wide runtime
+    /// value.
     pub fn dynamic_config(&self, broker: BrokerId, name: &str) -> Option<&String> {
         let own = self.per_broker_configs.get(&broker);
         own.and_then(|configs| configs.get(name))
@@ -271,18 +272,19 @@ impl Image {
         self.group_configs.get(group)?.get(name).map(String::as_str)
     }
 
-    /// A broker in its present life.
+    /// Returns the broker with its current incarnation, or `None` if the broker is not registered.
     pub fn member(&self, broker: BrokerId) -> Option<Member> {
         let incarnation = self.brokers.get(&broker)?.incarnation;
         Some(Member::new(broker, incarnation))
     }
 
-    /// Whether it is that broker's present life: an entry of another one does not exist.
+    /// Returns whether `member` is the broker's current incarnation. An entry of any other
+    /// incarnation counts as absent.
     pub fn is_current(&self, member: Member) -> bool {
         self.member(member.broker) == Some(member)
     }
 
-    /// The entries of `members` that exist.
+    /// Returns the entries of `members` that name a current incarnation.
     pub fn current<'a>(&'a self, members: &'a [Member]) -> impl Iterator<Item = Member> + use<'a> {
         let members = members.iter().copied();
         members.filter(|member| self.is_current(*member))
@@ -292,8 +294,10 @@ impl Image {
 // === impl Topic ===
 
 impl Topic {
-    /// How many in-sync replicas its segments need: as many as its configs, or else those of all `brokers`,
-    /// say, at most its replication factor. Configs are kept as clients wrote them, with blanks around them.
+    /// Returns the number of in-sync replicas that the topic's segments need: the topic's
+    /// `min.insync.replicas`, or else the value in the cluster-wide configs `brokers`, capped at
+    /// the replication factor. Configs are stored as clients wrote them, so the value may have
+    /// blanks around it.
     pub fn min_insync(&self, brokers: &OrdMap<String, String>) -> i16 {
         let own = self.configs.get(MIN_INSYNC_CONFIG);
         let text = own.or_else(|| brokers.get(MIN_INSYNC_CONFIG));
@@ -307,7 +311,7 @@ impl Topic {
 // === impl Roles ===
 
 impl Default for Roles {
-    /// Both, as every node of formats 1 and 2 was.
+    /// Returns the roles controller and broker, which every node of formats 1 and 2 has.
     fn default() -> Self {
         Self {
             controller: true,

@@ -1,17 +1,19 @@
-//! What a data directory proves of the last incarnation of its broker: `<data.dir>/life.json`
-//! (seal protocol R2).
+//! The file `<data.dir>/life.json`, which proves how much data a broker has kept from its last
+//! incarnation (seal protocol R2).
 //!
 //! ```text
 //!              prepare(request)        begin(incarnation)           end()
 //!  last life ──────────────────> asked ─────────────────> running ─────────> clean
 //!                                                            └─ doubt() ──> doubtful
 //! ```
-//! Each step replaces the file, synced, before the next thing happens: a life is noted before it
-//! acknowledges anything, and a clean end after everything is synced. So the file of a directory that
-//! was restored from a copy names another life than the one that registered last, and a stale clean
-//! end cannot stand beside a newer life. A registration of which the answer was lost is recognised by
-//! its request, also after further ones were sent: a life that was never noted has acknowledged nothing.
-//! (A copy that was made between `prepare` and `begin` cannot be told from that.)
+//! Each step replaces and syncs the file before the broker continues. An incarnation is recorded
+//! before it acknowledges anything, and a clean shutdown is recorded after everything is synced. So
+//! a directory that was restored from a copy names a different incarnation than the last registered
+//! one, and a stale clean shutdown cannot appear together with a newer incarnation.
+//!
+//! A registration whose response was lost is recognised by its request id, even after further
+//! requests were sent. An incarnation that was never recorded has acknowledged nothing. (A copy
+//! taken between `prepare` and `begin` cannot be distinguished from that case.)
 
 use std::{
     io,
@@ -29,18 +31,19 @@ use crate::{error::MetadataError, image::Broker};
 
 /// The name of the file in the data directory.
 pub const INCARNATION_FILE: &str = "life.json";
-/// Where Linux tells which boot this is.
+/// The path at which Linux exposes the id of the current boot.
 pub const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
-/// The format that this build writes; it reads no other.
+/// The only format that this build writes and reads.
 const FILE_FORMAT: u64 = 1;
-/// A larger file cannot be ours.
+/// The maximum size of the file.
 const FILE_BYTES_MAX: usize = 64 * 1024;
-/// Requests that are remembered: a process that often dies before it has registered.
+/// The maximum number of recorded requests. Requests accumulate if a process repeatedly dies before
+/// it has registered.
 const REQUESTS_MAX: usize = 64;
 /// A boot id is a UUID as text.
 const BOOT_ID_BYTES_MAX: usize = 64;
 
-/// What the directory says of lives. Cheap to clone.
+/// A handle to a data directory's incarnation file. Cheap to clone.
 #[derive(Clone)]
 pub struct IncarnationFile {
     env: Env,
@@ -49,16 +52,17 @@ pub struct IncarnationFile {
     /// The boot id and the mount of the directory, which together name one page cache.
     boot_and_mount: Option<String>,
     notes_mount: bool,
-    /// Held while the file is written: the file is never older than what is in here.
+    /// The file's content. The lock is held during a write, so that the file is never older than
+    /// this value.
     note: Arc<Mutex<Note>>,
 }
 
-/// What a registration may say about the life before it.
+/// The proof that a registration may present about the previous incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
-    /// The life whose every acknowledged record is there.
+    /// The incarnation whose acknowledged records are all present, if that is proven.
     pub intact: Option<Incarnation>,
-    /// The life that this directory was last used by.
+    /// The incarnation that last used this directory, if that is proven.
     pub directory_life: Option<Incarnation>,
 }
 
@@ -67,18 +71,20 @@ pub struct Claim {
 #[serde(deny_unknown_fields)]
 struct Note {
     format: u64,
-    /// The last life that may have acknowledged something.
+    /// The last incarnation that may have acknowledged a record.
     incarnation: Option<Incarnation>,
-    /// The boot that it ran in, perhaps with the mount. A build that knows no mounts takes that for another boot.
+    /// The id of the boot in which the incarnation ran, optionally with the mount. A build that
+    /// does not know mounts treats a value with a mount as a different boot.
     boot_id: Option<String>,
-    /// It stopped with everything synced.
+    /// True if the incarnation stopped with everything synced.
     clean: bool,
-    /// The disk failed in it, so what is in the page cache may be less than was acknowledged.
+    /// True if the disk failed during the incarnation, so that the page cache may lack acknowledged
+    /// records.
     doubtful: bool,
-    /// The request of the registration that may have followed it.
+    /// The request id of the registration that may have followed the incarnation.
     request: Option<Uuid>,
-    /// Those before it of which no answer was heard. Not written if there is none, as builds that do not know
-    /// them expect it.
+    /// The ids of earlier requests that got no response. The field is omitted if empty, so that
+    /// builds that do not know the field can read the file.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     unanswered: Vec<Uuid>,
 }
@@ -93,10 +99,10 @@ struct Document<T> {
 // === impl IncarnationFile ===
 
 impl IncarnationFile {
-    /// Reads the file in `dir`. One that is missing or damaged proves nothing.
+    /// Reads the file in `dir`. A missing or corrupt file proves nothing.
     ///
     /// # Errors
-    /// The file cannot be read, or the runtime stops.
+    /// Fails if the file cannot be read or the runtime stops.
     pub async fn load(env: &Env, dir: &Path) -> Result<Self, MetadataError> {
         let (world, dir) = (env.clone(), dir.to_owned());
         let load = move || {
@@ -117,21 +123,22 @@ impl IncarnationFile {
         loaded.unwrap_or(Err(MetadataError::ShuttingDown))
     }
 
-    /// Has [`IncarnationFile::begin`] note the mount too. A volume that has failed takes no note of that, and
-    /// loses its page cache without a reboot when it is mounted again.
+    /// Makes [`IncarnationFile::begin`] record the mount too. A failed volume cannot record its own
+    /// failure, and loses its page cache without a reboot when it is mounted again.
     #[must_use]
     pub fn noting_mount(mut self) -> Self {
         self.notes_mount = true;
         self
     }
 
-    /// What the registration that follows `current` may say.
+    /// Returns the proof for the registration that follows `current`.
     pub fn claim(&self, current: Option<&Broker>) -> Claim {
         let note = self.note.lock();
         let Some((current, noted)) = current.zip(note.incarnation) else {
             return Claim::default();
         };
-        // Lives that our own requests made have acknowledged nothing, or they would be noted.
+        // An incarnation that one of the recorded requests created has acknowledged nothing,
+        // because otherwise the file would name that incarnation.
         let mut asked = note.unanswered.iter().chain(&note.request);
         let was_asked_for =
             current.incarnation > noted && asked.any(|request| *request == current.request);
@@ -147,20 +154,21 @@ impl IncarnationFile {
         }
     }
 
-    /// Whether the directory is as `current` left it at a clean shutdown. Unlike the boot id, that also
-    /// proves that it is no copy from before the last acknowledgement (R46).
+    /// Returns whether the directory is as `current` left it at a clean shutdown. Unlike a matching
+    /// boot id, a clean shutdown also proves that the directory is not a copy from before the last
+    /// acknowledgement (R46).
     pub fn ended_cleanly(&self, current: &Broker) -> bool {
         let note = self.note.lock();
         note.clean && !note.doubtful && note.incarnation == Some(current.incarnation)
     }
 
-    /// Notes durably that a registration with this request is about to be sent.
+    /// Durably records that a registration with this request id is about to be sent.
     ///
     /// # Errors
-    /// The file cannot be written, or the runtime stops.
+    /// Fails if the file cannot be written or the runtime stops.
     pub async fn prepare(&self, request: Uuid) -> Result<(), MetadataError> {
         self.store(move |note, _| {
-            // The last one may have made a life, or may yet.
+            // The previous request may have created an incarnation, or may still do so.
             note.unanswered.extend(note.request.replace(request));
             let excess = note.unanswered.len().saturating_sub(REQUESTS_MAX);
             note.unanswered.drain(..excess);
@@ -168,10 +176,11 @@ impl IncarnationFile {
         .await
     }
 
-    /// Notes durably the life that has begun; before it acknowledges anything.
+    /// Durably records a new incarnation. Must be called before the incarnation acknowledges
+    /// anything.
     ///
     /// # Errors
-    /// The file cannot be written, or the runtime stops.
+    /// Fails if the file cannot be written or the runtime stops.
     pub async fn begin(&self, incarnation: Incarnation) -> Result<(), MetadataError> {
         self.store(move |note, boot_id| {
             *note = Note {
@@ -183,18 +192,18 @@ impl IncarnationFile {
         .await
     }
 
-    /// Notes durably that the disk has failed: that the process dies proves nothing any more.
+    /// Durably records that the disk has failed, so that the next restart does not count as intact.
     ///
     /// # Errors
-    /// The file cannot be written, or the runtime stops.
+    /// Fails if the file cannot be written or the runtime stops.
     pub async fn doubt(&self) -> Result<(), MetadataError> {
         self.store(|note, _| note.doubtful = true).await
     }
 
-    /// Notes durably a clean end; after everything was synced.
+    /// Durably records a clean shutdown. Must be called after everything is synced.
     ///
     /// # Errors
-    /// The file cannot be written, or the runtime stops.
+    /// Fails if the file cannot be written or the runtime stops.
     pub async fn end(&self) -> Result<(), MetadataError> {
         self.store(|note, _| note.clean = true).await
     }
@@ -232,7 +241,7 @@ impl std::fmt::Debug for IncarnationFile {
 // === impl Note ===
 
 impl Note {
-    /// Nothing is known.
+    /// The content that proves nothing.
     const EMPTY: Self = Self {
         format: FILE_FORMAT,
         incarnation: None,
@@ -244,7 +253,8 @@ impl Note {
     };
 }
 
-/// The note in the file, if there is one that can be believed.
+/// Reads the file's content. Returns `None` if the file is missing, is corrupt or has another
+/// format.
 fn read(env: &Env, path: &Path) -> Result<Option<Note>, MetadataError> {
     if !env.fs.exists(path).map_err(|error| failed(path, error))? {
         return Ok(None);
@@ -285,10 +295,10 @@ fn checksum(note: &Note) -> Result<u32, serde_json::Error> {
     serde_json::to_vec(note).map(|bytes| crc32c::crc32c(&bytes))
 }
 
-/// Which boot of the machine this is; `None` where it cannot be told.
+/// Returns the id of the machine's current boot, or `None` if the id is unavailable.
 fn boot_id(env: &Env) -> Option<String> {
     let file = env.fs.open(Path::new(BOOT_ID_PATH), OpenMode::Read).ok()?;
-    // The kernel gives such a file no length.
+    // The kernel reports no length for this file, so the loop reads until the end.
     let mut bytes = vec![0; BOOT_ID_BYTES_MAX];
     let mut filled = 0;
     while let Some(rest) = bytes.get_mut(filled..).filter(|rest| !rest.is_empty()) {

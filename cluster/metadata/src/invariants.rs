@@ -1,15 +1,15 @@
-//! What metadata alone keeps of the replication's invariants, as checks: tests hold every image that they see
-//! against them.
+//! Checks of the replication invariants that depend only on the metadata. Tests run the checks on
+//! every image that they see.
 
 use mainstem_record::UNCLEAN_GAP;
 
 use crate::image::{PartitionRecord, SegmentRecord, SegmentState, TIER_HOLES_MAX};
 
-/// I-SEAL-4, of the segments of a partition, oldest first: each begins where the one before ended, or far
-/// above it after a lossy seal, and epochs grow.
+/// Checks I-SEAL-4 on the segments of a partition, oldest first: each segment begins where the
+/// previous one ends, or far above after a lossy seal, and epochs increase.
 ///
 /// # Errors
-/// Says which two break it.
+/// Returns a message with the two segments that violate the invariant.
 pub fn check_chain<'a>(
     segments: impl IntoIterator<Item = &'a SegmentRecord>,
 ) -> Result<(), String> {
@@ -33,11 +33,11 @@ pub fn check_chain<'a>(
     Ok(())
 }
 
-/// I-SEAL-10 and R7, of one segment at two moments: its states follow each other, and its version counts
-/// what changes are conditioned on.
+/// Checks I-SEAL-10 and R7 on one segment at two moments: the state transition is legal, and the
+/// version has grown if the ISR, ELR, leader, state or `min_insync` has changed.
 ///
 /// # Errors
-/// Says what it was and what it became.
+/// Returns a message with both records.
 pub fn check_change(was: &SegmentRecord, now: &SegmentRecord) -> Result<(), String> {
     use SegmentState::{Active, Sealed, Sealing};
     let is_step = was.state == now.state
@@ -63,11 +63,11 @@ pub fn check_change(was: &SegmentRecord, now: &SegmentRecord) -> Result<(), Stri
     Ok(())
 }
 
-/// I-SEAL-12, of one partition: every offset from the log start on is in the chain, in the store or in a
-/// hole, and the tier ends between two sealed segments.
+/// Checks I-SEAL-12 on one partition: every offset from the log start on is in the chain, in the
+/// store or in a hole, and the tier ends at a segment boundary.
 ///
 /// # Errors
-/// Says what is wrong.
+/// Returns a message that describes the violation.
 pub fn check_tier(partition: &PartitionRecord) -> Result<(), String> {
     let (Some(tier), Some(front)) = (&partition.tier, partition.segments.front()) else {
         return Ok(());
@@ -78,7 +78,8 @@ pub fn check_tier(partition: &PartitionRecord) -> Result<(), String> {
     if has_gap && !tier.holes.last().is_some_and(is_reached) {
         return fail("offsets are neither tiered nor local");
     }
-    let is_split = |it: &SegmentRecord| it.base < tier.end && !partition.is_tiered(it);
+    let is_split =
+        |segment: &SegmentRecord| segment.base < tier.end && !partition.is_tiered(segment);
     if partition.segments.iter().any(is_split) {
         return fail("the tier ends inside a segment");
     }
@@ -91,19 +92,23 @@ pub fn check_tier(partition: &PartitionRecord) -> Result<(), String> {
     Ok(())
 }
 
-/// I-SEAL-12, of one partition at two moments: a sequence number names one manifest and is never reused,
-/// and a segment leaves the chain only for the store, for a compacted segment, or below the log start.
+/// Checks I-SEAL-12 on one partition at two moments: a sequence number names one manifest and is
+/// never reused, and a segment leaves the chain only if it is tiered, compacted or below the log
+/// start.
 ///
 /// # Errors
-/// Says what it was and what it became.
+/// Returns a message with both records.
 pub fn check_tier_change(was: &PartitionRecord, now: &PartitionRecord) -> Result<(), String> {
-    let commit = |it: &PartitionRecord| (it.manifest().cloned(), it.tier_end());
+    let commit = |record: &PartitionRecord| (record.manifest().cloned(), record.tier_end());
     let is_counted = was.tier_seq() < now.tier_seq()
         || (was.tier_seq() == now.tier_seq() && commit(was) == commit(now));
     let kept = now.log_start.max(now.tier_end());
-    let is_lost = |it: &SegmentRecord| it.end > Some(kept);
+    let is_lost = |segment: &SegmentRecord| segment.end > Some(kept);
     let front = now.segments.front().map(|front| front.base);
-    let mut left = was.segments.iter().filter(|it| Some(it.base) < front);
+    let mut left = was
+        .segments
+        .iter()
+        .filter(|segment| Some(segment.base) < front);
     if !is_counted || left.any(is_lost) {
         return Err(format!(
             "I-SEAL-12: a segment was dropped before it was tiered, or a tier sequence number was \

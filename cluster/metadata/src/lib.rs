@@ -1,5 +1,5 @@
-//! The cluster's metadata: a Raft log of commands, the state machine that applies them, and the
-//! immutable image that requests read.
+//! The cluster's metadata: a Raft log of commands, the state machine that applies the commands, and
+//! the immutable image that requests read.
 //!
 //! ```text
 //!  propose(Command) ──> MetadataLog (Raft) ──> Store (log, vote, snapshot)
@@ -8,13 +8,14 @@
 //!                     apply(image, command) ──> new Image, swapped atomically ──> changes()
 //! ```
 //!
-//! [`image`], [`command`] and [`apply`](mod@apply) are pure: no I/O, no clock, no randomness. Every
+//! [`image`], [`command`] and [`apply`](mod@apply) use no I/O, clock or randomness. Every
 //! precondition is checked when a command is applied, not when it is proposed, so any number of
-//! proposers may race. [`Metadata`] is the service around them. openraft is named only in `raft`,
-//! RocksDB only in `store`; both are replaceable behind a trait.
+//! proposers may race. [`Metadata`] is the service around these modules. Only `raft` names openraft
+//! and only `store` names RocksDB, so both can be replaced behind a trait.
 //!
-//! What does not live here: the log of records, liveness of brokers (only transitions are committed),
-//! and the meaning of configs and topic names beyond what keeps the image bounded and legal.
+//! This crate does not hold the log of records, and does not track broker liveness (only the
+//! transitions are committed). Configs and topic names are validated only as far as needed to keep
+//! the image bounded and legal.
 
 pub mod apply;
 mod chain;

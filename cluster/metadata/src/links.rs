@@ -1,4 +1,5 @@
-//! Links: the connections that the cluster opens to other brokers. From feature level 3.
+//! The definitions of links, which are the connections that the cluster opens to other brokers.
+//! Links exist from feature level 3.
 
 use std::sync::Arc;
 
@@ -7,28 +8,30 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Applied, ApplyError, FeatureLevel, Image};
 
-/// The links of a cluster.
+/// The maximum number of links in a cluster.
 pub const LINKS_MAX: usize = 100;
 
-/// What an operator has chosen for a link. It names secrets by file, and holds none.
+/// The options that an operator has chosen for a link. Secrets are named by file, and never stored
+/// here.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LinkSpec {
-    /// `mqtt`, `mqtts`, `kafka` or `kafkas`, then `://` and hosts that commas separate.
+    /// The remote's URL: `mqtt`, `mqtts`, `kafka` or `kafkas`, then `://` and comma-separated
+    /// hosts.
     pub url: String,
-    /// The filters or topics to send, without their prefix.
+    /// The filters or topics to send, without the prefix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub out: Vec<String>,
-    /// The filters or topics to receive, without their prefix.
+    /// The filters or topics to receive, without the prefix.
     #[serde(rename = "in", skip_serializing_if = "Vec::is_empty")]
     pub inbound: Vec<String>,
-    /// What their names begin with here.
+    /// The prefix of the topic names in this cluster.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub local_prefix: String,
-    /// What their names begin with at the remote.
+    /// The prefix of the topic names at the remote.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub remote_prefix: String,
-    /// `now`, `earliest`, or milliseconds since the Unix epoch.
+    /// The start position: `now`, `earliest`, or milliseconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
     /// The user name at the remote.
@@ -43,7 +46,7 @@ pub struct LinkSpec {
     /// The PEM file of the client certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cert: Option<String>,
-    /// The PEM file of its key.
+    /// The PEM file of the client certificate's private key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
     /// The protocols to offer in the TLS handshake.
@@ -52,16 +55,16 @@ pub struct LinkSpec {
     /// The local user whose ACLs bind the link.
     #[serde(rename = "as", skip_serializing_if = "Option::is_none")]
     pub local_user: Option<String>,
-    /// The most messages that it sends in a second.
+    /// The maximum number of messages that the link sends per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_messages_per_second: Option<u64>,
-    /// The most bytes of messages that it sends in a second.
+    /// The maximum number of message bytes that the link sends per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes_per_second: Option<u64>,
     /// MQTT: `5` or `3.1.1`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub protocol: Option<String>,
-    /// MQTT: the QoS of its publishes and subscriptions.
+    /// MQTT: the QoS of the link's publishes and subscriptions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub qos: Option<u8>,
     /// The client id at the remote.
@@ -73,16 +76,16 @@ pub struct LinkSpec {
     /// MQTT: the most unacknowledged messages in each direction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_inflight: Option<u16>,
-    /// MQTT: whether it sends every message without RETAIN.
+    /// MQTT: whether the link clears RETAIN on every message that it sends.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_retain: bool,
     /// Kafka: `PLAIN`, `SCRAM-SHA-256`, `SCRAM-SHA-512` or `OAUTHBEARER`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sasl_mechanism: Option<String>,
-    /// Kafka: whether it creates missing topics.
+    /// Kafka: whether the link creates missing topics.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub create_topics: bool,
-    /// `block` or `set-aside`: what becomes of a message that the remote rejects.
+    /// The handling of a message that the remote rejects: `block` or `set-aside`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_reject: Option<String>,
     /// `rustls` or `openssl`.
@@ -124,34 +127,34 @@ impl LinkSpec {
     }
 }
 
-/// One link.
+/// A link as stored in the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Link {
-    /// Random. It tells the link's positions from those of an earlier link of its name.
+    /// A random id, which distinguishes the link's positions from the positions of an earlier link
+    /// with the same name.
     pub id: u64,
-    /// Rises with each change.
+    /// A counter that grows with each change.
     pub revision: u64,
-    /// Its options.
     pub spec: LinkSpec,
-    /// Whether it stays disconnected.
+    /// True if the link stays disconnected.
     pub paused: bool,
-    /// When it was added, in milliseconds since the Unix epoch.
+    /// The time at which the link was added, in milliseconds since the Unix epoch.
     pub created_ms: i64,
-    /// It sends nothing from the log below these offsets. Sorted.
+    /// The offset in each local partition below which the link sends nothing. The list is sorted.
     pub starts: Vec<(PartitionId, Offset)>,
-    /// Where a Kafka link begins in these remote topics, whatever `from` says.
+    /// The start positions of a Kafka link in remote topics, which override `from`.
     #[serde(default)]
     pub remote_starts: std::collections::BTreeMap<String, RemoteStart>,
 }
 
-/// The ends of a remote topic when a link was given it.
+/// The end offsets of a remote topic at the time when the topic was added to a link.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoteStart {
-    /// Zeros where the remote has no topic ids.
+    /// The remote topic's id, or zeros if the remote has no topic ids.
     pub topic_id: [u8; 16],
-    /// By partition. Any other partition is read from its start.
+    /// The offsets by partition index. A partition that is not listed is read from its start.
     pub offsets: Vec<i64>,
 }
 
@@ -159,11 +162,10 @@ pub struct RemoteStart {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AlterLink {
-    /// Which link.
     pub name: String,
     /// The id and revision that the proposer has seen; `None` for a new link.
     pub expected: Option<(u64, u64)>,
-    /// `None` removes it.
+    /// The new definition. `None` removes the link.
     pub link: Option<Arc<Link>>,
 }
 

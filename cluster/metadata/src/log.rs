@@ -1,4 +1,5 @@
-//! The one way in which the service sees consensus.
+//! The trait through which the service uses consensus, so that only one module depends on the Raft
+//! library.
 
 use mainstem_env::BoxFuture;
 use mainstem_record::BrokerId;
@@ -11,23 +12,23 @@ use crate::{
     service::MetadataHealth,
 };
 
-/// A replicated log of commands. Every command that it commits is applied, in the same order on every
-/// replica, and visible in the local image before its proposer gets the answer.
+/// A replicated log of commands. Every committed command is applied in the same order on every
+/// replica, and is visible in the local image before the proposer gets the result.
 pub(crate) trait MetadataLog: Send + Sync {
     /// Commits and applies one command.
     fn propose(&self, command: Command) -> BoxFuture<'_, Result<Applied, ProposeError>>;
     /// Waits until the local image holds everything that was committed before the call.
     fn barrier(&self) -> BoxFuture<'_, Result<(), ProposeError>>;
-    /// Takes a node out of the quorum for good.
+    /// Removes a node from the quorum permanently.
     fn remove_node(&self, node: BrokerId) -> BoxFuture<'_, Result<(), ProposeError>>;
-    /// Who leads, and every change of it.
+    /// Returns a watch on the quorum's leader.
     fn leadership(&self) -> watch::Receiver<Leadership>;
     /// The quorum as this node sees it.
     fn status(&self) -> QuorumStatus;
     /// The members that keep the feature level below the latest one.
     fn feature_level_holders(&self) -> BoxFuture<'_, Vec<BrokerId>>;
-    /// How the log is.
+    /// Returns the log's progress and failure state.
     fn health(&self) -> MetadataHealth;
-    /// Stops, writes everything out and releases the store. Again: does nothing.
+    /// Stops the log, writes everything out and releases the store. A second call does nothing.
     fn close(&self) -> BoxFuture<'_, Result<(), MetadataError>>;
 }

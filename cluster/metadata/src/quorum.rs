@@ -1,18 +1,18 @@
-//! What the service tells of the metadata quorum.
+//! The status of the metadata quorum, as the service reports it.
 
 use mainstem_record::BrokerId;
 
-/// Who leads the quorum, as far as this node knows.
+/// The quorum's leader, as far as this node knows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// The Raft term.
     pub term: u64,
-    /// The node that leads; `None` if nobody is known to.
+    /// The leader, or `None` if no leader is known.
     pub leader: Option<BrokerId>,
-    /// Whether it is this node, a majority has answered it lately, and its image holds everything
-    /// that earlier leaders committed: the controller's loops run exactly then. It can be outlived
-    /// by a fraction of a second on a node that is cut off, so what they decide is conditioned on
-    /// versions when it is applied.
+    /// True if this node leads, a majority has answered recently, and the image holds everything
+    /// that earlier leaders committed. The controller's loops run exactly while the flag is set. On
+    /// a node that is cut off, the flag can be stale for a fraction of a second, so the
+    /// controller's commands are conditioned on versions.
     pub leads: bool,
 }
 
@@ -32,27 +32,25 @@ pub struct QuorumStatus {
 /// One member of the quorum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QuorumMember {
-    /// Its node id.
     pub node: BrokerId,
-    /// Where other nodes reach it; empty if none can.
+    /// The address for other nodes. Empty if the member has none.
     pub address: String,
-    /// Whether it votes; others only follow.
+    /// True for a voter, and false for a learner.
     pub voter: bool,
-    /// Whether it may become a voter (`process.roles`).
+    /// True if the member may become a voter (`process.roles`).
     pub controller: bool,
-    /// Whether it is a gateway.
     pub gateway: bool,
-    /// Index of the last entry that it holds; known by the leader only.
+    /// The index of the last entry that the member holds. Only the leader knows the value.
     pub matched: Option<u64>,
-    /// When it last answered this node's heartbeats as the leader.
+    /// The times at which the member last answered the heartbeats of this node as the leader.
     pub contact: QuorumContact,
 }
 
-/// When a member last answered the leader, in milliseconds since the Unix epoch.
+/// The times at which a member last answered the leader, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QuorumContact {
-    /// Its last answer.
+    /// The time of the last answer.
     pub answered_ms: Option<i64>,
-    /// Its last answer while it held every entry that the leader had applied.
+    /// The time of the last answer while the member held every entry that the leader had applied.
     pub caught_up_ms: Option<i64>,
 }

@@ -1,6 +1,8 @@
-//! Recovery from a lost majority of voters: one stopped node becomes the only voter, and the nodes that
-//! are gone are removed. Replication then treats them as any broker that was declared lost (R38), and
-//! every partition continues behind a gap (R45).
+//! Recovery from a lost majority of voters.
+//!
+//! One stopped node becomes the only voter, and the lost nodes are removed. Replication then treats
+//! each removed node like a broker that was declared lost (R38), and every partition continues
+//! after a gap (R45).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,29 +31,30 @@ pub struct Recovery {
     replayed: Arc<Replayed>,
 }
 
-/// What a recovery would do.
+/// The effects that a recovery would have.
 #[derive(Clone, Debug)]
 pub struct RecoveryPlan {
-    /// The nodes that stay, this one among them.
+    /// The nodes that stay, including this node.
     pub survivors: BTreeSet<BrokerId>,
-    /// The brokers and controllers that are given up, with their addresses.
+    /// The brokers and controllers that are given up, each with its address.
     pub lost: BTreeMap<BrokerId, String>,
-    /// The partitions of which the survivors are known to lack records, in the order of their names.
-    /// Any other may lack what was written after their last contact with the lost nodes.
+    /// The partitions of which the survivors are known to lack records, sorted by name. Any other
+    /// partition may lack the records written after the survivors' last contact with the lost
+    /// nodes.
     pub losses: Vec<Loss>,
-    /// How many brokers must run before every partition has a leader again.
+    /// The number of brokers that must run before every partition has a leader again.
     pub brokers_needed: usize,
     commands: Vec<Command>,
 }
 
-/// What one partition may lose.
+/// The records that one partition may lose.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loss {
-    /// Which partition.
     pub partition: PartitionId,
     /// Ranges of sealed offsets, end excluded, of which no survivor has a complete, sound copy.
     pub sealed: Vec<(Offset, Offset)>,
-    /// The base offset of the open segment, if no survivor is sure to have all that it has committed.
+    /// The base offset of the open segment, if no survivor is sure to have all committed records of
+    /// that segment.
     pub open_from: Option<Offset>,
 }
 
@@ -61,7 +64,7 @@ impl Recovery {
     /// Opens the data directory of a node that is not running.
     ///
     /// # Errors
-    /// It is no data directory, or its metadata is damaged.
+    /// Fails if `dir` is not a data directory, or if the metadata is corrupt.
     pub fn open<'a>(env: &'a Env, dir: &'a Path) -> BoxFuture<'a, Result<Self, MetadataError>> {
         Box::pin(async move {
             let identity = Identity::read(env, dir).await?;
@@ -99,8 +102,8 @@ impl Recovery {
         self.replayed.image()
     }
 
-    /// The term and the index of its last Raft entry. The survivor with the highest pair has every
-    /// entry that another one has committed.
+    /// Returns the term and the index of this node's last Raft entry. The survivor with the highest
+    /// pair has every entry that another survivor has committed.
     pub fn last_entry(&self) -> (u64, u64) {
         self.replayed.last_entry()
     }
@@ -108,7 +111,7 @@ impl Recovery {
     /// Plans a recovery that keeps this node and `others`.
     ///
     /// # Errors
-    /// Why these nodes cannot or need not be recovered.
+    /// Returns the reason why these nodes cannot or need not be recovered.
     pub fn plan(&self, others: &[BrokerId]) -> Result<RecoveryPlan, String> {
         let mut nodes = self.replayed.nodes();
         nodes.retain(|_, node| !node.gateway);
@@ -138,7 +141,9 @@ impl Recovery {
         let losses = image
             .partitions()
             .filter_map(|(id, _, record)| loss(image, (id, record), &survivors));
-        let open = image.partitions().filter_map(|(.., it)| it.active());
+        let open = image
+            .partitions()
+            .filter_map(|(.., record)| record.active());
         Ok(RecoveryPlan {
             losses: losses.collect(),
             brokers_needed: open.map(SegmentRecord::min_insync_count).max().unwrap_or(1),
@@ -155,10 +160,10 @@ impl Recovery {
             .collect()
     }
 
-    /// Carries out a plan. It takes effect at the node's next start.
+    /// Carries out a plan, which takes effect at the node's next start.
     ///
     /// # Errors
-    /// The store could not be written. Either all of the plan is stored, or none of it.
+    /// Fails if the store cannot be written. The plan is stored completely or not at all.
     pub async fn apply(self, plan: RecoveryPlan) -> Result<(), MetadataError> {
         let kept = self.kept(&plan.survivors);
         let (node, replayed) = (self.node, self.replayed);
@@ -183,7 +188,11 @@ pub(crate) fn loss(
 ) -> Option<Loss> {
     let survives = |member: Member| image.is_current(member) && survivors.contains(&member.broker);
     let mut sealed: Vec<(Offset, Offset)> = Vec::new();
-    for segment in record.segments.iter().filter(|it| !record.is_tiered(it)) {
+    for segment in record
+        .segments
+        .iter()
+        .filter(|segment| !record.is_tiered(segment))
+    {
         let mut sound = segment.complete.iter().filter(|copy| !copy.corrupt);
         let is_held = sound.any(|copy| survives(copy.member()));
         match (segment.end.filter(|_| !is_held), sealed.last_mut()) {
@@ -192,8 +201,16 @@ pub(crate) fn loss(
             (None, _) => {}
         }
     }
-    let is_held = |open: &SegmentRecord| open.isr.iter().chain(&open.elr).any(|it| survives(*it));
-    let open_from = record.active().filter(|it| !is_held(it)).map(|it| it.base);
+    let is_held = |open: &SegmentRecord| {
+        open.isr
+            .iter()
+            .chain(&open.elr)
+            .any(|member| survives(*member))
+    };
+    let open_from = record
+        .active()
+        .filter(|open| !is_held(open))
+        .map(|open| open.base);
     (!sealed.is_empty() || open_from.is_some()).then_some(Loss {
         partition,
         sealed,
@@ -202,7 +219,7 @@ pub(crate) fn loss(
 }
 
 fn commands(image: &Image, survivors: &BTreeSet<BrokerId>) -> Vec<Command> {
-    // Producer ids may have been given out in entries that this node lacks.
+    // Producer ids may have been allocated in entries that this node lacks.
     let count = PRODUCER_IDS_MAX;
     let mut commands = vec![Command::AllocateProducerIds { count }];
     for (partition, ..) in image.partitions() {
@@ -216,7 +233,7 @@ fn commands(image: &Image, survivors: &BTreeSet<BrokerId>) -> Vec<Command> {
         );
     }
     let nodes = image.brokers.values();
-    for node in nodes.filter(|it| !it.roles.gateway && !survivors.contains(&it.id)) {
+    for node in nodes.filter(|node| !node.roles.gateway && !survivors.contains(&node.id)) {
         let member = Member::new(node.id, node.incarnation);
         commands.push(Command::FenceBroker { member });
         commands.push(match image.feature_level >= FeatureLevel::V2 {

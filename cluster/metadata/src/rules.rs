@@ -1,9 +1,8 @@
 //! The rules of the seal protocol, and a switch for each, for tests only.
 //!
 //! A fault case is a test that passes with its rule and fails without it. The switches exist only
-//! with debug assertions, which the release profile does not have: there every check is a constant
-//! `true`, and nothing of this is left in the code. Switches are per thread, so a test that turns a
-//! rule off runs on one thread.
+//! with debug assertions. In the release profile every check is the constant `true`, and compiles
+//! to nothing. Switches are per thread, so a test that turns a rule off runs on one thread.
 
 /// A rule, or the part of a rule that one fault case is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -21,15 +20,16 @@ pub enum Rule {
     R4Elr,
     /// An unclean restart leaves the complete lists (F34).
     R4Complete,
-    /// What a restarted leader led is sealed (F29, F30).
+    /// The segments that a restarted leader led are sealed (F29, F30).
     R5,
     /// A restarted broker acts only on an image that has its registration (F06).
     R6,
-    /// Every change adds to the version.
+    /// Every change of a segment increments the version.
     R7,
-    /// Only the leader in its present incarnation, not frozen, not fenced, appends.
+    /// Only the leader appends, in its current incarnation, and while neither frozen nor fenced.
     R8,
-    /// A follower appends only at its log end, under the epoch followed, not when fenced.
+    /// A follower appends only at its log end, only under the followed epoch, and never once
+    /// fenced.
     R9,
     /// Acks count for one incarnation only (F05, F06, F28).
     R10,
@@ -41,9 +41,9 @@ pub enum Rule {
     R12Proposed,
     /// Only confirmed members count towards `min_insync` (F18).
     R12Size,
-    /// The high watermark stands still below `min_insync` (F19, F20).
+    /// The high watermark does not advance below `min_insync` (F19, F20).
     R12Min,
-    /// `min_insync` is that of the segment record (F43).
+    /// `min_insync` comes from the segment record (F43).
     R13Image,
     /// Lowering `min_insync` empties the ELR (F44).
     R13Lower,
@@ -53,33 +53,33 @@ pub enum Rule {
     R15Version,
     /// A proposal is applied only if its incarnations are current (F14).
     R15Incarnation,
-    /// Only who has everything below the high watermark is added (F15).
+    /// A follower joins the ISR only if it has everything below the high watermark (F15).
     R16,
     /// An unanswered proposal stays pending (F31).
     R17Pending,
-    /// A refusal for a passing reason is no answer (F32).
+    /// A transient rejection counts as no response (F32).
     R17Passing,
-    /// A refusal for good ends the proposal (F33).
+    /// A permanent rejection ends the proposal (F33).
     R18,
-    /// Who leaves an ISR that is, or gets, too small becomes eligible (F21).
+    /// A member that leaves an ISR that is or becomes too small joins the ELR (F21).
     R19Join,
     /// An ISR that is large enough empties the ELR (F22).
     R19Empty,
-    /// The controller never drops the leader by itself.
+    /// The controller never evicts the leader.
     R20,
-    /// `Sealing` is begun at one version, and ends what was proposed before.
+    /// `Sealing` begins at one version, and voids earlier proposals.
     R21,
-    /// Who has answered stops appending and acknowledging (F01).
+    /// An ISR member that has answered a fence stops appending and acknowledging (F01).
     R22Isr,
-    /// So do members of the ELR (F02).
+    /// An ELR member that has answered a fence stops appending and acknowledging (F02).
     R22Elr,
-    /// The old leader may answer (F03).
+    /// The old leader may answer a fence (F03).
     R23Leader,
-    /// So may replicas outside ISR and ELR (F04).
+    /// Replicas outside the ISR and the ELR may answer a fence (F04).
     R23Outside,
     /// Copying does not change a certificate.
     R24,
-    /// The end is the largest that enough brokers hold.
+    /// The end is the highest offset that enough brokers hold.
     R25,
     /// The segment is `Sealing`, at the version of the command (F11).
     R26a,
@@ -91,7 +91,7 @@ pub enum Rule {
     R26d,
     /// The next ISR is large enough (F10).
     R26eMin,
-    /// Nobody in the next ISR is declared lost (F45).
+    /// No member of the next ISR is declared lost (F45).
     R26eLost,
     /// The next segment begins at the end, with the next epoch.
     R27,
@@ -103,17 +103,17 @@ pub enum Rule {
     R29,
     /// A leader stays frozen while the outcome is unknown (F37).
     R30,
-    /// Who learns of a seal cuts its log to the end (F41).
+    /// A broker that learns of a seal truncates its log to the end (F41).
     R33,
     /// A stale incarnation adds no copy (F35).
     R34,
     /// A good copy leaves only while enough others remain.
     R35,
-    /// An unclean recovery waits for everybody who lost data.
+    /// An unclean recovery waits for every broker that lost data.
     R36,
     /// The segment after an unclean recovery begins above all used offsets (F40).
     R37,
-    /// A broker is not declared lost while its session lives.
+    /// A broker is not declared lost while its session is alive.
     R38,
     /// A segment leaves the brokers only after its upload is committed.
     R40,
@@ -131,7 +131,7 @@ mod choice {
         static OFF: Cell<u64> = const { Cell::new(0) };
     }
 
-    /// Switches these rules off, and all others on, for this thread, until dropped.
+    /// Switches `rules` off, and all other rules on, for this thread until the guard is dropped.
     #[must_use]
     pub fn without(rules: &[Rule]) -> Without {
         let before = OFF.get();
@@ -139,7 +139,7 @@ mod choice {
         Without { before }
     }
 
-    /// The rules that were off before are off again, and the others on, once it is dropped.
+    /// A guard that restores the previous switches when dropped.
     #[derive(Debug)]
     pub struct Without {
         before: u64,
@@ -152,7 +152,7 @@ mod choice {
     }
 
     impl Rule {
-        /// Whether the rule is kept.
+        /// Returns whether the rule is switched on.
         pub fn holds(self) -> bool {
             OFF.get() & (1 << self as u8) == 0
         }
@@ -164,7 +164,7 @@ pub use choice::{Without, without};
 
 #[cfg(not(debug_assertions))]
 impl Rule {
-    /// Whether the rule is kept: always.
+    /// Returns `true`, because this build has no switches.
     pub const fn holds(self) -> bool {
         true
     }

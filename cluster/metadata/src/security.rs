@@ -1,4 +1,4 @@
-//! ACLs, quotas and bans as they are stored. What they mean is decided in the broker.
+//! The stored form of ACLs, quotas and bans. The broker interprets and enforces them.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr, sync::Arc};
 
@@ -11,14 +11,14 @@ use serde::{Deserialize, Serialize};
 pub struct SecurityState {
     /// Whether a node has ever started with `mainstem.security.enable`.
     pub was_enabled: bool,
-    /// The image version at which anything here last changed.
+    /// The image version of the last change to this state.
     pub version: u64,
-    /// Every ACL.
     pub acls: OrdSet<Arc<Acl>>,
     /// The quotas of each entity that has any.
     #[serde(with = "pairs")]
     pub quotas: OrdMap<QuotaEntity, BTreeMap<QuotaKey, f64>>,
-    /// Each ban with the wall time in milliseconds at which it ends, if it does.
+    /// Each ban with the wall time in milliseconds at which the ban ends. `None` is a permanent
+    /// ban.
     #[serde(with = "pairs")]
     pub bans: OrdMap<BanTarget, Option<i64>>,
 }
@@ -29,21 +29,18 @@ pub struct SecurityState {
 pub struct Acl {
     /// `User:NAME`, `User:*` or `Role:NAME`.
     pub principal: String,
-    /// The kind of resource.
     pub resource: ResourceType,
-    /// The resource's name or a prefix of it; `*` is every name.
+    /// The resource's name, or a prefix of the name. `*` matches every name.
     pub name: String,
-    /// How `name` is matched.
+    /// The rule by which `name` is matched.
     pub pattern: PatternType,
     /// The client's IP address, or `*`.
     pub host: String,
-    /// What is allowed or denied.
     pub operation: Operation,
-    /// Whether it allows or denies.
     pub permission: Permission,
 }
 
-/// Declares an enum with Kafka's wire codes and with names for people.
+/// Declares an enum with Kafka's wire codes and human-readable names.
 macro_rules! coded {
     ($(#[$about:meta])* $type:ident { $($variant:ident = $code:literal $name:literal,)* }) => {
         $(#[$about])*
@@ -56,7 +53,7 @@ macro_rules! coded {
             /// Every value.
             pub const VALUES: &[Self] = &[$(Self::$variant),*];
 
-            /// Its code in Kafka's protocol.
+            /// Returns the value's code in Kafka's protocol.
             pub fn code(self) -> i8 {
                 self as i8
             }
@@ -66,7 +63,7 @@ macro_rules! coded {
                 Self::VALUES.iter().copied().find(|one| one.code() == code)
             }
 
-            /// Its name on the command line, in JSON and in the audit log.
+            /// Returns the value's name on the command line, in JSON and in the audit log.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$variant => $name,)*
@@ -84,7 +81,7 @@ macro_rules! coded {
 }
 
 coded! {
-    /// What an ACL is about.
+    /// The type of resource that an ACL applies to.
     ResourceType {
         Topic = 2 "topic",
         Group = 3 "group",
@@ -96,7 +93,7 @@ coded! {
 }
 
 coded! {
-    /// How an ACL's resource name is matched.
+    /// The rule by which an ACL's resource name is matched.
     PatternType {
         Literal = 3 "literal",
         Prefixed = 4 "prefixed",
@@ -104,7 +101,7 @@ coded! {
 }
 
 coded! {
-    /// What a client does to a resource.
+    /// An operation that a client performs on a resource.
     Operation {
         All = 2 "all",
         Read = 3 "read",
@@ -131,7 +128,7 @@ coded! {
     }
 }
 
-/// Whom a quota limits: a user, a client id, both, or an IP address.
+/// The subject of a quota: a user, a client id, both, or an IP address.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QuotaEntity {
@@ -139,20 +136,20 @@ pub struct QuotaEntity {
     pub user: Option<EntityName>,
     /// Kafka's client id or MQTT's client identifier.
     pub client_id: Option<EntityName>,
-    /// The IP address; never with another part.
+    /// The IP address, which is never combined with another part.
     pub ip: Option<EntityName>,
 }
 
 /// One part of a [`QuotaEntity`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EntityName {
-    /// Each one that has no quota of its own.
+    /// Every entity that has no quota of its own.
     Default,
-    /// This one.
+    /// The entity with this name.
     Named(String),
 }
 
-/// What a quota limits.
+/// The quantity that a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum QuotaKey {
@@ -168,7 +165,7 @@ pub enum QuotaKey {
     ConnectionCreationRate,
     /// MQTT messages published per second.
     MqttMessageRate,
-    /// Connections at a time.
+    /// Concurrent connections.
     MaxConnections,
 }
 
@@ -176,22 +173,20 @@ pub enum QuotaKey {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct QuotaChange {
-    /// Whose.
     pub entity: QuotaEntity,
-    /// Which.
     pub key: QuotaKey,
-    /// The new limit; `None` removes it.
+    /// The new limit. `None` removes the quota.
     pub value: Option<f64>,
 }
 
-/// Who is banned.
+/// The subject of a ban.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum BanTarget {
-    /// The user of this name.
+    /// A user name.
     User(String),
-    /// This client id.
+    /// A client id.
     Client(String),
-    /// This address.
+    /// A client's IP address.
     Ip(IpAddr),
 }
 
@@ -220,7 +215,7 @@ impl fmt::Display for Acl {
 // === impl QuotaEntity ===
 
 impl QuotaEntity {
-    /// The parts that it has, each with Kafka's name of its type.
+    /// Returns the parts that are set, each with Kafka's name of the entity type.
     pub fn parts(&self) -> impl Iterator<Item = (&'static str, &EntityName)> {
         let all = [
             ("user", &self.user),
@@ -256,7 +251,7 @@ impl QuotaKey {
         Self::MaxConnections,
     ];
 
-    /// Its name in Kafka's API and on the command line.
+    /// Returns the key's name in Kafka's API and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::ProducerByteRate => "producer_byte_rate",
@@ -287,7 +282,7 @@ impl fmt::Display for BanTarget {
     }
 }
 
-/// A map as a list of pairs: the keys of a JSON object can only be text.
+/// Serialises a map as a list of pairs, because the keys of a JSON object can only be text.
 mod pairs {
     use imbl::OrdMap;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};

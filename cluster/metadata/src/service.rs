@@ -21,46 +21,45 @@ use crate::{
 
 /// The metadata store's directory in the data directory.
 pub const STORE_DIR: &str = "metadata";
-/// The pause before a start that found no leader asks again.
+/// The pause before a start that found no leader tries again.
 const INSIST_PAUSE: Duration = Duration::from_millis(100);
-/// How often a removed node tries to leave the quorum before it stops anyway.
+/// The number of times that a removed node tries to leave the quorum before it stops anyway.
 const LEAVE_ATTEMPTS: usize = 20;
 
-/// How the metadata service is started.
+/// The options with which the metadata service starts.
 #[derive(Clone, Debug)]
 pub struct MetadataOptions {
-    /// The node's data directory (`data.dir`), made if it is not there. The identity file lies in it
-    /// and the store in its subdirectory [`STORE_DIR`]. Used by [`StoreKind::RocksDb`] only.
+    /// The node's data directory (`data.dir`), which is created if missing. The directory holds the
+    /// identity file, and the store in the subdirectory [`STORE_DIR`]. Only [`StoreKind::RocksDb`]
+    /// uses the directory.
     pub dir: PathBuf,
-    /// This node.
     pub node_id: u64,
-    /// Where the Raft log is kept.
     pub store: StoreKind,
     /// The level above which the cluster does not rise while this node is a member; `None` for no limit.
     pub feature_level_max: Option<FeatureLevel>,
 }
 
-/// Where the Raft log is kept.
+/// The storage backend of the Raft log.
 #[derive(Clone, Debug)]
 pub enum StoreKind {
     /// RocksDB in the data directory; needs the cargo feature `rocksdb`.
     RocksDb,
-    /// Memory: gone when closed, touches no file.
+    /// Memory that is dropped on close. No file is touched.
     Memory,
     /// Memory that outlives the service: for simulations that restart a node.
     Kept(MemoryDisk),
 }
 
-/// How the service is.
+/// The progress and the failure state of the metadata service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MetadataHealth {
     /// Whether this node leads the metadata quorum.
     pub leader: bool,
     /// Raft log index of the last applied entry; 0 if none.
     pub applied: u64,
-    /// Writes of the Raft log that have begun since the start.
+    /// The number of Raft log writes that have begun since the start.
     pub writes_begun: u64,
-    /// Those of them that have returned, with or without an error.
+    /// The number of Raft log writes that have returned, with or without an error.
     pub writes_ended: u64,
     /// Whether the log has stopped because its store has failed.
     pub store_failed: bool,
@@ -68,7 +67,8 @@ pub struct MetadataHealth {
     pub committed: u64,
     /// The Raft term.
     pub term: u64,
-    /// Whether the log has failed for good, or contradicts the leader's. The node's error says what helps.
+    /// True if the log has failed permanently, or contradicts the leader's log. The error that the
+    /// node has logged names the remedy.
     pub failed: bool,
 }
 
@@ -83,12 +83,13 @@ pub struct Metadata {
 // === impl Metadata ===
 
 impl Metadata {
-    /// Opens or makes the store, and joins the quorum (of one) or makes it. Returns once this node
-    /// leads, every committed entry is applied and the cluster has its id.
+    /// Starts a single-node service: opens or creates the store, and resumes or initialises a
+    /// quorum of one. Returns once this node leads, every committed entry is applied and the
+    /// cluster has an id.
     ///
     /// # Errors
-    /// The data directory is not this node's, damaged or incomplete: the error names the path, and
-    /// nothing is deleted. Or the disk fails, or the runtime stops.
+    /// Fails if the data directory belongs to another node, is corrupt or is incomplete. The error
+    /// names the path, and nothing is deleted. Also fails if the disk fails or the runtime stops.
     pub fn start(
         env: Env,
         options: MetadataOptions,
@@ -96,13 +97,14 @@ impl Metadata {
         Box::pin(Self::start_with(env, options, None))
     }
 
-    /// The same for a node with connections to others: on its first start it makes a cluster
-    /// together with its seeds, or joins that of one of them. Returns once a leader is known, every
-    /// committed entry is applied and the cluster has its id, however long the others take.
+    /// Starts the service on a node with inter-node connections. On the first start, the node
+    /// bootstraps a cluster together with its seeds, or joins a seed's cluster. Returns once a
+    /// leader is known, every committed entry is applied and the cluster has an id, however long
+    /// the other nodes take.
     ///
     /// # Errors
-    /// As [`Self::start`]; or the seeds or the cluster cannot take this node as it is, which waiting
-    /// does not change ([`MetadataError::Rejected`]).
+    /// Fails like [`Self::start`], or with [`MetadataError::Rejected`] if the seeds or the cluster
+    /// reject this node permanently.
     pub fn start_in_cluster(
         env: Env,
         options: MetadataOptions,
@@ -122,7 +124,8 @@ impl Metadata {
             StoreKind::RocksDb => return Box::pin(Self::on_disk(env, options, cluster)).await,
         };
         let on = Self::on(env, &options, store, String::new(), cluster);
-        // Starting happens once; what it holds is not to grow every caller's future.
+        // The start runs once, so its large future is boxed instead of growing every caller's
+        // future.
         let (metadata, _) = Box::pin(on).await?;
         Ok(metadata)
     }
@@ -162,14 +165,15 @@ impl Metadata {
             identity.set_known(&env, dir, standing).await
         };
         if let Err(error) = settled {
-            // The error matters more than how the stop goes.
+            // The start's error matters more than a failure to close.
             let _ = metadata.close().await;
             return Err(error);
         }
         Ok(metadata)
     }
 
-    /// The service on a store, and the cluster's id; `known` is what an earlier start knew it to be.
+    /// Starts the service on a store, and also returns the cluster's id. `known` is the id that an
+    /// earlier start recorded.
     async fn on(
         env: Env,
         options: &MetadataOptions,
@@ -225,15 +229,16 @@ impl Metadata {
                 Ok((metadata, standing))
             }
             Err(error) => {
-                // The error matters more than how the stop goes.
+                // The start's error matters more than a failure to close.
                 let _ = metadata.close().await;
                 Err(error)
             }
         }
     }
 
-    /// Brings the image up to all that was committed before this start: a command that is applied
-    /// now comes after all of it.
+    /// Brings the image up to date with everything that was committed before this start, by
+    /// applying a command that follows all earlier ones. Also sets the cluster's id if there is
+    /// none.
     async fn settle(
         &self,
         env: &Env,
@@ -270,7 +275,7 @@ impl Metadata {
         Ok(())
     }
 
-    /// Proposes until it is applied; in a cluster others may have to start first.
+    /// Proposes `command` until it is applied. In a cluster, other nodes may have to start first.
     async fn insist(&self, env: &Env, command: &Command) -> Result<(), MetadataError> {
         loop {
             let error = match self.propose(command.clone()).await {
@@ -291,18 +296,19 @@ impl Metadata {
         }
     }
 
-    /// Waits until the cluster has no place for this process, which has registered as `me`; returns why.
-    /// Another one has its id, and would acknowledge other records at the same offsets: it must end at once.
+    /// Waits until the cluster has replaced this process, which has registered as `me`, and returns
+    /// the reason. The process must then exit at once, because another process has the same id and
+    /// would acknowledge different records at the same offsets.
     pub async fn expelled(&self, me: Member) -> MetadataError {
         let Some(hub) = &self.hub else {
             return std::future::pending().await;
         };
         let mut changes = self.changes();
         let superseded = changes.wait_for(|_| {
-            // To be declared lost ends a life, too, and nobody has the next one.
+            // Being declared lost also ends an incarnation, but no process runs as the next one.
             let image = self.image();
             let known = image.brokers.get(&me.broker);
-            known.is_some_and(|it| it.incarnation > me.incarnation && !it.lost)
+            known.is_some_and(|broker| broker.incarnation > me.incarnation && !broker.lost)
         });
         MetadataError::Rejected(tokio::select! {
             biased;
@@ -315,15 +321,20 @@ impl Metadata {
         })
     }
 
-    /// Waits until an operator has removed this node, and it has left the quorum or failed to. It has
-    /// no part in the cluster any more, and is to stop.
+    /// Waits until an operator has removed this node, and the node has left the quorum or failed
+    /// to. The caller should then stop the node.
     pub async fn removed(&self, env: &Env, me: BrokerId) {
         let mut changes = self.changes();
-        let is_removed = |_: &u64| self.image().brokers.get(&me).is_some_and(|it| it.removed);
+        let is_removed = |_: &u64| {
+            self.image()
+                .brokers
+                .get(&me)
+                .is_some_and(|broker| broker.removed)
+        };
         if changes.wait_for(is_removed).await.is_err() {
             return std::future::pending().await;
         }
-        // While it votes, the others may have no majority without it.
+        // While this node is a voter, the other voters may have no majority without it.
         for _ in 0..LEAVE_ATTEMPTS {
             if self.leave(me).await.is_ok() {
                 return;
@@ -332,19 +343,20 @@ impl Metadata {
         }
     }
 
-    /// The newest image. Load it once per request.
+    /// Returns the newest image. A request should load the image only once.
     #[inline]
     pub fn image(&self) -> Arc<Image> {
         self.published.image()
     }
 
-    /// Tells the image's version after each change; the image is at least as new when it is told.
+    /// Returns a watch on the image's version. [`Self::image`] is at least as new as the reported
+    /// version.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.published.versions()
     }
 
-    /// Commits and applies a command. On `Ok`, and on [`ProposeError::Apply`], [`Self::image`] is at
-    /// least as new as the answer. A caller that stops waiting does not take the command back.
+    /// Commits and applies a command. On `Ok`, and on [`ProposeError::Apply`], [`Self::image`] is
+    /// at least as new as the result. Dropping the future does not withdraw the command.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -352,8 +364,9 @@ impl Metadata {
         Box::pin(self.log.propose(command))
     }
 
-    /// Waits until [`Self::image`] holds everything that was committed before the call, on any node:
-    /// what is read then is linearizable. Costs a round to a majority and nothing in the log.
+    /// Waits until [`Self::image`] holds everything that any node had committed before the call,
+    /// which makes the following read linearizable. Costs one round trip to a majority, and writes
+    /// nothing to the log.
     ///
     /// # Errors
     /// [`ProposeError::Unavailable`] without a leader that a majority answers, and
@@ -362,23 +375,25 @@ impl Metadata {
         Box::pin(self.log.barrier())
     }
 
-    /// Takes a node that is gone for good out of the metadata quorum, so that another can vote in its
-    /// place. Does nothing if it is not in it. A node that lives joins again.
+    /// Removes a permanently lost node from the metadata quorum, so that another node can vote in
+    /// its place. Does nothing if the node is not a member. A node that is still running joins
+    /// again.
     ///
     /// # Errors
-    /// [`ProposeError::Unavailable`]: perhaps not done; to be tried again.
+    /// After [`ProposeError::Unavailable`], the node may not have been removed, and the caller
+    /// should retry.
     pub fn remove_node(&self, node: BrokerId) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(self.log.remove_node(node))
     }
 
-    /// Takes this node, `me`, out of the quorum. Its image does not change afterwards.
+    /// Removes this node, `me`, from the quorum. The local image no longer changes afterwards.
     ///
     /// # Errors
     /// As [`Self::remove_node`].
     pub fn leave(&self, me: BrokerId) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move {
             if let Some(hub) = &self.hub {
-                // Already set if the caller tries again.
+                // The flag is already set if the caller is retrying.
                 let _ = hub.leaving.set(());
             }
             self.remove_node(me).await
@@ -390,7 +405,7 @@ impl Metadata {
         self.log.leadership().borrow().leader
     }
 
-    /// Tells who leads, after each change.
+    /// Returns a watch on the quorum's leader.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.log.leadership()
     }
@@ -400,8 +415,9 @@ impl Metadata {
         self.log.status()
     }
 
-    /// The members that support or allow no higher feature level than the cluster's, or do not answer
-    /// within a second. At the latest level there are none, and nobody is asked.
+    /// Returns the members that support or allow no higher feature level than the cluster's, or
+    /// that do not answer within a second. At the latest level, the list is empty and no member is
+    /// asked.
     pub fn feature_level_holders(&self) -> BoxFuture<'_, Vec<BrokerId>> {
         self.log.feature_level_holders()
     }
@@ -411,7 +427,7 @@ impl Metadata {
         self.published.snapshot_bytes()
     }
 
-    /// How the service is.
+    /// Returns the service's progress and failure state.
     pub fn health(&self) -> MetadataHealth {
         self.log.health()
     }
@@ -419,7 +435,7 @@ impl Metadata {
     /// Stops, writes everything out and releases the store's files. The last image stays readable.
     ///
     /// # Errors
-    /// The store could not be written out; what was committed is safe in its write-ahead log.
+    /// Fails if the store cannot be written out. Committed entries are safe in the write-ahead log.
     pub fn close(&self) -> BoxFuture<'_, Result<(), MetadataError>> {
         Box::pin(async move {
             let closed = self.log.close().await;
@@ -431,7 +447,7 @@ impl Metadata {
     }
 }
 
-/// What Raft does if its store is blank.
+/// Decides how Raft begins if the store is blank. May wait for the seeds and the founders.
 async fn begin(
     options: &RaftOptions,
     hub: Option<&Hub>,
@@ -474,7 +490,7 @@ impl std::fmt::Debug for Metadata {
     }
 }
 
-/// Opens the RocksDB store in `path`; makes it only if `create`.
+/// Opens the RocksDB store in `path`. Creates the store only if `create` is set.
 #[cfg(feature = "rocksdb")]
 pub(crate) async fn open_store(
     env: &Env,
@@ -499,7 +515,8 @@ pub(crate) async fn open_store(
         .unwrap_or(Err(MetadataError::ShuttingDown))
 }
 
-/// Reads everything before the store is opened for writing: a damaged one is left as it was found.
+/// Reads the whole store before it is opened for writing, so that a corrupt store is left
+/// unchanged.
 #[cfg(feature = "rocksdb")]
 fn check_content(path: &std::path::Path) -> Result<(), MetadataError> {
     let store = crate::store::RocksStore::open_to_read(path);
@@ -510,7 +527,8 @@ fn check_content(path: &std::path::Path) -> Result<(), MetadataError> {
     })
 }
 
-/// RocksDB notices missing table files, but takes a missing write-ahead log for an empty one.
+/// Checks that the required files exist. RocksDB notices missing table files, but treats a missing
+/// write-ahead log as empty.
 #[cfg(feature = "rocksdb")]
 fn check_files(env: &Env, path: &std::path::Path) -> Result<(), MetadataError> {
     let lost = || MetadataError::StoreLost {
@@ -539,11 +557,11 @@ fn check_files(env: &Env, path: &std::path::Path) -> Result<(), MetadataError> {
     Ok(())
 }
 
-/// Whether a file's name is of some kind.
+/// A predicate on a file name.
 #[cfg(feature = "rocksdb")]
 type IsOfKind = fn(&str) -> bool;
 
-/// What an open or closed RocksDB database always has.
+/// The files that a RocksDB database always has, whether open or closed.
 #[cfg(feature = "rocksdb")]
 const REQUIRED_FILES: [(&str, IsOfKind); 3] = [
     ("file CURRENT", |name| name == "CURRENT"),

@@ -1,7 +1,8 @@
 //! The stored form of an [`Image`].
 //!
-//! JSON with a format number. Topics are a list in the order of their names, and the map by name is
-//! made from it, so equal images have equal bytes and the two maps cannot contradict each other.
+//! A snapshot is JSON with a format number. Topics are stored as a list sorted by name, and both
+//! topic maps are built from that list. So equal images have equal bytes, and the two maps cannot
+//! contradict each other.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -17,18 +18,18 @@ use crate::{
     security::SecurityState,
 };
 
-/// The highest format that this build reads. Format 2 knows compacted segments
-/// ([`crate::SegmentRecord::compaction`]), format 3 replicas, format 4 feature levels. An image is
-/// written in the format of its feature level.
+/// The highest snapshot format that this build reads. Format 2 adds compacted segments
+/// ([`crate::SegmentRecord::compaction`]), format 3 adds replicas, and format 4 adds feature
+/// levels. An image is written in the format of its feature level.
 pub(crate) const SNAPSHOT_FORMAT: u16 = FeatureLevel::LATEST.metadata_format();
 
-/// The first format whose sealed segments say who is complete.
+/// The first format whose sealed segments list their complete replicas.
 const COMPLETE_COPIES: u16 = 3;
 
 /// The oldest format that this build reads; a later one only adds fields that may be absent.
 const SNAPSHOT_FORMAT_MIN: u16 = 1;
 
-/// Read first, since another format may have other fields.
+/// The format number alone, which is decoded first because another format may have other fields.
 #[derive(Deserialize)]
 struct Format {
     format: u16,
@@ -45,7 +46,7 @@ struct Form {
     next_producer_id: i64,
     broker_configs: OrdMap<String, String>,
     routes: BTreeMap<String, Route>,
-    // Fields of later levels are left out while they are empty, as they are at level 1.
+    // Fields of later levels are omitted while empty, which is always the case at level 1.
     #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
     feature_level: FeatureLevel,
     #[serde(default, skip_serializing_if = "EpochFloors::is_empty")]
@@ -76,7 +77,7 @@ struct Form {
     backup_claims: Vector<[uuid::Uuid; 2]>,
 }
 
-/// The bytes of an image.
+/// Encodes an image.
 pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
     let topic = |id: &TopicId| image.topics_by_id.get(id).cloned();
     let form = Form {
@@ -85,7 +86,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
         epoch_floors: image.epoch_floors.clone(),
         offset_floor: image.offset_floor,
         incarnation_floor: Some(image.incarnation_floor).filter(|floor| *floor > 0),
-        gateway_generation: Some(image.gateway_generation).filter(|it| *it > 0),
+        gateway_generation: Some(image.gateway_generation).filter(|generation| *generation > 0),
         version: image.version,
         cluster_id: image.cluster_id.clone(),
         brokers: image.brokers.values().cloned().collect(),
@@ -110,7 +111,7 @@ pub(crate) fn encode(image: &Image) -> Result<Vec<u8>, StoreError> {
     serde_json::to_vec(&form).map_err(damaged)
 }
 
-/// The image in `bytes`.
+/// Decodes an image, and rebuilds the derived indexes.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
     let Format { format } = serde_json::from_slice(bytes).map_err(damaged)?;
     if !(SNAPSHOT_FORMAT_MIN..=SNAPSHOT_FORMAT).contains(&format) {
@@ -167,8 +168,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
     })
 }
 
-/// What formats 1 and 2 meant: the replicas of a sealed segment hold all of it, synced, whatever
-/// became of the broker since; and one replica is always in sync with itself.
+/// Fills in the members that formats 1 and 2 imply. Every replica of a sealed segment holds a
+/// complete, synced copy, whatever has happened to the broker since. The single replica of an open
+/// segment is always in sync.
 fn add_copies(topic: &mut Topic, brokers: &[Broker]) {
     let broker_of = |id| brokers.iter().find(|broker| broker.id == id);
     let replication_factor = topic.replication_factor.max(1);

@@ -1,8 +1,8 @@
-//! How nodes of the metadata quorum reach each other: request and answer, bodies opaque.
+//! The request-response transport between the nodes of the metadata quorum, with opaque bodies.
 //!
-//! [`PeersTransport`] are the binary's connections between nodes; tests have a network in memory.
-//! Authentication, framing and the bound of a frame are the transport's; what a body says and whether
-//! its sender may say it is decided in [`crate::raft`] and [`crate::cluster`].
+//! The binary uses [`PeersTransport`], and tests use a network in memory. The transport handles
+//! authentication, framing and the size limit of a frame. [`crate::raft`] and [`crate::cluster`]
+//! interpret the bodies, and decide whether a sender may make a request.
 
 mod peers;
 
@@ -15,13 +15,13 @@ use uuid::Uuid;
 
 pub use self::peers::PeersTransport;
 
-/// Bytes of the largest body, request or answer. A transport must carry it.
+/// The maximum size of a request or response body. Every transport must support this size.
 pub const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// What a request is for, as far as a transport cares: which of them wait behind which.
+/// The class of a request, which decides which requests queue behind each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Votes, what precedes them, and heartbeats.
+    /// Votes, pre-votes and heartbeats.
     Vote,
     /// Entries of the log.
     Append,
@@ -29,13 +29,13 @@ pub enum Purpose {
     Snapshot,
     /// Commands and reads that are forwarded to the leader.
     Propose,
-    /// Who belongs to the cluster.
+    /// Requests about cluster membership.
     Join,
 }
 
 /// Connections to the other nodes. Ordering between calls is not needed.
 pub trait Transport: Send + Sync {
-    /// Asks a node whose address was set by [`Self::set_addresses`].
+    /// Sends a request to a node whose address was set by [`Self::set_addresses`].
     fn call(
         &self,
         to: BrokerId,
@@ -43,7 +43,7 @@ pub trait Transport: Send + Sync {
         body: Bytes,
         limit: Duration,
     ) -> BoxFuture<'_, Result<Bytes, CallError>>;
-    /// Asks whoever listens at `address` (`host:port`).
+    /// Sends a request to whichever node listens at `address` (`host:port`).
     fn ask<'a>(
         &'a self,
         address: &'a str,
@@ -51,30 +51,29 @@ pub trait Transport: Send + Sync {
         body: Bytes,
         limit: Duration,
     ) -> BoxFuture<'a, Result<Bytes, CallError>>;
-    /// Hands every request to `handler` from now on.
+    /// Passes all further requests to `handler`.
     fn serve(&self, handler: Arc<dyn Handler>);
-    /// The cluster that this node belongs to, once that is known: nodes of others are refused.
+    /// Sets this node's cluster id once the id is known. Nodes of other clusters are then rejected.
     fn set_cluster_id(&self, cluster_id: &str);
-    /// Where the other nodes are; replaces what was set before.
+    /// Replaces the addresses of the other nodes.
     fn set_addresses(&self, addresses: BTreeMap<BrokerId, String>);
 }
 
 /// Answers requests.
 pub trait Handler: Send + Sync {
-    /// The answer to `body`, or why there is none, for people.
+    /// Returns the response to `body`, or a human-readable reason for the rejection.
     fn call(&self, from: PeerName, body: Bytes) -> BoxFuture<'_, Result<Bytes, String>>;
 }
 
-/// Who asks, as the transport has authenticated it.
+/// The sender of a request, as the transport has authenticated it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerName {
-    /// Its node id.
     pub node: BrokerId,
-    /// The identity of its data directory.
+    /// The id of the sender's data directory.
     pub directory_id: Uuid,
 }
 
-/// Why there is no answer.
+/// The reason why a request has no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The request was not sent.
@@ -83,18 +82,18 @@ pub enum CallError {
     /// The request may have been served, or may yet be.
     #[error("request timed out or the connection was lost")]
     OutcomeUnknown,
-    /// The other side said no; nothing was done.
+    /// The receiver rejected the request, and did nothing.
     #[error("rejected: {0}")]
     Rejected(String),
-    /// The two nodes do not go together: another cluster, secret or version, or the same node id
-    /// twice. Nothing was done, and waiting does not help.
+    /// The two nodes are incompatible: the cluster, secret or version differs, or both have the
+    /// same node id. Nothing was done, and a retry does not help.
     #[error("{0}")]
     Never(String),
-    /// Another process is connected under this node id. Nothing was done; it ends when the connections
-    /// of that process do.
+    /// Another process is connected under this node id. Nothing was done. The error lasts until
+    /// that process's connections close.
     #[error("duplicate node id: node {0} is already connected with a different data directory")]
     Duplicate(BrokerId),
-    /// The address is this very node's.
+    /// The address is this node's own.
     #[error("the address belongs to this node")]
     Myself,
 }

@@ -1,4 +1,4 @@
-//! Commands on the replicas that operators choose for partitions.
+//! Applies the commands that assign operator-chosen replicas to partitions.
 
 use std::collections::BTreeSet;
 
@@ -10,10 +10,13 @@ use crate::{
     image::{Assignment, Image, PartitionRecord},
 };
 
-/// [`Command::AlterAssignments`](crate::Command::AlterAssignments).
+/// Applies [`Command::AlterAssignments`](crate::Command::AlterAssignments).
 pub(super) fn alter(image: &mut Image, changes: &[AssignmentChange]) -> Applied {
     let results = each(image, changes, change);
-    let topics: BTreeSet<TopicId> = changes.iter().map(|it| it.partition.topic).collect();
+    let topics: BTreeSet<TopicId> = changes
+        .iter()
+        .map(|change| change.partition.topic)
+        .collect();
     for topic in topics {
         adopt_replication_factor(image, topic);
     }
@@ -28,8 +31,8 @@ fn change(image: &mut Image, change: &AssignmentChange) -> Result<(), ApplyError
         AssignmentAction::Assign(replicas) => {
             check_assignment(image, id, replicas)?;
             let present = present_replicas(image, id, record);
-            let is_same =
-                present.len() == replicas.len() && replicas.iter().all(|it| present.contains(it));
+            let is_same = present.len() == replicas.len()
+                && replicas.iter().all(|broker| present.contains(broker));
             (replicas.clone(), original.or((!is_same).then_some(present)))
         }
         AssignmentAction::Cancel => (original.ok_or(ApplyError::NoReassignment)?, None),
@@ -50,23 +53,28 @@ fn change(image: &mut Image, change: &AssignmentChange) -> Result<(), ApplyError
     Ok(())
 }
 
-/// The replicas that a cancellation goes back to, the preferred leader first. An open segment lacks the
-/// brokers that were offline when it began, so those that hold its history, and then others, fill the list.
+/// Returns the replicas that a cancellation restores, with the preferred leader first. An open
+/// segment lacks the brokers that were offline when the segment was opened, so the list is filled
+/// with the brokers that hold the partition's history, and then with other brokers.
 fn present_replicas(image: &Image, id: PartitionId, record: &PartitionRecord) -> Vec<BrokerId> {
     if record.assignment.is_some() {
         return record.assigned().to_vec();
     }
     let topic = image.topic_by_id(id.topic);
     let wanted = topic.map_or(1, |topic| record.replication_factor(topic));
-    let holders = record.segments.iter().rev().flat_map(|it| &it.replicas);
+    let holders = record
+        .segments
+        .iter()
+        .rev()
+        .flat_map(|segment| &segment.replicas);
     let mut present = Vec::new();
     for broker in holders.chain(image.brokers.keys()) {
-        let stays = image.brokers.get(broker).is_some_and(|it| it.stays());
+        let stays = image.brokers.get(broker).is_some_and(|known| known.stays());
         if present.len() < wanted && stays && !present.contains(broker) {
             present.push(*broker);
         }
     }
-    present.sort_by_key(|it| Some(*it) != record.preferred_leader);
+    present.sort_by_key(|broker| Some(*broker) != record.preferred_leader);
     present
 }
 
@@ -97,8 +105,8 @@ fn check_assignment(
     Ok(())
 }
 
-/// Once all partitions of a topic have moved to the same number of replicas, that is its replication
-/// factor, which new partitions get and which bounds `min.insync.replicas`.
+/// Updates a topic's replication factor once all partitions have moved to the same number of
+/// replicas. New partitions get that factor, and the factor bounds `min.insync.replicas`.
 fn adopt_replication_factor(image: &mut Image, id: TopicId) {
     let Some(topic) = image.topic_by_id(id) else {
         return;

@@ -1,13 +1,14 @@
-//! The command by which a cluster stays the one writer of its backups in a store.
+//! Applies the command that keeps a cluster the only writer of its backups in an object store.
 
 use uuid::Uuid;
 
 use crate::{command::Applied, image::Image};
 
-/// The most stores that the metadata remembers. The one that was used longest ago is forgotten first.
+/// The maximum number of store claims in the metadata. The least recently used claim is evicted
+/// first.
 const BACKUP_STORES_MAX: usize = 1024;
 
-/// [`Command::ClaimBackupStore`](crate::Command::ClaimBackupStore).
+/// Applies [`Command::ClaimBackupStore`](crate::Command::ClaimBackupStore).
 pub(super) fn claim(image: &mut Image, held: Option<Uuid>, next: Uuid) -> Applied {
     let claims = &mut image.backup_claims;
     if let Some(held) = held {

@@ -1,4 +1,5 @@
-//! Commands on brokers: their lives (R1-R5), their sessions (R19-R21) and their loss (R38).
+//! Applies the commands that change a broker's incarnation (R1-R5), change its session (R19-R21) or
+//! declare the broker lost (R38).
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -17,16 +18,16 @@ use crate::{
     rules::Rule,
 };
 
-/// How much of what a broker's last life held is there in its new one (R2).
+/// The data that a broker provably kept from its previous incarnation (R2).
 #[derive(Clone, Copy, Debug)]
 struct Proof {
-    /// Everything that it ever acknowledged.
+    /// True if the broker kept every record that it acknowledged.
     intact: bool,
-    /// Everything that it had synced.
+    /// True if the broker kept every record that it synced.
     synced: bool,
 }
 
-/// [`Command::RegisterBroker`].
+/// Applies [`Command::RegisterBroker`].
 pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, ApplyError> {
     let Command::RegisterBroker {
         broker: id,
@@ -40,7 +41,8 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
         request,
     } = command
     else {
-        // The caller matched it; taken whole since it has so many fields.
+        // The caller has matched the variant. The command is passed whole because it has many
+        // fields.
         return Err(ApplyError::InvalidCount);
     };
     let before = image.brokers.get(id);
@@ -58,11 +60,11 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
     if current != *expected && Rule::R1.holds() {
         return Err(ApplyError::StaleIncarnation { current });
     }
-    if before.is_some_and(|it| it.removed && it.directory_id == *directory_id) {
+    if before.is_some_and(|broker| broker.removed && broker.directory_id == *directory_id) {
         return Err(ApplyError::Removed { node: *id });
     }
     check_addresses(*id, listeners, peer.as_deref())?;
-    // Two nodes on copies of one directory would both claim what is in it.
+    // Two nodes that run on copies of one data directory would both claim the same replicas.
     let owner = image
         .brokers
         .values()
@@ -91,15 +93,18 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
         draining: false,
         lost: false,
         request: *request,
-        decommissioning: before.is_some_and(|it| it.decommissioning && !it.lost),
+        decommissioning: before.is_some_and(|broker| broker.decommissioning && !broker.lost),
         removed: false,
-        attributes: before.map(|it| it.attributes.clone()).unwrap_or_default(),
+        attributes: before
+            .map(|broker| broker.attributes.clone())
+            .unwrap_or_default(),
         disk: DiskState {
             fault: None,
-            // Until its first report it would pass for roomy, and draw replicas from equally full disks.
+            // Without the previous value, the disk would count as empty until the broker's first
+            // report, and would attract replicas from equally full disks.
             free_percent: before
-                .filter(|it| it.directory_id == *directory_id)
-                .and_then(|it| it.disk.free_percent),
+                .filter(|broker| broker.directory_id == *directory_id)
+                .and_then(|broker| broker.disk.free_percent),
         },
     };
     image.brokers.insert(*id, broker);
@@ -107,7 +112,7 @@ pub(super) fn register(image: &mut Image, command: &Command) -> Result<Applied, 
     let may_be_short = directory_life.is_some() && image.feature_level >= FeatureLevel::V3;
     for_each_segment(image, |segment| {
         let mut after = names(segment, *id).then(|| restarted(segment, now, proof))??;
-        // R46: only an entry that has stayed is in doubt.
+        // R46: the broker is unverified only if it is still in the ISR or the ELR.
         if may_be_short && after.is_eligible(*id) {
             unverify(&mut after, *id);
         } else if segment.is_eligible(*id) && !after.is_eligible(*id) {
@@ -138,7 +143,8 @@ pub(super) fn check_addresses(
     Ok(())
 }
 
-/// Whether the command is the one that made the broker's present life.
+/// Returns whether `command` repeats the registration that created the broker's current
+/// incarnation.
 fn is_repeated(before: &Broker, command: &Command) -> bool {
     let Command::RegisterBroker {
         directory_id,
@@ -156,13 +162,13 @@ fn is_repeated(before: &Broker, command: &Command) -> bool {
 }
 
 impl Proof {
-    /// Nothing is known to be there.
+    /// The proof of a broker that may have lost everything.
     const NONE: Self = Self {
         intact: false,
         synced: false,
     };
 
-    /// What the registration after `before` proves.
+    /// Returns the proof that a registration gives about the previous incarnation, `before`.
     fn of(
         before: &Broker,
         same_directory: bool,
@@ -172,7 +178,7 @@ impl Proof {
         if !same_directory || before.lost {
             return Self::NONE;
         }
-        // Builds before format 3 left no proofs, and went on as if all was there.
+        // Builds before format 3 stored no proofs, and assumed that all data was kept.
         let proves = |claimed: Option<Incarnation>| {
             before.request.is_nil() || claimed == Some(before.incarnation) || !Rule::R2.holds()
         };
@@ -183,7 +189,8 @@ impl Proof {
         }
     }
 
-    /// Whether all that the broker acknowledged in segments of that policy is there.
+    /// Returns whether the broker kept every record that it acknowledged in segments with the flush
+    /// policy `flush`.
     fn covers(self, flush: SegmentFlush) -> bool {
         self.intact || (self.synced && flush == SegmentFlush::Always)
     }
@@ -195,7 +202,8 @@ fn unverify(segment: &mut SegmentRecord, broker: BrokerId) {
     }
 }
 
-/// Whether a segment says anything of what the broker leads or holds.
+/// Returns whether `broker` leads the open segment, or is in the segment's ISR, ELR, lost set or
+/// complete copies.
 fn names(segment: &SegmentRecord, broker: BrokerId) -> bool {
     let mut members = segment.isr.iter().chain(&segment.elr).chain(&segment.lost);
     (segment.state.is_open() && segment.leader == broker)
@@ -203,7 +211,8 @@ fn names(segment: &SegmentRecord, broker: BrokerId) -> bool {
         || segment.complete.iter().any(|copy| copy.broker == broker)
 }
 
-/// What a restart does to a segment; `None` if nothing.
+/// Returns the segment after a broker has restarted as `now`, or `None` if the segment is
+/// unchanged.
 fn restarted(segment: &SegmentRecord, now: Member, proof: Proof) -> Option<SegmentRecord> {
     if segment.state.is_open() {
         return restarted_open(segment, now, proof);
@@ -233,7 +242,8 @@ fn restarted_open(segment: &SegmentRecord, now: Member, proof: Proof) -> Option<
     let was_elr = moved(&mut after.elr, now, keeps(Rule::R4Elr));
     let has_left =
         (was_isr.is_some() && !keeps(Rule::R4Isr)) || (was_elr.is_some() && !keeps(Rule::R4Elr));
-    // The life whose data is gone; its broker is asked, in whichever life it is then.
+    // The lost set records the incarnation whose data is gone. A later recovery asks the broker's
+    // current incarnation.
     if let Some(gone) = was_isr.or(was_elr).filter(|_| has_left)
         && after.isr.len() < after.min_insync_count()
         && !after.lost.iter().any(|lost| lost.broker == gone.broker)
@@ -254,7 +264,8 @@ fn restarted_open(segment: &SegmentRecord, now: Member, proof: Proof) -> Option<
     Some(after)
 }
 
-/// Gives the broker's entry its present life, or takes it out. Returns the entry as it was.
+/// Updates the broker's entry to the incarnation `now` if `keep` is set, and removes the entry
+/// otherwise. Returns the previous entry.
 fn moved(members: &mut Vec<Member>, now: Member, keep: bool) -> Option<Member> {
     let index = members
         .iter()
@@ -268,7 +279,7 @@ fn moved(members: &mut Vec<Member>, now: Member, keep: bool) -> Option<Member> {
     Some(was)
 }
 
-/// [`Command::ReportLoss`]: for this segment, the broker's restart was unclean.
+/// Applies [`Command::ReportLoss`], which treats the broker's restart as unclean for one segment.
 pub(super) fn report_loss(
     image: &mut Image,
     member: Member,
@@ -286,7 +297,7 @@ pub(super) fn report_loss(
     Ok(Applied::BrokerChanged)
 }
 
-/// [`Command::FenceBroker`].
+/// Applies [`Command::FenceBroker`].
 pub(super) fn fence(image: &mut Image, member: Member) -> Result<Applied, ApplyError> {
     check_incarnation(image, member)?;
     set_broker(image, member.broker, |broker| broker.fenced = true);
@@ -308,21 +319,21 @@ pub(super) fn fence(image: &mut Image, member: Member) -> Result<Applied, ApplyE
     Ok(Applied::BrokerChanged)
 }
 
-/// [`Command::UnfenceBroker`].
+/// Applies [`Command::UnfenceBroker`].
 pub(super) fn unfence(image: &mut Image, member: Member) -> Result<Applied, ApplyError> {
     check_incarnation(image, member)?;
     set_broker(image, member.broker, |broker| broker.fenced = false);
     Ok(Applied::BrokerChanged)
 }
 
-/// [`Command::DrainBroker`].
+/// Applies [`Command::DrainBroker`].
 pub(super) fn drain(image: &mut Image, member: Member) -> Result<Applied, ApplyError> {
     check_incarnation(image, member)?;
     set_broker(image, member.broker, |broker| broker.draining = true);
     Ok(Applied::BrokerChanged)
 }
 
-/// [`Command::SetBrokerAttributes`].
+/// Applies [`Command::SetBrokerAttributes`].
 pub(super) fn set_attributes(
     image: &mut Image,
     member: Member,
@@ -337,13 +348,13 @@ pub(super) fn set_attributes(
     {
         return Err(ApplyError::InvalidEntries);
     }
-    set_broker(image, member.broker, |it| {
-        it.attributes = attributes.clone()
+    set_broker(image, member.broker, |broker| {
+        broker.attributes = attributes.clone()
     });
     Ok(Applied::BrokerChanged)
 }
 
-/// [`Command::SetDiskState`].
+/// Applies [`Command::SetDiskState`].
 pub(super) fn set_disk(
     image: &mut Image,
     member: Member,
@@ -354,7 +365,7 @@ pub(super) fn set_disk(
     Ok(Applied::BrokerChanged)
 }
 
-/// [`Command::DeclareLost`] and, with `forget`, [`Command::UnregisterBroker`].
+/// Applies [`Command::DeclareLost`], or [`Command::UnregisterBroker`] if `forget` is set.
 pub(super) fn declare_lost(
     image: &mut Image,
     member: Member,
@@ -365,8 +376,9 @@ pub(super) fn declare_lost(
         broker.peer = None;
     };
     let known = image.brokers.get(&member.broker);
-    if forget && known.is_some_and(|it| it.lost && it.incarnation == member.incarnation) {
-        // Nothing is left to give up.
+    if forget && known.is_some_and(|broker| broker.lost && broker.incarnation == member.incarnation)
+    {
+        // The broker is already lost, so no segment has to change.
         set_broker(image, member.broker, forgotten);
         let incarnation = member.incarnation;
         return Ok(Applied::DeclaredLost { incarnation });
@@ -394,7 +406,7 @@ pub(super) fn declare_lost(
         if after.state != SegmentState::Sealing {
             after.unverified.retain(|other| *other != broker);
         } else if remembers && segment.is_eligible(broker) {
-            // R46: the seal goes on without hearing it.
+            // R46: the seal continues without an answer from this broker.
             unverify(&mut after, broker);
         }
         Some(after)
@@ -402,7 +414,8 @@ pub(super) fn declare_lost(
     Ok(Applied::DeclaredLost { incarnation })
 }
 
-/// The segment without anything of a broker that was declared lost; `None` if nothing changes.
+/// Returns the segment without the memberships and copies of a broker that was declared lost, or
+/// `None` if the segment is unchanged.
 fn given_up(segment: &SegmentRecord, broker: BrokerId) -> Option<SegmentRecord> {
     let mut after = segment.clone();
     if !segment.state.is_open() {
@@ -422,40 +435,47 @@ fn given_up(segment: &SegmentRecord, broker: BrokerId) -> Option<SegmentRecord> 
     Some(after)
 }
 
-/// How far offsets jump after a lost majority: over 250 unclean recoveries, or 10^12 records. They stay
-/// exact in JavaScript for 8,000 such jumps.
+/// The distance that offsets jump after a lost majority. The jump exceeds 250 unclean recoveries,
+/// or 10^12 records. Offsets stay exact in JavaScript for 8,000 jumps.
 const OFFSET_JUMP: i64 = 1 << 40;
 
-/// R45: after a lost majority no replica can certify where an open segment ended, so each gets an
-/// unclean recovery, which hears every replica that is left.
+/// Forces an unclean recovery of every open segment, which asks all remaining replicas (R45). After
+/// a lost majority, no replica can certify where an open segment ended.
 pub(crate) fn void_eligibility(image: &mut Image) {
     let brokers = image.brokers.clone();
     for_each_segment(image, |segment| {
         segment.state.is_open().then(|| {
             let replicas = segment.replicas.iter().filter_map(|id| brokers.get(id));
-            let left = replicas.filter(|it| !it.lost);
+            let left = replicas.filter(|broker| !broker.lost);
             SegmentRecord {
                 isr: Vec::new(),
                 elr: Vec::new(),
-                lost: left.map(|it| Member::new(it.id, it.incarnation)).collect(),
+                lost: left
+                    .map(|broker| Member::new(broker.id, broker.incarnation))
+                    .collect(),
                 ..isr::sealing(segment)
             }
         })
     });
-    // Clients ignore a leader whose epoch is below one that the lost nodes have told them.
-    let highest = image.partitions().map(|(.., it)| it.epoch()).max();
+    // Clients ignore a leader whose epoch is below an epoch that the lost nodes advertised.
+    let highest = image.partitions().map(|(.., record)| record.epoch()).max();
     if let Some(highest) = highest.filter(|_| image.feature_level >= crate::FeatureLevel::V2) {
         image.epoch_floors.jump(highest);
     }
     if image.feature_level >= crate::FeatureLevel::V3 {
-        let open = image.partitions().filter_map(|(.., it)| it.active());
-        let highest = open.map(|it| it.base).chain(image.offset_floor).max();
+        let open = image
+            .partitions()
+            .filter_map(|(.., record)| record.active());
+        let highest = open
+            .map(|segment| segment.base)
+            .chain(image.offset_floor)
+            .max();
         let highest = highest.unwrap_or(Offset::ZERO);
         image.offset_floor = Some(highest.plus(OFFSET_JUMP - highest.0 % UNCLEAN_GAP));
     }
 }
 
-/// The broker, if that is its present life.
+/// Returns the broker, or an error unless `member` is the current incarnation and is not lost.
 pub(super) fn check_incarnation(image: &Image, member: Member) -> Result<&Broker, ApplyError> {
     let broker = image
         .brokers
@@ -480,7 +500,8 @@ pub(super) fn set_broker(image: &mut Image, id: BrokerId, change: impl FnOnce(&m
     }
 }
 
-/// Asks for each segment of the image what becomes of it, and copies only what changes.
+/// Replaces each segment for which `change` returns a new record. Only the changed topics and
+/// partitions are copied.
 pub(super) fn for_each_segment(
     image: &mut Image,
     change: impl Fn(&SegmentRecord) -> Option<SegmentRecord>,

@@ -1,4 +1,4 @@
-//! The commands that record the cluster's time and its steps.
+//! Applies the commands that record the cluster's time and clock steps.
 
 use super::security;
 use crate::{
@@ -6,7 +6,7 @@ use crate::{
     image::{CLOCK_STEPS_MAX, Image},
 };
 
-/// [`Command::RecordClock`](crate::Command::RecordClock).
+/// Applies [`Command::RecordClock`](crate::Command::RecordClock).
 pub(super) fn record(
     image: &mut Image,
     expected_steps: u64,
@@ -17,7 +17,7 @@ pub(super) fn record(
         return Ok(Applied::ClockRecorded);
     }
     if let Some(from_ms) = stepped_from_ms {
-        // A ban keeps the time that it has left.
+        // Each ban keeps its remaining duration across the step.
         let bans = image.security.bans.iter();
         let moved = bans.filter_map(|(target, until_ms)| {
             let left_ms = (*until_ms)?.saturating_sub(from_ms);
@@ -37,15 +37,16 @@ pub(super) fn record(
     Ok(Applied::ClockRecorded)
 }
 
-/// [`Command::RestoreClockSteps`](crate::Command::RestoreClockSteps). A resumed restore changes nothing.
+/// Applies [`Command::RestoreClockSteps`](crate::Command::RestoreClockSteps). A resumed restore
+/// changes nothing.
 pub(super) fn restore(image: &mut Image, steps: &[(i64, i64)], now_ms: i64) -> Applied {
     let clock = &mut image.clock;
     let is_known = |last| clock.steps.iter().any(|step| step == last);
     if steps.last().is_none_or(is_known) {
         return Applied::ClockRecorded;
     }
-    // The restored steps must move no clock, so they do not count as new. A step of length 0 does, which
-    // makes every node read the list again.
+    // The restored steps must not move any clock, so only an added step of length 0 counts as new.
+    // That step makes every node read the list again.
     let own = clock.steps.iter().copied().chain([(now_ms, now_ms)]);
     let all: Vec<_> = steps.iter().copied().chain(own).collect();
     let forgotten = all.len().saturating_sub(CLOCK_STEPS_MAX);

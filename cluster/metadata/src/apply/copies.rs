@@ -1,4 +1,4 @@
-//! Commands on complete copies of sealed segments (R32, R34, R35, R44).
+//! Applies the commands that change the complete copies of sealed segments (R32, R34, R35, R44).
 
 use mainstem_record::{Member, PartitionId, SegmentId};
 
@@ -14,7 +14,7 @@ use crate::{
     rules::Rule,
 };
 
-/// One copy of [`Command::AddComplete`](crate::Command::AddComplete).
+/// Applies one entry of [`Command::AddComplete`](crate::Command::AddComplete).
 pub(super) fn add(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyError> {
     let segment = check(image, copy)?;
     let member = current_incarnation(image, copy.member, Rule::R34)?;
@@ -38,8 +38,9 @@ pub(super) fn add(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyErro
     Ok(())
 }
 
-/// R34: the broker may have deleted its copy since it proposed it, if a copy of the segment was removed
-/// meanwhile, or if at some time no segment of the partition named the broker.
+/// Rejects a copy that the broker may have deleted since the proposal (R34). A deletion is possible
+/// if a copy of the segment was removed meanwhile, or if at some time no segment of the partition
+/// named the broker.
 fn check_not_late(
     partition: &PartitionRecord,
     segment: &SegmentRecord,
@@ -54,21 +55,23 @@ fn check_not_late(
     }
     let broker = copy.member.broker;
     let chain = partition.segments.iter();
-    let mut known = chain.take_while(|it| it.epoch <= observed.epoch);
-    match known.any(|it| it.replicas.contains(&broker)) {
+    let mut known = chain.take_while(|segment| segment.epoch <= observed.epoch);
+    match known.any(|segment| segment.replicas.contains(&broker)) {
         true => Ok(()),
         false => Err(ApplyError::NotReplica { broker }),
     }
 }
 
-/// One copy of [`Command::MarkDurable`](crate::Command::MarkDurable).
+/// Applies one entry of [`Command::MarkDurable`](crate::Command::MarkDurable).
 pub(super) fn mark_durable(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyError> {
-    mark(image, copy, |it| (it.durable, it.corrupt) = (true, false))
+    mark(image, copy, |complete| {
+        (complete.durable, complete.corrupt) = (true, false)
+    })
 }
 
-/// One copy of [`Command::MarkCorrupt`](crate::Command::MarkCorrupt).
+/// Applies one entry of [`Command::MarkCorrupt`](crate::Command::MarkCorrupt).
 pub(super) fn mark_corrupt(image: &mut Image, copy: &SegmentCopy) -> Result<(), ApplyError> {
-    mark(image, copy, |it| it.corrupt = true)
+    mark(image, copy, |complete| complete.corrupt = true)
 }
 
 fn mark(
@@ -86,7 +89,7 @@ fn mark(
     Ok(())
 }
 
-/// One copy of [`Command::RemoveComplete`](crate::Command::RemoveComplete).
+/// Applies one entry of [`Command::RemoveComplete`](crate::Command::RemoveComplete).
 pub(super) fn remove(image: &mut Image, copy: &RemoveCopy) -> Result<(), ApplyError> {
     let partition = find_partition(image, copy.partition)?;
     let segment = find_sealed(partition, copy.segment)?;
@@ -103,14 +106,16 @@ pub(super) fn remove(image: &mut Image, copy: &RemoveCopy) -> Result<(), ApplyEr
         return Err(ApplyError::TooFewMembers { have, need });
     }
     let segment = sealed_mut(image, copy.partition, copy.segment)?;
-    segment.complete.retain(|it| it.member() != member);
+    segment
+        .complete
+        .retain(|complete| complete.member() != member);
     if ends_late_adds {
         bump(segment);
     }
     Ok(())
 }
 
-/// One copy of [`Command::ReleaseCopies`](crate::Command::ReleaseCopies).
+/// Applies one entry of [`Command::ReleaseCopies`](crate::Command::ReleaseCopies).
 pub(super) fn release(image: &mut Image, copy: &SurplusCopy) -> Result<(), ApplyError> {
     let partition = find_partition(image, copy.partition)?;
     let segment = find_sealed(partition, copy.segment)?;
@@ -121,15 +126,17 @@ pub(super) fn release(image: &mut Image, copy: &SurplusCopy) -> Result<(), Apply
     }
     let min_insync = partition.active().map_or(1, |open| open.min_insync);
     let segment = sealed_mut(image, copy.partition, copy.segment)?;
-    segment.replicas.retain(|it| *it != broker);
-    segment.complete.retain(|it| it.broker != broker);
-    // After a reassignment to fewer replicas, compaction must not wait for more.
+    segment.replicas.retain(|replica| *replica != broker);
+    segment
+        .complete
+        .retain(|complete| complete.broker != broker);
+    // After a reassignment to fewer replicas, compaction must not wait for more copies than remain.
     segment.min_insync = segment.min_insync.min(min_insync);
     bump(segment);
     Ok(())
 }
 
-/// The sealed segment that `copy` is of.
+/// Returns the sealed segment that `copy` names, or an error if the digests differ.
 fn check<'a>(image: &'a Image, copy: &SegmentCopy) -> Result<&'a SegmentRecord, ApplyError> {
     let segment = find_sealed(find_partition(image, copy.partition)?, copy.segment)?;
     if segment.digest.is_some() && copy.digest != segment.digest {
@@ -138,7 +145,7 @@ fn check<'a>(image: &'a Image, copy: &SegmentCopy) -> Result<&'a SegmentRecord, 
     Ok(segment)
 }
 
-/// Where the member is among the complete.
+/// Returns the index of `member` among the segment's complete copies.
 fn find(segment: &SegmentRecord, member: Member) -> Option<usize> {
     let mut complete = segment.complete.iter();
     complete.position(|copy| copy.member() == member)

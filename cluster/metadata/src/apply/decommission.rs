@@ -1,4 +1,5 @@
-//! Commands that take a node out of the cluster: an operator's drain, and its removal.
+//! Applies the commands that take a node out of the cluster: an operator's drain and the node's
+//! removal.
 
 use mainstem_record::{BrokerId, Member};
 
@@ -12,7 +13,7 @@ use crate::{
     image::{Broker, Image, PartitionRecord, SegmentRecord, SegmentState},
 };
 
-/// [`Command::SetDecommissioning`](crate::Command::SetDecommissioning).
+/// Applies [`Command::SetDecommissioning`](crate::Command::SetDecommissioning).
 pub(super) fn set(image: &mut Image, id: BrokerId, on: bool) -> Result<Applied, ApplyError> {
     let broker = find(image, id)?;
     if broker.lost {
@@ -35,14 +36,19 @@ fn find(image: &Image, id: BrokerId) -> Result<&Broker, ApplyError> {
 }
 
 fn check_nothing_in_progress(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
-    let mut others = image.brokers.values().filter(|it| it.decommissioning);
-    if let Some(other) = others.find(|it| !it.lost && !image.holdings(it.id).is_empty()) {
+    let mut others = image
+        .brokers
+        .values()
+        .filter(|broker| broker.decommissioning);
+    if let Some(other) = others.find(|broker| !broker.lost && !image.holdings(broker.id).is_empty())
+    {
         return Err(ApplyError::DrainInProgress { broker: other.id });
     }
     check_not_target(image, id)
 }
 
-/// A reassignment would wait for the broker for ever.
+/// Rejects a broker that is the target of a reassignment, because the reassignment would never
+/// finish.
 fn check_not_target(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
     let is_target = |record: &PartitionRecord| {
         record.reassigned_from().is_some() && record.assigned().contains(&id)
@@ -57,8 +63,8 @@ fn check_not_target(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
 }
 
 fn check_min_insync(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
-    let others = image.brokers.values().filter(|it| it.id != id);
-    let have = others.filter(|it| it.is_available()).count();
+    let others = image.brokers.values().filter(|broker| broker.id != id);
+    let have = others.filter(|broker| broker.is_available()).count();
     if have == 0 {
         return Err(ApplyError::LastBroker { broker: id });
     }
@@ -77,7 +83,7 @@ fn check_min_insync(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
     }
 }
 
-/// [`Command::RemoveBroker`](crate::Command::RemoveBroker).
+/// Applies [`Command::RemoveBroker`](crate::Command::RemoveBroker).
 pub(super) fn remove(
     image: &mut Image,
     member: Member,
@@ -112,7 +118,7 @@ pub(super) fn remove(
         broker.attributes = Default::default();
     });
     image.per_broker_configs.remove(&id);
-    let is_removed = |id| image.brokers.get(&id).is_some_and(|it| it.removed);
+    let is_removed = |id| image.brokers.get(&id).is_some_and(|broker| broker.removed);
     let partitions = image.partitions();
     let orphans = partitions.filter_map(|(id, ..)| Some((id, image.orphans(id, is_removed)?)));
     for (partition, (orphans, end)) in orphans.collect::<Vec<_>>() {
@@ -122,14 +128,14 @@ pub(super) fn remove(
     Ok(Applied::BrokerChanged)
 }
 
-/// Takes the replicas off sealed segments that only removed brokers held, which makes them
-/// [lost](PartitionRecord::is_lost). A new node may get one of those ids.
+/// Clears the replicas of each sealed segment that only removed brokers held, which marks the
+/// segment as [lost](PartitionRecord::is_lost). A new node may reuse the id of a removed broker.
 fn mark_lost_segments(image: &mut Image) {
-    let removed = image.brokers.values().filter(|it| it.removed);
-    let removed: Vec<BrokerId> = removed.map(|it| it.id).collect();
+    let removed = image.brokers.values().filter(|broker| broker.removed);
+    let removed: Vec<BrokerId> = removed.map(|broker| broker.id).collect();
     for_each_segment(image, |segment| {
         let replicas = &segment.replicas;
-        let is_orphan = !replicas.is_empty() && replicas.iter().all(|it| removed.contains(it));
+        let is_orphan = !replicas.is_empty() && replicas.iter().all(|id| removed.contains(id));
         (is_orphan && segment.state == SegmentState::Sealed).then(|| {
             let mut lost = segment.clone();
             lost.replicas.clear();
@@ -147,11 +153,14 @@ fn check_not_last_copy(image: &Image, id: BrokerId) -> Result<(), ApplyError> {
         let mut holders = complete.chain(eligible);
         segment.replicas.contains(&id)
             && !record.is_tiered(segment)
-            && !holders.any(|it| it.broker != id && image.is_current(it))
+            && !holders.any(|holder| holder.broker != id && image.is_current(holder))
     };
-    let mut partitions = image
-        .partitions()
-        .filter(|(.., record)| record.segments.iter().any(|it| is_last(record, it)));
+    let mut partitions = image.partitions().filter(|(.., record)| {
+        record
+            .segments
+            .iter()
+            .any(|segment| is_last(record, segment))
+    });
     match partitions.next() {
         Some((partition, ..)) => Err(ApplyError::LastCopy {
             broker: id,

@@ -1,4 +1,5 @@
-//! Commands that add and remove gateways. Fencing and draining are those of brokers.
+//! Applies the commands that add and remove gateways. Gateways are fenced and drained by the same
+//! commands as brokers.
 
 use mainstem_record::{Incarnation, Member};
 use uuid::Uuid;
@@ -10,12 +11,13 @@ use crate::{
     image::{Broker, Image, Roles},
 };
 
-/// Runs `change`, and raises [`Image::gateway_generation`] if other gateways are live afterwards.
+/// Runs `change`, and increments [`Image::gateway_generation`] if the set of live gateways has
+/// changed.
 pub(super) fn counting_changes<T>(image: &mut Image, change: impl FnOnce(&mut Image) -> T) -> T {
     let live = |image: &Image| -> Vec<Member> {
         let gateways = image.live_gateways();
         gateways
-            .map(|it| Member::new(it.id, it.incarnation))
+            .map(|gateway| Member::new(gateway.id, gateway.incarnation))
             .collect()
     };
     let before = live(image);
@@ -26,7 +28,7 @@ pub(super) fn counting_changes<T>(image: &mut Image, change: impl FnOnce(&mut Im
     result
 }
 
-/// [`crate::Command::RegisterGateway`].
+/// Applies [`crate::Command::RegisterGateway`].
 pub(super) fn register(
     image: &mut Image,
     gateway: &NewGateway,
@@ -72,7 +74,7 @@ pub(super) fn register(
     Ok(Applied::Registered { incarnation })
 }
 
-/// [`crate::Command::RemoveGateway`].
+/// Applies [`crate::Command::RemoveGateway`].
 pub(super) fn remove(image: &mut Image, member: Member) -> Result<Applied, ApplyError> {
     let node = member.broker;
     if !check_incarnation(image, member)?.roles.gateway {

@@ -1,4 +1,5 @@
-//! Commands on the in-sync and eligible sets of active segments (R7, R13, R15, R18-R21).
+//! Applies the commands that change the in-sync replicas (ISR) and the eligible replicas (ELR) of
+//! active segments (R7, R13, R15, R18-R21).
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use crate::{
     rules::Rule,
 };
 
-/// One change of [`Command::AlterIsr`](crate::Command::AlterIsr).
+/// Applies one entry of [`Command::AlterIsr`](crate::Command::AlterIsr).
 pub(super) fn alter(image: &mut Image, change: &AlterIsr) -> Result<u32, ApplyError> {
     let partition = find_partition(image, change.partition)?;
     let segment = open_segment(partition, change.segment)?;
@@ -32,17 +33,20 @@ pub(super) fn alter(image: &mut Image, change: &AlterIsr) -> Result<u32, ApplyEr
         return Err(ApplyError::LeaderNotInSync { leader });
     }
     let segment = open_mut(image, change.partition)?;
-    // R46: the leader has found the high watermark reached by whom it adds, or by all if it changes nothing.
+    // R46: the leader has verified that each added member has reached the high watermark. A
+    // proposal of an unchanged ISR verifies all members.
     let joins = |member: &&Member| !segment.isr.contains(member);
     let is_same = isr.len() == segment.isr.len() && !isr.iter().any(|member| joins(&member));
     let verified = isr.iter().filter(|member| is_same || joins(member));
     let verified: Vec<BrokerId> = verified.map(|member| member.broker).collect();
-    segment.unverified.retain(|it| !verified.contains(it));
+    segment
+        .unverified
+        .retain(|broker| !verified.contains(broker));
     set(segment, isr);
     Ok(segment.version)
 }
 
-/// One eviction of [`Command::EvictReplicas`](crate::Command::EvictReplicas).
+/// Applies one entry of [`Command::EvictReplicas`](crate::Command::EvictReplicas).
 pub(super) fn evict(image: &mut Image, eviction: &EvictReplica) -> Result<u32, ApplyError> {
     let partition = find_partition(image, eviction.partition)?;
     let segment = open_segment(partition, eviction.segment)?;
@@ -62,7 +66,7 @@ pub(super) fn evict(image: &mut Image, eviction: &EvictReplica) -> Result<u32, A
     Ok(segment.version)
 }
 
-/// One seal of [`Command::BeginSeal`](crate::Command::BeginSeal).
+/// Applies one entry of [`Command::BeginSeal`](crate::Command::BeginSeal).
 pub(super) fn begin_seal(image: &mut Image, seal: &BeginSeal) -> Result<u32, ApplyError> {
     let partition = find_partition(image, seal.partition)?;
     let segment = open_segment(partition, seal.segment)?;
@@ -73,7 +77,7 @@ pub(super) fn begin_seal(image: &mut Image, seal: &BeginSeal) -> Result<u32, App
     Ok(segment.version)
 }
 
-/// The same segment, `Sealing`.
+/// Returns a copy of the segment in the state `Sealing`.
 pub(super) fn sealing(segment: &SegmentRecord) -> SegmentRecord {
     let mut after = segment.clone();
     after.state = SegmentState::Sealing;
@@ -81,14 +85,14 @@ pub(super) fn sealing(segment: &SegmentRecord) -> SegmentRecord {
     after
 }
 
-/// R7.
+/// Increments the segment's version (R7).
 pub(super) fn bump(segment: &mut SegmentRecord) {
     if Rule::R7.holds() {
         segment.version = segment.version.saturating_add(1);
     }
 }
 
-/// Gives an active segment another in-sync set, and the eligible set that follows (R19).
+/// Replaces the ISR of an active segment, and updates the ELR to match (R19).
 pub(super) fn set(segment: &mut SegmentRecord, isr: Vec<Member>) {
     if isr.len() < segment.min_insync_count() {
         if Rule::R19Join.holds() {
@@ -108,14 +112,15 @@ pub(super) fn set(segment: &mut SegmentRecord, isr: Vec<Member>) {
     bump(segment);
 }
 
-/// R46: nobody waits for a broker that has left the ISR and the ELR of an active segment.
+/// Removes the brokers that have left both the ISR and the ELR of an active segment from the
+/// unverified set, so that no seal waits for such a broker (R46).
 fn forget_ineligible(segment: &mut SegmentRecord) {
     let mut unverified = std::mem::take(&mut segment.unverified);
     unverified.retain(|broker| segment.is_eligible(*broker));
     segment.unverified = unverified;
 }
 
-/// `members` without that broker; `None` if it is not among them.
+/// Returns `members` without `broker`, or `None` if `broker` is not a member.
 pub(super) fn without(members: &[Member], broker: BrokerId) -> Option<Vec<Member>> {
     let left: Vec<Member> = members
         .iter()
@@ -125,7 +130,7 @@ pub(super) fn without(members: &[Member], broker: BrokerId) -> Option<Vec<Member
     (left.len() < members.len()).then_some(left)
 }
 
-/// Gives an open segment another `min_insync` (R13).
+/// Changes the `min_insync` of an open segment (R13).
 pub(super) fn set_min_insync(segment: &mut SegmentRecord, min_insync: i16) {
     let is_lower = min_insync < segment.min_insync;
     segment.min_insync = min_insync;
@@ -141,7 +146,7 @@ pub(super) fn set_min_insync(segment: &mut SegmentRecord, min_insync: i16) {
     bump(segment);
 }
 
-/// The open end of the chain, if it is that segment.
+/// Returns the partition's open segment, or an error if the open segment is not `id`.
 pub(super) fn open_segment(
     partition: &PartitionRecord,
     id: SegmentId,
@@ -157,7 +162,7 @@ fn open_mut(image: &mut Image, id: PartitionId) -> Result<&mut SegmentRecord, Ap
     last.ok_or(ApplyError::UnknownPartition)
 }
 
-/// Whether the segment is still as the proposer saw it.
+/// Checks that the segment still has the version that the proposer saw.
 pub(super) fn check_version(
     segment: &SegmentRecord,
     version: u32,
@@ -180,7 +185,7 @@ pub(super) fn check_state(segment: &SegmentRecord, state: SegmentState) -> Resul
     })
 }
 
-/// No broker may be named twice.
+/// Checks that no broker is named twice.
 pub(super) fn check_distinct(members: &[Member]) -> Result<(), ApplyError> {
     let brokers: BTreeSet<BrokerId> = members.iter().map(|member| member.broker).collect();
     if brokers.len() < members.len() {
@@ -189,7 +194,8 @@ pub(super) fn check_distinct(members: &[Member]) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// The member, if that is its broker's present life; without the rule that asks for it, that life.
+/// Returns `member` if it is the broker's current incarnation, and an error otherwise. If `rule` is
+/// switched off, returns the current incarnation instead of the error.
 pub(super) fn current_incarnation(
     image: &Image,
     member: Member,

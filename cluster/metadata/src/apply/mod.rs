@@ -1,10 +1,9 @@
-//! The state machine: what each command does to an image.
+//! The metadata state machine, which applies commands to an image.
 //!
-//! Pure and total: the same image, index and command give the same image and answer on every
-//! replica, so there is no clock, no randomness, no I/O and no configuration here. All checks of a
-//! command come before its first change, so that a refused command changes nothing but the version.
-//! Limits are constants of the command format: another limit on another replica would be another
-//! state.
+//! The same image, index and command must give the same image and result on every replica, so this
+//! module uses no clock, randomness, I/O or configuration. All checks of a command come before the
+//! first change, so a rejected command changes only the image's version. Limits are constants of
+//! the command format, because replicas with different limits would diverge.
 
 mod assignments;
 mod backup_stores;
@@ -40,52 +39,54 @@ use crate::{
     image::{Image, PartitionRecord, Route, RouteTarget, Topic},
 };
 
-/// Kafka's name of the config, of a topic or of all brokers, that segments take their `min_insync`
-/// from. What only a configuration file says is unknown here.
+/// Kafka's name for the topic or cluster-wide config that determines a segment's `min_insync`. The
+/// state machine does not see a value that is set only in a configuration file.
 pub const MIN_INSYNC_CONFIG: &str = "min.insync.replicas";
-/// Bytes of a topic name, as in Kafka.
+/// The maximum length of a topic name in bytes, as in Kafka.
 pub const TOPIC_NAME_BYTES_MAX: usize = 249;
-/// Partitions of one topic.
+/// The maximum number of partitions in one topic.
 pub const PARTITIONS_PER_TOPIC_MAX: i32 = 10_000;
-/// Configs of one topic, of one broker, and of the cluster default.
+/// The maximum number of configs of one topic, of one broker, and of the cluster default.
 pub const CONFIGS_MAX: usize = 256;
 /// The most consumer groups that have configs.
 pub const GROUP_CONFIGS_MAX: usize = 100_000;
 /// The longest id of a consumer group that has configs, in bytes.
 pub const GROUP_NAME_BYTES_MAX: usize = 1024;
-/// Bytes of a config's name.
+/// The maximum length of a config's name in bytes.
 pub const CONFIG_NAME_BYTES_MAX: usize = 256;
-/// Bytes of a config's value.
+/// The maximum length of a config's value in bytes.
 pub const CONFIG_VALUE_BYTES_MAX: usize = 32 * 1024;
 /// The topic config that makes [`Command::DeleteTopic`] fail while it is true.
 pub const DELETION_PROTECTION_CONFIG: &str = "mainstem.deletion.protection";
-/// Listeners of one broker.
+/// The maximum number of listeners of one broker.
 pub const LISTENERS_MAX: usize = 16;
-/// Bytes of a listener's name or host (a DNS name has at most 255).
+/// The maximum length of a listener's name or host in bytes. A DNS name has at most 255 bytes.
 pub const HOST_BYTES_MAX: usize = 255;
-/// Bytes of the address that other nodes reach a broker at: a host and a port.
+/// The maximum length of a broker's peer address (host and port) in bytes.
 pub const PEER_BYTES_MAX: usize = HOST_BYTES_MAX + 6;
-/// Replicas of one segment.
+/// The maximum number of replicas of one segment.
 pub const REPLICAS_MAX: usize = 64;
-/// Brokers that answer in one seal.
+/// The maximum number of broker answers in one seal.
 pub const ANSWERS_MAX: usize = 128;
-/// Producer ids of one block.
+/// The maximum number of producer ids in one block.
 pub const PRODUCER_IDS_MAX: i32 = 1_000_000;
-/// Route decisions. Clients choose first levels, so without a limit they could fill the metadata.
+/// The maximum number of route decisions. Clients choose the first levels of MQTT topics, and could
+/// fill the metadata without a limit.
 pub const ROUTES_MAX: usize = 10_000;
-/// Route decisions from feature level 3. Beyond [`ROUTES_MAX`], brokers propose only those of levels that
-/// have a Kafka topic.
+/// The maximum number of route decisions from feature level 3. Beyond [`ROUTES_MAX`], brokers
+/// propose decisions only for first levels that have a Kafka topic.
 const ROUTES_WITH_TOPICS_MAX: usize = 100_000;
-/// Bytes of a first level that can be decided: a longer one cannot be a topic's name, so it goes to
-/// the overflow topic without a decision.
+/// The maximum length in bytes of a first level that gets a route decision. A longer level cannot
+/// be a topic name, so its messages go to the overflow topic without a decision.
 pub const LEVEL_BYTES_MAX: usize = TOPIC_NAME_BYTES_MAX;
-/// Characters of a cluster id: 16 bytes in base64url without padding.
+/// The length of a cluster id in characters: 16 bytes in base64url without padding.
 pub const CLUSTER_ID_CHARS: usize = 22;
 
-/// Applies the command at `index` of the Raft log. Sets the image's version also when it refuses.
+/// Applies the command at `index` of the Raft log. The image's version becomes `index` even if the
+/// command is rejected.
 ///
 /// # Errors
-/// A precondition does not hold; nothing but the version has changed.
+/// Fails if a precondition does not hold. Only the version has changed in that case.
 pub fn apply(image: &mut Image, index: u64, command: &Command) -> Result<Applied, ApplyError> {
     image.version = index;
     gateways::counting_changes(image, |image| dispatch(image, command))
@@ -206,7 +207,7 @@ fn dispatch(image: &mut Image, command: &Command) -> Result<Applied, ApplyError>
     }
 }
 
-/// The commands whose parts are each decided by itself, in order.
+/// Applies a batch command in order. Each entry succeeds or fails independently.
 fn apply_one_by_one(image: &mut Image, command: &Command) -> Applied {
     match command {
         Command::AlterIsr { changes } => Applied::IsrAltered {
@@ -245,7 +246,7 @@ fn apply_one_by_one(image: &mut Image, command: &Command) -> Applied {
         Command::ReleaseCopies { copies } => Applied::CopiesChanged {
             results: each(image, copies, copies::release),
         },
-        // The caller names the others.
+        // The caller handles all other commands.
         _ => Applied::Barrier,
     }
 }
@@ -289,7 +290,7 @@ fn allocate_producer_ids(image: &mut Image, count: i32) -> Result<Applied, Apply
     Ok(Applied::ProducerIds { first, count })
 }
 
-/// Whether another first level can be decided.
+/// Returns whether the image has room for one more route decision.
 pub fn has_room_for_route(image: &Image) -> bool {
     let limit = match image.feature_level >= crate::FeatureLevel::V3 {
         true => ROUTES_WITH_TOPICS_MAX,
@@ -326,7 +327,7 @@ fn decide_route(
     Ok(Applied::RouteDecided { route })
 }
 
-/// The partition, or which part of its name is unknown.
+/// Returns the partition, or an error that says whether the topic or the index is unknown.
 fn find_partition(image: &Image, id: PartitionId) -> Result<&PartitionRecord, ApplyError> {
     image
         .topic_by_id(id.topic)
@@ -337,7 +338,7 @@ fn find_partition(image: &Image, id: PartitionId) -> Result<&PartitionRecord, Ap
         .ok_or(ApplyError::UnknownPartition)
 }
 
-/// The same partition, to change it; copies only what other images still hold.
+/// Returns the partition for modification. Only data that other images still share is copied.
 fn partition_mut(image: &mut Image, id: PartitionId) -> Result<&mut PartitionRecord, ApplyError> {
     let index = usize::try_from(id.index.0).map_err(|_| ApplyError::UnknownPartition)?;
     let partition = topic_mut(image, id.topic)?.partitions.get_mut(index);
@@ -346,7 +347,8 @@ fn partition_mut(image: &mut Image, id: PartitionId) -> Result<&mut PartitionRec
         .ok_or(ApplyError::UnknownPartition)
 }
 
-/// The only way to change a topic: [`Image::changed_topics`] depends on it.
+/// Returns the topic for modification. Every change of a topic must use this function, because
+/// [`Image::changed_topics`] depends on the recorded change.
 fn topic_mut(image: &mut Image, id: TopicId) -> Result<&mut Topic, ApplyError> {
     let topic = image.topics_by_id.get_mut(&id);
     let topic = topic.ok_or(ApplyError::UnknownTopic)?;

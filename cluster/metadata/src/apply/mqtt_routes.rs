@@ -1,7 +1,8 @@
-//! [`Command::AlterMqttRoutes`](crate::Command::AlterMqttRoutes).
+//! Applies [`Command::AlterMqttRoutes`](crate::Command::AlterMqttRoutes).
 //!
-//! The proposer checks what a route means, such as whether it shadows another, and names the version
-//! of the table that it checked against.
+//! The proposer validates a route's meaning, such as whether the route shadows another one. The
+//! command names the version of the table that the proposer checked, and is rejected if the table
+//! has changed.
 
 use std::sync::Arc;
 
@@ -14,11 +15,12 @@ use crate::{
     mqtt_routes::{Boundary, MqttRoute, RouteChange, TopicOffsets, topics_digest},
 };
 
-/// Active MQTT routes.
+/// The maximum number of active MQTT routes.
 pub const MQTT_ROUTES_MAX: usize = 1_000;
-/// Active routes, and removed ones that stored records may still depend on.
+/// The maximum number of routes, including removed routes that stored records may still depend on.
 pub const MQTT_ROUTES_KEPT_MAX: usize = 2_000;
-/// Offsets in the boundaries of all routes, beyond which none is added. A removal always succeeds.
+/// The number of offsets in all route boundaries at which no further route can be added. A removal
+/// always succeeds.
 pub const MQTT_ROUTE_OFFSETS_MAX: usize = 500_000;
 
 pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, ApplyError> {
@@ -85,7 +87,7 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
         }
         RouteChange::Settle { boundary, offsets } => {
             let is_open = |last: &Boundary| last.version == *boundary && !last.is_settled;
-            let Some(route) = routes.iter_mut().find(|it| is_open(it.last_change())) else {
+            let Some(route) = routes.iter_mut().find(|route| is_open(route.last_change())) else {
                 return Ok(Applied::MqttRoutesAltered { version: *boundary });
             };
             let route = Arc::make_mut(route);
@@ -104,14 +106,16 @@ pub(super) fn alter(image: &mut Image, change: &RouteChange) -> Result<Applied, 
     Ok(Applied::MqttRoutesAltered { version })
 }
 
-/// The index in `routes` of a new route that goes in front of the one that `image` has at `before`.
+/// Returns the index in `routes` at which a new route precedes the route that `image` has at index
+/// `before`.
 fn place_of(image: &Image, routes: &[Arc<MqttRoute>], before: Option<usize>) -> usize {
     let wider = before.and_then(|index| image.mqtt_routes.all().get(index));
-    let place = wider.and_then(|wider| routes.iter().position(|it| Arc::ptr_eq(it, wider)));
+    let place = wider.and_then(|wider| routes.iter().position(|route| Arc::ptr_eq(route, wider)));
     place.unwrap_or(routes.len())
 }
 
-/// [`RouteChange::Restore`]. Versions of the other cluster mean nothing here, so it gets that of `image`.
+/// Applies [`RouteChange::Restore`]. The source cluster's versions are meaningless in this cluster,
+/// so the route gets the version of `image`.
 fn restore(
     routes: &mut Vec<Arc<MqttRoute>>,
     restored: &MqttRoute,
@@ -129,10 +133,12 @@ fn restore(
         routes.insert(place, Arc::new(route));
         return Ok(());
     };
-    let route = routes.iter_mut().find(|it| it.added.version == existing);
+    let route = routes
+        .iter_mut()
+        .find(|route| route.added.version == existing);
     let route = Arc::make_mut(route.ok_or(ApplyError::MqttRoutesChanged)?);
     route.added.offsets.extend(restored.added.offsets.clone());
-    // The restored topics may hold its MQTT topics from before it.
+    // The restored Kafka topics may hold matching messages that are older than the route.
     route.from_now |= restored.from_now && image.feature_level >= FeatureLevel::V3;
     if let (Some(removed), Some(restored)) = (&mut route.removed, &restored.removed) {
         removed.offsets.extend(restored.offsets.clone());
@@ -143,19 +149,22 @@ fn restore(
     Ok(())
 }
 
-/// [`RouteChange::RestoreRemoval`]. Until then, the removal has the version of the addition.
+/// Applies [`RouteChange::RestoreRemoval`]. Before this change, a restored removal has the same
+/// version as the route's addition.
 fn restore_removal(routes: &mut [Arc<MqttRoute>], added: u64, version: u64) {
-    let found = routes.iter_mut().find(|it| it.added.version == added);
+    let found = routes.iter_mut().find(|route| route.added.version == added);
     let removed = found.and_then(|route| Arc::make_mut(route).removed.as_mut());
-    if let Some(removed) = removed.filter(|it| it.version == added) {
+    if let Some(removed) = removed.filter(|boundary| boundary.version == added) {
         removed.version = version;
     }
 }
 
-/// Forgets the removed routes into a topic that was just deleted, unless other records need them.
+/// Drops the removed routes that target a newly deleted topic, unless other records depend on the
+/// routes.
 ///
-/// A restored route stays if the topic is another than the one that it has offsets for. That one may yet be
-/// restored, and the route has the only copy of the offsets of the topics that were restored before.
+/// A restored route is kept if its offsets are for a different topic than the deleted one. That
+/// topic may still be restored, and the route has the only copy of the offsets of the topics that
+/// were already restored.
 pub(super) fn topic_deleted(image: &mut Image, id: TopicId, name: &str) {
     if image.mqtt_routes.reaching(name).is_empty() {
         return;
@@ -194,7 +203,7 @@ fn check_room(routes: &[Arc<MqttRoute>]) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Whether a route is removed, and no stored record was written while it held.
+/// Returns whether a route is removed and no stored record was written while the route was active.
 fn is_spent(image: &Image, route: &MqttRoute) -> bool {
     let Some(removed) = &route.removed else {
         return false;

@@ -1,4 +1,4 @@
-//! [`Command::RestoreTopic`].
+//! Applies [`Command::RestoreTopic`] and [`Command::SetRestore`].
 
 use std::sync::Arc;
 
@@ -17,12 +17,15 @@ use crate::{
 
 pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied, ApplyError> {
     let id = topic.id;
-    // The controller is emptying its prefix.
+    // The controller is still deleting the objects under this topic id's prefix.
     if image.tier.deleted_topics.contains(&id) {
         return Err(ApplyError::TopicIdTaken { id });
     }
     let configs = topic.configs.clone().into_iter().collect();
-    let has_history = topic.partitions.iter().any(|it| it.tier.is_some());
+    let has_history = topic
+        .partitions
+        .iter()
+        .any(|partition| partition.tier.is_some());
     let is_presence = topic.name == PRESENCE_TOPIC && image.feature_level >= FeatureLevel::V3;
     let is_internal = topic.origin == TopicOrigin::Internal && !is_presence;
     if (has_history && !enables_tiering(&configs)) || is_internal {
@@ -38,12 +41,12 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
         partitions: topic
             .partitions
             .iter()
-            .map(|it| it.segment.clone())
+            .map(|partition| partition.segment.clone())
             .collect(),
         // No broker has this id, so a segment that names no replicas is rejected.
         leader: BrokerId(-1),
     };
-    // A copy shares its maps with the image, and leaves it unchanged if a later check fails.
+    // The checks run on a cheap copy, so that the image is unchanged if a later check fails.
     let mut next = image.clone();
     topics::create(&mut next, &create)?;
     let records = topic_mut(&mut next, id)?.partitions.iter_mut();
@@ -51,7 +54,8 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
         add_history(Arc::make_mut(record), restored, image.feature_level)?;
     }
     for level in &topic.overflow_levels {
-        // A level that finds no room is treated like every other one beyond the limit.
+        // A level that exceeds the route limit gets no decision, like any other level beyond the
+        // limit.
         let _ = decide_route(&mut next, level, RouteTarget::Overflow);
     }
     next.next_producer_id = next.next_producer_id.max(topic.first_producer_id);
@@ -60,7 +64,11 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     }
     if image.feature_level >= FeatureLevel::V3 {
         // R45: the old cluster may have had partitions that are not restored.
-        let base = topic.partitions.iter().map(|it| it.base).max();
+        let base = topic
+            .partitions
+            .iter()
+            .map(|partition| partition.base)
+            .max();
         next.offset_floor = next.offset_floor.max(base);
         for partition in &topic.partitions {
             next.epoch_floors.raise(partition.epoch);
@@ -70,7 +78,7 @@ pub(super) fn topic(image: &mut Image, topic: &RestoredTopic) -> Result<Applied,
     Ok(Applied::TopicCreated)
 }
 
-/// Moves the empty chain of a new partition above what the store has.
+/// Moves the empty chain of a new partition above the restored history, and attaches that history.
 fn add_history(
     record: &mut PartitionRecord,
     restored: &RestoredPartition,
@@ -79,7 +87,10 @@ fn add_history(
     let base = restored.base;
     let is_possible = match &restored.tier {
         Some(tier) => {
-            let key_bytes = tier.manifest.as_ref().map_or(0, |it| it.key.len());
+            let key_bytes = tier
+                .manifest
+                .as_ref()
+                .map_or(0, |manifest| manifest.key.len());
             (Offset::ZERO..base).contains(&tier.end)
                 && (Offset::ZERO..=base).contains(&restored.log_start)
                 && (1..=MANIFEST_KEY_BYTES_MAX).contains(&key_bytes)
@@ -89,7 +100,7 @@ fn add_history(
     };
     let active = record.segments.back_mut().filter(|_| is_possible);
     let active = active.ok_or(ApplyError::InvalidRange)?;
-    // A deleted topic of this name may have raised the epoch of new ones.
+    // A deleted topic of the same name may have raised the first epoch of new topics.
     active.epoch = active.epoch.max(restored.epoch);
     active.base = base;
     let active = active.clone();
@@ -104,7 +115,8 @@ fn add_history(
     check_tier(record).map_err(|_| ApplyError::InvalidRange)
 }
 
-/// The segments of a backup; `None` unless their offsets and epochs grow up to those of `active`.
+/// Builds the sealed segments of a backup. Returns `None` unless offsets and epochs increase up to
+/// the base and epoch of `active`.
 fn sealed_before(
     active: &SegmentRecord,
     restored: &RestoredPartition,
@@ -147,7 +159,7 @@ fn sealed_before(
     Some(sealed)
 }
 
-/// [`Command::SetRestore`].
+/// Applies [`Command::SetRestore`].
 pub(super) fn set(
     image: &mut Image,
     expected: Option<crate::RestoreState>,

@@ -1,4 +1,4 @@
-//! Commands that end a segment and open the next (R26-R29, R36, R37, R47).
+//! Applies the commands that seal a segment and open the next one (R26-R29, R36, R37, R47).
 
 use std::collections::BTreeSet;
 
@@ -22,7 +22,7 @@ use crate::{
     rules::Rule,
 };
 
-/// How an open segment ends, once all is checked.
+/// The validated values with which an open segment is sealed.
 struct Ending {
     end: Offset,
     bytes: u64,
@@ -32,7 +32,7 @@ struct Ending {
     lossy: bool,
 }
 
-/// One seal of [`Command::SealAndOpen`](crate::Command::SealAndOpen).
+/// Applies one entry of [`Command::SealAndOpen`](crate::Command::SealAndOpen).
 pub(super) fn seal_and_open(image: &mut Image, seal: &SealAndOpen) -> Result<Opened, ApplyError> {
     let partition = find_partition(image, seal.partition)?;
     let segment = open_segment(partition, seal.segment)?;
@@ -60,7 +60,7 @@ pub(super) fn seal_and_open(image: &mut Image, seal: &SealAndOpen) -> Result<Ope
     end(image, seal.partition, ending, next)
 }
 
-/// One commit of [`Command::CommitSeal`](crate::Command::CommitSeal).
+/// Applies one entry of [`Command::CommitSeal`](crate::Command::CommitSeal).
 pub(super) fn commit(image: &mut Image, commit: &CommitSeal) -> Result<Opened, ApplyError> {
     let partition = find_partition(image, commit.partition)?;
     let segment = check_sealing(partition, commit)?;
@@ -77,7 +77,8 @@ pub(super) fn commit(image: &mut Image, commit: &CommitSeal) -> Result<Opened, A
     )
 }
 
-/// R26 (c).
+/// Returns whether a current member of the ISR or the ELR has answered with a certificate at or
+/// below the proposed end (R26 (c)).
 fn is_certified(image: &Image, segment: &SegmentRecord, commit: &CommitSeal) -> bool {
     segment.isr.iter().chain(&segment.elr).any(|member| {
         image.is_current(*member)
@@ -85,11 +86,12 @@ fn is_certified(image: &Image, segment: &SegmentRecord, commit: &CommitSeal) -> 
     })
 }
 
-/// One recovery of [`Command::UncleanRecover`](crate::Command::UncleanRecover).
+/// Applies one entry of [`Command::UncleanRecover`](crate::Command::UncleanRecover).
 pub(super) fn recover(image: &mut Image, recovery: &CommitSeal) -> Result<Opened, ApplyError> {
     let partition = find_partition(image, recovery.partition)?;
     let segment = check_sealing(partition, recovery)?;
-    // R47: the certificate has stopped the high watermark, but may be below it.
+    // R47: an unverified replica's certificate stops the high watermark, but may be below the high
+    // watermark.
     let is_unverified = !segment.unverified.is_empty() && is_certified(image, segment, recovery);
     if Rule::R36.holds() && !is_unverified {
         check_nobody_decides(image, segment, recovery)?;
@@ -101,13 +103,16 @@ pub(super) fn recover(image: &mut Image, recovery: &CommitSeal) -> Result<Opened
     }
     let mut next = next_segment(image, recovery.partition, segment, &recovery.next)?;
     if Rule::R37.holds() {
-        // R45. In whole steps, by which replicas recognise the gap.
-        let below_floor = image.offset_floor.map_or(0, |it| it.0 - segment.base.0);
+        // R45: the base jumps over the offset floor in whole steps, which lets replicas recognise
+        // the gap.
+        let below_floor = image
+            .offset_floor
+            .map_or(0, |floor| floor.0 - segment.base.0);
         let steps = (below_floor.max(1) - 1) / UNCLEAN_GAP + 1;
         next.base = segment.base.plus(steps.saturating_mul(UNCLEAN_GAP));
     }
     if image.feature_level >= FeatureLevel::V3 {
-        // R45.
+        // R45: the epoch must not be below an epoch that a lost majority may have used.
         next.epoch = next.epoch.max(image.epoch_floors.shared());
     }
     end(
@@ -118,7 +123,7 @@ pub(super) fn recover(image: &mut Image, recovery: &CommitSeal) -> Result<Opened
     )
 }
 
-/// One seal of [`Command::SealAndOpenSingle`](crate::Command::SealAndOpenSingle).
+/// Applies one entry of [`Command::SealAndOpenSingle`](crate::Command::SealAndOpenSingle).
 pub(super) fn single(image: &mut Image, seal: &SealAndOpenSingle) -> Result<Opened, ApplyError> {
     let partition = find_partition(image, seal.partition)?;
     let segment = open_segment(partition, seal.segment)?;
@@ -148,13 +153,13 @@ pub(super) fn single(image: &mut Image, seal: &SealAndOpenSingle) -> Result<Open
     end(image, seal.partition, ending, next)
 }
 
-/// R26 (a), and that the answers are no more than there can be.
+/// Checks R26 (a), and that the answers and complete copies are distinct and within the limit.
 fn check_sealing<'a>(
     partition: &'a PartitionRecord,
     commit: &CommitSeal,
 ) -> Result<&'a SegmentRecord, ApplyError> {
     let segment = match partition.active() {
-        // Whichever is open: what the command names may be sealed.
+        // Without the rule, the command applies to the open segment even if it names a sealed one.
         Some(open) if !Rule::R26a.holds() => open,
         _ => open_segment(partition, commit.segment)?,
     };
@@ -171,7 +176,7 @@ fn check_sealing<'a>(
     Ok(segment)
 }
 
-/// R26 (b) and (d): who holds all of the segment.
+/// Checks R26 (b) and (d), and returns the members that hold the whole segment.
 fn check_complete(
     image: &Image,
     segment: &SegmentRecord,
@@ -193,7 +198,8 @@ fn check_complete(
     Ok(complete)
 }
 
-/// R36: whoever could say where the segment ends came back without its data or was declared lost.
+/// Checks R36: every replica that could certify the segment's end has restarted without its data or
+/// was declared lost.
 fn check_nobody_decides(
     image: &Image,
     segment: &SegmentRecord,
@@ -213,7 +219,7 @@ fn check_nobody_decides(
             });
         }
     }
-    // A number that nobody stands for in its present life is no answer.
+    // An answer counts only if it comes from the broker's current incarnation.
     for answer in &recovery.answers {
         check_incarnation(image, answer.member)?;
     }
@@ -249,7 +255,7 @@ fn ending(commit: &CommitSeal, complete: &[Member], lossy: bool) -> Ending {
     }
 }
 
-/// R26 (e): the segment that follows `open`; it begins at the end, which is not known here.
+/// Checks R26 (e), and builds the segment that follows `open`. The caller sets the base offset.
 fn next_segment(
     image: &Image,
     id: PartitionId,
@@ -300,7 +306,7 @@ fn next_segment(
     Ok(record)
 }
 
-/// An empty active segment at offset 0.
+/// Returns an empty active segment at offset 0.
 pub(super) fn opened(next: &NextSegment, epoch: LeaderEpoch) -> SegmentRecord {
     SegmentRecord {
         id: next.id,
@@ -327,7 +333,7 @@ pub(super) fn opened(next: &NextSegment, epoch: LeaderEpoch) -> SegmentRecord {
     }
 }
 
-/// Replicas are distinct brokers that have registered and are not declared lost.
+/// Checks that the replicas are distinct, registered brokers that are not declared lost.
 pub(super) fn check_replicas(image: &Image, replicas: &[BrokerId]) -> Result<(), ApplyError> {
     let distinct: BTreeSet<BrokerId> = replicas.iter().copied().collect();
     if replicas.is_empty() || replicas.len() > REPLICAS_MAX || distinct.len() < replicas.len() {
@@ -335,7 +341,7 @@ pub(super) fn check_replicas(image: &Image, replicas: &[BrokerId]) -> Result<(),
         return Err(ApplyError::InvalidReplicationFactor { asked });
     }
     for broker in replicas {
-        let known = image.brokers.get(broker).filter(|it| !it.roles.gateway);
+        let known = image.brokers.get(broker).filter(|node| !node.roles.gateway);
         let known = known.ok_or(ApplyError::UnknownBroker { broker: *broker })?;
         if known.lost && Rule::R26eLost.holds() {
             return Err(ApplyError::DeclaredLost { broker: *broker });
@@ -344,7 +350,8 @@ pub(super) fn check_replicas(image: &Image, replicas: &[BrokerId]) -> Result<(),
     Ok(())
 }
 
-/// Ends the open segment, and opens `next`: at its end, or where an unclean recovery has put it.
+/// Seals the open segment and opens `next`, either at the sealed end or at the base that an unclean
+/// recovery has chosen.
 fn end(
     image: &mut Image,
     id: PartitionId,
@@ -365,12 +372,12 @@ fn end(
 
     let partition = partition_mut(image, id)?;
     if ending.end < partition.log_start {
-        // What was lost had been deleted, and so had all before it.
+        // The lost records and all earlier records were already deleted.
         partition.segments = crate::Chain::default();
     } else if let Some(last) = partition.segments.back_mut() {
         if last.base == ending.end {
             partition.segments.pop_back();
-            // What was lost lay after the segment before.
+            // The lost records followed the previous segment.
             if let Some(before) = partition.segments.back_mut() {
                 before.lossy |= ending.lossy;
             }

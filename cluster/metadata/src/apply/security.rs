@@ -1,4 +1,4 @@
-//! The commands that change ACLs, quotas and bans.
+//! Applies the commands that change ACLs, quotas and bans.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -8,11 +8,11 @@ use crate::{
     security::{Acl, BanTarget, QuotaChange, SecurityState},
 };
 
-/// ACLs in the cluster.
+/// The maximum number of ACLs in the cluster.
 pub const ACLS_MAX: usize = 100_000;
-/// Entities that have a quota.
+/// The maximum number of entities that have a quota.
 pub const QUOTA_ENTITIES_MAX: usize = 100_000;
-/// Bans in the cluster.
+/// The maximum number of bans in the cluster.
 pub const BANS_MAX: usize = 100_000;
 
 pub(super) fn enable(image: &mut Image) -> Result<Applied, ApplyError> {
@@ -70,7 +70,8 @@ pub(super) fn alter_bans(
     Ok(applied)
 }
 
-/// Edits a copy, which shares its structure, and keeps it if it is within the limits.
+/// Applies `edit` to a cheap copy of the security state, and keeps the copy if it is within the
+/// limits.
 fn change(image: &mut Image, edit: impl FnOnce(&mut SecurityState)) -> Result<Applied, ApplyError> {
     let mut state = image.security.clone();
     edit(&mut state);

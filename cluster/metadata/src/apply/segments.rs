@@ -1,7 +1,7 @@
-//! Commands on the chains of segments.
+//! Applies the commands that change chains of segments.
 //!
-//! Each keeps what [`PartitionRecord`] promises: a chain without gaps, epochs that grow strictly,
-//! and one open segment, the last.
+//! Each command preserves the invariants of [`PartitionRecord`]: the chain has no gaps, epochs
+//! increase strictly, and only the last segment is open.
 
 use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 
@@ -13,7 +13,7 @@ use crate::{
     rules::Rule,
 };
 
-/// [`Command::DeleteSegments`](crate::Command::DeleteSegments).
+/// Applies [`Command::DeleteSegments`](crate::Command::DeleteSegments).
 pub(super) fn delete(
     image: &mut Image,
     id: PartitionId,
@@ -26,9 +26,10 @@ pub(super) fn delete(
     let partition = partition_mut(image, id)?;
     partition.segments = partition.segments.split_off(segments.len());
     partition.log_start = partition.log_start.max(log_start).max(ends);
-    // Otherwise a gap before the chain would pass for records that only the store has.
+    // Without a recorded hole, a gap before the chain would look like records that only the store
+    // has.
     let front = partition.segments.front();
-    let front = front.filter(|it| records_hole && partition.log_start < it.base);
+    let front = front.filter(|segment| records_hole && partition.log_start < segment.base);
     if let Some(front) = front.cloned() {
         partition.record_hole(ends, &front);
     }
@@ -37,7 +38,7 @@ pub(super) fn delete(
     })
 }
 
-/// [`Command::SetLogStart`](crate::Command::SetLogStart).
+/// Applies [`Command::SetLogStart`](crate::Command::SetLogStart).
 pub(super) fn set_log_start(
     image: &mut Image,
     id: PartitionId,
@@ -51,7 +52,7 @@ pub(super) fn set_log_start(
     Ok(Applied::LogStartSet { log_start })
 }
 
-/// [`Command::ReplaceSegments`](crate::Command::ReplaceSegments).
+/// Applies [`Command::ReplaceSegments`](crate::Command::ReplaceSegments).
 pub(super) fn replace(
     image: &mut Image,
     id: PartitionId,
@@ -128,7 +129,8 @@ pub(super) fn replace(
     Ok(Applied::SegmentsReplaced)
 }
 
-/// R42: of a tiered topic, only what the store lacks is replaced, and not by compaction.
+/// Checks R42: in a tiered topic, only segments that are not yet in the store may be replaced, and
+/// not by compaction.
 fn check_tiering(
     image: &Image,
     id: PartitionId,
@@ -147,7 +149,8 @@ fn check_tiering(
     }
 }
 
-/// Who holds the segment that takes the place of `replaced`, of which `last` is the last.
+/// Returns the complete copies of the segment that replaces the run `replaced`, which ends with
+/// `last`.
 fn merged_copies<'a>(
     mut replaced: impl Iterator<Item = &'a SegmentRecord>,
     last: &SegmentRecord,
@@ -158,7 +161,7 @@ fn merged_copies<'a>(
         named => named.to_vec(),
     };
     check_distinct(&members)?;
-    // One file was written: without names, it can be only one broker's.
+    // A command that names no brokers stands for one written file, which only one broker can hold.
     if named.is_empty() && members.len() > 1 {
         return Err(ApplyError::InvalidMembers);
     }
@@ -186,7 +189,7 @@ fn merged_copies<'a>(
     Ok(complete.collect())
 }
 
-/// The epochs of neighbours but the last one, as far as they reach above the start of the log.
+/// Returns the epochs of the replaced segments that end above the log start, except the last epoch.
 fn earlier_epochs<'a>(
     replaced: impl Iterator<Item = &'a SegmentRecord>,
     log_start: Offset,
@@ -205,7 +208,8 @@ fn earlier_epochs<'a>(
     epochs
 }
 
-/// The end of the last of `segments`, if they lie in the chain from `begins` on and are all sealed.
+/// Returns the end offset of the last of `segments`. Fails unless the segments are sealed and
+/// follow each other in the chain from index `begins`.
 pub(super) fn check_sealed_run(
     partition: &PartitionRecord,
     begins: usize,

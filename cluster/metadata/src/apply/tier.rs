@@ -1,4 +1,5 @@
-//! Commands on tiered storage, and what commands on topics mean for it (R39 to R42).
+//! Applies the commands of tiered storage, and the effects of topic commands on tiered data (R39 to
+//! R42).
 
 use std::sync::Arc;
 
@@ -18,12 +19,13 @@ use crate::{
     },
 };
 
-/// Bytes of a manifest's key.
+/// The maximum length of a manifest's key in bytes.
 pub const MANIFEST_KEY_BYTES_MAX: usize = 256;
-/// Deleted topics whose objects are not yet deleted. They pile up only while the store is down.
+/// The maximum number of deleted topics whose objects are not yet deleted. Such topics accumulate
+/// only while the store is down.
 pub const DELETED_TIERED_TOPICS_MAX: usize = 100_000;
 
-/// [`Command::CommitTier`](crate::Command::CommitTier).
+/// Applies [`Command::CommitTier`](crate::Command::CommitTier).
 pub(super) fn commit(image: &mut Image, commit: &CommitTier) -> Result<Applied, ApplyError> {
     let partition = find_partition(image, commit.partition)?;
     let topic = image.topic_by_id(commit.partition.topic);
@@ -64,8 +66,8 @@ pub(super) fn commit(image: &mut Image, commit: &CommitTier) -> Result<Applied, 
     Ok(Applied::TierChanged)
 }
 
-/// The holes that end above the log start. The chain stops showing a gap before its first segment once
-/// that segment is tiered, so that gap becomes one.
+/// Returns the holes that end above the log start. A gap before the chain's first segment becomes a
+/// hole, because the chain no longer shows the gap once that segment is tiered.
 fn holes_after_commit(partition: &PartitionRecord) -> Vec<Hole> {
     let start = partition.log_start;
     match &partition.tier {
@@ -74,7 +76,10 @@ fn holes_after_commit(partition: &PartitionRecord) -> Vec<Hole> {
             holes.filter(|hole| start < hole.next_base).collect()
         }
         _ => {
-            let first = partition.segments.front().filter(|it| start < it.base);
+            let first = partition
+                .segments
+                .front()
+                .filter(|segment| start < segment.base);
             let hole = first.map(|first| Hole {
                 start,
                 next_base: first.base,
@@ -85,8 +90,8 @@ fn holes_after_commit(partition: &PartitionRecord) -> Vec<Hole> {
     }
 }
 
-/// The tier end after `segments`, if they leave no readable record out. The log start may have passed
-/// some of them since the upload began.
+/// Returns the tier end after `segments` are appended, or an error if a readable record would be
+/// skipped. The log start may have passed some of the segments since the upload began.
 fn check_append(partition: &PartitionRecord, segments: &[SegmentId]) -> Result<Offset, ApplyError> {
     let first = segments.first().ok_or(ApplyError::InvalidCount)?;
     let mut chain = partition.segments.iter().enumerate();
@@ -100,7 +105,8 @@ fn check_append(partition: &PartitionRecord, segments: &[SegmentId]) -> Result<O
     Ok(end)
 }
 
-/// The tier end when the store gives up the segments from `base` on, if brokers have them all.
+/// Returns the tier end after the store drops the segments from `base` on. Fails unless brokers
+/// hold all of these segments.
 fn check_rewind(partition: &PartitionRecord, base: Offset) -> Result<Offset, ApplyError> {
     if base >= partition.tier_end() {
         return Err(ApplyError::InvalidRange);
@@ -124,21 +130,22 @@ fn check_rewind(partition: &PartitionRecord, base: Offset) -> Result<Offset, App
 }
 
 impl PartitionRecord {
-    /// The tier end after [`TierChange::Rewind`] to `base`; `None` if that would be rejected.
+    /// Returns the tier end after a [`TierChange::Rewind`] to `base`, or `None` if the rewind would
+    /// be rejected.
     pub fn tier_end_after_rewind(&self, base: Offset) -> Option<Offset> {
         check_rewind(self, base).ok()
     }
 }
 
-/// Whether a segment of the chain has readable records and has lost all its replicas since it was
-/// tiered. Repair does not replace them.
+/// Returns whether a segment of the chain has readable records and has lost all replicas since it
+/// was tiered. Repair does not replace the replicas of a tiered segment.
 fn is_only_in_store(partition: &PartitionRecord, segment: &SegmentRecord) -> bool {
     partition.is_tiered(segment)
         && segment.end > Some(partition.log_start)
         && segment.complete.is_empty()
 }
 
-/// [`Command::DropLocal`](crate::Command::DropLocal).
+/// Applies [`Command::DropLocal`](crate::Command::DropLocal).
 pub(super) fn drop_local(
     image: &mut Image,
     id: PartitionId,
@@ -160,19 +167,20 @@ pub(super) fn drop_local(
     Ok(Applied::TierChanged)
 }
 
-/// [`Command::MarkTierStore`](crate::Command::MarkTierStore).
+/// Applies [`Command::MarkTierStore`](crate::Command::MarkTierStore).
 pub(super) fn mark_store(image: &mut Image) -> Applied {
     image.tier.store_marked = true;
     Applied::TierChanged
 }
 
-/// [`Command::ForgetTieredTopic`](crate::Command::ForgetTieredTopic).
+/// Applies [`Command::ForgetTieredTopic`](crate::Command::ForgetTieredTopic).
 pub(super) fn forget_topic(image: &mut Image, id: TopicId) -> Applied {
     image.tier.deleted_topics.remove(&id);
     Applied::TierChanged
 }
 
-/// Keeps the id of a topic that is about to be deleted, if it may have objects.
+/// Records the id of a topic that is about to be deleted, if the topic may have objects in the
+/// store.
 pub(super) fn remember_deleted(image: &mut Image, id: TopicId) -> Result<(), ApplyError> {
     let topic = image.topic_by_id(id).ok_or(ApplyError::UnknownTopic)?;
     if image.feature_level < FeatureLevel::V2 || !topic.may_have_objects() {
@@ -186,8 +194,8 @@ pub(super) fn remember_deleted(image: &mut Image, id: TopicId) -> Result<(), App
     Ok(())
 }
 
-/// Checks a change of a topic's configs, and returns whether it turns tiering off. The proposer has
-/// checked it too, but against configs that another change may have replaced since.
+/// Checks a change of a topic's configs, and returns whether the change turns tiering off. The
+/// proposer made the same check, but against configs that another command may have replaced since.
 pub(super) fn check_configs(
     image: &Image,
     old: &OrdMap<String, String>,
@@ -199,7 +207,7 @@ pub(super) fn check_configs(
     let mut policies = new
         .get("cleanup.policy")
         .into_iter()
-        .flat_map(|it| it.split(','));
+        .flat_map(|policies| policies.split(','));
     let is_compacted = policies.any(|policy| policy.trim().eq_ignore_ascii_case("compact"));
     if enables_tiering(new) && is_compacted {
         return Err(ApplyError::TieredAndCompacted);
@@ -211,12 +219,12 @@ pub(super) fn check_configs(
     Ok(turns_off)
 }
 
-/// R42: gives up what only the store has. It takes a sequence number, so that an upload in flight is
-/// rejected and its objects are swept with all the others.
+/// Drops the records that only the store has (R42). The change takes a sequence number, so an
+/// upload in flight is rejected and its objects are swept with all the others.
 pub(super) fn turn_off(topic: &mut Topic) {
     for partition in topic.partitions.iter_mut() {
         let partition = Arc::make_mut(partition);
-        // A segment that no broker has would stop every reader for good.
+        // A segment that no broker holds would block every reader permanently.
         let mut chain = partition.segments.iter();
         if let Some(last) = chain.rposition(|segment| is_only_in_store(partition, segment)) {
             partition.segments = partition.segments.split_off(last + 1);

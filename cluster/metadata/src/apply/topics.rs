@@ -1,4 +1,4 @@
-//! Commands on topics and configs.
+//! Applies the commands that change topics and configs.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -20,7 +20,7 @@ use crate::{
     image::{Image, PartitionRecord, SegmentRecord, Topic},
 };
 
-/// Whether Kafka would take it as a topic's name.
+/// Returns whether Kafka would accept `name` as a topic name.
 pub(super) fn is_topic_name(name: &str) -> bool {
     (1..=TOPIC_NAME_BYTES_MAX).contains(&name.len())
         && name != "."
@@ -30,7 +30,7 @@ pub(super) fn is_topic_name(name: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))
 }
 
-/// [`Command::CreateTopic`].
+/// Applies [`Command::CreateTopic`].
 pub(super) fn create(image: &mut Image, command: &Command) -> Result<Applied, ApplyError> {
     let Command::CreateTopic {
         id,
@@ -43,7 +43,8 @@ pub(super) fn create(image: &mut Image, command: &Command) -> Result<Applied, Ap
         leader,
     } = command
     else {
-        // The caller matched it; taken whole since it has so many fields.
+        // The caller has matched the variant. The command is passed whole because it has many
+        // fields.
         return Err(ApplyError::InvalidCount);
     };
     if !is_topic_name(name) {
@@ -77,7 +78,7 @@ pub(super) fn create(image: &mut Image, command: &Command) -> Result<Applied, Ap
     Ok(Applied::TopicCreated)
 }
 
-/// [`Command::DeleteTopic`].
+/// Applies [`Command::DeleteTopic`].
 pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyError> {
     let topic = image.topic_by_id(id);
     let protection = topic.and_then(|topic| topic.configs.get(super::DELETION_PROTECTION_CONFIG));
@@ -99,7 +100,8 @@ pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyErr
     {
         image.epoch_floors.deleted(&topic.name, last);
     }
-    // With the records gone, nothing is left that a decision could keep together.
+    // A route decision keeps a level's records in one topic, so the decision is obsolete once the
+    // records are gone.
     for level in image.reverse_index.take_levels(id) {
         image.routes.remove(&level);
     }
@@ -107,7 +109,7 @@ pub(super) fn delete(image: &mut Image, id: TopicId) -> Result<Applied, ApplyErr
     Ok(Applied::TopicDeleted)
 }
 
-/// [`Command::CreatePartitions`].
+/// Applies [`Command::CreatePartitions`].
 pub(super) fn create_partitions(
     image: &mut Image,
     id: TopicId,
@@ -140,7 +142,7 @@ pub(super) fn create_partitions(
     Ok(Applied::PartitionsCreated { count: total })
 }
 
-/// [`Command::SetReplicationFactor`].
+/// Applies [`Command::SetReplicationFactor`].
 pub(super) fn set_replication_factor(
     image: &mut Image,
     id: TopicId,
@@ -158,7 +160,7 @@ pub(super) fn set_replication_factor(
     Ok(Applied::ReplicationFactorSet)
 }
 
-/// [`Command::AlterTopicConfigs`].
+/// Applies [`Command::AlterTopicConfigs`].
 pub(super) fn alter_configs(
     image: &mut Image,
     id: TopicId,
@@ -178,7 +180,7 @@ pub(super) fn alter_configs(
     Ok(Applied::ConfigsAltered)
 }
 
-/// [`Command::AlterBrokerConfigs`].
+/// Applies [`Command::AlterBrokerConfigs`].
 pub(super) fn alter_broker_configs(
     image: &mut Image,
     set: &BTreeMap<String, String>,
@@ -198,7 +200,7 @@ pub(super) fn alter_broker_configs(
     Ok(Applied::ConfigsAltered)
 }
 
-/// [`Command::AlterPerBrokerConfigs`].
+/// Applies [`Command::AlterPerBrokerConfigs`].
 pub(super) fn alter_per_broker_configs(
     image: &mut Image,
     broker: BrokerId,
@@ -217,7 +219,7 @@ pub(super) fn alter_per_broker_configs(
     Ok(Applied::ConfigsAltered)
 }
 
-/// [`Command::AlterGroupConfigs`].
+/// Applies [`Command::AlterGroupConfigs`].
 pub(super) fn alter_group_configs(
     image: &mut Image,
     group: &str,
@@ -237,7 +239,8 @@ pub(super) fn alter_group_configs(
     Ok(Applied::ConfigsAltered)
 }
 
-/// `configs` without `delete`, with `set`. The names' meaning is the proposer's business.
+/// Returns `configs` with `delete` removed and `set` inserted. Only sizes are checked here. The
+/// proposer validates the meaning of each config.
 fn altered(
     configs: &OrdMap<String, String>,
     set: &BTreeMap<String, String>,
@@ -261,8 +264,8 @@ fn altered(
     Ok(configs)
 }
 
-/// Gives the open segments of a topic the `min_insync` that its configs now mean (R13). One that was
-/// opened when the topic was meant to have fewer replicas goes on with those.
+/// Updates the `min_insync` of a topic's open segments from the configs (R13). The value is capped
+/// at the segment's number of replicas, because a segment may predate a higher replication factor.
 fn refresh_min_insync(topic: &mut Topic, brokers: &OrdMap<String, String>) {
     let wanted = topic.min_insync(brokers);
     for partition in topic.partitions.iter_mut() {
@@ -283,7 +286,7 @@ fn refresh_min_insync(topic: &mut Topic, brokers: &OrdMap<String, String>) {
     }
 }
 
-/// New partitions of a topic; those that name no replicas are on `single`.
+/// Builds new partitions of a topic. A partition that names no replicas is placed on `single`.
 fn first_chains(
     image: &Image,
     topic: &Topic,
@@ -317,7 +320,7 @@ fn first_chain(
         let broker = image.brokers.get(id)?;
         Some((broker, image.member(*id)?))
     });
-    // All hold everything: nothing is in it yet.
+    // The segment is empty, so every replica is in sync.
     let (fenced, live): (Vec<_>, Vec<_>) = members.partition(|(broker, _)| broker.fenced);
     let isr: Vec<Member> = live.into_iter().map(|(_, member)| member).collect();
     let wanted = new.leader.or_else(|| Some(isr.first()?.broker));
@@ -360,7 +363,7 @@ fn first_chain(
     })
 }
 
-/// The count after `add`, if it is allowed.
+/// Returns the partition count after `add`, or an error if that count is not allowed.
 fn check_count(current: i32, add: &[NewSegment]) -> Result<i32, ApplyError> {
     let total = i32::try_from(add.len())
         .ok()
@@ -374,7 +377,7 @@ fn check_count(current: i32, add: &[NewSegment]) -> Result<i32, ApplyError> {
     }
 }
 
-/// No two partitions may begin with the same segment: its id is a file's name.
+/// Checks that the new segment ids are unique in the topic, because a segment's id is a file name.
 fn check_ids(
     partitions: &Vector<Arc<PartitionRecord>>,
     add: &[NewSegment],

@@ -1,15 +1,17 @@
-//! What a member does for its membership: voters grow, unreachable gateways are removed, and a
-//! node that has moved says so.
+//! The background task that maintains a node's membership in the quorum.
+//!
+//! The task promotes learners to voters, removes unreachable gateways, and reports this node's
+//! address when the address has changed.
 
 use std::{sync::Arc, time::Duration};
 
 use super::{Hub, Standing, founding::Silence, gateway::Patience};
 use crate::raft::{Absences, RaftLog};
 
-/// The pause between two looks.
+/// The pause between two rounds of maintenance.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Runs until the log is closed.
+/// Maintains the membership until the log is closed or the node leaves the quorum.
 pub(crate) async fn care(hub: Arc<Hub>, log: Arc<RaftLog>) {
     let (mut absences, mut patience) = (Absences::default(), Patience::default());
     while !log.is_stopped() && !hub.leaving.initialized() {
@@ -21,10 +23,12 @@ pub(crate) async fn care(hub: Arc<Hub>, log: Arc<RaftLog>) {
         } else {
             patience = Patience::default();
         }
-        // Who was taken out of the quorum while it was away has not been told, and hears nobody.
+        // A node that was removed from the quorum while offline was never notified, and hears no
+        // leader.
         if log.known_as().as_ref() != Some(hub.me()) || log.heard_leader().is_none() {
             let outcome = say_where(&hub, &log).await;
-            // Told once: it does not heal by itself, and goes on failing until then.
+            // The rejection is logged once, because the same rejection repeats until an operator
+            // acts.
             if outcome != hub.rejection()
                 && let Some(why) = &outcome
             {
@@ -36,8 +40,9 @@ pub(crate) async fn care(hub: Arc<Hub>, log: Arc<RaftLog>) {
     }
 }
 
-/// All nodes may have moved at once, and nobody can tell anybody: where the seeds are now is known.
-/// A gateway learns from them that it has been replaced.
+/// Asks the seeds for their node ids and updates their addresses. If all nodes have moved at once,
+/// no node can report its new address, and only the seed addresses are known. A gateway also learns
+/// from the seeds that another process has replaced it.
 async fn look_for_moved(hub: &Hub, log: &RaftLog, patience: &mut Patience) {
     let said = hub.ask_seeds().await;
     if hub.me().gateway
@@ -54,7 +59,8 @@ async fn look_for_moved(hub: &Hub, log: &RaftLog, patience: &mut Patience) {
     }
 }
 
-/// Tells the quorum what this node is; returns why it is refused.
+/// Reports this node's address and roles to the quorum. Returns the reason if the quorum rejects
+/// the node.
 async fn say_where(hub: &Hub, log: &RaftLog) -> Option<String> {
     let told = hub.rejoin_by(log).await;
     if told.is_ok() {

@@ -1,40 +1,43 @@
-//! What a blank node does, from what its seeds say: pure.
+//! Decides how a blank node gets into a cluster.
+//!
+//! A node without stored metadata must either join an existing cluster or bootstrap a new one, and
+//! must never do both. [`next`] makes that decision from the seeds' answers, without I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Hello, Standing};
 use crate::raft::{NodeId, QuorumNode};
 
-/// What a seed said; `Err` if it could not be asked, with the reason.
+/// A seed's answer, or the reason why the seed could not be asked.
 pub(super) type Said = Result<Hello, Silence>;
 
-/// Why a seed said nothing.
+/// The reason why a seed gave no answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Silence {
     /// The address is this node's own.
     Myself,
-    /// It may answer later.
+    /// The seed is unreachable, and may answer later.
     Unreachable(String),
-    /// Another process is connected to it under this node's id.
+    /// Another process is connected to the seed under this node's id.
     Duplicate,
-    /// It will not.
+    /// The seed rejects this node permanently.
     Rejected(String),
 }
 
-/// What to do next.
+/// The next action of a blank node.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Ask again later.
     Wait(String),
     /// Join the cluster of the node that answers at this seed address.
     Join(String),
-    /// Make a cluster of these founders.
+    /// Bootstrap a cluster with these founders.
     Found(BTreeMap<NodeId, QuorumNode>),
-    /// Nothing will come of it.
+    /// Fail the start, because waiting cannot help.
     Reject(String),
 }
 
-/// The next step of the blank node `own`, whose seeds said `said`.
+/// Returns the next step of the blank node `own`, given the seeds' answers.
 pub(super) fn next(own: &Hello, said: &BTreeMap<String, Said>) -> Step {
     if let Some(step) = standing_cluster(said) {
         return step;
@@ -84,12 +87,13 @@ pub(super) fn next(own: &Hello, said: &BTreeMap<String, Said>) -> Step {
     }
 }
 
-/// Explains [`Silence::Duplicate`].
+/// Returns the message for [`Silence::Duplicate`].
 pub(super) fn duplicate(node: NodeId) -> String {
     format!("duplicate node id: another process is connected to the cluster as node {node}")
 }
 
-/// A cluster that is there is joined, never made anew.
+/// Returns the step to take if a seed already belongs to a cluster. An existing cluster is always
+/// joined, never bootstrapped again.
 pub(super) fn standing_cluster(said: &BTreeMap<String, Said>) -> Option<Step> {
     let members: Vec<(&String, &String)> = said
         .iter()
@@ -112,7 +116,7 @@ pub(super) fn standing_cluster(said: &BTreeMap<String, Said>) -> Option<Step> {
     }
 }
 
-/// What makes a founding impossible until somebody changes a configuration.
+/// Returns the configuration conflict that prevents a bootstrap, if there is one.
 fn contradiction(
     own: &Hello,
     seed: &str,

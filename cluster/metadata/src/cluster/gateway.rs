@@ -1,32 +1,33 @@
-//! What a gateway makes of its seeds' answers: pure.
+//! Decides a gateway's next step from the answers of its seeds, without I/O.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::founding::{Said, Silence, Step, duplicate, standing_cluster};
 use crate::{FeatureLevel, raft::NodeId};
 
-/// How long a gateway waits for the connections of another process with its id to close, and for a
-/// new cluster to raise its feature level. Connections to a dead host close after 3 s.
+/// The time that a gateway waits for the connections of another process with the same id to close,
+/// and for a new cluster to raise its feature level. Connections to a dead host close after 3 s.
 const PATIENCE: Duration = Duration::from_secs(6);
 
-/// What the metadata service has to know about gateways.
+/// The gateway settings of the metadata service.
 #[derive(Clone, Copy, Debug)]
 pub struct GatewayOptions {
-    /// Whether this node is one.
+    /// True if this node is a gateway.
     pub is_gateway: bool,
-    /// How long a gateway may be unreachable before this node, as the leader, removes it.
+    /// The time that a gateway may be unreachable before this node, as the leader, removes the
+    /// gateway.
     pub registration_timeout: Duration,
 }
 
 /// Turns an obstacle that may be temporary into an error once it has lasted for [`PATIENCE`].
 #[derive(Debug, Default)]
 pub(super) struct Patience {
-    /// The obstacle, and when it was first seen.
+    /// The obstacle, and the time at which it was first seen.
     obstacle: Option<(String, Duration)>,
 }
 
 impl Default for GatewayOptions {
-    /// Not a gateway, and none is ever removed.
+    /// Returns the options of a node that is not a gateway and never removes one.
     fn default() -> Self {
         Self {
             is_gateway: false,
@@ -38,7 +39,8 @@ impl Default for GatewayOptions {
 // === impl Patience ===
 
 impl Patience {
-    /// The next step of gateway `node`, which has not joined yet. Never [`Step::Found`].
+    /// Returns the next step of the gateway `node`, which has not joined yet. Never returns
+    /// [`Step::Found`].
     pub(super) fn next(
         &mut self,
         node: NodeId,
@@ -64,8 +66,8 @@ impl Patience {
         step
     }
 
-    /// Why gateway `node`, which has joined and hears no leader, must stop: another process has
-    /// taken its id.
+    /// Returns the reason to stop if another process has taken the id of the gateway `node`. The
+    /// gateway has joined the cluster, but hears no leader.
     pub(super) fn displaced(
         &mut self,
         node: NodeId,
@@ -93,7 +95,7 @@ impl Patience {
     }
 }
 
-/// Why no seed will ever admit the gateway.
+/// Returns the reason why no seed will ever admit the gateway, if there is one.
 fn rejection(said: &BTreeMap<String, Said>) -> Option<String> {
     if said.values().all(|said| *said == Err(Silence::Myself)) {
         return Some("a gateway needs another node in cluster.seeds".to_owned());

@@ -1,4 +1,7 @@
-//! One node's part in founding and joining, and the requests of the others.
+//! The I/O side of bootstrapping and joining a cluster.
+//!
+//! The [`Hub`] asks the seeds, stores this node's [`Promise`], and answers the bootstrap and join
+//! requests of other nodes. Raft requests are passed to the log once the log is open.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -24,14 +27,14 @@ use crate::{
     transport::{CallError, Handler, PeerName},
 };
 
-/// How long one node has to answer.
+/// The timeout of a request to one node.
 const ASK_MAX: Duration = Duration::from_secs(3);
-/// The pause between two rounds of asking.
+/// The pause between two rounds of requests.
 const ROUND_PAUSE: Duration = Duration::from_millis(200);
-/// Rounds between two log lines that say what is waited for.
+/// The number of rounds between two log lines that report the reason for waiting.
 const ROUNDS_PER_LINE: u64 = 25;
 
-/// What a hub is made of.
+/// The dependencies and settings of a [`Hub`].
 pub(crate) struct HubOptions {
     pub(crate) env: Env,
     pub(crate) node: NodeId,
@@ -42,7 +45,7 @@ pub(crate) struct HubOptions {
     pub(crate) feature_level_max: FeatureLevel,
 }
 
-/// This node, as the others see it.
+/// This node's endpoint for bootstrap, join and Raft requests.
 pub(crate) struct Hub {
     env: Env,
     pub(super) node: NodeId,
@@ -53,25 +56,28 @@ pub(crate) struct Hub {
     store: Arc<dyn Store>,
     published: Arc<Published>,
     links: Links,
-    /// Whether a promise may be made to a founder.
+    /// True if this node may accept a founder's promise.
     is_open: Mutex<bool>,
-    /// Held while a promise is stored, so that there is only one.
+    /// The stored promise. The lock is held during the write, so that at most one promise is
+    /// stored.
     promise: tokio::sync::Mutex<Option<Promise>>,
     log: Mutex<Option<Arc<RaftLog>>>,
-    /// Why the cluster does not take this node.
+    /// The reason why the cluster currently rejects this node.
     rejection: Mutex<Option<String>>,
-    /// Why its own cluster's leader does not. A seed that refuses may be the one who is wrong.
+    /// The reason why the leader of this node's own cluster has rejected the node. A seed's
+    /// rejection is not recorded here, because the seed may be the misconfigured node.
     expulsion: SetOnce<String>,
-    /// Set when a gateway leaves the quorum, which it then must not join again.
+    /// Set when a gateway leaves the quorum. The gateway must not rejoin afterwards.
     pub(crate) leaving: SetOnce<()>,
-    /// How long a gateway may be unreachable before this node, as the leader, removes it.
+    /// The time that a gateway may be unreachable before this node, as the leader, removes the
+    /// gateway.
     pub(super) gateway_timeout: Duration,
 }
 
 // === impl Hub ===
 
 impl Hub {
-    /// Answers the others from now on.
+    /// Creates the hub and starts to answer the requests of other nodes.
     pub(crate) fn start(options: HubOptions) -> Arc<Self> {
         let HubOptions {
             env,
@@ -109,12 +115,12 @@ impl Hub {
         hub
     }
 
-    /// Hands what concerns Raft to `log` from now on.
+    /// Passes all further Raft requests to `log`.
     pub(crate) fn serve_log(&self, log: Arc<RaftLog>) {
         *self.log.lock() = Some(log);
     }
 
-    /// No longer holds the log, which is closed.
+    /// Drops the reference to the closed log.
     pub(crate) fn forget_log(&self) {
         *self.log.lock() = None;
     }
@@ -123,8 +129,8 @@ impl Hub {
         self.log.lock().clone()
     }
 
-    /// The promise that a blank node makes, or is asked for: returns once one is stored. Waits for
-    /// what can heal.
+    /// Returns a blank node's promise once one is stored, whether this node created the promise or
+    /// received it. Retries temporary failures without a time limit.
     pub(crate) async fn promised(&self) -> Result<Promise, MetadataError> {
         *self.is_open.lock() = !self.me.gateway;
         let mut patience = Patience::default();
@@ -147,7 +153,8 @@ impl Hub {
                 },
                 Step::Found(founders) => {
                     let promise = Promise::new(random_cluster_id(&self.env), founders);
-                    // A founder may have been quicker; then its promise stands.
+                    // Another founder may have been faster, in which case that founder's promise is
+                    // kept.
                     return self.keep(promise).await;
                 }
             };
@@ -159,7 +166,8 @@ impl Hub {
         }
     }
 
-    /// Has every founder of a promise store it too. Waits for those that cannot be reached.
+    /// Asks every other founder to store the promise. Waits for founders that are unreachable, and
+    /// fails if a founder rejects the promise.
     pub(crate) async fn bind_founders(&self, promise: &Promise) -> Result<(), MetadataError> {
         let others = promise.founders.iter().filter(|(id, _)| **id != self.node);
         for (id, founder) in others {
@@ -184,7 +192,7 @@ impl Hub {
         Ok(())
     }
 
-    /// A promise from an earlier start.
+    /// Loads the promise that an earlier start has stored, if any.
     pub(crate) async fn load_promise(&self) -> Result<Option<Promise>, MetadataError> {
         let stored = on_store(&self.env, &self.store, Promise::load).await;
         let stored = stored.map_err(|error| MetadataError::Raft(error.to_string()))?;
@@ -195,7 +203,7 @@ impl Hub {
         Ok(stored)
     }
 
-    /// Stores a promise, unless there is one; returns the standing one.
+    /// Stores `promise` unless a promise is already stored, and returns the stored one.
     async fn keep(&self, promise: Promise) -> Result<Promise, MetadataError> {
         let mut standing = self.promise.lock().await;
         if let Some(standing) = &*standing {
@@ -254,7 +262,7 @@ impl Hub {
         self.links.ask(address, kind, question, ASK_MAX).await
     }
 
-    /// What every seed says.
+    /// Sends a [`Hello`] to every seed, and returns the answers by seed address.
     pub(super) async fn ask_seeds(&self) -> BTreeMap<String, Said> {
         let mut said = BTreeMap::new();
         for seed in &self.seeds {
@@ -274,12 +282,13 @@ impl Hub {
             node: self.node,
             me: self.me.clone(),
             passed_on: false,
-            // Not its limit: it can read a cluster that has risen above that.
+            // The configured limit does not apply here, because the node can read a cluster that is
+            // already above that limit.
             feature_level: FeatureLevel::LATEST,
         }
     }
 
-    /// Joins the cluster of a seed; the inner error can heal.
+    /// Joins the cluster of a seed. The inner error is temporary, and the outer error is permanent.
     async fn join(&self, seed: &str) -> Result<Result<Promise, String>, MetadataError> {
         match self.ask(seed, Kind::Join, &self.join_request()).await {
             Ok(JoinAnswer::Joined { cluster_id, nodes }) => {
@@ -302,13 +311,13 @@ impl Hub {
         }
     }
 
-    /// Tells a member of the quorum that this node is to be in it, as it is now.
+    /// Sends this node's current address and roles to `seed`, and asks for a place in the quorum.
     pub(super) async fn rejoin(&self, seed: &str) -> Result<(), Silence> {
         let answer = self.ask(seed, Kind::Join, &self.join_request()).await;
         self.rejoined(answer.map_err(|error| self.silence(error))?)
     }
 
-    /// The same, through the leader that this node knows, itself perhaps.
+    /// Like [`Self::rejoin`], but sends the request to the known leader, which may be this node.
     pub(super) async fn rejoin_by(&self, log: &RaftLog) -> Result<(), Silence> {
         self.rejoined(log.join(self.join_request()).await)
     }
@@ -327,7 +336,7 @@ impl Hub {
 
     /// Ends the wait of [`Self::expelled`].
     pub(super) fn expel(&self, why: String) {
-        // The first reason stands.
+        // The first reason is kept.
         let _ = self.expulsion.set(why);
     }
 
@@ -342,12 +351,14 @@ impl Hub {
         }
     }
 
-    /// Waits until the leader has refused this node its place in the quorum; returns why.
+    /// Waits until the leader has rejected this node's membership in the quorum, and returns the
+    /// reason.
     pub(crate) async fn expelled(&self) -> String {
         self.expulsion.wait().await.clone()
     }
 
-    /// Before a cluster of one is left to itself: whether its seeds belong to another cluster.
+    /// Checks that no seed belongs to another cluster, before a single-node cluster continues
+    /// alone.
     pub(crate) async fn check_seeds(&self) -> Result<(), MetadataError> {
         let ours = self.links.cluster_id();
         for (seed, said) in self.ask_seeds().await {
@@ -366,7 +377,7 @@ impl Hub {
         Ok(())
     }
 
-    /// Why the cluster does not take this node, if it does not.
+    /// Returns the reason why the cluster rejects this node, or `None` if the node is accepted.
     pub(crate) fn rejection(&self) -> Option<String> {
         let rejection = self.rejection.lock().clone();
         rejection.or_else(|| self.expulsion.get().filter(|_| self.me.gateway).cloned())
@@ -436,7 +447,7 @@ impl Hub {
         let ours = self.links.cluster_id();
         let theirs = &request.cluster_id;
         let is_hello = request.kind == Kind::Hello;
-        // Who asks for a name is told, so that it can say what is wrong.
+        // A hello from another cluster is answered, so that the sender can report the mismatch.
         if !is_hello && !theirs.is_empty() && !ours.is_empty() && *theirs != ours {
             return Err(format!(
                 "cluster id mismatch: a node of cluster {ours} received a request from cluster \

@@ -1,4 +1,5 @@
-//! How nodes become one cluster: founding one from seeds, joining one, moving within one.
+//! Cluster membership: bootstrapping a cluster from seeds, joining one, and changing a node's
+//! address.
 //!
 //! ```text
 //!  blank, no seeds ────────────────────────────> a cluster of one
@@ -7,8 +8,9 @@
 //!                                       every founder stores it, and then the quorum is made
 //!  a gateway: a seed is a member ──> Join ──> follows the log (always a learner)
 //! ```
-//! A node stores at most one promise, before anything of Raft, and never another: so no two clusters
-//! can be made that share a founder, whatever crashes or races. [`founding`] decides, [`Hub`] answers.
+//! A node stores at most one promise in its lifetime, and does so before it stores any Raft state.
+//! So no two clusters can share a founder, despite crashes and races. [`founding`] makes the
+//! decisions, and [`Hub`] does the I/O.
 
 mod care;
 mod founding;
@@ -36,78 +38,77 @@ use crate::{
     transport::Transport,
 };
 
-/// Voters that a cluster grows to by itself.
+/// The number of voters that a cluster grows to automatically.
 const VOTERS_WANTED: usize = 3;
-/// Seeds, and so first voters, of a cluster.
+/// The maximum number of seeds, and therefore of initial voters.
 const FOUNDERS_MAX: usize = 15;
 
-/// How a node takes part in a cluster.
+/// The settings with which a node takes part in a cluster.
 #[derive(Clone)]
 pub struct ClusterOptions {
-    /// Its connections to the others.
+    /// The connections to the other nodes.
     pub transport: Arc<dyn Transport>,
-    /// Where the first nodes of the cluster listen (`host:port`), this one perhaps among them; every
-    /// node is given the same. None: this node begins as a cluster of one.
+    /// The addresses (`host:port`) of the cluster's first nodes, which may include this node. Every
+    /// node gets the same list. If the list is empty, this node starts as a single-node cluster.
     pub seeds: Vec<String>,
-    /// Where the others reach this node.
+    /// The address at which other nodes reach this node.
     pub address: String,
-    /// The identity of its data directory.
+    /// The id of this node's data directory.
     pub directory_id: Uuid,
-    /// Whether it may vote on metadata (`process.roles`).
+    /// True if this node may vote on metadata (`process.roles`).
     pub controller: bool,
-    /// Whether it is a gateway, and how it treats gateways as the leader.
     pub gateways: GatewayOptions,
 }
 
-/// A cluster that is being made, or that a node has joined: stored before anything of Raft.
+/// A node's durable commitment to the cluster that it is bootstrapping or has joined. The promise
+/// is stored before any Raft state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Promise {
-    /// Grows with the form of what follows.
+    /// The format version of the other fields.
     format: u16,
-    /// The cluster's id.
     pub(crate) cluster_id: String,
-    /// Its first voters; none for a node that has joined.
+    /// The initial voters. Empty on a node that has joined an existing cluster.
     pub(crate) founders: BTreeMap<NodeId, QuorumNode>,
 }
 
-/// The form of a promise that this build writes; it reads no other.
+/// The only format of a promise that this build writes and reads.
 const PROMISE_FORMAT: u16 = 1;
 
-/// A node introduces itself.
+/// The message with which a node introduces itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) node: NodeId,
     pub(crate) me: QuorumNode,
-    /// Sorted, without repetition.
+    /// The node's seeds, sorted and without duplicates.
     seeds: Vec<String>,
     standing: Standing,
     /// The highest level that the node supports and allows.
     #[serde(default)]
     pub(crate) feature_level: FeatureLevel,
-    /// The level of its cluster.
+    /// The feature level of the node's cluster.
     #[serde(default)]
     cluster_level: FeatureLevel,
 }
 
-/// What a node belongs to.
+/// The state of a node's cluster membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Standing {
-    /// Nothing: it may be a founder.
+    /// The node belongs to no cluster, and may become a founder.
     Blank,
-    /// It starts, or its cluster is being made: ask again.
+    /// The node is starting, or its cluster is being bootstrapped. The sender should ask again.
     Starting,
-    /// A cluster that has committed its id.
+    /// The node belongs to a cluster that has committed its id.
     Member { cluster_id: String },
 }
 
-/// What a founder says to a promise.
+/// A founder's response to a request to store a promise.
 #[derive(Debug, Serialize, Deserialize)]
 enum FoundAnswer {
-    /// It is stored.
+    /// The promise is stored.
     Promised,
-    /// Not now.
+    /// The promise is not stored yet, and the sender should retry.
     Later(String),
-    /// Never.
+    /// The promise is rejected permanently.
     Refused(String),
 }
 
@@ -122,7 +123,7 @@ impl Promise {
         }
     }
 
-    /// The stored one.
+    /// Loads the stored promise, or returns `None` if there is none.
     pub(crate) fn load(store: &dyn Store) -> Result<Option<Self>, StoreError> {
         let what = "cluster bootstrap record";
         let Some(bytes) = store.get(Key::Promise)? else {
@@ -142,7 +143,7 @@ impl Promise {
         store.put(Key::Promise, &bytes, Durability::Synced)
     }
 
-    /// Why it cannot be kept by this build.
+    /// Checks that this build supports the promise's format and that the content is valid.
     fn check(&self) -> Result<(), String> {
         if self.format != PROMISE_FORMAT {
             let found = self.format;
@@ -156,7 +157,7 @@ impl Promise {
         Ok(())
     }
 
-    /// The node that makes the quorum.
+    /// Returns the founder with the lowest id, which initialises the quorum.
     pub(crate) fn founder(&self) -> Option<NodeId> {
         self.founders.first_key_value().map(|(id, _)| *id)
     }

@@ -1,4 +1,4 @@
-//! What a gateway registers with.
+//! The registration of a gateway.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,11 @@ use crate::image::Endpoint;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewGateway {
-    /// Its node id.
     pub id: BrokerId,
-    /// Identifies the process: a gateway stores no identity, and draws one at each start.
+    /// The id of the process. A gateway stores no identity, and draws a random one at each start.
     pub directory_id: Uuid,
-    /// Where Kafka clients reach it, by listener name.
+    /// The endpoints for Kafka clients, by listener name.
     pub listeners: BTreeMap<String, Endpoint>,
-    /// Where other nodes reach it, as `host:port`.
+    /// The address for other nodes, as `host:port`.
     pub peer: Option<String>,
 }

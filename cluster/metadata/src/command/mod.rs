@@ -1,9 +1,9 @@
-//! The commands of the metadata log, what each answers, and how each can be refused.
+//! The commands of the metadata log, with their results and errors.
 //!
-//! Commands are stored, so they are versioned: the envelope carries a format number, and unknown
-//! versions, commands and fields are refused, never skipped, since a replica that skips what another
-//! applies has another state. A new field or variant belongs to a new [`FeatureLevel`]: name it in
-//! [`Command::feature_level`].
+//! Commands are stored, so the envelope of each command carries a format number. An unknown format,
+//! command or field is rejected and never skipped, because a replica that skipped a command would
+//! diverge from the others. A new field or variant belongs to a new [`FeatureLevel`], and must be
+//! named in [`Command::feature_level`].
 
 mod answer;
 mod gateways;
@@ -38,419 +38,326 @@ use crate::{
     security::{Acl, BanTarget, QuotaChange},
 };
 
-/// The highest format that this build reads. Format 2 knows compacted segments
-/// ([`ReplacementSegment::clean_end`]), format 3 replicas, format 4 feature levels. A command is written
-/// in the format of its own [`Command::feature_level`].
+/// The highest command format that this build reads. Format 2 adds compacted segments
+/// ([`ReplacementSegment::clean_end`]), format 3 adds replicas, and format 4 adds feature levels.
+/// Each command is written in the format of its own [`Command::feature_level`].
 pub const COMMAND_FORMAT: u16 = FeatureLevel::LATEST.metadata_format();
 
-/// A change of the metadata. Every precondition is checked when it is applied, not when it is
+/// A change of the metadata. Preconditions are checked when the command is applied, not when it is
 /// proposed.
+///
+/// In a command that carries a list of segment or assignment changes, each entry succeeds or fails
+/// independently.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Command {
-    /// Changes nothing. Once it is applied, everything before it in the log is.
+    /// Changes nothing. Once the barrier is applied, all earlier commands of the log are applied
+    /// too.
     Barrier,
-    /// Names the cluster, if it has no name yet. Answers [`Applied::ClusterId`].
+    /// Sets the cluster's id, unless the cluster already has one. Returns [`Applied::ClusterId`].
     SetClusterId {
         /// 22 characters of base64url.
         cluster_id: String,
     },
-    /// Raises the feature level; a lower one changes nothing. Only the metadata leader writes it, once
-    /// every member supports that level. Answers [`Applied::FeatureLevelSet`].
-    SetFeatureLevel {
-        /// The new level.
-        level: FeatureLevel,
-    },
-    /// Starts a new life of a broker, by compare-and-set on the one before, so that a replayed
-    /// command changes nothing (seal protocol R1); the same request again is answered again. What
-    /// the broker is in sync, eligible or complete with moves to the new life as far as the data is
-    /// proven to be there (R3, R4). Active segments that it led go to `Sealing` (R5). Answers
-    /// [`Applied::Registered`].
+    /// Raises the feature level. A lower level changes nothing. Only the metadata leader proposes
+    /// this command, once every member supports the level. Returns [`Applied::FeatureLevelSet`].
+    SetFeatureLevel { level: FeatureLevel },
+    /// Registers a new incarnation of a broker. Returns [`Applied::Registered`].
+    ///
+    /// The command is a compare-and-set on the previous incarnation, so a replay changes nothing
+    /// (seal protocol R1), and a repeated request gets the same result. The broker's ISR, ELR and
+    /// complete entries move to the new incarnation as far as the data is proven to be intact (R3,
+    /// R4). Active segments that the broker led become `Sealing` (R5).
     RegisterBroker {
-        /// Its id.
         broker: BrokerId,
-        /// The identity of its data directory.
+        /// The id of the broker's data directory.
         directory_id: Uuid,
-        /// The incarnation in the image; `None` if it never registered.
+        /// The broker's incarnation in the image. `None` if the broker has never registered.
         expected: Option<Incarnation>,
-        /// Where clients reach it.
+        /// The endpoints for clients, by listener name.
         listeners: BTreeMap<String, Endpoint>,
-        /// Where other nodes reach it, as `host:port`.
+        /// The address for other nodes, as `host:port`.
         #[serde(default)]
         peer: Option<String>,
-        /// What it takes part in.
         #[serde(default)]
         roles: Roles,
-        /// The life whose every acknowledged record is proven to be there (R2): the expected one, or
-        /// the proof counts for nothing.
+        /// The incarnation whose acknowledged records are all proven to be present (R2). The proof
+        /// counts only if this is the `expected` incarnation.
         #[serde(default)]
         intact: Option<Incarnation>,
-        /// The life that the data directory last registered under, synced before that life
-        /// acknowledged anything. If it is the expected one, what was synced is there (R2, `always`).
-        /// `None` beside `intact` says that this incarnation ended cleanly, so no copy of the directory
-        /// from the middle of it can have taken its place (R46).
+        /// The incarnation under which the data directory last registered, which was synced before
+        /// that incarnation acknowledged anything. If this is the `expected` incarnation, all
+        /// synced records are present (R2, `always`). `None` together with `intact` means that the
+        /// incarnation shut down cleanly, so the directory cannot be a copy taken while the
+        /// incarnation ran (R46).
         #[serde(default)]
         directory_life: Option<Incarnation>,
-        /// The id of this request; nil only in commands of formats 1 and 2.
+        /// The id of this request. The id is nil only in commands of formats 1 and 2.
         #[serde(default)]
         request: Uuid,
     },
-    /// A broker's session is over: it is fenced, evicted from the in-sync sets of active segments
-    /// (R19, R20), and active segments that it leads go to `Sealing` (R21). Again: does the same
-    /// to what has come up since. Answers [`Applied::BrokerChanged`].
-    FenceBroker {
-        /// Which life of it.
-        member: Member,
-    },
-    /// A fenced broker lives again, with the same incarnation. Answers [`Applied::BrokerChanged`].
-    UnfenceBroker {
-        /// Which life of it.
-        member: Member,
-    },
-    /// A broker is about to stop: nothing new is placed on it. Ends with its next registration.
-    /// Answers [`Applied::BrokerChanged`].
-    DrainBroker {
-        /// Which life of it.
-        member: Member,
-    },
-    /// Gives up the data of a broker that is away (R38): all its entries go and it is not waited
-    /// for. Refused while it is not fenced. Answers [`Applied::DeclaredLost`].
-    DeclareLost {
-        /// Which life of it.
-        member: Member,
-    },
-    /// As [`Command::DeclareLost`]; clients and nodes are no longer told of it either. Answers
+    /// Fences a broker whose session has ended. The broker leaves the ISRs of active segments (R19,
+    /// R20), and the active segments that it leads become `Sealing` (R21). A repeated command does
+    /// the same for segments that have appeared since. Returns [`Applied::BrokerChanged`].
+    FenceBroker { member: Member },
+    /// Unfences a broker, which keeps its incarnation. Returns [`Applied::BrokerChanged`].
+    UnfenceBroker { member: Member },
+    /// Marks a broker as shutting down, so that no new segment is placed on the broker. The mark
+    /// ends with the next registration. Returns [`Applied::BrokerChanged`].
+    DrainBroker { member: Member },
+    /// Gives up the data of an offline broker (R38). All entries of the broker are removed, and no
+    /// seal waits for the broker. The command is rejected unless the broker is fenced. Returns
     /// [`Applied::DeclaredLost`].
-    UnregisterBroker {
-        /// Which life of it.
-        member: Member,
-    },
-    /// Records a node's rack and MQTT addresses. Answers [`Applied::BrokerChanged`].
+    DeclareLost { member: Member },
+    /// Like [`Command::DeclareLost`], and also stops advertising the broker's addresses to clients
+    /// and nodes. Returns [`Applied::DeclaredLost`].
+    UnregisterBroker { member: Member },
+    /// Replaces a node's rack and MQTT addresses. Returns [`Applied::BrokerChanged`].
     SetBrokerAttributes {
-        /// Which incarnation of it.
         member: Member,
-        /// All of them.
         attributes: BrokerAttributes,
     },
-    /// Records the state of a broker's disk. Answers [`Applied::BrokerChanged`].
-    SetDiskState {
-        /// Which incarnation of it.
-        member: Member,
-        /// All of it.
-        disk: DiskState,
-    },
-    /// A broker has lost records of an open segment, and leaves its ISR and ELR (R49). Nothing changes if
-    /// the segment is not open. Answers [`Applied::BrokerChanged`].
+    /// Replaces the state of a broker's disk. Returns [`Applied::BrokerChanged`].
+    SetDiskState { member: Member, disk: DiskState },
+    /// Removes a broker that has lost records of an open segment from the segment's ISR and ELR
+    /// (R49). Nothing changes if the segment is not open. Returns [`Applied::BrokerChanged`].
     ReportLoss {
-        /// Which incarnation of it.
         member: Member,
-        /// Which partition.
         partition: PartitionId,
-        /// Its open segment.
         segment: SegmentId,
     },
-    /// Starts or cancels an operator's drain of a broker. Answers [`Applied::BrokerChanged`].
+    /// Starts or cancels an operator's drain of a broker. Returns [`Applied::BrokerChanged`].
     SetDecommissioning {
-        /// Which broker.
         broker: BrokerId,
-        /// Whether it is to be drained.
+        /// True to start the drain, and false to cancel it.
         on: bool,
     },
-    /// As [`Command::UnregisterBroker`], and its data directory may not register again. A live broker
-    /// must be drained. Answers [`Applied::BrokerChanged`].
+    /// Like [`Command::UnregisterBroker`], and also bars the broker's data directory from
+    /// registering again. A live broker must be drained first. Returns [`Applied::BrokerChanged`].
     RemoveBroker {
-        /// Which incarnation of it.
         member: Member,
-        /// Whether a fenced broker may take the last copy of a segment with it.
+        /// True to remove a fenced broker even if it has the last copy of a segment.
         force: bool,
     },
-    /// Changes where partitions belong. Each is decided by itself. Answers
-    /// [`Applied::AssignmentsAltered`].
-    AlterAssignments {
-        /// One for each partition.
-        changes: Vec<AssignmentChange>,
-    },
-    /// Takes replicas that are not needed out of sealed segments (R44). Each is decided by itself.
-    /// Answers [`Applied::CopiesChanged`].
-    ReleaseCopies {
-        /// One for each copy.
-        copies: Vec<SurplusCopy>,
-    },
-    /// Registers a gateway process, in place of any earlier one with its id. The same process again
-    /// gets the same answer, [`Applied::Registered`].
+    /// Changes the replica assignments of partitions. Returns [`Applied::AssignmentsAltered`].
+    AlterAssignments { changes: Vec<AssignmentChange> },
+    /// Removes surplus replicas from sealed segments (R44). Returns [`Applied::CopiesChanged`].
+    ReleaseCopies { copies: Vec<SurplusCopy> },
+    /// Registers a gateway process, which replaces any earlier process with the same id. A repeated
+    /// request gets the same result. Returns [`Applied::Registered`].
     RegisterGateway {
-        /// The process.
         gateway: NewGateway,
-        /// The incarnation that the process keeps, if it was removed while it was running. Rejected
-        /// if another process has its id.
+        /// The incarnation to keep, if the gateway was removed while it was running. The command is
+        /// then rejected if another process has taken the id.
         resume: Option<Incarnation>,
     },
-    /// Removes a gateway and its configs from the image. Answers [`Applied::BrokerChanged`].
-    RemoveGateway {
-        /// Which incarnation of it.
-        member: Member,
-    },
-    /// Makes a topic whose partitions each have one active segment at offset 0, with an epoch above
-    /// those of deleted topics of that name. Answers [`Applied::TopicCreated`].
+    /// Removes a gateway and its configs from the image. Returns [`Applied::BrokerChanged`].
+    RemoveGateway { member: Member },
+    /// Creates a topic. Each partition has one active segment at offset 0, with an epoch above the
+    /// epochs of deleted topics of that name. Returns [`Applied::TopicCreated`].
     CreateTopic {
         /// A fresh id.
         id: TopicId,
-        /// Its name.
         name: String,
-        /// Whether it is the broker's own.
+        /// True if the broker itself uses the topic.
         internal: bool,
-        /// Who makes it.
         origin: TopicOrigin,
-        /// Replicas per segment.
         replication_factor: i16,
         /// Topic configs by Kafka name.
         configs: BTreeMap<String, String>,
-        /// One for each partition.
+        /// The first segment of each partition.
         partitions: Vec<NewSegment>,
-        /// The leader, and only replica, of partitions that name no replicas; must be registered.
+        /// The leader and only replica of the partitions that name no replicas. The broker must be
+        /// registered.
         leader: BrokerId,
     },
-    /// Deletes a topic, its partitions, and the route decisions that point to it. The id of a topic
-    /// that was ever tiered stays until [`Command::ForgetTieredTopic`]. Answers [`Applied::TopicDeleted`].
-    DeleteTopic {
-        /// Which.
-        id: TopicId,
-    },
-    /// Adds partitions; those that name no replicas are on the leader of partition 0. Answers [`Applied::PartitionsCreated`].
+    /// Deletes a topic, its partitions, and the route decisions that point to the topic. The id of
+    /// a topic that was ever tiered is kept until [`Command::ForgetTieredTopic`]. Returns
+    /// [`Applied::TopicDeleted`].
+    DeleteTopic { id: TopicId },
+    /// Adds partitions to a topic. A partition that names no replicas is placed on the leader of
+    /// partition 0. Returns [`Applied::PartitionsCreated`].
     CreatePartitions {
-        /// Which topic.
         topic: TopicId,
-        /// How many partitions it has now.
+        /// The partition count that the proposer saw.
         expected_count: i32,
-        /// One for each new partition.
+        /// The first segment of each new partition.
         add: Vec<NewSegment>,
     },
-    /// Sets and removes topic configs. A new `min.insync.replicas` holds for open segments at once
-    /// (R13). Turning tiering off gives up what only the store has (R42). Answers
+    /// Sets and removes topic configs. A new `min.insync.replicas` applies to open segments at once
+    /// (R13). Turning tiering off drops the records that only the store has (R42). Returns
     /// [`Applied::ConfigsAltered`].
     AlterTopicConfigs {
-        /// Which topic.
         topic: TopicId,
-        /// What to set, by Kafka name.
+        /// The configs to set, by Kafka name.
         set: BTreeMap<String, String>,
-        /// What to set back to its default; applied first.
+        /// The configs to reset to their defaults. Applied before `set`.
         delete: Vec<String>,
     },
-    /// Sets and removes cluster-wide broker configs; as [`Command::AlterTopicConfigs`]. Answers [`Applied::ConfigsAltered`].
+    /// Sets and removes cluster-wide broker configs, like [`Command::AlterTopicConfigs`]. Returns
+    /// [`Applied::ConfigsAltered`].
     AlterBrokerConfigs {
-        /// What to set, by Kafka name.
+        /// The configs to set, by Kafka name.
         set: BTreeMap<String, String>,
-        /// What to set back to its default; applied first.
+        /// The configs to reset to their defaults. Applied before `set`.
         delete: Vec<String>,
     },
-    /// Sets and removes the broker configs of one broker. They never decide a segment's `min_insync`.
-    /// Answers [`Applied::ConfigsAltered`].
+    /// Sets and removes the configs of one broker. Such configs never determine a segment's
+    /// `min_insync`. Returns [`Applied::ConfigsAltered`].
     AlterPerBrokerConfigs {
-        /// Which broker; it must have registered.
+        /// The broker, which must be registered.
         broker: BrokerId,
-        /// What to set, by Kafka name.
+        /// The configs to set, by Kafka name.
         set: BTreeMap<String, String>,
-        /// What to set back to the cluster's default; applied first.
+        /// The configs to reset to the cluster's defaults. Applied before `set`.
         delete: Vec<String>,
     },
-    /// Sets and removes the configs of one consumer group. Answers [`Applied::ConfigsAltered`].
+    /// Sets and removes the configs of one consumer group. Returns [`Applied::ConfigsAltered`].
     AlterGroupConfigs {
         /// The group id; the group need not exist.
         group: String,
-        /// What to set, by Kafka name.
+        /// The configs to set, by Kafka name.
         set: BTreeMap<String, String>,
-        /// What to set back to the broker's default; applied first.
+        /// The configs to reset to the broker's defaults. Applied before `set`.
         delete: Vec<String>,
     },
-    /// Changes how many replicas the segments of a topic are meant to have: those that are opened from
-    /// now on. Answers [`Applied::ReplicationFactorSet`].
+    /// Changes the replication factor for the segments that a topic opens afterwards. Returns
+    /// [`Applied::ReplicationFactorSet`].
     SetReplicationFactor {
-        /// Which topic.
         topic: TopicId,
-        /// How many it has now.
+        /// The replication factor that the proposer saw.
         expected: i16,
-        /// How many it is to have.
         replication_factor: i16,
     },
-    /// Leaders change in-sync sets (R15, R19). Each is decided by itself. Answers
+    /// Changes ISRs on behalf of their leaders (R15, R19). Returns [`Applied::IsrAltered`].
+    AlterIsr { changes: Vec<AlterIsr> },
+    /// Removes followers from ISRs on behalf of the controller (R20). Returns
     /// [`Applied::IsrAltered`].
-    AlterIsr {
-        /// One for each partition.
-        changes: Vec<AlterIsr>,
-    },
-    /// The controller drops followers from in-sync sets (R20). Each is decided by itself. Answers
-    /// [`Applied::IsrAltered`].
-    EvictReplicas {
-        /// One for each partition.
-        evictions: Vec<EvictReplica>,
-    },
-    /// `Active` → `Sealing` (R21). There is no way back. Each is decided by itself. Answers
+    EvictReplicas { evictions: Vec<EvictReplica> },
+    /// Moves segments from `Active` to `Sealing`, irreversibly (R21). Returns
     /// [`Applied::SealsBegun`].
     BeginSeal {
-        /// One for each partition.
         seals: Vec<BeginSeal>,
-        /// Why.
         reason: SealReason,
     },
-    /// Ends `Sealing` and opens the next segment (R26, R27). Each is decided by itself. Answers
+    /// Seals `Sealing` segments and opens their successors (R26, R27). Returns
     /// [`Applied::SealedAndOpened`].
-    CommitSeal {
-        /// One for each partition.
-        commits: Vec<CommitSeal>,
-    },
-    /// The leader seals its active segment, which has everything, and opens the next (R28, R29).
-    /// Each is decided by itself. Answers [`Applied::SealedAndOpened`].
-    SealAndOpen {
-        /// One for each partition.
-        seals: Vec<SealAndOpen>,
-    },
-    /// Ends `Sealing` when nobody is left who may say where (R36, R37): what is left is kept, and the
-    /// next segment begins above every offset that this one can have used. Each is decided by
-    /// itself. Answers [`Applied::SealedAndOpened`].
-    UncleanRecover {
-        /// One for each partition.
-        recoveries: Vec<CommitSeal>,
-    },
-    /// What [`Command::SealAndOpen`] was in formats 1 and 2: one replica, which decides by itself,
-    /// also for a segment that is `Sealing`. Read, never proposed. Answers
+    CommitSeal { commits: Vec<CommitSeal> },
+    /// Rolls active segments whose ISR has every record, on behalf of their leaders (R28, R29).
+    /// Returns [`Applied::SealedAndOpened`].
+    SealAndOpen { seals: Vec<SealAndOpen> },
+    /// Seals `Sealing` segments whose end no remaining replica can certify (R36, R37). The
+    /// surviving records are kept, and the next segment begins above every offset that the sealed
+    /// segment can have used. Returns [`Applied::SealedAndOpened`].
+    UncleanRecover { recoveries: Vec<CommitSeal> },
+    /// The meaning of [`Command::SealAndOpen`] in formats 1 and 2: a single replica decides the end
+    /// alone, even for a `Sealing` segment. This command is read but never proposed. Returns
     /// [`Applied::SealedAndOpened`].
-    SealAndOpenSingle {
-        /// One for each partition.
-        seals: Vec<SealAndOpenSingle>,
-    },
-    /// Brokers have verified whole copies of sealed segments (R34). Each is decided by itself.
-    /// Answers [`Applied::CopiesChanged`].
-    AddComplete {
-        /// One for each copy.
-        copies: Vec<SegmentCopy>,
-    },
-    /// Complete copies are synced (R32). Each is decided by itself. Answers
+    SealAndOpenSingle { seals: Vec<SealAndOpenSingle> },
+    /// Records that brokers have verified complete copies of sealed segments (R34). Returns
     /// [`Applied::CopiesChanged`].
-    MarkDurable {
-        /// One for each copy.
-        copies: Vec<SegmentCopy>,
-    },
-    /// Complete copies are corrupt, until [`Command::MarkDurable`] reports their repair (R35). Each is
-    /// decided by itself. Answers [`Applied::CopiesChanged`].
-    MarkCorrupt {
-        /// One for each copy.
-        copies: Vec<SegmentCopy>,
-    },
-    /// Copies are no longer there, or not to be read (R35). Each is decided by itself. Answers
+    AddComplete { copies: Vec<SegmentCopy> },
+    /// Records that complete copies are synced (R32). Returns [`Applied::CopiesChanged`].
+    MarkDurable { copies: Vec<SegmentCopy> },
+    /// Marks complete copies as corrupt, until [`Command::MarkDurable`] reports the repair (R35).
+    /// Returns [`Applied::CopiesChanged`].
+    MarkCorrupt { copies: Vec<SegmentCopy> },
+    /// Removes complete copies that are missing or must not be read (R35). Returns
     /// [`Applied::CopiesChanged`].
-    RemoveComplete {
-        /// One for each copy.
-        copies: Vec<RemoveCopy>,
-    },
-    /// Removes the oldest sealed segments from a chain. Answers [`Applied::SegmentsDeleted`].
+    RemoveComplete { copies: Vec<RemoveCopy> },
+    /// Removes the oldest sealed segments from a chain. Returns [`Applied::SegmentsDeleted`].
     DeleteSegments {
-        /// Which partition.
         partition: PartitionId,
-        /// The first segments of the chain, in order; all sealed.
+        /// The first segments of the chain, in order. All must be sealed.
         segments: Vec<SegmentId>,
-        /// The new start of the log; at least the end of the last removed segment is taken.
+        /// The new log start offset. A lower value is raised to the end of the last removed
+        /// segment.
         log_start: Offset,
     },
-    /// Moves the start of the log forward; a lower one changes nothing. Answers
+    /// Advances the log start offset. A lower offset changes nothing. Returns
     /// [`Applied::LogStartSet`].
     SetLogStart {
-        /// Which partition.
         partition: PartitionId,
-        /// At most the partition's high watermark, which the proposer knows.
+        /// The new log start offset. The proposer must ensure that it is at most the high
+        /// watermark.
         log_start: Offset,
     },
-    /// Puts one sealed segment in the place of sealed neighbours that it was compacted from. Answers
-    /// [`Applied::SegmentsReplaced`].
+    /// Replaces adjacent sealed segments with the one sealed segment that was compacted from them.
+    /// Returns [`Applied::SegmentsReplaced`].
     ReplaceSegments {
-        /// Which partition.
         partition: PartitionId,
-        /// Neighbours in the chain, in order; all sealed.
+        /// Adjacent segments of the chain, in order. All must be sealed.
         old: Vec<SegmentId>,
-        /// Covers exactly the same offsets.
+        /// The replacement, which covers exactly the same offsets.
         new: ReplacementSegment,
     },
-    /// Makes a manifest the partition's current one (R39). Answers [`Applied::TierChanged`].
-    CommitTier {
-        /// The manifest, and how it differs from the one before.
-        commit: CommitTier,
-    },
+    /// Makes a manifest the partition's current one (R39). Returns [`Applied::TierChanged`].
+    CommitTier { commit: CommitTier },
     /// Removes the oldest sealed segments from a chain, if the store has them (R40). The log start
-    /// stays. Answers [`Applied::TierChanged`].
+    /// offset is unchanged. Returns [`Applied::TierChanged`].
     DropLocal {
-        /// Which partition.
         partition: PartitionId,
         /// The first segments of the chain, in order.
         segments: Vec<SegmentId>,
     },
-    /// Records that `store.json` was written. Answers [`Applied::TierChanged`].
+    /// Records that `store.json` was written. Returns [`Applied::TierChanged`].
     MarkTierStore,
-    /// Forgets a deleted topic whose objects are all deleted; an unknown id changes nothing. Answers
-    /// [`Applied::TierChanged`].
-    ForgetTieredTopic {
-        /// Which.
-        id: TopicId,
-    },
-    /// Creates a topic whose history is in the store. Answers [`Applied::TopicCreated`].
-    RestoreTopic {
-        /// The topic, and where each partition continues.
-        topic: Box<RestoredTopic>,
-    },
-    /// Begins, takes over or finishes the restore of a backup, by compare-and-set. Answers
+    /// Drops the id of a deleted topic whose objects are all deleted. An unknown id changes
+    /// nothing. Returns [`Applied::TierChanged`].
+    ForgetTieredTopic { id: TopicId },
+    /// Creates a topic whose history is in the store. Returns [`Applied::TopicCreated`].
+    RestoreTopic { topic: Box<RestoredTopic> },
+    /// Begins, takes over or finishes the restore of a backup, by compare-and-set. Returns
     /// [`Applied::ConfigsAltered`].
     SetRestore {
         /// The state that the proposer has seen.
         expected: Option<crate::RestoreState>,
-        /// The new one.
         state: crate::RestoreState,
         /// Raises the image's offset floor, for the partitions that the backup lacks.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         offset_floor: Option<Offset>,
     },
-    /// Takes a block of producer ids. Answers [`Applied::ProducerIds`].
+    /// Allocates a block of producer ids. Returns [`Applied::ProducerIds`].
     AllocateProducerIds {
-        /// How many; 1 to [`PRODUCER_IDS_MAX`](crate::apply::PRODUCER_IDS_MAX).
+        /// The size of the block, from 1 to [`PRODUCER_IDS_MAX`](crate::apply::PRODUCER_IDS_MAX).
         count: i32,
     },
-    /// Decides where a first level of MQTT topics goes. The first decision stands. Answers
-    /// [`Applied::RouteDecided`] with the standing one.
+    /// Decides which Kafka topic stores a first level of MQTT topics. The first decision wins.
+    /// Returns [`Applied::RouteDecided`] with the decision in effect.
     DecideRoute {
-        /// The first level.
         level: String,
-        /// The proposed target; an own topic must exist.
+        /// The proposed target. The topic of a [`RouteTarget::OwnTopic`] must exist.
         target: RouteTarget,
     },
-    /// Adds, removes or settles an operator's MQTT route. Answers [`Applied::MqttRoutesAltered`].
-    AlterMqttRoutes {
-        /// The change.
-        change: RouteChange,
-    },
-    /// Adds, replaces or removes a link. Answers [`Applied::ConfigsAltered`].
+    /// Adds, removes or settles an operator's MQTT route. Returns [`Applied::MqttRoutesAltered`].
+    AlterMqttRoutes { change: RouteChange },
+    /// Adds, replaces or removes a link. Returns [`Applied::ConfigsAltered`].
     AlterLink(crate::links::AlterLink),
-    /// Records that a node runs with security. Answers [`Applied::SecurityAltered`].
+    /// Records that a node runs with security. Returns [`Applied::SecurityAltered`].
     EnableSecurity,
-    /// Removes and adds ACLs, all or none. Answers [`Applied::SecurityAltered`].
+    /// Removes and adds ACLs atomically. Returns [`Applied::SecurityAltered`].
     AlterAcls {
-        /// What to add; one that exists is no error.
+        /// The ACLs to add. An ACL that already exists is not an error.
         add: Vec<Arc<Acl>>,
-        /// What to remove; applied first.
+        /// The ACLs to remove. Applied before `add`.
         remove: Vec<Arc<Acl>>,
     },
-    /// Sets and removes quotas, all or none. Answers [`Applied::SecurityAltered`].
+    /// Sets and removes quotas atomically. Returns [`Applied::SecurityAltered`].
     AlterQuotas {
-        /// Applied in order.
+        /// The changes, which are applied in order.
         changes: Vec<QuotaChange>,
     },
-    /// Removes and adds bans, and forgets those that have ended. Answers
-    /// [`Applied::SecurityAltered`].
+    /// Removes and adds bans, and drops expired bans. Returns [`Applied::SecurityAltered`].
     AlterBans {
-        /// Whom to ban, each until a wall time in milliseconds or for ever.
+        /// The targets to ban, each with the wall time in milliseconds at which the ban ends.
+        /// `None` is a permanent ban.
         add: Vec<(BanTarget, Option<i64>)>,
-        /// Whose ban to lift; applied first.
+        /// The targets whose bans are lifted. Applied before `add`.
         remove: Vec<BanTarget>,
         /// The proposer's wall time.
         now_ms: i64,
     },
-    /// Records the cluster's time, and a step of it. Answers [`Applied::ClockRecorded`].
+    /// Records the cluster's time, and optionally a clock step. Returns [`Applied::ClockRecorded`].
     RecordClock {
         /// The number of steps that the proposer knows. With another number nothing changes, so a step that
         /// several nodes have seen is recorded once.
@@ -460,15 +367,17 @@ pub enum Command {
         /// The time in milliseconds since the Unix epoch.
         now_ms: i64,
     },
-    /// Records the token that this cluster is about to write into a store of backups. Answers
+    /// Records the token that this cluster is about to write into a backup store. Returns
     /// [`Applied::BackupStoreClaimed`].
     ClaimBackupStore {
-        /// The token that the store has, if it is this cluster's. It stays valid until the next claim.
+        /// The token that the store holds, if the token is this cluster's. The token stays valid
+        /// until the next claim.
         held: Option<Uuid>,
-        /// The token that replaces it.
+        /// The token that replaces `held`.
         next: Uuid,
     },
-    /// Puts the clock steps of a backup before this cluster's own. Answers [`Applied::ClockRecorded`].
+    /// Inserts the clock steps of a backup before this cluster's own steps. Returns
+    /// [`Applied::ClockRecorded`].
     RestoreClockSteps {
         /// The time before and after each step, oldest first.
         steps: Vec<(i64, i64)>,
@@ -520,7 +429,10 @@ impl Command {
                 FeatureLevel::V4
             }
             Self::RestoreTopic { topic }
-                if topic.partitions.iter().any(|it| !it.sealed.is_empty()) =>
+                if topic
+                    .partitions
+                    .iter()
+                    .any(|partition| !partition.sealed.is_empty()) =>
             {
                 FeatureLevel::V3
             }
@@ -582,7 +494,7 @@ impl Command {
         }
     }
 
-    /// Whether it may be proposed in a cluster at level `current`.
+    /// Checks that the command may be proposed in a cluster at level `current`.
     pub(crate) fn check_feature_level(&self, current: FeatureLevel) -> Result<(), ApplyError> {
         let required = self.feature_level();
         if required > current {

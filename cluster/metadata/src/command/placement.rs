@@ -1,24 +1,22 @@
-//! What commands say of where replicas belong.
+//! The payloads of the commands that assign and release replicas.
 
 use mainstem_record::{BrokerId, PartitionId, SegmentId};
 use serde::{Deserialize, Serialize};
 
-/// A change of where one partition belongs.
+/// A change of one partition's replica assignment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AssignmentChange {
-    /// Which partition.
     pub partition: PartitionId,
-    /// What changes.
     pub action: AssignmentAction,
 }
 
-/// What an [`AssignmentChange`] does.
+/// The operation of an [`AssignmentChange`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AssignmentAction {
     /// Assigns these replicas, the preferred leader first, in place of any reassignment in progress.
     Assign(Vec<BrokerId>),
-    /// Assigns the replicas from before the reassignment in progress.
+    /// Cancels the reassignment in progress, and assigns the original replicas.
     Cancel,
     /// Ends the reassignment in progress, if everything has moved.
     Finish,
@@ -30,10 +28,9 @@ pub enum AssignmentAction {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SurplusCopy {
-    /// Which partition.
     pub partition: PartitionId,
     /// The sealed segment.
     pub segment: SegmentId,
-    /// Whose replica.
+    /// The broker that holds the surplus replica.
     pub broker: BrokerId,
 }

@@ -1,4 +1,4 @@
-//! What commands say of a restore from the object store or from a backup.
+//! The payload of the command that restores a topic from the object store or from a backup.
 
 use std::collections::BTreeMap;
 
@@ -12,21 +12,19 @@ use crate::image::{TierRecord, TopicOrigin};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoredTopic {
-    /// The id under which the store has it.
+    /// The id under which the store has the topic.
     pub id: TopicId,
-    /// Its name.
     pub name: String,
-    /// Who created it at first.
+    /// The creator of the original topic.
     pub origin: TopicOrigin,
-    /// Replicas of each segment.
     pub replication_factor: i16,
-    /// Its configs, which must enable tiering if the store has any of its partitions.
+    /// The topic's configs, which must enable tiering if any partition has tiered history.
     pub configs: BTreeMap<String, String>,
-    /// Its partitions, by index.
+    /// The partitions, by index.
     pub partitions: Vec<RestoredPartition>,
     /// First levels of MQTT topics that go to the overflow topic, unless they are decided already.
     pub overflow_levels: Vec<String>,
-    /// No lower producer id is assigned from here on: records in the store may have it.
+    /// The lowest producer id to assign after the restore. Restored records may carry lower ids.
     pub first_producer_id: i64,
 }
 
@@ -34,17 +32,17 @@ pub struct RestoredTopic {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoredPartition {
-    /// Its active segment, which is empty.
+    /// The active segment, which is empty.
     pub segment: NewSegment,
-    /// That segment's base offset, above the tier end.
+    /// The active segment's base offset, which is above the tier end.
     pub base: Offset,
-    /// Its leader epoch, above all that the partition has had.
+    /// The active segment's leader epoch, which is above every earlier epoch of the partition.
     pub epoch: LeaderEpoch,
     /// The first offset that may be read.
     pub log_start: Offset,
-    /// What the store has, without the hole before `base`; `None` for a partition of a backup.
+    /// The tiered history, without the hole before `base`. `None` for a partition from a backup.
     pub tier: Option<TierRecord>,
-    /// The segments that a backup has of it, oldest first. From feature level 3.
+    /// The partition's segments in the backup, oldest first. Used from feature level 3.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sealed: Vec<RestoredSegment>,
 }
@@ -53,23 +51,22 @@ pub struct RestoredPartition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoredSegment {
-    /// Its identity.
     pub id: SegmentId,
-    /// Its base offset.
     pub base: Offset,
-    /// The offset after its last record.
+    /// The offset after the last record.
     pub end: Offset,
-    /// The leader epoch of its batches.
+    /// The leader epoch of the segment's batches.
     pub epoch: LeaderEpoch,
-    /// The size of its batches.
+    /// The total size of the batches.
     pub bytes: u64,
-    /// Their highest timestamp.
+    /// The highest timestamp of the batches.
     pub newest: TimestampMs,
-    /// Their digest.
+    /// The digest of the batches.
     pub digest: [u8; 16],
-    /// The broker that is to read it from the backup.
+    /// The broker that is to read the segment from the backup.
     pub by: BrokerId,
-    /// The offset of its first record, if the restore has left out records before that. From feature level 4.
+    /// The offset of the first record, if the restore has left out earlier records. Used from
+    /// feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gap_end: Option<Offset>,
 }

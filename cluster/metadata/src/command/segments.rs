@@ -1,4 +1,4 @@
-//! What commands say of segments.
+//! The payloads of the commands that create, seal, copy and replace segments.
 
 use mainstem_record::{
     BrokerId, Incarnation, LeaderEpoch, Member, Offset, PartitionId, SegmentId, TimestampMs,
@@ -18,69 +18,65 @@ use crate::{
 pub struct NewSegment {
     /// A fresh id.
     pub id: SegmentId,
-    /// The brokers that are to hold it; as many as the topic's replication factor. Those that are not
-    /// fenced are its ISR: it starts empty, so each has everything. Empty: the broker that the
-    /// command names, alone.
+    /// The brokers that are to hold the segment, as many as the topic's replication factor. The
+    /// segment starts empty, so all unfenced replicas form the ISR. An empty list stands for the
+    /// single broker that the command names.
     #[serde(default)]
     pub replicas: Vec<BrokerId>,
-    /// Who leads it: one of `replicas` that is not fenced; `None` for the first of those.
+    /// The leader, which must be an unfenced replica. `None` selects the first unfenced replica.
     #[serde(default)]
     pub leader: Option<BrokerId>,
-    /// When its replicas sync, for its whole life.
+    /// The flush policy, which is fixed for the segment's lifetime.
     #[serde(default)]
     pub flush: SegmentFlush,
 }
 
-/// The segment that follows a sealed one. It starts empty, so its replicas may be any brokers
-/// (R31).
+/// The segment that follows a sealed one. The segment starts empty, so any brokers may be its
+/// replicas (R31).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NextSegment {
     /// A fresh id.
     pub id: SegmentId,
-    /// The brokers that are to hold it.
     pub replicas: Vec<BrokerId>,
-    /// Its first ISR: replicas in their current lives, at least `min_insync`, the leader among them.
+    /// The initial ISR: at least `min_insync` replicas in their current incarnations, including the
+    /// leader.
     pub isr: Vec<Member>,
-    /// Who leads it.
     pub leader: Member,
-    /// When its replicas sync, for its whole life.
+    /// The flush policy, which is fixed for the segment's lifetime.
     pub flush: SegmentFlush,
 }
 
-/// A change of an in-sync set by the leader (R15).
+/// A leader's change of the ISR (R15).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AlterIsr {
-    /// Which partition.
     pub partition: PartitionId,
     /// The active segment.
     pub segment: SegmentId,
     /// The version that the leader acted on.
     pub version: u32,
-    /// The new set, the leader among it.
+    /// The new ISR, which includes the leader.
     pub isr: Vec<Member>,
 }
 
-/// A follower that the controller drops from an in-sync set (R20).
+/// A follower that the controller removes from the ISR (R20).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EvictReplica {
-    /// Which partition.
     pub partition: PartitionId,
     /// The active segment.
     pub segment: SegmentId,
     /// The version that the controller acted on.
     pub version: u32,
-    /// Whom; never the leader.
+    /// The follower to remove, which is never the leader.
     pub member: Member,
 }
 
-/// A segment whose end is to be decided by others than its leader (R21).
+/// A segment whose end is to be decided without its leader (R21).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BeginSeal {
-    /// Which partition.
     pub partition: PartitionId,
     /// The active segment.
     pub segment: SegmentId,
@@ -88,7 +84,8 @@ pub struct BeginSeal {
     pub version: u32,
 }
 
-/// Why an unplanned seal begins. Changes nothing of what is done; for the log and metrics.
+/// The reason for an unplanned seal. The reason appears in logs and metrics, and does not affect
+/// the seal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum SealReason {
     /// The leader's session is over.
@@ -99,97 +96,92 @@ pub enum SealReason {
     LeaderStuck,
     /// The leader was declared lost.
     LeaderDeclaredLost,
-    /// Somebody asked for it.
+    /// The seal was explicitly requested.
     Requested,
 }
 
-/// What a fenced broker says of a segment that is being sealed (R22, R24).
+/// A fenced replica's report on a segment that is being sealed (R22, R24).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Answer {
-    /// Who, in which life.
     pub member: Member,
-    /// Its log end when it was fenced; copying does not change it.
+    /// The replica's log end offset when it was fenced. Copying the tail does not change the
+    /// certificate.
     pub certificate: Offset,
-    /// Its log end now.
+    /// The replica's current log end offset.
     pub leo: Offset,
 }
 
-/// Where a `Sealing` segment ends and what follows it (R26; for [`Command::UncleanRecover`] R36).
+/// The end of a `Sealing` segment, and the next segment (R26, or R36 for
+/// [`Command::UncleanRecover`]).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CommitSeal {
-    /// Which partition.
     pub partition: PartitionId,
-    /// The segment.
     pub segment: SegmentId,
     /// The version that the answers are for.
     pub version: u32,
-    /// Offset after its last record. If it lies below the start of the log (records that had been
-    /// deleted were lost), all that was in the chain is deleted and the next begins at that start.
+    /// The offset after the segment's last record. The end is below the log start if deleted
+    /// records were lost. In that case the whole chain is deleted, and the next segment begins at
+    /// the log start.
     pub end: Offset,
-    /// Its size in bytes.
     pub bytes: u64,
-    /// Its highest record timestamp.
     pub max_timestamp: TimestampMs,
-    /// xxh3-128 of its file up to the end, the same on all in `complete`, if known.
+    /// The xxh3-128 hash of the file up to `end`, which is equal on all of `complete`. `None` if
+    /// unknown.
     pub digest: Option<[u8; 16]>,
     /// All answers that the end was chosen from.
     pub answers: Vec<Answer>,
-    /// Who holds everything up to the end.
+    /// The members that hold every record up to `end`.
     pub complete: Vec<Member>,
-    /// Those of them that have synced it.
+    /// The members of `complete` that have synced the segment.
     #[serde(default)]
     pub durable: Vec<Member>,
-    /// What follows.
     pub next: NextSegment,
 }
 
-/// Where an `Active` segment ends, says its leader (R28), and what follows it. Its ISR is complete.
+/// A leader's roll: the end of an `Active` segment, and the next segment (R28). Every ISR member
+/// has the whole segment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SealAndOpen {
-    /// Which partition.
     pub partition: PartitionId,
-    /// The segment.
     pub segment: SegmentId,
-    /// The version that the leader froze under.
+    /// The version at which the leader froze the segment.
     pub version: u32,
-    /// Offset after its last record. An empty segment (it is the base) is replaced, not sealed. If it
-    /// lies below the start of the log, all that was in the chain is deleted and the next begins at
-    /// that start.
+    /// The offset after the segment's last record. An empty segment (`end` equals the base) is
+    /// replaced instead of sealed. If the end is below the log start, the whole chain is deleted,
+    /// and the next segment begins at the log start.
     pub end: Offset,
-    /// Its size in bytes.
     pub bytes: u64,
-    /// Its highest record timestamp.
     pub max_timestamp: TimestampMs,
-    /// xxh3-128 of its file, if known.
+    /// The xxh3-128 hash of the segment file, if known.
     pub digest: Option<[u8; 16]>,
-    /// Those of its ISR that have synced all of it.
+    /// The ISR members that have synced the whole segment.
     #[serde(default)]
     pub durable: Vec<Member>,
-    /// What follows.
     pub next: NextSegment,
 }
 
-/// A broker's whole copy of a sealed segment.
+/// A broker's complete copy of a sealed segment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SegmentCopy {
-    /// Which partition.
     pub partition: PartitionId,
     /// The sealed segment.
     pub segment: SegmentId,
-    /// Who verified or synced it, in which life.
+    /// The broker incarnation that verified or synced the copy.
     pub member: Member,
-    /// The digest that the copy has; `None` if it was not computed.
+    /// The copy's digest. `None` if the digest was not computed.
     pub digest: Option<[u8; 16]>,
-    /// What the broker's image said while it had the copy. `None` below feature level 2.
+    /// The state in the broker's image at a time when the broker had the copy. `None` below feature
+    /// level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed: Option<Observed>,
 }
 
-/// What a proposal of a copy is conditioned on, so that a late one counts no deleted copy (R34).
+/// The precondition of a proposal about a copy, which keeps a late proposal from listing a deleted
+/// copy (R34).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Observed {
@@ -199,49 +191,49 @@ pub struct Observed {
     pub epoch: LeaderEpoch,
 }
 
-/// A copy that leaves the complete ones (R35).
+/// A copy to remove from a segment's complete replicas (R35).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveCopy {
-    /// Which partition.
     pub partition: PartitionId,
     /// The sealed segment.
     pub segment: SegmentId,
-    /// Whose copy.
+    /// The holder of the copy.
     pub member: Member,
-    /// Whether it is damaged: then it goes at once, else only while enough others remain.
+    /// True if the copy is corrupt, and is removed unconditionally. A sound copy is removed only if
+    /// enough others remain.
     pub corrupt: bool,
 }
 
-/// A seal of formats 1 and 2 ([`Command::SealAndOpenSingle`]): seals the open segment of one partition and opens the next one, which begins where the sealed one
-/// ends, with the next epoch. An empty segment (`end` is its base) is replaced instead of sealed.
+/// A seal of formats 1 and 2 ([`Command::SealAndOpenSingle`]).
+///
+/// The command seals the open segment of one partition, and opens the next segment at the sealed
+/// end with the next epoch. An empty segment (`end` equals the base) is replaced instead of sealed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SealAndOpenSingle {
-    /// Which partition.
     pub partition: PartitionId,
     /// The segment that the proposer seals.
     pub segment: SegmentId,
     /// The version of that segment that the proposer acted on.
     pub version: u32,
-    /// Offset after its last record. If it lies below the start of the log (an unclean restart lost
-    /// deleted records), all that was in the chain is deleted and the next begins at that start.
+    /// The offset after the segment's last record. The end is below the log start if an unclean
+    /// restart lost deleted records. In that case the whole chain is deleted, and the next segment
+    /// begins at the log start.
     pub end: Offset,
-    /// Its size in bytes.
     pub bytes: u64,
-    /// Its highest record timestamp.
     pub max_timestamp: TimestampMs,
-    /// xxh3-128 of its file, if known.
+    /// The xxh3-128 hash of the segment file, if known.
     pub digest: Option<[u8; 16]>,
     /// A fresh id for the next segment.
     pub next: SegmentId,
-    /// Who leads the next segment; a replica.
+    /// The leader of the next segment, which must be a replica.
     pub leader: BrokerId,
     /// The current incarnation of that leader.
     pub leader_incarnation: Incarnation,
 }
 
-/// A compacted segment: what differs from the last of those that it replaces.
+/// A compacted segment. Fields that are not listed here are taken from the last replaced segment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplacementSegment {
@@ -251,37 +243,38 @@ pub struct ReplacementSegment {
     pub base: Offset,
     /// The end of the last replaced segment.
     pub end: Offset,
-    /// That of the last replaced segment. The others and their ends are remembered with the new one.
+    /// The epoch of the last replaced segment. The earlier epochs and their ends are recorded with
+    /// the new segment.
     pub epoch: LeaderEpoch,
-    /// Records below it are the newest of their keys, compared with each other: where the next
-    /// compaction begins to look for newer ones. At most `end`.
+    /// The offset below which each key has only one record, at most `end`. The next compaction
+    /// looks for newer records from this offset on.
     #[serde(default = "nothing_clean")]
     pub clean_end: Offset,
-    /// Its size in bytes.
     pub bytes: u64,
-    /// Its highest record timestamp.
     pub max_timestamp: TimestampMs,
-    /// xxh3-128 of its file, if known.
+    /// The xxh3-128 hash of the segment file, if known.
     pub digest: Option<[u8; 16]>,
-    /// Who holds it, synced: complete in each replaced segment, and enough of them (R35). Empty: the
-    /// one replica that the replaced segments have.
+    /// The members that hold the new segment synced. Each must be complete in every replaced
+    /// segment, and there must be enough members (R35). An empty list stands for the only replica
+    /// of the replaced segments.
     #[serde(default)]
     pub complete: Vec<Member>,
-    /// [`ReplacementSegment::versions_of`] the replaced segments, before it was written. A broker that
-    /// was released from them since has deleted it, even if it holds them again (R35). `None` below
-    /// feature level 2.
+    /// The [`ReplacementSegment::versions_of`] the replaced segments before the new one was
+    /// written. A broker that was released from a replaced segment since then has deleted the new
+    /// segment, even if the broker is a replica again (R35). `None` below feature level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub observed: Option<u64>,
 }
 
 impl ReplacementSegment {
-    /// A number that changes with the version of any of `segments`, since versions only grow.
+    /// Returns the sum of the segments' versions. Versions only grow, so the sum changes whenever
+    /// one of them does.
     pub fn versions_of<'a>(segments: impl Iterator<Item = &'a crate::SegmentRecord>) -> u64 {
         segments.map(|segment| u64::from(segment.version)).sum()
     }
 }
 
-/// What a command of format 1 means, which says nothing of it.
+/// Returns the `clean_end` of a command of format 1, which lacks the field.
 fn nothing_clean() -> Offset {
     Offset::ZERO
 }
@@ -289,7 +282,8 @@ fn nothing_clean() -> Offset {
 // === impl SegmentCopy ===
 
 impl SegmentCopy {
-    /// The copy of `member`, which has found it on its disk after it loaded `image`.
+    /// Describes the copy of `member`. The member must have found the copy on its disk after it
+    /// loaded `image`.
     pub fn of(
         image: &Image,
         partition: PartitionId,

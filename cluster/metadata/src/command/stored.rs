@@ -7,11 +7,11 @@ use super::{COMMAND_FORMAT, Command};
 /// The oldest format that this build reads.
 const COMMAND_FORMAT_MIN: u16 = 1;
 
-/// The first format whose [`Command::SealAndOpen`] names the next segment's replicas; before it, the
-/// name stood for what is [`Command::SealAndOpenSingle`] now.
+/// The first format whose [`Command::SealAndOpen`] names the next segment's replicas. In older
+/// formats, that name stands for [`Command::SealAndOpenSingle`].
 const PLACED_SEALS: u16 = 3;
 
-/// A command as it is stored.
+/// A command with its format number, as stored in the log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "EnvelopeForm")]
 pub(crate) struct Envelope {
@@ -19,7 +19,7 @@ pub(crate) struct Envelope {
     pub(crate) command: Command,
 }
 
-/// What is read before the format is checked.
+/// An envelope whose format is not yet checked, and whose command is not yet decoded.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct EnvelopeForm {
@@ -27,7 +27,7 @@ struct EnvelopeForm {
     command: serde_json::Value,
 }
 
-/// Why a stored command cannot be read.
+/// The reason why a stored command cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EnvelopeError {
     #[error(

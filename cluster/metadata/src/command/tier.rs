@@ -1,15 +1,14 @@
-//! What commands say of tiered storage.
+//! The payload of the command that commits a manifest of tiered storage.
 
 use mainstem_record::{Member, Offset, PartitionId, SegmentId, TimestampMs};
 use serde::{Deserialize, Serialize};
 
 use crate::image::ManifestRef;
 
-/// A manifest that is in the store, with every object that it names (R39).
+/// The commit of a manifest that is in the store together with every object that it names (R39).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CommitTier {
-    /// Which partition.
     pub partition: PartitionId,
     /// The proposer: the leader of the active segment, in its current incarnation.
     pub leader: Member,
@@ -17,23 +16,25 @@ pub struct CommitTier {
     pub seq: u64,
     /// The new manifest.
     pub manifest: ManifestRef,
-    /// The bytes of all segments that it lists.
+    /// The total size of the segments that the manifest lists.
     pub bytes: u64,
-    /// Their highest timestamp; [`TimestampMs::NONE`] if they have none.
+    /// The highest timestamp of the listed segments, or [`TimestampMs::NONE`] if no record has one.
     pub max_timestamp: TimestampMs,
-    /// What becomes of the tier end.
     pub change: TierChange,
 }
 
-/// What a commit does to the tier end. Its manifest may also leave out what is below the log start.
+/// The effect of a commit on the tier end. The new manifest may also omit segments below the log
+/// start.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum TierChange {
-    /// It stays: the manifest is trimmed, has other configs, or only passes a sequence number.
+    /// The tier end is unchanged. The manifest is trimmed, has other configs, or only consumes a
+    /// sequence number.
     Keep,
-    /// It moves past these segments: a prefix of [`untiered`](crate::PartitionRecord::untiered).
+    /// The tier end moves past these segments, which are a prefix of
+    /// [`untiered`](crate::PartitionRecord::untiered).
     Append(Vec<SegmentId>),
-    /// It goes back to this offset, the base of a segment in the chain, because a pack is damaged.
-    /// Every readable segment from there on must have a complete replica (R41).
+    /// The tier end moves back to this offset, the base of a segment in the chain, because a pack
+    /// is corrupt. Every readable segment from that offset on must have a complete replica (R41).
     Rewind(Offset),
 }

@@ -1,4 +1,4 @@
-//! The record of the steps of the cluster's time, which keeps them from ageing data after a restart.
+//! The record of the cluster's clock steps, which keeps a step from ageing data after a restart.
 
 use imbl::Vector;
 use serde::{Deserialize, Serialize};

@@ -1,28 +1,29 @@
-//! What brokers report of their disks, from feature level 3.
+//! The disk state that brokers report, from feature level 3.
 
 use mainstem_record::BrokerId;
 use serde::{Deserialize, Serialize};
 
 use super::Image;
 
-/// Disks with so much free space count as equal, so most brokers never report theirs.
+/// The percentage of free space from which disks count as equal, so that most brokers never report
+/// their free space.
 const ROOMY_PERCENT: u8 = 30;
-/// The least change of free space that is reported.
+/// The smallest change of free space that is reported, in percentage points.
 const STEP_PERCENT: u8 = 2;
 
-/// The state of a broker's disk. A restart ends its fault, and keeps its free space.
+/// The state of a broker's disk. A restart clears the fault and keeps the free space.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DiskState {
-    /// Why it takes no records, if it does not.
+    /// The reason why the disk accepts no records. `None` if the disk is healthy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<DiskFault>,
-    /// How much of it is free, to within 2 points; `None` if that is [`ROOMY_PERCENT`] or more.
+    /// The free space in percent, to within 2 points. `None` if [`ROOMY_PERCENT`] or more is free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub free_percent: Option<u8>,
 }
 
-/// Why a disk takes no records.
+/// The reason why a disk accepts no records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DiskFault {
     /// Less than `mainstem.low.space.bytes` is free.
@@ -41,13 +42,14 @@ impl DiskState {
         *self == Self::default()
     }
 
-    /// The same with a new reading of the free space, unless that is nearly the last one.
+    /// Returns the state with a new reading of the free space, or unchanged if the reading is close
+    /// to the last one.
     pub fn with_free_percent(self, percent: u8) -> Self {
         if percent.min(ROOMY_PERCENT).abs_diff(self.room()) < STEP_PERCENT {
             return self;
         }
         Self {
-            free_percent: Some(percent).filter(|it| *it < ROOMY_PERCENT),
+            free_percent: Some(percent).filter(|free| *free < ROOMY_PERCENT),
             ..self
         }
     }
@@ -60,10 +62,10 @@ impl DiskState {
 // === impl DiskFault ===
 
 impl DiskFault {
-    /// Every kind.
+    /// All kinds of fault.
     pub const ALL: [Self; 3] = [Self::Full, Self::Failed, Self::Stalled];
 
-    /// Its name in messages and metrics.
+    /// Returns the fault's name for messages and metrics.
     pub fn name(self) -> &'static str {
         match self {
             Self::Full => "full",
@@ -76,23 +78,25 @@ impl DiskFault {
 // === impl Image ===
 
 impl Image {
-    /// The fault that a broker has reported of its disk.
+    /// Returns the disk fault that a broker has reported, if any.
     pub fn disk_fault(&self, broker: BrokerId) -> Option<DiskFault> {
         self.brokers.get(&broker)?.disk.fault
     }
 
-    /// Whether less than half as much of a broker's disk is free as of another available broker's. The
-    /// margin keeps brokers that share a file system equal, although they report at different times.
+    /// Returns whether a broker's disk has less than half the free percentage of another available
+    /// broker's disk. A margin keeps brokers that share a file system equal, although their reports
+    /// arrive at different times.
     pub fn is_short_of_space(&self, broker: BrokerId) -> bool {
         let percent = self
             .brokers
             .get(&broker)
-            .and_then(|it| it.disk.free_percent);
+            .and_then(|known| known.disk.free_percent);
         percent.is_some_and(|percent| {
             let enough = percent.saturating_add(STEP_PERCENT).saturating_mul(2);
             let mut others = self.brokers.values();
-            others
-                .any(|it| it.is_available() && it.disk.fault.is_none() && it.disk.room() >= enough)
+            others.any(|other| {
+                other.is_available() && other.disk.fault.is_none() && other.disk.room() >= enough
+            })
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Offsets that hold no record, and so count as no lag.
+//! Ranges of offsets that hold no record, and therefore do not count as lag.
 
 use std::ops::Range;
 
@@ -6,7 +6,8 @@ use mainstem_record::{Offset, PartitionId, UNCLEAN_GAP};
 
 use super::{Image, PartitionRecord};
 
-/// Nothing records the gaps below the log start. A longer range there is taken for one.
+/// The length from which a range below the log start is assumed to be a gap. The metadata does not
+/// record gaps below the log start.
 const DELETED_MAX: i64 = UNCLEAN_GAP / 2;
 
 /// The offsets of a partition that a recovery or a restore has skipped, and its lost segments.
@@ -19,11 +20,12 @@ pub struct Gaps {
 // === impl Gaps ===
 
 impl Gaps {
-    /// How many offsets of `range` lie in no gap.
+    /// Returns the number of offsets in `range` that lie outside all gaps.
     pub fn count(&self, range: Range<Offset>) -> i64 {
         let length = |from: i64, to: i64| to.saturating_sub(from).max(0);
         let (from, to) = (range.start.0.max(0), range.end.0);
-        let deleted = Some(length(from, to.min(self.log_start))).filter(|it| *it < DELETED_MAX);
+        let deleted =
+            Some(length(from, to.min(self.log_start))).filter(|count| *count < DELETED_MAX);
         let from = from.max(self.log_start);
         let skipped = |gap: &Range<Offset>| length(gap.start.0.max(from), gap.end.0.min(to));
         length(from, to) - self.ranges.iter().map(skipped).sum::<i64>() + deleted.unwrap_or(0)
@@ -33,10 +35,10 @@ impl Gaps {
 // === impl PartitionRecord ===
 
 impl PartitionRecord {
-    /// Its gaps from an offset on.
+    /// Returns the partition's gaps from the offset `from` on.
     pub fn gaps(&self, from: Offset) -> Gaps {
         let (mut ranges, mut next_base) = (Vec::new(), None);
-        // Most readers are near the end.
+        // The search runs backwards, because most readers are near the end.
         for segment in self.segments.iter().rev() {
             if let (Some(end), Some(next)) = (segment.end, next_base) {
                 let start = if self.is_lost(segment) {
@@ -46,7 +48,10 @@ impl PartitionRecord {
                 };
                 ranges.extend((start < next).then_some(start..next));
             }
-            if let Some(gap_end) = segment.compaction.as_ref().and_then(|it| it.gap_end)
+            if let Some(gap_end) = segment
+                .compaction
+                .as_ref()
+                .and_then(|compaction| compaction.gap_end)
                 && !self.is_lost(segment)
             {
                 ranges.push(segment.base..gap_end);
@@ -73,7 +78,7 @@ impl PartitionRecord {
 // === impl Image ===
 
 impl Image {
-    /// How many offsets of `range` lie in no gap of the partition.
+    /// Returns the number of offsets in `range` that lie outside all gaps of the partition.
     pub fn count_offsets(&self, id: PartitionId, range: Range<Offset>) -> i64 {
         let gaps = self.partition(id).map(|record| record.gaps(range.start));
         gaps.unwrap_or_default().count(range)

@@ -7,89 +7,93 @@ use serde::{Deserialize, Serialize};
 use super::Image;
 use super::{Assignment, TierRecord};
 
-/// What [`PartitionRecord::end_of_epoch`] tells readers of whom nothing was taken back.
+/// The end offset that [`PartitionRecord::end_of_epoch`] returns to a reader that has read no lost
+/// record.
 pub const NO_END: Offset = Offset(i64::MAX);
 
-/// A partition: where its log starts, and its chain of segments.
+/// A partition's log start offset and chain of segments.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PartitionRecord {
-    /// Records below it are deleted. Never goes back.
+    /// The log start offset, which never decreases. Records below this offset are deleted.
     pub log_start: Offset,
-    /// The leader epoch that it was created with. Lower ones belong to deleted topics.
+    /// The leader epoch at the partition's creation. Lower epochs belong to deleted topics.
     #[serde(default = "epoch_zero", skip_serializing_if = "is_epoch_zero")]
     pub first_epoch: LeaderEpoch,
-    /// The broker that is to lead it whenever it can: chosen at its creation, by an operator or by
-    /// the controller's balancing. Recorded from feature level 2.
+    /// The broker that should lead whenever possible. The choice is made at the partition's
+    /// creation, by an operator, or by the controller's balancing. Recorded from feature level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preferred_leader: Option<BrokerId>,
     /// The replicas that an operator has chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub assignment: Option<Assignment>,
-    /// The chain, oldest first: each begins where the one before ends, epochs grow strictly, and
-    /// only the last is `Active` or `Sealing`. Never empty. In a tiered partition, or behind a gap, it
-    /// may begin above the log start: see [`Self::local_start`].
+    /// The chain of segments, oldest first and never empty. Each segment begins where the previous
+    /// one ends, epochs increase strictly, and only the last segment is `Active` or `Sealing`. In a
+    /// tiered partition, or after a gap, the chain may begin above the log start: see
+    /// [`Self::local_start`].
     pub segments: crate::Chain,
-    /// What the object store has of it; `None` until the first commit, or until tiering is turned off.
+    /// The partition's data in the object store. `None` until the first commit, or until tiering is
+    /// turned off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tier: Option<TierRecord>,
 }
 
-/// One segment of a partition: one leader, one leader epoch, one writer for its whole life.
+/// One segment of a partition. A segment has one leader, one leader epoch and one writer for its
+/// whole lifetime.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentRecord {
-    /// Its identity on all replicas.
+    /// The segment's id, which is the same on all replicas.
     pub id: SegmentId,
-    /// Offset of its first record.
+    /// The offset of the first record.
     pub base: Offset,
-    /// Offset after its last record, once sealed.
+    /// The offset after the last record. `None` until the segment is sealed.
     pub end: Option<Offset>,
-    /// The leader epoch of every batch in it (the highest of them, after compaction).
+    /// The leader epoch of every batch in the segment, or the highest such epoch after compaction.
     pub epoch: LeaderEpoch,
-    /// Grows with every change of state, leader or ISR: what a change is conditioned on.
+    /// A counter that grows with every change of state, leader or ISR. Commands are conditioned on
+    /// this version.
     pub version: u32,
-    /// Where it is in its life.
     pub state: SegmentState,
-    /// The broker that writes it.
     pub leader: BrokerId,
-    /// The life of that broker.
     pub leader_incarnation: Incarnation,
-    /// The brokers that hold it.
     pub replicas: Vec<BrokerId>,
-    /// The replicas that are in sync, while it is open. An entry whose incarnation is not the broker's
-    /// current one does not exist ([`Image::is_current`]).
+    /// The in-sync replicas of an open segment. An entry whose incarnation is not the broker's
+    /// current one counts as absent ([`Image::is_current`]).
     pub isr: Vec<Member>,
-    /// Eligible leader replicas, while it is open: they hold everything below the high watermark,
-    /// since it has not moved since they left the ISR. Entries as in `isr`.
+    /// The eligible leader replicas of an open segment. Each holds every record below the high
+    /// watermark, because the high watermark has not moved since the replica left the ISR. Stale
+    /// entries count as absent, as in `isr`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub elr: Vec<Member>,
-    /// The lives that lost data since the ISR last had `min_insync` members. Kept in a segment that
-    /// was sealed because of it (`lossy`).
+    /// The incarnations that lost data since the ISR last had `min_insync` members. A segment that
+    /// was sealed because of the loss (`lossy`) keeps the list.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost: Vec<Member>,
-    /// While it is open, brokers that cannot certify its end alone (R46): ISR and ELR members that may
-    /// have returned on an older copy of their data, and those that were declared lost during its seal.
+    /// The brokers that cannot certify the end of an open segment alone (R46): ISR and ELR members
+    /// that may have restarted on an older copy of their data, and members that were declared lost
+    /// during the seal.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unverified: Vec<BrokerId>,
-    /// When its replicas sync, for its whole life.
+    /// The flush policy, which is fixed for the segment's lifetime.
     #[serde(default)]
     pub flush: SegmentFlush,
-    /// Once sealed, who holds all of it. Entries as in `isr`.
+    /// The replicas that hold all of a sealed segment. Stale entries count as absent, as in `isr`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub complete: Vec<Complete>,
-    /// Records after its end may have been read and are lost: the next segment begins 2^32 further
-    /// on (seal protocol R37).
+    /// True if records after the end may have been read and are lost. The next segment then begins
+    /// 2^32 offsets further on (seal protocol R37).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lossy: bool,
-    /// How many in-sync replicas the high watermark needs to move: `min.insync.replicas`, at most the
-    /// number of replicas.
+    /// The number of in-sync replicas that the high watermark needs to advance:
+    /// `min.insync.replicas`, capped at the number of replicas.
     pub min_insync: i16,
-    /// Bytes, once sealed; 0 before.
+    /// The size of the sealed segment, or 0 while the segment is open.
     pub bytes: u64,
     /// The highest record timestamp, once sealed.
     pub max_timestamp: TimestampMs,
-    /// xxh3-128 of the segment file, once sealed, if it was computed.
+    /// The xxh3-128 hash of the sealed segment's file. `None` if the segment is open or the hash
+    /// was not computed.
     pub digest: Option<[u8; 16]>,
-    /// What compaction has made of it; `None` if it is as it was written.
+    /// The result of compaction. `None` if the segment is as the leader wrote it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compaction: Option<Compaction>,
 }
@@ -98,39 +102,40 @@ pub struct SegmentRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Complete {
-    /// The broker.
     pub broker: BrokerId,
-    /// Which life of it.
     pub incarnation: Incarnation,
-    /// Whether the copy is synced, so that it outlives a power cut.
+    /// True if the copy is synced, and so survives a power cut.
     pub durable: bool,
-    /// Whether its broker has found it corrupt. Its sound parts are read, but it counts as no copy (R35).
+    /// True if the broker has found the copy corrupt. The sound parts are still read, but the copy
+    /// does not count as a replica (R35).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub corrupt: bool,
 }
 
-/// When the replicas of a segment sync what they write (`mainstem.flush`).
+/// The flush policy, which says when the replicas of a segment sync their writes
+/// (`mainstem.flush`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SegmentFlush {
-    /// When the operating system likes to; also what segments of formats 1 and 2 are taken for.
+    /// The operating system decides when to write back. Segments of formats 1 and 2 have this
+    /// policy.
     #[default]
     Os,
-    /// After so many bytes or so long.
+    /// Replicas sync after a number of bytes or a period of time.
     Interval,
-    /// Before anything is acknowledged.
+    /// Replicas sync before they acknowledge anything.
     Always,
 }
 
-/// What is known of a segment that was compacted, alone or together with its neighbours. Its offsets
-/// may have gaps; its batches keep the leader epochs that they were written with.
+/// The metadata of a segment that was compacted, alone or together with adjacent segments. The
+/// segment's offsets may have gaps, and each batch keeps its original leader epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compaction {
-    /// Records below it are the newest of their keys, compared with each other.
+    /// The offset below which each key has only one record.
     pub clean_end: Offset,
-    /// The lowest leader epoch that a batch in it may have.
+    /// The lowest leader epoch that a batch in the segment may have.
     pub first_epoch: LeaderEpoch,
-    /// The epochs before the segment's own, in order, as far as they reach above the start of the
-    /// log. Each begins where the one before ends, the first where the segment does.
+    /// The epochs before the segment's own that end above the log start, in order. The first epoch
+    /// begins at the segment's base, and each later one begins where the previous one ends.
     pub earlier_epochs: Vec<EpochEnd>,
     /// The end of a gap with which the segment begins, because a restore has left those records out. The
     /// segment spans the gap, so that the chain stays contiguous. From feature level 4.
@@ -138,16 +143,15 @@ pub struct Compaction {
     pub gap_end: Option<Offset>,
 }
 
-/// A leader epoch and where it ended.
+/// A leader epoch and its end offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpochEnd {
-    /// The epoch.
     pub epoch: LeaderEpoch,
-    /// The offset after its last record.
+    /// The offset after the epoch's last record.
     pub end: Offset,
 }
 
-/// Where a segment is in its life.
+/// The state of a segment.
 ///
 /// ```text
 /// Active ──> Sealed ──> Deleting ──> (gone)
@@ -155,14 +159,14 @@ pub struct EpochEnd {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SegmentState {
-    /// Its leader appends to it.
+    /// The leader appends to the segment.
     Active,
-    /// Nobody appends; its end is not decided yet. The leader registered anew, so what it held in
-    /// memory (high watermark, proposals) is gone.
+    /// No broker appends, and the end is not decided yet. A restart of the leader leads to this
+    /// state, because the high watermark and pending proposals were only in memory.
     Sealing,
-    /// Its end is decided and nothing in it changes any more.
+    /// The end is decided, and the content no longer changes.
     Sealed,
-    /// It is to be deleted.
+    /// The segment is to be deleted.
     Deleting,
 }
 
@@ -177,7 +181,7 @@ fn is_epoch_zero(epoch: &LeaderEpoch) -> bool {
 // === impl Complete ===
 
 impl Complete {
-    /// Whose copy it is.
+    /// Returns the broker incarnation that holds the copy.
     pub fn member(&self) -> Member {
         Member::new(self.broker, self.incarnation)
     }
@@ -193,8 +197,8 @@ impl PartitionRecord {
             .filter(|segment| segment.state.is_open())
     }
 
-    /// Whether a segment's records are gone for good: all brokers that held it were removed, and the store
-    /// lacks it. Readers pass over it as over a gap.
+    /// Returns whether a segment's records are permanently gone: all brokers that held the segment
+    /// were removed, and the store has no copy. Readers skip a lost segment like a gap.
     pub fn is_lost(&self, segment: &SegmentRecord) -> bool {
         segment.replicas.is_empty() && segment.complete.is_empty() && !self.is_tiered(segment)
     }
@@ -206,13 +210,14 @@ impl PartitionRecord {
             .map_or(LeaderEpoch::NONE, |segment| segment.epoch)
     }
 
-    /// The largest epoch that is at most `asked`, and up to where a reader may have read that has records
-    /// of it, for Kafka's OffsetForLeaderEpoch (KIP-320): [`NO_END`] as long as nothing was taken back.
+    /// Answers Kafka's OffsetForLeaderEpoch (KIP-320). Returns the largest epoch that is at most
+    /// `asked`, and the offset up to which a reader in that epoch has read valid records. The
+    /// offset is [`NO_END`] if no records were lost.
     ///
-    /// Kafka tells where the epoch ends, and a reader that is further goes back there. Here each segment
-    /// has an epoch, readers are often past its end, and only an unclean recovery takes back what they
-    /// may have read; it leaves a hole in the offsets. `None` if `asked` is negative or later than the
-    /// current epoch: then nothing is known of it here.
+    /// Kafka returns the offset at which the epoch ends, and a reader beyond that offset rewinds.
+    /// Here each segment has its own epoch, so readers are often past an epoch's end. Only an
+    /// unclean recovery drops records that a reader may have read, and such a recovery leaves a
+    /// hole in the offsets. Returns `None` if `asked` is negative or above the current epoch.
     pub fn end_of_epoch(&self, asked: LeaderEpoch) -> Option<(LeaderEpoch, Offset)> {
         if asked <= LeaderEpoch::NONE || asked > self.epoch() {
             return None;
@@ -230,7 +235,7 @@ impl PartitionRecord {
                 match (merged, later.checked_sub(1)) {
                     (Some(earlier), _) => (earlier.epoch, later),
                     (None, Some(before)) => (segments.get(before)?.epoch, before),
-                    // All of that epoch and of those before it is deleted, or only in the store.
+                    // That epoch and all earlier ones are deleted, or exist only in the store.
                     (None, None) => (asked, later),
                 }
             }
@@ -248,7 +253,7 @@ impl PartitionRecord {
 // === impl SegmentRecord ===
 
 impl SegmentRecord {
-    /// The broker that writes it, in the life that does.
+    /// Returns the broker incarnation that leads the segment.
     pub fn leader_member(&self) -> Member {
         Member::new(self.leader, self.leader_incarnation)
     }
@@ -259,12 +264,12 @@ impl SegmentRecord {
         members.any(|member| member.broker == broker)
     }
 
-    /// [`Self::min_insync`], to compare counts with.
+    /// Returns [`Self::min_insync`] as a `usize` of at least 1.
     pub fn min_insync_count(&self) -> usize {
         usize::try_from(self.min_insync).unwrap_or(0).max(1)
     }
 
-    /// The lowest leader epoch that a batch in it may have.
+    /// Returns the lowest leader epoch that a batch in the segment may have.
     pub fn first_epoch(&self) -> LeaderEpoch {
         let compaction = self.compaction.as_ref();
         compaction.map_or(self.epoch, |compaction| compaction.first_epoch)

@@ -1,4 +1,5 @@
-//! Where replicas belong: what operators have assigned, and which copies count.
+//! Queries about replica placement: operators' assignments, and the copies that count towards the
+//! replication factor.
 
 use std::collections::BTreeMap;
 
@@ -7,40 +8,40 @@ use serde::{Deserialize, Serialize};
 
 use super::{Broker, Image, PartitionRecord, SegmentRecord, SegmentState, Topic};
 
-/// What a broker reports of its configuration, from feature level 2.
+/// The parts of its configuration that a broker reports, from feature level 2.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BrokerAttributes {
     /// `broker.rack`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rack: Option<String>,
-    /// Where MQTT clients reach it, as `host:port` by listener name.
+    /// The addresses for MQTT clients, as `host:port` by listener name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub mqtt: BTreeMap<String, String>,
 }
 
-/// The replicas that an operator has chosen for a partition. Balancing leaves it alone; another
-/// broker stands in only while one of these is unavailable.
+/// The replicas that an operator has chosen for a partition. Balancing does not move an assigned
+/// partition. Another broker stands in only while an assigned replica is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Assignment {
-    /// The preferred leader first.
+    /// The assigned replicas, with the preferred leader first.
     pub replicas: Vec<BrokerId>,
-    /// The replicas before the reassignment, while that is in progress.
+    /// The replicas before the reassignment. `None` unless a reassignment is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub original: Option<Vec<BrokerId>>,
 }
 
-/// What is placed on one broker.
+/// The segments that are placed on one broker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Holdings {
-    /// Open segments that it leads.
+    /// The number of open segments that the broker leads.
     pub leaders: u64,
-    /// Open segments that it is a replica of.
+    /// The number of open segments of which the broker is a replica.
     pub open_segments: u64,
-    /// Sealed segments that it is a replica of.
+    /// The number of sealed segments of which the broker is a replica.
     pub sealed_segments: u64,
-    /// Their size.
+    /// The total size of the sealed segments.
     pub sealed_bytes: u64,
 }
 
@@ -65,12 +66,12 @@ impl Holdings {
 // === impl Broker ===
 
 impl Broker {
-    /// Whether it is to hold segments, now or when it is back.
+    /// Returns whether the broker is meant to hold segments, even if it is offline at present.
     pub fn stays(&self) -> bool {
         self.roles.broker && !self.lost && !self.decommissioning
     }
 
-    /// Whether new segments may be placed on it now.
+    /// Returns whether new segments may be placed on the broker at present.
     pub fn is_available(&self) -> bool {
         self.stays() && !self.fenced && !self.draining
     }
@@ -81,7 +82,9 @@ impl Broker {
 impl PartitionRecord {
     /// The replicas that an operator has chosen; empty if the cluster chooses.
     pub fn assigned(&self) -> &[BrokerId] {
-        self.assignment.as_ref().map_or(&[], |it| &it.replicas)
+        self.assignment
+            .as_ref()
+            .map_or(&[], |assignment| &assignment.replicas)
     }
 
     /// The replicas before the reassignment that is in progress, if one is.
@@ -89,7 +92,7 @@ impl PartitionRecord {
         self.assignment.as_ref()?.original.as_deref()
     }
 
-    /// How many replicas its segments are meant to have.
+    /// Returns the target number of replicas of the partition's segments.
     pub fn replication_factor(&self, topic: &Topic) -> usize {
         match self.assigned().len() {
             0 => usize::try_from(topic.replication_factor).map_or(1, |factor| factor.max(1)),
@@ -121,11 +124,12 @@ impl Image {
         })
     }
 
-    /// Whether the same copies [count](Self::live_copies) in both images, as far as brokers decide that.
+    /// Returns whether the brokers of both images agree in every state that decides which copies
+    /// [count](Self::live_copies).
     pub fn has_same_brokers(&self, other: &Self) -> bool {
         fn standings(image: &Image) -> impl Iterator<Item = (BrokerId, bool, bool)> {
-            let brokers = image.brokers.values().filter(|it| it.roles.broker);
-            brokers.map(|it| (it.id, it.stays(), it.fenced))
+            let brokers = image.brokers.values().filter(|node| node.roles.broker);
+            brokers.map(|broker| (broker.id, broker.stays(), broker.fenced))
         }
         standings(self).eq(standings(other))
     }
@@ -135,11 +139,13 @@ impl Image {
         self.brokers.get(&broker)?.attributes.rack.as_deref()
     }
 
-    /// What is placed on a broker. Looks at every segment.
+    /// Counts the segments that are placed on a broker. Visits every segment of the image.
     pub fn holdings(&self, broker: BrokerId) -> Holdings {
         let mut holdings = Holdings::default();
-        let segments = self.partitions().flat_map(|(.., it)| it.segments.iter());
-        for segment in segments.filter(|it| it.replicas.contains(&broker)) {
+        let segments = self
+            .partitions()
+            .flat_map(|(.., record)| record.segments.iter());
+        for segment in segments.filter(|segment| segment.replicas.contains(&broker)) {
             if segment.state.is_open() {
                 holdings.open_segments += 1;
                 holdings.leaders += u64::from(segment.leader == broker);
@@ -151,16 +157,16 @@ impl Image {
         holdings
     }
 
-    /// Whether a broker is to keep what it has of a partition, so that its copies count towards the
-    /// replication factor.
+    /// Returns whether a broker is meant to keep its data of a partition. Only the copies of such
+    /// brokers count towards the replication factor.
     pub fn keeps(&self, record: &PartitionRecord, broker: BrokerId) -> bool {
         let assigned = record.assigned();
         self.brokers.get(&broker).is_some_and(Broker::stays)
             && (assigned.is_empty() || assigned.contains(&broker) || record.is_open_on(broker))
     }
 
-    /// The unfenced brokers that hold a sound copy of a sealed segment and [keep](Self::keeps) it, each with
-    /// whether its copy is durable.
+    /// Returns the unfenced brokers that hold a sound copy of a sealed segment and
+    /// [keep](Self::keeps) the partition. The flag is true if the broker's copy is durable.
     pub fn live_copies<'a>(
         &'a self,
         record: &'a PartitionRecord,
@@ -168,30 +174,33 @@ impl Image {
     ) -> impl Iterator<Item = (BrokerId, bool)> + use<'a> {
         let counted = segment.complete.iter().filter(move |copy| {
             let broker = self.brokers.get(&copy.broker);
-            broker.is_some_and(|it| it.incarnation == copy.incarnation && !it.fenced)
+            broker.is_some_and(|holder| holder.incarnation == copy.incarnation && !holder.fenced)
                 && !copy.corrupt
                 && self.keeps(record, copy.broker)
         });
         counted.map(|copy| (copy.broker, copy.durable))
     }
 
-    /// A partition's oldest sealed segments whose replicas are all gone for good, and where they end.
-    /// They would stop every reader from the start.
+    /// Returns a partition's oldest sealed segments whose replicas are all permanently gone, and
+    /// the end offset of the last one. Such segments would block every reader that starts at the
+    /// log start.
     pub(crate) fn orphans(
         &self,
         partition: PartitionId,
         is_gone: impl Fn(BrokerId) -> bool,
     ) -> Option<(Vec<SegmentId>, Offset)> {
         let record = self.partition(partition);
-        let record = record.filter(|it| it.tiered_range().is_none())?;
-        let is_orphan =
-            |it: &&SegmentRecord| !it.state.is_open() && it.replicas.iter().all(|id| is_gone(*id));
+        let record = record.filter(|record| record.tiered_range().is_none())?;
+        let is_orphan = |segment: &&SegmentRecord| {
+            !segment.state.is_open() && segment.replicas.iter().all(|id| is_gone(*id))
+        };
         let orphans = record.segments.iter().take_while(is_orphan);
         let end = orphans.clone().last()?.end?;
         Some((orphans.map(|segment| segment.id).collect(), end))
     }
 
-    /// R44: whether a sealed segment has enough durable copies without that of `broker`.
+    /// Returns whether a sealed segment has enough durable copies without the copy of `broker`
+    /// (R44).
     pub fn is_surplus(
         &self,
         (topic, record): (&Topic, &PartitionRecord),
@@ -211,7 +220,7 @@ impl Image {
         let mut wanted = record.replication_factor(topic);
         if is_leaving {
             // A drain may leave fewer brokers than a topic has replicas.
-            wanted = wanted.min(self.brokers.values().filter(|it| it.stays()).count());
+            wanted = wanted.min(self.brokers.values().filter(|node| node.stays()).count());
         }
         let wanted = wanted.max(record.active().map_or(1, SegmentRecord::min_insync_count));
         let copies = self.live_copies(record, segment);
@@ -219,17 +228,23 @@ impl Image {
         others.count() >= wanted
     }
 
-    /// Whether the assigned replicas are in sync and hold the whole partition, and no other broker
-    /// holds any of it.
+    /// Returns whether the assigned replicas are in sync and hold the whole partition, and no other
+    /// broker holds any segment.
     pub fn is_as_assigned(&self, record: &PartitionRecord) -> bool {
         let assigned = record.assigned();
         record.segments.iter().all(|segment| {
             let holds = |broker: &BrokerId| match segment.state {
-                SegmentState::Active => self.current(&segment.isr).any(|it| it.broker == *broker),
+                SegmentState::Active => self
+                    .current(&segment.isr)
+                    .any(|member| member.broker == *broker),
                 SegmentState::Sealed if record.is_tiered(segment) => true,
-                _ => segment.complete.iter().any(|it| it.broker == *broker),
+                _ => segment.complete.iter().any(|copy| copy.broker == *broker),
             };
-            segment.replicas.iter().all(|it| assigned.contains(it)) && assigned.iter().all(holds)
+            segment
+                .replicas
+                .iter()
+                .all(|replica| assigned.contains(replica))
+                && assigned.iter().all(holds)
         })
     }
 }

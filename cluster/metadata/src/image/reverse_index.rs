@@ -1,4 +1,5 @@
-//! The first levels by topic, and the bans by their end. It is not stored: reading a snapshot rebuilds it.
+//! Indexes of the first levels by topic, and of the bans by end time. The indexes are not stored,
+//! and are rebuilt when a snapshot is read.
 
 use imbl::OrdSet;
 use mainstem_record::TopicId;
@@ -6,7 +7,8 @@ use mainstem_record::TopicId;
 use super::{Route, RouteTarget};
 use crate::security::{BanTarget, SecurityState};
 
-/// What a command would otherwise search the whole image for. Only the state machine changes it.
+/// Indexes that save a command from searching the whole image. Only the state machine changes the
+/// indexes.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReverseIndex {
     levels: OrdSet<(TopicId, String)>,
@@ -37,14 +39,15 @@ impl ReverseIndex {
     /// Removes and returns the first levels whose own topic is `id`.
     pub(crate) fn take_levels(&mut self, id: TopicId) -> Vec<String> {
         let from = self.levels.range((id, String::new())..);
-        let own: Vec<_> = from.take_while(|it| it.0 == id).cloned().collect();
+        let own: Vec<_> = from.take_while(|entry| entry.0 == id).cloned().collect();
         for entry in &own {
             self.levels.remove(entry);
         }
         own.into_iter().map(|(_, level)| level).collect()
     }
 
-    /// The ban of `target` ends at `new_ms` instead of `old_ms`. `None` is no ban, or one without an end.
+    /// Moves the end of the ban on `target` from `old_ms` to `new_ms`. `None` stands for no ban or
+    /// a permanent ban.
     pub(crate) fn replace_ban(
         &mut self,
         target: &BanTarget,
@@ -61,7 +64,7 @@ impl ReverseIndex {
 
     /// The bans that have ended at `now_ms`.
     pub(crate) fn ended_bans(&self, now_ms: i64) -> Vec<BanTarget> {
-        let ended = self.ban_ends.iter().take_while(|it| it.0 <= now_ms);
+        let ended = self.ban_ends.iter().take_while(|entry| entry.0 <= now_ms);
         ended.map(|(_, target)| target.clone()).collect()
     }
 }

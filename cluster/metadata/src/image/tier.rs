@@ -1,4 +1,4 @@
-//! What the metadata keeps of tiered storage. Its size does not depend on how much is tiered.
+//! The metadata of tiered storage, whose size does not depend on the amount of tiered data.
 //!
 //! ```text
 //! log start            local start        tier end          log end
@@ -18,24 +18,26 @@ use serde::{Deserialize, Serialize};
 use super::{PartitionRecord, SegmentRecord, Topic};
 use crate::rules::Rule;
 
-/// Holes that a [`TierRecord`] keeps. A consumer inside an older one is not told of the truncation,
-/// and continues at the next record.
+/// The maximum number of holes in a [`TierRecord`]. A consumer inside an older hole is not notified
+/// of the truncation, and continues at the next record.
 pub const TIER_HOLES_MAX: usize = 16;
 
-/// What the cluster knows of its object store.
+/// The cluster-wide state of the object store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TierState {
-    /// `store.json` was written: a store without it is not this cluster's.
+    /// True once `store.json` was written. From then on, a store without that object does not
+    /// belong to this cluster.
     pub store_marked: bool,
     /// Deleted topics that may still have objects.
     pub deleted_topics: OrdSet<TopicId>,
-    /// Restored records may have lower producer ids, so brokers discard their blocks of those.
+    /// The lowest producer id that may be assigned. Restored records may have lower ids, so brokers
+    /// discard their blocks below this id.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub first_producer_id: i64,
 }
 
-/// What the object store has of a partition: everything from the log start to `end`.
+/// A partition's data in the object store: every record from the log start to `end`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TierRecord {
@@ -43,23 +45,23 @@ pub struct TierRecord {
     pub seq: u64,
     /// The current manifest; `None` from when tiering is turned off until the next commit.
     pub manifest: Option<ManifestRef>,
-    /// The offset after the last tiered segment; 0 if there is none.
+    /// The offset after the last tiered segment, or 0 if there is none.
     pub end: Offset,
-    /// The bytes of the segments that the manifest lists.
+    /// The total size of the segments that the manifest lists.
     pub bytes: u64,
-    /// No tiered record has a higher timestamp; [`TimestampMs::NONE`] if none has one.
+    /// An upper bound on the timestamps of tiered records, or [`TimestampMs::NONE`] if no record
+    /// has one.
     pub max_timestamp: TimestampMs,
     /// The newest holes below the chain, oldest first; at most [`TIER_HOLES_MAX`].
     pub holes: Vec<Hole>,
 }
 
-/// Where a manifest is, and how to recognise it.
+/// The key and the digest of a manifest in the object store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ManifestRef {
-    /// Its key in the store.
     pub key: String,
-    /// XXH3-128 of the object, big-endian.
+    /// The XXH3-128 hash of the object, big-endian.
     pub digest: [u8; 16],
 }
 
@@ -67,11 +69,11 @@ pub struct ManifestRef {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Hole {
-    /// The offset after the last record before it.
+    /// The offset after the last record before the hole.
     pub start: Offset,
-    /// The base offset of the segment after it.
+    /// The base offset of the segment after the hole.
     pub next_base: Offset,
-    /// The leader epoch of that segment.
+    /// The leader epoch of the segment after the hole.
     pub next_epoch: LeaderEpoch,
 }
 
@@ -79,7 +81,8 @@ fn is_zero(number: &i64) -> bool {
     *number == 0
 }
 
-/// Whether a boolean topic config is set to true. Configs are kept as clients wrote them.
+/// Returns whether a boolean topic config is true. Configs are stored as clients wrote them, so
+/// case and blanks are ignored.
 pub(crate) fn is_set(configs: &OrdMap<String, String>, name: &str) -> bool {
     let value = configs.get(name);
     value.is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
@@ -117,22 +120,22 @@ impl TierRecord {
 // === impl Topic ===
 
 impl Topic {
-    /// Whether it has `remote.storage.enable=true`.
+    /// Returns whether the topic has `remote.storage.enable=true`.
     pub fn is_tiered(&self) -> bool {
         enables_tiering(&self.configs)
     }
 
-    /// Whether the store may have objects of it: it is tiered, or was.
+    /// Returns whether the store may have objects of the topic, because the topic is or was tiered.
     pub fn may_have_objects(&self) -> bool {
-        self.is_tiered() || self.partitions.iter().any(|it| it.tier.is_some())
+        self.is_tiered() || self.partitions.iter().any(|record| record.tier.is_some())
     }
 }
 
 // === impl PartitionRecord ===
 
 impl PartitionRecord {
-    /// The first readable offset in the chain. What lies between the log start and it is only in the
-    /// store, or is a hole.
+    /// Returns the first readable offset in the chain. Offsets between the log start and this
+    /// offset are only in the store, or lie in a hole.
     pub fn local_start(&self) -> Offset {
         let front = self.segments.front();
         front.map_or(self.log_start, |front| front.base.max(self.log_start))
@@ -143,7 +146,8 @@ impl PartitionRecord {
         self.tier.as_ref().map_or(0, |tier| tier.seq)
     }
 
-    /// The offset after the last tiered segment; 0 if there is none. It may be below the log start.
+    /// Returns the offset after the last tiered segment, or 0 if there is none. The tier end may be
+    /// below the log start.
     pub fn tier_end(&self) -> Offset {
         self.tier.as_ref().map_or(Offset::ZERO, |tier| tier.end)
     }
@@ -158,28 +162,34 @@ impl PartitionRecord {
         Some(self.log_start..self.tier_end()).filter(|range| !range.is_empty())
     }
 
-    /// Whether a segment of the chain is below the tier end, so that no broker needs to hold it.
+    /// Returns whether a segment of the chain is below the tier end, so that no broker needs to
+    /// hold the segment.
     pub fn is_tiered(&self, segment: &SegmentRecord) -> bool {
         let tier = self.tier.as_ref();
         tier.is_some_and(|tier| segment.end.is_some_and(|end| end <= tier.end))
     }
 
-    /// The sealed segments with readable records that the store lacks, oldest first. The next commit
-    /// may add any prefix of them.
+    /// Returns the sealed segments with readable records that the store lacks, oldest first. The
+    /// next commit may add any prefix of the list.
     pub fn untiered(&self) -> impl Iterator<Item = &SegmentRecord> {
         let from = self.tier_end().max(self.log_start);
         let segments = self.segments.iter();
         segments.filter(move |segment| segment.end > Some(from))
     }
 
-    /// The segments that may leave the chain for the store, oldest first.
-    /// [`Command::DropLocal`](crate::Command::DropLocal) takes any prefix of them (R40).
+    /// Returns the segments that may be dropped from the chain because the store has them, oldest
+    /// first. [`Command::DropLocal`](crate::Command::DropLocal) accepts any prefix of the list
+    /// (R40).
     pub fn droppable(&self) -> impl Iterator<Item = &SegmentRecord> {
-        let sealed = self.segments.iter().take_while(|it| it.end.is_some());
+        let sealed = self
+            .segments
+            .iter()
+            .take_while(|segment| segment.end.is_some());
         sealed.take_while(|segment| self.is_tiered(segment) || !Rule::R40.holds())
     }
 
-    /// The newest holes between the log start and the chain, oldest first. The manifest has all.
+    /// Returns the newest holes between the log start and the chain, oldest first. Only the
+    /// manifest has all holes.
     pub fn tiered_holes(&self) -> impl Iterator<Item = &Hole> {
         let holes = self.tier.iter().flat_map(|tier| &tier.holes);
         holes.filter(|hole| hole.start > self.log_start)

@@ -1,5 +1,5 @@
-//! What is derived from the topics, so that a change of one does not cost a visit to all. It is not
-//! stored: reading a snapshot rebuilds it.
+//! An index derived from the topics, so that a change of one topic does not require a visit to all.
+//! The index is not stored, and is rebuilt when a snapshot is read.
 
 use std::sync::Arc;
 
@@ -8,7 +8,8 @@ use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 
 use super::{Image, Topic, TopicOrigin};
 
-/// Totals of the topics, and which of them were written. Only the state machine changes it.
+/// Totals over the topics, and a stamp of each topic's last write. Only the state machine changes
+/// the index.
 #[derive(Clone, Debug, Default)]
 pub struct TopicIndex {
     stamps: OrdMap<TopicId, Stamp>,
@@ -16,8 +17,9 @@ pub struct TopicIndex {
     mqtt_topics: usize,
 }
 
-/// One write to a topic, equal only to its clones. Comparing the topics themselves would walk their
-/// segments, and would miss a change that a task has acted on and that was undone since.
+/// A token for one write to a topic, which is equal only to its clones. Comparing the topics
+/// themselves would walk every segment, and would miss a change that a task has acted on and that
+/// was undone since.
 #[derive(Clone, Debug)]
 struct Stamp(Arc<()>);
 
@@ -30,7 +32,7 @@ impl PartialEq for Stamp {
 // === impl TopicIndex ===
 
 impl TopicIndex {
-    /// The index of these topics.
+    /// Builds the index of `topics`.
     pub(crate) fn of<'a>(topics: impl IntoIterator<Item = &'a Arc<Topic>>) -> Self {
         let mut index = Self::default();
         for topic in topics {
@@ -39,12 +41,12 @@ impl TopicIndex {
         index
     }
 
-    /// The partitions of the topics that are not internal.
+    /// Returns the number of partitions in topics that are not internal.
     pub fn client_partitions(&self) -> usize {
         self.client_partitions
     }
 
-    /// The topics of [`TopicOrigin::Mqtt`].
+    /// Returns the number of topics of [`TopicOrigin::Mqtt`].
     pub fn mqtt_topics(&self) -> usize {
         self.mqtt_topics
     }
@@ -69,7 +71,7 @@ impl TopicIndex {
         self.mqtt_topics -= usize::from(topic.origin == TopicOrigin::Mqtt);
     }
 
-    /// Notes a write to a topic that exists.
+    /// Records a write to an existing topic.
     pub fn touch(&mut self, id: TopicId) {
         self.stamps.insert(id, Stamp(Arc::new(())));
     }
@@ -87,8 +89,9 @@ impl PartialEq for TopicIndex {
 // === impl Image ===
 
 impl Image {
-    /// The topics that were created, written or deleted since `before`, by id. It skips what the two
-    /// images share; they share nothing if a snapshot was read in between.
+    /// Returns the ids of the topics that were created, written or deleted since `before`. The
+    /// comparison skips the structure that both images share. The images share nothing if a
+    /// snapshot was read in between.
     pub fn changed_topics(&self, before: &Self) -> Vec<TopicId> {
         let (old, new) = (&before.topic_index.stamps, &self.topic_index.stamps);
         let ids = old.diff(new).map(|item| match item {
@@ -99,7 +102,8 @@ impl Image {
         ids.collect()
     }
 
-    /// [`Self::changed_topics`], and all others too if the defaults of their configs may have changed.
+    /// Returns [`Self::changed_topics`], and also all other topics if the default configs may have
+    /// changed.
     pub fn affected_topics(&self, before: &Self) -> Vec<TopicId> {
         let mut ids = self.changed_topics(before);
         let has_same_defaults = self.broker_configs.ptr_eq(&before.broker_configs)
@@ -112,7 +116,8 @@ impl Image {
         ids
     }
 
-    /// The partitions that were created, written or deleted since `before`, and those whose configs have changed.
+    /// Returns the partitions that were created, written or deleted since `before`, and the
+    /// partitions whose configs have changed.
     pub fn affected_partitions(&self, before: &Self) -> Vec<PartitionId> {
         let has_same_defaults = before.broker_configs == self.broker_configs
             && before.per_broker_configs == self.per_broker_configs;

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-/// A node; the root stands for the trie. It holds positions in the table, in ascending order.
-/// A clone shares the children.
+/// A node of the trie. The root node stands for the whole trie. Each list holds positions in the
+/// route table, in ascending order. A clone shares the children.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Index {
     /// The routes whose filter ends here.
     exact: Vec<usize>,
-    /// The routes whose filter goes on with `#`.
+    /// The routes whose filter continues with `#`.
     below: Vec<usize>,
     named: BTreeMap<Arc<str>, Arc<Self>>,
     /// The child for `+`.
@@ -28,12 +28,12 @@ impl Index {
         node.exact.push(position);
     }
 
-    /// The lowest position that `accept` takes, of the filters that match `topic`.
+    /// Returns the lowest position that `accept` accepts, among the filters that match `topic`.
     pub(super) fn first(&self, topic: &str, accept: &impl Fn(usize) -> bool) -> Option<usize> {
         if !topic.starts_with('$') {
             return self.search(Some(topic), accept);
         }
-        // A leading wildcard does not match it.
+        // A leading wildcard does not match a topic that begins with `$`.
         let (level, rest) = split(topic);
         self.named.get(level)?.search(rest, accept)
     }

@@ -1,11 +1,12 @@
-//! The routes that operators add: an ordered list from MQTT filters to Kafka topics. Pure.
+//! The routes that operators add, as an ordered list from MQTT filters to Kafka topics.
 //!
-//! A removed route stays in the list for as long as records may depend on it. Each route records the
-//! offsets at which it began and ended, so the MQTT topic of a stored record never changes with the
-//! list. See `docs/decisions/0061-mqtt-routes.md`.
+//! The MQTT topic of a stored record must not change when the list changes. So each route records
+//! the offsets at which it began and ended, and a removed route stays in the list for as long as
+//! records may depend on the route. See `docs/decisions/0061-mqtt-routes.md`.
 //!
-//! A route into the overflow topic is a *closure*: it records when a first level's Kafka topic was closed to
-//! MQTT. It has boundaries, but matches no topic, and is listed only where a method says so.
+//! A route into the overflow topic is a *closure*, which records when a first level's Kafka topic
+//! was closed to MQTT. A closure has boundaries, but matches no topic, and is listed only where a
+//! method says so.
 
 mod index;
 mod order;
@@ -28,10 +29,10 @@ pub use self::{
 /// The Kafka topic of closures, which no operator's route may have.
 pub const CLOSURE_TOPIC: &str = "mqtt.messages";
 
-/// An offset for each partition of some topics, by index. What is absent is 0.
+/// An offset for each partition of some topics, by partition index. An absent offset is 0.
 pub type TopicOffsets = BTreeMap<TopicId, Vec<Offset>>;
 
-/// The routes in the order in which they are tried, with their indexes. It is stored as the list.
+/// The routes in matching order, with lookup indexes. Only the list of routes is stored.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "Vec<Arc<MqttRoute>>", into = "Vec<Arc<MqttRoute>>")]
 pub struct RouteTable {
@@ -43,39 +44,40 @@ pub struct RouteTable {
     version: u64,
 }
 
-/// Where the MQTT topics that a filter matches are stored.
+/// A rule that chooses the Kafka topic and the key for the MQTT topics that match a filter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MqttRoute {
     /// The filter and the key template.
     pub pattern: RoutePattern,
-    /// The name of its Kafka topic.
+    /// The name of the target Kafka topic.
     pub topic: String,
-    /// The partitions that the topic gets if a publish has to create it again.
+    /// The partition count with which a publish recreates the topic if the topic is missing.
     pub partitions: i32,
-    /// Whether its MQTT topics may have had stored data when it was added.
+    /// True if matching MQTT topics may have had stored data when the route was added.
     pub from_now: bool,
-    /// Where it began. The version identifies the route.
+    /// The boundary at which the route began. The boundary's version identifies the route.
     pub added: Boundary,
-    /// Where it ended.
+    /// The boundary at which the route ended. `None` while the route is active.
     pub removed: Option<Boundary>,
 }
 
-/// Where in the log a route began or ended.
+/// The position in the log at which a route began or ended.
 ///
-/// The topics that gain MQTT topics by the change are measured before it. Those that lose some are
-/// measured after it, which settles the boundary. So no record falls between the two.
+/// The ends of the Kafka topics that gain MQTT topics are measured before the change. The ends of
+/// the Kafka topics that lose MQTT topics are measured after the change, which settles the
+/// boundary. So no record falls between the two measurements.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Boundary {
     /// The image version of the change.
     pub version: u64,
-    /// The ends of the partitions concerned.
+    /// The end offsets of the affected partitions.
     pub offsets: TopicOffsets,
-    /// Whether `offsets` has the topics that lose MQTT topics, too.
+    /// True once `offsets` also covers the Kafka topics that lose MQTT topics.
     pub is_settled: bool,
-    /// Whether it was settled at feature level 3 or later, in this cluster. Its offsets are committed then, and
-    /// no publish by the former routes lies behind them.
+    /// True if the boundary was settled in this cluster at feature level 3 or later. The offsets
+    /// are then committed, and no publish by the former routes lies beyond the offsets.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_fenced: bool,
 }
@@ -86,18 +88,18 @@ pub struct Boundary {
 pub enum RouteChange {
     /// Adds a route.
     Add {
-        /// The [`RouteTable::version`] that the proposer has checked it against.
+        /// The [`RouteTable::version`] against which the proposer has checked the route.
         expected: u64,
         /// The filter and the key template.
         pattern: RoutePattern,
-        /// Its Kafka topic, which must exist.
+        /// The target Kafka topic, which must exist.
         topic: TopicId,
         /// See [`MqttRoute::from_now`].
         from_now: bool,
-        /// The ends of that topic.
+        /// The end offsets of the target topic.
         offsets: TopicOffsets,
-        /// The index in [`RouteTable::all`] of the wider route that it goes in front of, from feature
-        /// level 3; `None` for the end of the list.
+        /// The index in [`RouteTable::all`] of the wider route that the new route precedes, from
+        /// feature level 3. `None` appends the route to the list.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         before: Option<usize>,
     },
@@ -105,37 +107,39 @@ pub enum RouteChange {
     Remove {
         /// The [`RouteTable::version`] at which `offsets` were chosen.
         expected: u64,
-        /// The version at which it was added.
+        /// The version at which the route was added.
         route: u64,
-        /// The ends of the topics that take its MQTT topics over.
+        /// The end offsets of the Kafka topics that take over the route's MQTT topics.
         offsets: TopicOffsets,
     },
-    /// Adds a route of the cluster that restored topics come from, active or removed, and settled.
+    /// Adds a settled route, active or removed, from the cluster that the restored topics come
+    /// from.
     Restore {
-        /// The [`RouteTable::version`] that the proposer has checked it against.
+        /// The [`RouteTable::version`] against which the proposer has checked the route.
         expected: u64,
-        /// The route, with the offsets of the restored topics. Its topic need not exist.
+        /// The route, with the offsets of the restored topics. The target topic need not exist.
         route: Box<MqttRoute>,
-        /// The version at which the same route was added here, which then only gains those offsets and,
-        /// from feature level 3, `from_now`.
+        /// The version at which the same route was added in this cluster, if it was. The existing
+        /// route then only gains the restored offsets and, from feature level 3, `from_now`.
         existing: Option<u64>,
-        /// As in [`Self::Add`]. It has no effect with `existing`.
+        /// The position as in [`Self::Add`]. Ignored if `existing` is set.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         before: Option<usize>,
-        /// The [`topics_digest`] that the proposer has checked it against, because no fence protects a topic
-        /// that has been created since.
+        /// The [`topics_digest`] against which the proposer has checked the route. The digest is
+        /// needed because no fence protects a topic that has been created since.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         topics: Option<u64>,
     },
-    /// Settles a boundary. The first one stands, and a later one is no error.
+    /// Settles a boundary. The first such change wins, and a later one is not an error.
     Settle {
         /// The boundary's version.
         boundary: u64,
-        /// The ends of the topics that have lost MQTT topics. From feature level 3 they replace earlier ones.
+        /// The end offsets of the Kafka topics that have lost MQTT topics. From feature level 3,
+        /// these offsets replace earlier ones.
         offsets: TopicOffsets,
     },
-    /// Makes the removal of a restored route the latest change, from feature level 3. The first one stands,
-    /// so a resumed restore keeps the order.
+    /// Makes the removal of a restored route the latest change, from feature level 3. A repeated
+    /// change has no effect, so a resumed restore keeps the order.
     RestoreRemoval {
         /// The version at which the route was added here.
         route: u64,
@@ -145,7 +149,7 @@ pub enum RouteChange {
 // === impl RouteTable ===
 
 impl RouteTable {
-    /// Whether it has no route, not even a removed one or a closure.
+    /// Returns whether the table has no route, not even a removed route or a closure.
     pub fn is_empty(&self) -> bool {
         self.routes.is_empty() && self.closures.is_empty()
     }
@@ -155,17 +159,17 @@ impl RouteTable {
         self.version
     }
 
-    /// All routes in order, removed ones too.
+    /// Returns all routes in order, including removed ones.
     pub fn all(&self) -> &[Arc<MqttRoute>] {
         &self.routes
     }
 
-    /// The closures in order, ended ones too. From feature level 3.
+    /// Returns the closures in order, including ended ones. Closures exist from feature level 3.
     pub fn closures(&self) -> &[Arc<MqttRoute>] {
         &self.closures
     }
 
-    /// [`Self::all`], and then the closures.
+    /// Returns [`Self::all`], followed by the closures.
     pub fn with_closures(&self) -> impl Iterator<Item = &Arc<MqttRoute>> {
         self.routes.iter().chain(&self.closures)
     }
@@ -202,7 +206,7 @@ impl RouteTable {
         &self.unsettled
     }
 
-    /// The routes into a Kafka topic in order, removed ones too.
+    /// Returns the routes into a Kafka topic in order, including removed ones.
     pub fn to_topic(&self, kafka_topic: &str) -> &[Arc<MqttRoute>] {
         self.by_topic.get(kafka_topic).map_or(&[], Vec::as_slice)
     }
@@ -212,7 +216,8 @@ impl RouteTable {
         self.first(mqtt_topic, MqttRoute::is_active)
     }
 
-    /// The first route that matches `mqtt_topic` and that `accept` takes. It does not allocate.
+    /// Returns the first route that matches `mqtt_topic` and that `accept` accepts. Does not
+    /// allocate.
     pub fn first(
         &self,
         mqtt_topic: &str,
@@ -225,8 +230,8 @@ impl RouteTable {
         self.routes.get(self.by_filter.first(mqtt_topic, &accept)?)
     }
 
-    /// The table of `list`. If its routes keep the filters and topics of this table in their places, the
-    /// indexes are shared, and only what differs is written to them.
+    /// Builds the table of `list`. If `list` keeps this table's filters and topics at the same
+    /// positions, both tables share the indexes, and only the differences are written.
     pub(crate) fn changed_to(&self, list: Vec<Arc<MqttRoute>>) -> Self {
         let mut table = Self::default();
         for route in list {
@@ -239,8 +244,11 @@ impl RouteTable {
                 false => table.routes.push(route),
             }
         }
-        // The same for every order in which routes and closures were stored.
-        table.unsettled.sort_by_key(|it| it.last_change().version);
+        // Sorting makes the result independent of the order in which routes and closures were
+        // stored.
+        table
+            .unsettled
+            .sort_by_key(|route| route.last_change().version);
         let keeps_places = self.routes.len() <= table.routes.len()
             && self.routes.iter().zip(&table.routes).all(|(old, new)| {
                 Arc::ptr_eq(old, new) || (old.pattern == new.pattern && old.topic == new.topic)
@@ -255,8 +263,10 @@ impl RouteTable {
                 continue;
             }
             let of_topic = table.by_topic.entry(route.topic.clone()).or_default();
-            // If routes of one filter have moved up, `old` is also in the place before its own.
-            let place = old.and_then(|old| of_topic.iter().rposition(|it| Arc::ptr_eq(it, old)));
+            // If routes of one filter have moved up, `old` also appears one position earlier, so
+            // the search runs backwards.
+            let place =
+                old.and_then(|old| of_topic.iter().rposition(|known| Arc::ptr_eq(known, old)));
             if let Some(known) = place.and_then(|place| of_topic.get_mut(place)) {
                 *known = Arc::clone(route);
             } else {
@@ -283,17 +293,18 @@ impl From<RouteTable> for Vec<Arc<MqttRoute>> {
 // === impl MqttRoute ===
 
 impl MqttRoute {
-    /// Whether publishes follow it.
+    /// Returns whether publishes follow the route.
     pub fn is_active(&self) -> bool {
         self.removed.is_none()
     }
 
-    /// Its removal, or else its addition.
+    /// Returns the route's removal, or the addition if the route is active.
     pub fn last_change(&self) -> &Boundary {
         self.removed.as_ref().unwrap_or(&self.added)
     }
 
-    /// Whether it held when the record at `offset` of a partition of `kafka_topic` was written.
+    /// Returns whether the route was active when the record at `offset` of a partition of
+    /// `kafka_topic` was written.
     pub fn held_at(&self, kafka_topic: &str, partition: PartitionId, offset: Offset) -> bool {
         let is_target = self.topic == kafka_topic;
         let is_past = |boundary: &Boundary, gains: bool| {
@@ -307,7 +318,8 @@ impl MqttRoute {
 // === impl Boundary ===
 
 impl Boundary {
-    /// Its offset in a partition; 0 in one that was empty or created later.
+    /// Returns the boundary's offset in a partition, or 0 for a partition that was empty or was
+    /// created later.
     pub fn offset(&self, partition: PartitionId) -> Offset {
         let index = usize::try_from(partition.index.0).ok();
         let offset = index.and_then(|index| self.offsets.get(&partition.topic)?.get(index));

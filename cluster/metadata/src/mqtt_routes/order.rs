@@ -1,4 +1,4 @@
-//! Which route is wider than another, and the order of restored routes. Pure.
+//! Compares the width of route filters, and orders the routes of a restore.
 
 use super::{CLOSURE_TOPIC, MqttRoute};
 use crate::{FeatureLevel, Image};
@@ -8,7 +8,8 @@ pub fn covers(outer: &str, inner: &str) -> bool {
     if outer.starts_with(['+', '#']) && inner.starts_with('$') {
         return false;
     }
-    // The parent that these two would also match is the empty topic.
+    // The filters `#` and `/#` need at least one more level, because the parent that they would
+    // also match is the empty topic.
     let inner = match inner {
         "#" => "+/#",
         "/#" => "/+/#",
@@ -24,7 +25,7 @@ pub fn covers(outer: &str, inner: &str) -> bool {
     }
 }
 
-/// What a restore does with a route.
+/// One step of restoring a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreStep {
     /// [`RouteChange::Restore`](super::RouteChange::Restore).
@@ -33,19 +34,23 @@ pub enum RestoreStep {
     Removal,
 }
 
-/// The steps that restore the routes of another cluster, each with its route and that one's index. The oldest
-/// change is first, because versions order the changes whose offsets do not.
+/// Returns the steps that restore the routes of another cluster, each with the route and its index
+/// in `source`. The oldest change comes first, because versions order the changes that offsets
+/// cannot.
 pub fn restore_order<'s>(
     image: &Image,
     source: &'s [MqttRoute],
 ) -> Vec<(usize, &'s MqttRoute, RestoreStep)> {
     let routes = source.iter().enumerate();
     let mut steps: Vec<_> = routes
-        .map(|(at, it)| (at, it, RestoreStep::Route))
+        .map(|(at, route)| (at, route, RestoreStep::Route))
         .collect();
     if image.feature_level >= FeatureLevel::V3 {
-        let removed = source.iter().enumerate().filter(|(_, it)| !it.is_active());
-        steps.extend(removed.map(|(at, it)| (at, it, RestoreStep::Removal)));
+        let removed = source
+            .iter()
+            .enumerate()
+            .filter(|(_, route)| !route.is_active());
+        steps.extend(removed.map(|(at, route)| (at, route, RestoreStep::Removal)));
         steps.sort_by_key(|(_, route, step)| match step {
             RestoreStep::Route => route.added.version,
             RestoreStep::Removal => route.last_change().version,
@@ -62,8 +67,8 @@ pub fn topics_digest(image: &Image) -> Option<u64> {
     (image.feature_level >= FeatureLevel::V3).then_some(digest)
 }
 
-/// The `before` with which to restore `source[at]`: the first wider route that is active here, or that
-/// is behind it in `source`.
+/// Returns the `before` with which to restore `source[at]`: the first wider route that is active in
+/// this cluster, or that follows the route in `source`.
 pub fn restore_place(image: &Image, source: &[MqttRoute], at: usize) -> Option<usize> {
     let route = source.get(at)?;
     if image.feature_level < FeatureLevel::V3 || route.topic == CLOSURE_TOPIC {
@@ -71,11 +76,19 @@ pub fn restore_place(image: &Image, source: &[MqttRoute], at: usize) -> Option<u
     }
     let (own, table) = (route.pattern.plain(), image.mqtt_routes.all());
     table.iter().enumerate().position(|(index, known)| {
-        let is_same = |it: &MqttRoute| it.pattern == known.pattern && it.topic == known.topic;
+        let is_same =
+            |other: &MqttRoute| other.pattern == known.pattern && other.topic == known.topic;
         // A route may have been removed and added again.
         let is_behind = || {
-            let earlier = table.iter().take(index).filter(|it| is_same(it)).count();
-            let mut same = source.iter().enumerate().filter(|(_, it)| is_same(it));
+            let earlier = table
+                .iter()
+                .take(index)
+                .filter(|other| is_same(other))
+                .count();
+            let mut same = source
+                .iter()
+                .enumerate()
+                .filter(|(_, other)| is_same(other));
             same.nth(earlier).is_some_and(|(place, _)| place > at)
         };
         let other = known.pattern.plain();

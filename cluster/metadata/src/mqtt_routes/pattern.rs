@@ -1,30 +1,31 @@
 //! A route's filter and key template, such as `site/{s}/device/{d}/{rest...}` and `{d}`.
 //!
-//! A level of the filter is a literal, `{name}` or `+` for any one level, or, at the end, `{name...}`
-//! or `#` for any number of levels. The key template is text with `{name}` in it.
+//! A level of the filter is a literal, `{name}` or `+` for any one level, or, at the end,
+//! `{name...}` or `#` for any number of levels. The key template is text with `{name}`
+//! placeholders.
 
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-/// Bytes of a route's filter, and of its key template.
+/// The maximum length in bytes of a route's filter, and of its key template.
 pub const PATTERN_BYTES_MAX: usize = 1024;
-/// Levels of a route's filter.
+/// The maximum number of levels in a route's filter.
 pub const PATTERN_LEVELS_MAX: usize = 32;
 
-/// A valid filter with its key template. It is stored as these two texts.
+/// A valid filter with its key template. Only the two texts are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Texts", into = "Texts")]
 pub struct RoutePattern {
     texts: Texts,
     /// The filter with `+` and `#` in place of the names.
     plain: String,
-    /// `None`: the key is the whole topic.
+    /// The parts of the key. `None` if the key is the whole topic.
     key: Option<Vec<Part>>,
     is_reversible: bool,
 }
 
-/// Why a filter or a key template is invalid.
+/// The reason why a filter or a key template is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PatternError {
     /// The filter or the template is empty or too long.
@@ -42,7 +43,7 @@ pub enum PatternError {
          {{name...}}, + and #, where a name has letters, digits, _ and -"
     )]
     Level(String),
-    /// A multi-level wildcard is followed by more.
+    /// A multi-level wildcard is not the last level.
     #[error("{0} must be the last level of the filter")]
     NotLast(String),
     /// A name occurs twice in the filter or in the template.
@@ -76,10 +77,10 @@ enum Part {
 // === impl RoutePattern ===
 
 impl RoutePattern {
-    /// Parses a filter and its key template; without one the key is the whole topic.
+    /// Parses a filter and its key template. Without a template, the key is the whole topic.
     ///
     /// # Errors
-    /// The first thing that is wrong with either.
+    /// Returns the first error in the filter or the template.
     pub fn parse(filter: &str, key: Option<&str>) -> Result<Self, PatternError> {
         check_text("filter", filter)?;
         let levels: Vec<&str> = filter.split('/').collect();
@@ -166,8 +167,8 @@ impl RoutePattern {
         Cow::Owned(key)
     }
 
-    /// Writes the topic that has `key` to `out`; `false` if the template is not reversible or the key
-    /// does not fit it. The caller checks that the result is a legal topic.
+    /// Writes the topic that has `key` to `out`. Returns `false` if the template is not reversible
+    /// or the key does not fit the template. The caller checks that the result is a legal topic.
     pub fn topic_of(&self, key: &str, out: &mut String) -> bool {
         let Some(values) = self.values_of(key) else {
             return false;
@@ -187,7 +188,7 @@ impl RoutePattern {
         true
     }
 
-    /// What `key` says of each level of the filter.
+    /// Extracts the value of each level of the filter from `key`.
     fn values_of<'k>(&self, key: &'k str) -> Option<[Option<&'k str>; PATTERN_LEVELS_MAX]> {
         let parts = self.key.as_deref().filter(|_| self.is_reversible)?;
         let mut values = [None; PATTERN_LEVELS_MAX];
@@ -241,13 +242,15 @@ fn check_text(what: &'static str, text: &str) -> Result<(), PatternError> {
     }
 }
 
-/// The level of the plain filter, and its name.
+/// Parses one level into its plain form and its name, if any.
 fn parse_level(level: &str) -> Result<(&str, Option<&str>), PatternError> {
     if matches!(level, "+" | "#") || !level.contains(['{', '}', '+', '#']) {
         return Ok((level, None));
     }
     let invalid = || PatternError::Level(level.to_owned());
-    let inner = level.strip_prefix('{').and_then(|it| it.strip_suffix('}'));
+    let inner = level
+        .strip_prefix('{')
+        .and_then(|rest| rest.strip_suffix('}'));
     let inner = inner.ok_or_else(invalid)?;
     let (wildcard, name) = match inner.strip_suffix("...") {
         Some(name) => ("#", name),
@@ -280,7 +283,8 @@ fn parse_key(template: &str, names: &[(&str, Part)]) -> Result<Vec<Part>, Patter
         };
         let found = names.iter().find(is_named);
         let (name, part) = found.ok_or_else(|| PatternError::UnknownName(written.to_owned()))?;
-        // So a key is no longer than its topic and its template together.
+        // Each name may appear once, so that a key is no longer than its topic and its template
+        // together.
         if parts.contains(part) {
             return Err(PatternError::Repeated("key", (*name).to_owned()));
         }

@@ -1,4 +1,4 @@
-//! Whether a store holds together, before Raft trusts it.
+//! Checks the consistency of a store before Raft starts on it.
 
 use super::{Entry, LogId, Vote, from_bytes, log_store::get, state_machine::State};
 use crate::{
@@ -6,20 +6,21 @@ use crate::{
     store::{Key, Store},
 };
 
-/// Bytes of entries read at a time.
+/// The number of bytes of entries to read at a time.
 const CHECK_BYTES: usize = 4 * 1024 * 1024;
 
-/// Whether nothing was ever voted in `store`, and so nothing committed.
+/// Checks `store`, and returns whether it is blank: no vote was ever stored, so nothing was
+/// committed.
 ///
 /// # Errors
-/// A value cannot be read, the log has a hole, or it does not reach what was committed or trimmed:
-/// the store has lost something.
+/// Fails if the store has lost data: a value cannot be read, the log has a hole, or the log does
+/// not reach the committed or purged index.
 pub(crate) fn check(store: &dyn Store) -> Result<bool, StoreError> {
     let vote: Option<Vote> = get(store, Key::Vote, "vote")?;
     let purged: Option<LogId> = get(store, Key::Purged, "purged log id")?;
     let committed: Option<LogId> = get(store, Key::Committed, "committed log id")?;
     let snapshot = State::load(store)?;
-    // Only what a snapshot covers is trimmed.
+    // The log is only ever purged up to the snapshot.
     if snapshot.applied < purged {
         return Err(StoreError::Missing {
             what: "snapshot covering the purged log",

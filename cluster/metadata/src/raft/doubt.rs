@@ -1,8 +1,10 @@
-//! Whom a voter backs while its log may be from a volume snapshot: pure decisions.
+//! Restricts the votes of a restarted voter, whose log may come from a volume snapshot.
 //!
-//! Raft counts on a voter having all that it has acknowledged. One that has just started cannot know that, and with a
-//! voter that lags it would elect a leader that lacks committed entries. So until it has caught up with a leader, it
-//! first hears where the other voters' logs end, and backs none that is shorter, its own included.
+//! Raft relies on a voter keeping every entry that it has acknowledged. A voter that has just
+//! started cannot be sure of that, and together with a lagging voter it could elect a leader that
+//! lacks committed entries. So until the voter has caught up with a leader, it first learns where
+//! the other voters' logs end, and supports no shorter log, including its own. This module does no
+//! I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,21 +13,24 @@ use std::{
 
 use super::{LogId, NodeId, election::WORD};
 
-/// How long a silent voter is waited for. One that runs and hears no leader asks for votes about twice a second.
+/// The time to wait for a silent voter. A running voter that hears no leader asks for votes about
+/// twice a second.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// How long a voter with a longer log is given to win. It may be unable to reach a majority.
+/// The time that a voter with a longer log gets to win. The wait is bounded because that voter may
+/// be unable to reach a majority.
 const DEFERENCE_MAX: Duration = Duration::from_secs(30);
-/// The fewest terms that are skipped: more than a cluster goes through between a snapshot and its return.
+/// The minimum number of terms to skip, which exceeds the terms that a cluster goes through between
+/// a volume snapshot and its restore.
 const LEAP_MIN: u64 = 1000;
-/// The random part of a leap, which tells two returns on one snapshot apart.
+/// The range of the random part of a leap, which distinguishes two restores of the same snapshot.
 const LEAP_SPREAD: u64 = 9000;
 
-/// What a node has heard of the other voters since it started.
+/// The log ends that the other voters have reported since this node started.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Doubt {
     node: NodeId,
     started: Duration,
-    /// When each voter last told where its log ends, and where.
+    /// The time of each voter's last report, and the reported log end.
     ends: BTreeMap<NodeId, (Duration, Option<LogId>)>,
 }
 
@@ -44,7 +49,7 @@ impl Doubt {
         self.ends.insert(voter, (now, end));
     }
 
-    /// Whether a log that ends at `last` may lead.
+    /// Returns whether this node supports a candidate whose log ends at `last`.
     pub(super) fn backs(
         &self,
         last: Option<LogId>,
@@ -62,8 +67,9 @@ impl Doubt {
         now >= self.started + patience
     }
 
-    /// How many terms an election of this node skips. A silent voter may hold entries of terms that this node has
-    /// led and forgotten. Other entries under the same ids would pass for those.
+    /// Returns the number of terms that this node's election skips, or `None` if every voter was
+    /// heard. A silent voter may hold entries of terms that this node has led and forgotten, and
+    /// new entries with the same ids would be mistaken for the old ones.
     pub(super) fn leap(&self, voters: &[BTreeSet<NodeId>], random: u64) -> Option<u64> {
         (!self.has_heard(voters)).then_some(LEAP_MIN + random % LEAP_SPREAD)
     }

@@ -1,4 +1,5 @@
-//! The node's own loop: tells who leads, where members are, and seeks votes.
+//! The node's Raft loop, which publishes the leadership, updates the members' addresses, sends
+//! heartbeats and starts elections.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -15,13 +16,13 @@ use super::{
 };
 use crate::quorum::Leadership;
 
-/// How often the loop looks at the clock where there are other members.
+/// The interval at which the loop checks its timers if the quorum has other members.
 const TICK: Duration = Duration::from_millis(25);
-/// How long one round waits for the others to say whether they would vote; those further away are
-/// heard after it ([`WORD`]).
+/// The time that one round waits for pre-vote responses. Responses from distant voters still count
+/// after the round ([`WORD`]).
 const ROUND_MAX: Duration = Duration::from_millis(250);
 
-/// Asks whether a vote would be given.
+/// A request that asks whether the receiver would grant a vote.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PreVote {
     pub(super) last: Option<LogId>,
@@ -68,7 +69,7 @@ impl RaftLog {
                     return;
                 }
             } else {
-                // Both ends are fine: the loop looks again.
+                // The loop continues after a change and after a timeout alike.
                 let _ = self.env.timeout(TICK, changed).await;
             }
         }
@@ -83,7 +84,8 @@ impl RaftLog {
     }
 
     fn leadership_of(&self, metrics: &Metrics) -> Leadership {
-        // The first entry of its term is applied after all that earlier leaders committed.
+        // The first entry of the leader's term is applied after everything that earlier leaders
+        // committed.
         let applied_term = metrics.last_applied.map(|id| id.leader_id.term);
         let own_term = applied_term == Some(metrics.current_term);
         let leads = own_term && self.is_heard(metrics);
@@ -98,7 +100,7 @@ impl RaftLog {
         }
     }
 
-    /// Tells the transport where the members are.
+    /// Passes the members' addresses to the transport.
     pub(super) fn set_addresses(&self, metrics: &Metrics) {
         let Some(transport) = self.links.transport() else {
             return;
@@ -115,7 +117,8 @@ impl RaftLog {
         transport.set_addresses(addresses.collect());
     }
 
-    /// Asks the others if it is time to, and has Raft elect once a majority would vote for this node.
+    /// Sends pre-votes when they are due, and starts an election once a majority would vote for
+    /// this node.
     async fn seek_votes(&self, metrics: &Metrics) {
         let voters = metrics.membership_config.membership().get_joint_config();
         if self.election.lock().is_due(self.env.now()) {
@@ -137,14 +140,15 @@ impl RaftLog {
         }
     }
 
-    /// Whether this node may stand although it has restarted; moves it to the term after which it may.
+    /// Returns whether this node may be a candidate although it has restarted. Skips terms first if
+    /// a voter is silent.
     async fn overcomes_doubt(&self, metrics: &Metrics) -> bool {
         let Some(doubt) = self.doubt.lock().clone() else {
             return true;
         };
         let voters = metrics.membership_config.membership().get_joint_config();
         let last = self.last_log_id().await;
-        // While it read its log, it may have voted for another.
+        // This node may have voted for another one while it was reading the log.
         let stands =
             |last: &_| self.would_win(voters) && doubt.backs(*last, voters, self.env.now());
         let Some(last) = last.filter(stands) else {
@@ -165,7 +169,7 @@ impl RaftLog {
         election.would_win(self.node, voters, self.env.now())
     }
 
-    /// Asks all voters whether they would vote for this node, and waits for a majority, or a while.
+    /// Sends a pre-vote to all voters, and waits for a majority or for [`ROUND_MAX`].
     async fn ask_voters(&self, voters: &[BTreeSet<NodeId>]) {
         let Some(last) = self.last_log_id().await else {
             return;
@@ -183,13 +187,13 @@ impl RaftLog {
                 if word.await.unwrap_or(false) {
                     election.lock().granted(id, asked);
                 }
-                // Nobody waits any more once there is a majority, or after a while.
+                // The receiver is gone once there is a majority, or after the timeout.
                 let _ = answered.send(()).await;
             });
         }
         drop(answered);
         let majority = async { while !self.would_win(voters) && answers.recv().await.is_some() {} };
-        // Both ends are fine: what comes later counts as well.
+        // A timeout is harmless, because later responses count as well.
         let _ = self.env.timeout(ROUND_MAX, majority).await;
     }
 
@@ -199,8 +203,8 @@ impl RaftLog {
         Some(state.last_log_id)
     }
 
-    /// Whether this node will vote for a log that ends at `last`; it does not seek votes itself for
-    /// a while then.
+    /// Returns whether this node grants a pre-vote to a log that ends at `last`. A grant postpones
+    /// this node's own candidacy.
     pub(super) async fn grants(&self, asker: NodeId, last: Option<LogId>) -> bool {
         let metrics = self.raft.metrics().borrow().clone();
         let voters = metrics.membership_config.membership().get_joint_config();
@@ -214,26 +218,26 @@ impl RaftLog {
         let ours = self.last_log_id().await;
         let grants = ours.is_some_and(|ours| would_vote(last, ours));
         if grants {
-            // Two that seek votes at once split them.
+            // Two simultaneous candidates would split the votes.
             let random = self.env.random_u64();
             self.election.lock().sought(self.env.now(), random);
         }
         grants
     }
 
-    /// This node has voted for another.
+    /// Records that this node has voted for another one.
     pub(super) fn voted(&self) {
         let random = self.env.random_u64();
         self.election.lock().voted(self.env.now(), random);
     }
 
-    /// Whether this node follows a leader that it has not heard for long.
+    /// Returns whether this node is not the leader, and has heard no leader within the lease.
     pub(super) fn is_overdue(&self) -> bool {
         self.raft.metrics().borrow().state != ServerState::Leader
             && !self.election.lock().hears(self.env.now())
     }
 
-    /// A leader of the newest known term was heard.
+    /// Records that a leader of the newest known term was heard.
     pub(super) fn hear(&self) {
         let random = self.env.random_u64();
         self.election.lock().hear(self.env.now(), random);
@@ -245,7 +249,7 @@ fn may_seek_votes(metrics: &Metrics, node: NodeId) -> bool {
     metrics.state != ServerState::Leader && voters.any(|id| id == node)
 }
 
-/// Whether there is nobody else, not even one that only follows.
+/// Returns whether this node is the only member, counting learners too.
 fn is_alone(metrics: &Metrics, node: NodeId) -> bool {
     metrics
         .membership_config

@@ -1,9 +1,9 @@
-//! When this node seeks votes, and for whom it would vote: pure decisions.
+//! Decides when this node seeks votes, and for whom it would vote, without I/O.
 //!
-//! openraft 0.9 has no pre-vote: a node that was cut off would come back with a higher term and
-//! depose a leader that serves everybody else. So openraft's own elections are off, and a node first
-//! asks the others whether they would vote for it, which changes nothing on either side. They would
-//! not while they hear a leader, or if its log is behind theirs.
+//! openraft 0.9 has no pre-vote, so a node that was cut off would return with a higher term and
+//! depose a healthy leader. Therefore openraft's own elections are off. A node first asks the other
+//! voters whether they would grant a vote, which changes nothing on either side. A voter declines
+//! while it hears a leader, or if the candidate's log is behind its own.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,27 +14,29 @@ use super::{LogId, NodeId};
 
 /// A leader that was heard within this time is not deposed.
 pub(super) const LEASE_MS: u64 = 500;
-/// openraft's own lease, counted from when it has stored what a leader sent. Shorter, so that a vote
-/// that was promised here is given there.
+/// openraft's own lease, counted from the time when openraft has stored a leader's message. This
+/// lease is shorter, so that openraft grants every vote that a pre-vote has promised.
 pub(super) const RAFT_LEASE_MS: u64 = 400;
-/// How long somebody's word counts, from when it was asked for: also how long it may take to come.
+/// The time for which a pre-vote response is valid, counted from the request. Also the timeout of
+/// the request.
 pub(super) const WORD: Duration = Duration::from_millis(1000);
 /// The random part of the time until votes are sought.
 const SPREAD_MS: u64 = 300;
 
 const LEASE: Duration = Duration::from_millis(LEASE_MS);
 
-/// The timer of one node, and who would vote for it.
+/// One node's election timer, and the pre-votes that the node was granted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Election {
-    /// When a leader was last heard; the start of the node at first.
+    /// The time at which a leader was last heard. Initially the node's start time.
     heard: Duration,
-    /// When votes are sought unless a leader is heard before.
+    /// The time at which to seek votes, unless a leader is heard first.
     due: Duration,
-    /// A leader was heard then, or a vote given or sought: what was asked for until then counts no more.
+    /// The last time at which a leader was heard, a vote was given or an election began. Pre-votes
+    /// that were requested until then no longer count.
     void: Duration,
-    /// Who would vote for this node, and when it was asked. Over a long way their words come after
-    /// the round in which they were asked for, and count all the same.
+    /// The voters that granted a pre-vote, each with the time of the request. A response from a
+    /// distant voter arrives after its round, and still counts.
     granted: BTreeMap<NodeId, Duration>,
 }
 
@@ -50,40 +52,41 @@ impl Election {
         }
     }
 
-    /// A leader of the newest known term was heard.
+    /// Records that a leader of the newest known term was heard.
     pub(super) fn hear(&mut self, now: Duration, random: u64) {
         if now >= self.heard {
             *self = Self::new(now, random);
         }
     }
 
-    /// Votes were sought, or one was promised to another node; next time after a pause.
+    /// Postpones the next attempt, after this node has sought votes or granted a pre-vote.
     pub(super) fn sought(&mut self, now: Duration, random: u64) {
         self.due = now + LEASE / 2 + spread(random);
     }
 
-    /// This node has voted for another, which needs time to be heard.
+    /// Records a vote for another node, and gives that node time to be heard as the leader.
     pub(super) fn voted(&mut self, now: Duration, random: u64) {
         let due = self.due;
         self.elects(now, random);
         self.due = self.due.max(due);
     }
 
-    /// Raft has begun an election: the words that allowed it are used up, also those still to come.
+    /// Records that Raft has begun an election, which uses up all pre-votes, including responses in
+    /// flight.
     pub(super) fn elects(&mut self, now: Duration, random: u64) {
         self.sought(now, random);
         self.void = now;
         self.granted.clear();
     }
 
-    /// A node that was asked at `asked` would vote for this one.
+    /// Records that `node` has granted the pre-vote that was requested at `asked`.
     pub(super) fn granted(&mut self, node: NodeId, asked: Duration) {
         if asked > self.void {
             self.granted.insert(node, asked);
         }
     }
 
-    /// Whether `node` and those who would vote for it are a majority.
+    /// Returns whether `node` and the voters that recently granted a pre-vote form a majority.
     pub(super) fn would_win(
         &self,
         node: NodeId,
@@ -117,7 +120,8 @@ pub(super) fn would_vote(theirs: Option<LogId>, ours: Option<LogId>) -> bool {
     theirs >= ours
 }
 
-/// Whether `granted` is a majority of every set of voters: two of them while they change.
+/// Returns whether `granted` is a majority of every set of voters. There are two sets during a
+/// membership change.
 pub(crate) fn is_majority(voters: &[BTreeSet<NodeId>], granted: &BTreeSet<NodeId>) -> bool {
     !voters.is_empty()
         && voters

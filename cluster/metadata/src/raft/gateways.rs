@@ -1,9 +1,10 @@
-//! Gateways as learners, on the metadata leader: a process takes over the id of an earlier one, and
-//! one that is unreachable is removed.
+//! The metadata leader's handling of gateways as learners. A new process can take over the id of an
+//! earlier one, and an unreachable gateway is removed.
 //!
-//! Removal has two steps. A silent learner goes within seconds, because the leader reads and encodes
-//! entries for it at every retry, and many of them would cost it the leadership. Its entry in the image
-//! costs nothing, and stays for the registration timeout.
+//! Removal has two steps. A silent learner is removed within seconds, because the leader reads and
+//! encodes entries for the learner at every retry, and many silent learners would cost the
+//! leadership. The gateway's entry in the image costs nothing, and stays for the registration
+//! timeout.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,20 +26,20 @@ use crate::{
     command::{Command, Envelope},
 };
 
-/// How long a fenced gateway may leave Raft's heartbeats unanswered and remain a learner.
+/// The time for which a fenced gateway may leave Raft's heartbeats unanswered and remain a learner.
 const FENCED_SILENCE_MAX: Duration = Duration::from_secs(1);
-/// The same for one that has not registered yet.
+/// The time for which a gateway that has not registered yet may be silent and remain a learner.
 const STARTING_SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// What changes while a gateway is reachable: its directory id, and the wall time of its last answer
-/// to a heartbeat. `None` while it is not a learner.
+/// A value that keeps changing while a gateway is reachable: the directory id, and the wall time of
+/// the last answer to a heartbeat. `None` while the gateway is not a learner.
 type Trace = Option<(Uuid, Option<i64>)>;
 
-/// Since when each gateway has been silent, as far as this leader knows.
+/// The time since which each gateway has been silent, as far as this leader knows.
 #[derive(Debug, Default)]
 pub(crate) struct Absences(BTreeMap<NodeId, (Trace, Duration)>);
 
-/// Why a node cannot have an id that is in use with another role.
+/// Returns the message that rejects a node whose id is in use with another role.
 pub(super) fn role_conflict(node: NodeId, is_of_gateway: bool) -> String {
     match is_of_gateway {
         true => format!(
@@ -54,7 +55,7 @@ pub(super) fn role_conflict(node: NodeId, is_of_gateway: bool) -> String {
 // === impl Absences ===
 
 impl Absences {
-    /// Takes the traces of all gateways.
+    /// Updates the silence of every gateway from its current trace.
     fn look(&mut self, traces: impl Iterator<Item = (NodeId, Trace)>, now: Duration) {
         let traced = traces.map(|(id, trace)| {
             let known = self.0.get(&id);
@@ -87,7 +88,8 @@ impl RaftLog {
             .then(|| JoinAnswer::Refused(role_conflict(request.node, is_of_gateway)))
     }
 
-    /// Why a gateway process may not replace `known`: that one is running, or may be.
+    /// Returns the response that keeps a gateway process from replacing `known`, if `known` is or
+    /// may be running.
     pub(super) async fn replacement_objection(
         &self,
         known: &QuorumNode,
@@ -99,7 +101,7 @@ impl RaftLog {
         let image = self.published.image();
         let has_session = image
             .gateway(broker(node))
-            .is_some_and(|it| it.directory_id == known.directory_id && !it.fenced);
+            .is_some_and(|gateway| gateway.directory_id == known.directory_id && !gateway.fenced);
         match at_old {
             Some((_, Some(there))) if there == *known => Some(JoinAnswer::Refused(format!(
                 "node id {node} is in use by the gateway that is running at {:?}; set a different \
@@ -113,8 +115,9 @@ impl RaftLog {
         }
     }
 
-    /// Prepares an id for a node that is admitted in place of `known`; under the admission lock. A
-    /// gateway's log ends with its process, and Raft takes no log back, so it must forget that learner.
+    /// Frees an id for a node that is admitted in place of `known`. The caller holds the admission
+    /// lock. A gateway's log ends with its process, and Raft does not accept a log that shrinks, so
+    /// the old learner must be removed first.
     pub(super) async fn vacate(
         &self,
         node: NodeId,
@@ -130,8 +133,8 @@ impl RaftLog {
         self.change(removal).await
     }
 
-    /// As the leader, removes the gateways that have no session and are silent: from the learners, and
-    /// after `timeout` from the image. What fails is tried again at the next call.
+    /// On the leader, removes silent gateways that have no session: first from the learners, and
+    /// after `timeout` from the image. A failed removal is retried at the next call.
     pub(crate) async fn expire_gateways(&self, absences: &mut Absences, timeout: Duration) {
         if !self.leadership.borrow().leads {
             *absences = Absences::default();
@@ -139,7 +142,8 @@ impl RaftLog {
         }
         let (mut learners, image, now) = (self.members(), self.published.image(), self.env.now());
         let registered = image.gateways();
-        let registered = registered.filter_map(|it| Some((NodeId::try_from(it.id.0).ok()?, it)));
+        let registered =
+            registered.filter_map(|gateway| Some((NodeId::try_from(gateway.id.0).ok()?, gateway)));
         let registered: BTreeMap<NodeId, _> = registered.collect();
         {
             let mut contacts = self.contacts.lock();
@@ -147,7 +151,12 @@ impl RaftLog {
             learners.retain(|_, node| node.gateway);
             let traces = learners.keys().chain(registered.keys()).map(|id| {
                 let answered = contacts.get(id).and_then(|contact| contact.answered_ms);
-                (*id, learners.get(id).map(|it| (it.directory_id, answered)))
+                (
+                    *id,
+                    learners
+                        .get(id)
+                        .map(|learner| (learner.directory_id, answered)),
+                )
             });
             absences.look(traces, now);
         }
@@ -175,7 +184,7 @@ impl RaftLog {
         }
     }
 
-    /// Removes those of `learners` that have not been replaced meanwhile.
+    /// Removes the given learners, except any that were replaced meanwhile.
     async fn remove_learners(
         &self,
         mut learners: BTreeMap<NodeId, QuorumNode>,

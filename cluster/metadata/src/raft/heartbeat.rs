@@ -1,14 +1,14 @@
-//! The leader's heartbeats, which keep the others from seeking votes.
+//! The leader's heartbeats, which keep the other voters from starting elections.
 //!
-//! openraft's own are appends, and a node gets one only when it has answered the one before. Over a
-//! long way, or while the other waits for its disk, they are further apart than elections wait. So a
-//! leader beats by itself, whatever has become of the beat before. Two things end it, so that a leader
-//! that is no use is replaced as soon as one that is gone:
+//! openraft's own heartbeats are appends, and a node gets the next one only after answering the
+//! previous one. On a slow link, or while a follower waits for its disk, the gaps exceed the
+//! election timeout. So the leader sends separate heartbeats, regardless of earlier ones. Two
+//! conditions stop the heartbeats, so that a useless leader is replaced as quickly as a dead one:
 //!
-//! - A beat goes through Raft's own loop: none goes out while that stands still, as it does while a
-//!   disk does not answer.
-//! - A majority must answer Raft, or who leads must have begun only just now: a leader whose appends
-//!   get nowhere is silent.
+//! - Each heartbeat passes through Raft's own loop, so none is sent while that loop is blocked, as
+//!   by a stalled disk.
+//! - A majority must be answering Raft, unless the leadership has only just begun. So a leader
+//!   whose appends fail goes silent.
 
 use std::{
     collections::BTreeMap,
@@ -28,31 +28,33 @@ use super::{
 };
 use crate::quorum::QuorumContact;
 
-/// How far two beats are apart at least; the loop looks at the clock each 25 ms. More of them would
-/// only have a leader missed later, since it dies sooner after the last.
+/// The minimum interval between two heartbeats. The loop checks the clock every 25 ms. More
+/// frequent heartbeats would only delay the detection of a dead leader, whose last heartbeat would
+/// be more recent.
 const INTERVAL: Duration = Duration::from_millis(125);
-/// A leader that leads for no longer needs no majority that has answered.
+/// The period at the start of a leadership during which heartbeats need no answering majority.
 const BEGINS_MAX: Duration = Duration::from_millis(QUORUM_SILENCE_MS_MAX);
-/// After so long nobody needs the answer to a beat: this bounds those under way.
+/// The timeout of a heartbeat, which bounds the number of heartbeats in flight.
 const ANSWER_MAX: Duration = Duration::from_millis(LEASE_MS);
 
-/// When each member last answered a beat.
+/// The times at which each member last answered a heartbeat.
 pub(super) type Contacts = Arc<Mutex<BTreeMap<NodeId, QuorumContact>>>;
 
-/// When the next beat is due; of one node's loop.
+/// The heartbeat schedule of one node's loop.
 #[derive(Debug, Default)]
 pub(super) struct Pacemaker {
-    /// The term that this node leads, and since when.
+    /// The term that this node leads, and the time at which the leadership began.
     leads: Option<(u64, Duration)>,
     next: Duration,
-    /// Whether a beat is in Raft's queue.
+    /// True while a heartbeat is in Raft's queue.
     queued: Arc<AtomicBool>,
 }
 
 // === impl Pacemaker ===
 
 impl Pacemaker {
-    /// Notes whether this node leads `term`, and tells whether it has begun to only just now.
+    /// Records the term that this node leads, if any, and returns whether the leadership has only
+    /// just begun.
     fn leads(&mut self, term: Option<u64>, now: Duration) -> bool {
         self.leads = term.map(|term| match self.leads {
             Some((known, since)) if known == term => (term, since),
@@ -74,7 +76,7 @@ impl Pacemaker {
 // === impl RaftLog ===
 
 impl RaftLog {
-    /// Beats, if this node leads others and it is time.
+    /// Sends heartbeats if this node leads and they are due.
     pub(super) async fn beat(&self, metrics: &Metrics, pacemaker: &mut Pacemaker) {
         let now = self.env.now();
         let leads = metrics.state == ServerState::Leader;
@@ -82,7 +84,7 @@ impl RaftLog {
         if !leads || !pacemaker.is_due(now) || pacemaker.queued.swap(true, Ordering::AcqRel) {
             return;
         }
-        // Tells whether a majority answers, and carries what is committed.
+        // Raft's own heartbeat shows whether a majority answers, and carries the commit index.
         if let Err(error) = self.raft.heartbeat().await {
             tracing::debug!(%error, "raft has stopped");
         }
@@ -97,7 +99,7 @@ impl RaftLog {
         });
     }
 
-    /// What sends one beat to every other member.
+    /// Returns a closure that sends one heartbeat to every other member.
     fn beats(&self, metrics: &Metrics) -> impl FnOnce() + Send + 'static {
         let nodes = metrics.membership_config.nodes();
         let others = nodes.map(|(id, _)| *id).filter(|id| *id != self.node);
@@ -128,7 +130,7 @@ impl RaftLog {
     }
 }
 
-/// Whether the beat was answered.
+/// Sends one heartbeat, and returns whether it was answered.
 async fn send(links: Links, to: NodeId, vote: Vote) -> bool {
     let sent = links.call::<_, ()>(to, Kind::Heartbeat, &vote, ANSWER_MAX);
     let answered = sent.await;

@@ -22,9 +22,10 @@ use crate::{
     store::{Durability, Key, Store, on_store},
 };
 
-/// Bytes of entries after which one read for replication ends. An append that is not answered within a
-/// second is sent again as it was, and a new leader begins in the middle of its log: with large appends,
-/// a busy node or a slow link would make every leader resign before its first commit.
+/// The number of bytes of entries after which one read for replication ends. An append that is not
+/// answered within a second is resent unchanged, and a new leader begins in the middle of its log.
+/// With large appends, a busy node or a slow link would therefore make every leader resign before
+/// its first commit.
 const READ_BYTES_MAX: usize = 64 * 1024;
 
 /// openraft's log storage; clones share the store and serve as its readers.
@@ -39,7 +40,7 @@ pub(crate) struct LogStore {
     snapshot_covers: watch::Receiver<Option<LogId>>,
 }
 
-/// How many writes of the log and the vote have begun, and how many have returned.
+/// The numbers of log and vote writes that have begun and that have returned.
 #[derive(Default)]
 struct Writes {
     begun: AtomicU64,
@@ -72,8 +73,9 @@ impl LogStore {
         self.writes.ended.load(Ordering::Relaxed)
     }
 
-    /// Keeps openraft from resuming a term that `node` has led. The log may be from a volume snapshot, and a
-    /// leader that writes an index of its term twice splits the metadata unnoticed. Returns whether the node has run before.
+    /// Keeps openraft from resuming a term that `node` has led, and returns whether the node has
+    /// run before. The log may come from a volume snapshot, and a leader that writes an index of
+    /// its term twice would split the metadata unnoticed.
     pub(super) async fn resign(&mut self, node: NodeId) -> StorageResult<bool> {
         let Some(vote) = self.read_vote().await? else {
             return Ok(false);
@@ -85,7 +87,7 @@ impl LogStore {
         Ok(true)
     }
 
-    /// Whether another entry than `id` is stored at its index.
+    /// Returns whether an entry other than `id` is stored at the index of `id`.
     pub(super) async fn has_other(&self, id: LogId) -> StorageResult<bool> {
         let stored = self.read(id.index, id.index + 1, usize::MAX).await?;
         Ok(stored.first().is_some_and(|entry| entry.log_id != id))
@@ -187,7 +189,8 @@ impl RaftLogStorage<Types> for LogStore {
         self.committed.fetch_max(committed.index, Ordering::Relaxed);
         let bytes = to_bytes("committed log id", &committed)
             .map_err(|error| Use::WriteLog.failed(error))?;
-        // Only spares a restart the wait for the first commit; the quorum's logs are the truth.
+        // A lazy write suffices: the value only saves a restart the wait for the first commit, and
+        // the quorum's logs are authoritative.
         self.on_store(Use::WriteLog, move |store| {
             store.put(Key::Committed, &bytes, Durability::Lazy)
         })
@@ -211,7 +214,8 @@ impl RaftLogStorage<Types> for LogStore {
             .map(|entry| Ok((entry.log_id.index, to_bytes("log entry", &entry)?)))
             .collect();
         let encoded = encoded.map_err(|error| Use::WriteLog.failed(error))?;
-        // openraft waits for the callback before it goes on, so there is nothing to overlap with.
+        // openraft waits for the callback before it continues, so no other work could overlap with
+        // the write.
         self.on_store(Use::WriteLog, move |store| store.append(&encoded))
             .await?;
         callback.log_io_completed(Ok(()));
@@ -224,8 +228,8 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> StorageResult<()> {
-        // openraft asks for this while a leader's snapshot is still being stored. A node that died in
-        // between would have neither.
+        // openraft requests the purge while a leader's snapshot is still being stored. A node that
+        // died in between would have neither the log nor the snapshot.
         let covered = self.snapshot_covers.wait_for(|last| *last >= Some(log_id));
         if covered.await.is_err() {
             return Err(Use::WriteLog.failed(StoreError::Missing { what: "snapshot" }));
@@ -239,7 +243,7 @@ impl RaftLogStorage<Types> for LogStore {
     }
 }
 
-/// A stored value, decoded.
+/// Reads and decodes a stored value.
 pub(super) fn get<T: serde::de::DeserializeOwned>(
     store: &dyn Store,
     key: Key,

@@ -1,4 +1,5 @@
-//! Who is in the quorum: nodes that join, move, and become voters. The leader decides.
+//! Changes of the quorum's membership: nodes join, change their address, become voters and are
+//! removed. The leader decides each change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,49 +27,50 @@ use crate::{
     transport::CallError,
 };
 
-/// Nodes of a cluster.
+/// The maximum number of nodes in a cluster.
 const NODES_MAX: usize = 1000;
-/// Gateways of a cluster. Each takes up to four of a broker's 1,024 connections to other nodes, and
-/// must leave enough for brokers and voters.
+/// The maximum number of gateways in a cluster. Each gateway takes up to four of a broker's 1,024
+/// inter-node connections, and enough must remain for brokers and voters.
 const GATEWAYS_MAX: usize = 200;
-/// Bytes of an address.
+/// The maximum length of an address in bytes.
 const ADDRESS_BYTES_MAX: usize = 300;
-/// Entries that a learner may lack when it becomes a voter.
+/// The maximum number of entries that a learner may lack when it becomes a voter.
 const LAG_MAX: u64 = 100;
-/// How long a node at an address may take to say who it is, when another one is to be known by it.
+/// The timeout of the hello that checks which node answers at an address.
 pub(super) const HELLO_MAX: Duration = Duration::from_secs(1);
-/// How long a change of the membership may take.
+/// The timeout of a membership change.
 const CHANGE_MAX: Duration = Duration::from_secs(5);
 
-/// A node that wants to be in the quorum, or to be known by another address.
+/// A node's request to join the quorum, or to change its address.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct JoinRequest {
     pub(crate) node: NodeId,
     pub(crate) me: QuorumNode,
-    /// Whether a node that does not lead has passed it on.
+    /// True if a node other than the leader has forwarded the request.
     pub(crate) passed_on: bool,
     /// The highest level that the node supports.
     #[serde(default)]
     pub(crate) feature_level: FeatureLevel,
 }
 
-/// What became of it.
+/// The response to a [`JoinRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum JoinAnswer {
-    /// It is in the quorum of this cluster, whose nodes are these.
+    /// The node is a member of this cluster's quorum, which consists of `nodes`.
     Joined {
         cluster_id: String,
         nodes: BTreeMap<NodeId, QuorumNode>,
     },
-    /// Not now.
+    /// The node cannot join yet, and should retry.
     Later(String),
-    /// Not at that address, where another node answers: a name may still stand for an address of before.
+    /// Another node answers at the advertised address. A host name may still resolve to an old
+    /// address.
     WrongAddress(String),
-    /// Never, as it stands.
+    /// The node is rejected until an operator changes something.
     Refused(String),
 }
 
-/// What the membership makes of a request.
+/// The effect that a join request has on the membership.
 #[derive(Debug, PartialEq, Eq)]
 enum Admission {
     Known,
@@ -118,8 +120,8 @@ fn admit(nodes: &BTreeMap<NodeId, QuorumNode>, request: &JoinRequest) -> Admissi
     }
 }
 
-/// The voters to add. They grow in steps that keep their number odd: a second voter would make the
-/// quorum lose its majority with either of two nodes, and so a third is waited for.
+/// Returns the learners to promote. The number of voters grows in steps that keep it odd. With two
+/// voters, the loss of either one would cost the majority, so a second voter waits for a third.
 fn promotions(
     voters: &BTreeSet<NodeId>,
     ready: &BTreeSet<NodeId>,
@@ -136,7 +138,8 @@ fn promotions(
 // === impl RaftLog ===
 
 impl RaftLog {
-    /// Takes a node in, or its new address. Any node may be asked; the leader decides.
+    /// Admits a node, or updates its address. A follower forwards the request, and the leader
+    /// decides.
     pub(crate) async fn join(&self, request: JoinRequest) -> JoinAnswer {
         let metrics = self.raft().metrics().borrow().clone();
         if !self.is_heard(&metrics) {
@@ -193,7 +196,7 @@ impl RaftLog {
         }
     }
 
-    /// Rejects the data directory of a removed node, once that has left the quorum.
+    /// Rejects the data directory of a removed node, once that node has left the quorum.
     fn removal_objection(
         &self,
         nodes: &BTreeMap<NodeId, QuorumNode>,
@@ -218,8 +221,9 @@ impl RaftLog {
         })
     }
 
-    /// Why a node may not be known by its address: another one answers there, or it runs twice, from two copies of
-    /// one data directory. Who is silent has moved.
+    /// Returns the response that denies a node its address: another node answers at the address, or
+    /// the node runs twice, from two copies of one data directory. A node that is silent at its old
+    /// address has moved.
     pub(super) async fn objection(
         &self,
         known: Option<&QuorumNode>,
@@ -237,9 +241,10 @@ impl RaftLog {
                 me.addr
             )));
         }
-        // A node that can still be reached by its old address says its new one.
+        // A node that is still reachable at its old address reports the new address, and so is not
+        // mistaken for a copy.
         let twin = at_old.and_then(|(_, there)| there.filter(|there| Some(there) == known));
-        // Where this node asks itself it cannot tell itself from a copy of itself.
+        // A hello to this node's own address cannot distinguish the node from a copy.
         let twin = twin.or_else(|| (*node == self.node && *me != self.me).then(|| self.me.clone()));
         twin.map(|there| {
             JoinAnswer::Refused(format!(
@@ -250,7 +255,8 @@ impl RaftLog {
         })
     }
 
-    /// The node that answers there, and what it says of itself unless it is this one.
+    /// Returns the id of the node that answers at `address`, and that node's description unless it
+    /// is this node.
     pub(super) async fn who_is_at(&self, address: &str) -> Option<(NodeId, Option<QuorumNode>)> {
         let asked = self.links.ask(address, Kind::Hello, &(), HELLO_MAX);
         match asked.await {
@@ -271,8 +277,8 @@ impl RaftLog {
             .unwrap_or_else(|error| JoinAnswer::Later(error.to_string()))
     }
 
-    /// Takes a node out of the quorum, by whoever leads: a voter that never comes back counts in every
-    /// majority. One that lives joins again.
+    /// Removes a node from the quorum through the leader, because a voter that never returns would
+    /// count in every majority. A removed node that is still running joins again.
     pub(super) async fn remove(&self, node: NodeId) -> Result<(), String> {
         let metrics = self.raft().metrics().borrow().clone();
         match metrics.current_leader {
@@ -284,7 +290,7 @@ impl RaftLog {
         }
     }
 
-    /// The same as the leader.
+    /// Removes a node from the quorum. Fails unless this node is the leader.
     pub(super) async fn remove_here(&self, node: NodeId) -> Result<(), String> {
         // Raft takes one change at a time, and many gateways may stop at once.
         let _admission = self.admission.lock().await;
@@ -296,7 +302,7 @@ impl RaftLog {
         let is_removed = image
             .brokers
             .get(&broker(node))
-            .is_some_and(|it| it.removed);
+            .is_some_and(|known| known.removed);
         // A leader that removes itself steps down once that is committed.
         if node == self.node && !is_removed {
             return Err("the node is the metadata leader".to_owned());
@@ -317,11 +323,12 @@ impl RaftLog {
         change: ChangeMembers<NodeId, QuorumNode>,
     ) -> Result<(), String> {
         let changed = async {
-            // A leader that has removed itself leads a little longer, and Raft must not be given a
-            // change then: neither a new one, nor a second step that another call has done already.
+            // A leader that has removed itself leads a little longer. Raft must not get a change in
+            // that time, neither a new one nor a second step that another call has already done.
             let _changing = self.changing.lock().await;
             self.known_as()?;
-            // A voter that is removed does not stay as a learner: its address and directory are free again.
+            // A removed voter does not stay as a learner, so its address and directory are free
+            // again.
             let changed = self
                 .raft()
                 .call(|raft| raft.change_membership(change, false));
@@ -338,7 +345,7 @@ impl RaftLog {
         }
     }
 
-    /// As the leader, makes voters of learners that have caught up.
+    /// On the leader, promotes learners that have caught up to voters.
     pub(crate) async fn promote(&self) {
         let metrics = self.raft().metrics().borrow().clone();
         if metrics.state != ServerState::Leader {
@@ -346,8 +353,9 @@ impl RaftLog {
         }
         let membership = metrics.membership_config.membership();
         if membership.get_joint_config().len() > 1 {
-            // Its leader has died between the two steps of a change, or another change came between
-            // them: until the second is done, majorities of the voters before and after are needed.
+            // A leader has died between the two steps of a change, or another change came in
+            // between. Until the second step is done, commits need majorities of both the old and
+            // the new voters.
             let second = ChangeMembers::AddVoterIds(BTreeSet::new());
             if let Err(why) = self.change(second).await {
                 tracing::warn!(%why, "failed to complete a change of quorum voters; retrying");
@@ -389,8 +397,9 @@ impl RaftLog {
 
     /// The quorum as this node sees it.
     pub(super) fn quorum_status(&self) -> QuorumStatus {
-        // Before the borrow, since it borrows too. A borrow is a read lock: a second one queues behind
-        // a waiting writer (Raft, publishing its metrics), which waits for the first.
+        // `heard_leader` borrows the metrics too, so it must run before the borrow below. A borrow
+        // is a read lock: a second borrow queues behind a waiting writer (Raft, publishing its
+        // metrics), which waits for the first borrow.
         let leader = self.heard_leader();
         let contacts = self.contacts.lock().clone();
         let metrics = self.raft().metrics();
@@ -422,13 +431,14 @@ impl RaftLog {
         self.is_closing() || self.raft().metrics().borrow().running_state.is_err()
     }
 
-    /// Who leads, as far as that was heard lately: by this node or, if it leads, by a majority.
+    /// Returns the leader if this node has heard the leader recently, or if this node leads and a
+    /// majority has answered recently.
     pub(crate) fn heard_leader(&self) -> Option<BrokerId> {
         let leader = self.leadership.borrow().leader;
         leader.filter(|_| !self.is_overdue())
     }
 
-    /// A member was found at another address than the membership says.
+    /// Records that a member answers at a different address than the membership says.
     pub(crate) fn found_at(&self, node: NodeId, directory_id: Uuid, address: String) {
         let metrics = self.raft().metrics().borrow().clone();
         let mut nodes = metrics.membership_config.nodes();
@@ -441,7 +451,7 @@ impl RaftLog {
         }
     }
 
-    /// What the membership says of this node; `None` if it is not in it.
+    /// Returns this node's entry in the membership, or `None` if the node is not a member.
     pub(crate) fn known_as(&self) -> Option<QuorumNode> {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow();
@@ -452,7 +462,7 @@ impl RaftLog {
     }
 }
 
-/// Learners that may become voters and lack little.
+/// Returns the learners that may become voters and have nearly caught up.
 fn ready(metrics: &Metrics, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let last = metrics.last_log_index.unwrap_or(0);
     let caught_up = |id: &NodeId| {

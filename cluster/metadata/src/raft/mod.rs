@@ -1,9 +1,9 @@
-//! The metadata log on openraft: its types, its storage over [`crate::store`], its state machine over
-//! [`crate::apply`].
+//! The metadata log on openraft: the type configuration, the storage over [`crate::store`], and the
+//! state machine over [`crate::apply`].
 //!
-//! Nothing outside this folder names openraft: the service uses [`MetadataLog`](crate::log::MetadataLog).
-//! openraft's tasks, timers and randomness ([`runtime`]) and its storage go through the injected
-//! environment.
+//! No code outside this directory names openraft, because the service uses
+//! [`MetadataLog`](crate::log::MetadataLog). openraft's tasks, timers, randomness ([`runtime`]) and
+//! storage go through the injected environment.
 
 mod check;
 mod doubt;
@@ -47,21 +47,21 @@ use crate::{
     error::StoreError,
 };
 
-/// A node of the metadata quorum.
+/// The id of a node of the metadata quorum.
 pub(crate) type NodeId = u64;
 
-/// What the quorum's membership says of a node.
+/// A node's entry in the quorum's membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QuorumNode {
-    /// Where the others reach it (`host:port`); empty: not at all.
+    /// The address for other nodes (`host:port`). Empty if the node has none.
     pub(crate) addr: String,
-    /// The identity of its data directory; nil where it was never said.
+    /// The id of the node's data directory. Nil if the node never reported one.
     #[serde(default, skip_serializing_if = "Uuid::is_nil")]
     pub(crate) directory_id: Uuid,
-    /// Whether it may become a voter.
+    /// True if the node may become a voter.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) controller: bool,
-    /// Whether it is a gateway: a learner that keeps its log in memory.
+    /// True if the node is a gateway: a learner that keeps its log in memory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) gateway: bool,
 }
@@ -75,7 +75,7 @@ type StoredMembership = openraft::StoredMembership<NodeId, QuorumNode>;
 type StorageResult<T> = Result<T, StorageError<NodeId>>;
 
 openraft::declare_raft_types!(
-    /// openraft's view of us.
+    /// The type configuration for openraft.
     pub(crate) Types:
         D = Envelope,
         R = Outcome,
@@ -86,11 +86,11 @@ openraft::declare_raft_types!(
         AsyncRuntime = runtime::EnvRuntime,
 );
 
-/// What applying an entry gave; `None` for entries that are Raft's own.
+/// The result of applying an entry. `None` for Raft's own entries.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Outcome(pub(crate) Option<Result<Applied, ApplyError>>);
 
-/// What the store was used for when it failed.
+/// The store operation that failed.
 #[derive(Clone, Copy, Debug)]
 enum Use {
     ReadLog,
@@ -102,8 +102,8 @@ enum Use {
 }
 
 impl Use {
-    /// Hands a failure to openraft, which stops for good: after a failed write nobody knows what is
-    /// on the disk.
+    /// Converts a failure for openraft, which then stops permanently, because the state of the disk
+    /// is unknown after a failed write.
     fn failed(self, error: StoreError) -> StorageError<NodeId> {
         tracing::error!(doing = ?self, %error, "metadata store failed");
         let error = AnyError::new(&error);
@@ -119,7 +119,7 @@ impl Use {
     }
 }
 
-/// The stored form of openraft's values.
+/// Encodes one of openraft's values for the store.
 fn to_bytes<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, StoreError> {
     serde_json::to_vec(value).map_err(|error| StoreError::Decode { what, error })
 }
@@ -131,7 +131,7 @@ fn from_bytes<'a, T: Deserialize<'a>>(
     serde_json::from_slice(bytes).map_err(|error| StoreError::Decode { what, error })
 }
 
-/// The command of a stored log entry, if it has one.
+/// Returns the command of a stored log entry, or `None` for Raft's own entries.
 pub(crate) fn command_of(entry: &[u8]) -> Option<crate::Command> {
     match from_bytes::<Entry>("log entry", entry).ok()?.payload {
         openraft::EntryPayload::Normal(envelope) => Some(envelope.command),

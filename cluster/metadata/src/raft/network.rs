@@ -24,22 +24,24 @@ use super::{
 };
 use crate::transport::{CallError, Transport};
 
-/// How long a snapshot's chunk may take: it is written to disk on the other side.
+/// The timeout of a snapshot chunk, which the receiver writes to disk.
 pub(super) const SNAPSHOT_CHUNK_MS: u64 = 10_000;
-/// The pause before a node that cannot be reached is tried again: shorter than openraft's limits for
-/// a call.
+/// The pause before an unreachable node is tried again. The pause is shorter than openraft's
+/// timeouts for a call.
 const BACKOFF: Duration = Duration::from_millis(50);
-/// For a gateway the pause doubles up to this: there may be many, and none is needed for a commit.
+/// The limit up to which the pause doubles for a gateway. There may be many gateways, and none is
+/// needed for a commit.
 const GATEWAY_BACKOFF_MAX: Duration = Duration::from_millis(800);
 
-/// The connections to the other nodes, and the name of our cluster. A quorum of one has none.
+/// The connections to the other nodes, and this node's cluster id. A quorum of one has no
+/// connections.
 #[derive(Clone)]
 pub(crate) struct Links {
     transport: Option<Arc<dyn Transport>>,
     cluster_id: Arc<Mutex<String>>,
 }
 
-/// The network of one other node.
+/// The Raft client for one other node.
 pub(crate) struct Link {
     links: Links,
     target: NodeId,
@@ -48,7 +50,7 @@ pub(crate) struct Link {
     backoff_max: Duration,
 }
 
-/// Everything of a snapshot's chunk but its data.
+/// The fields of a snapshot chunk other than the data.
 #[derive(Serialize, Deserialize)]
 pub(super) struct SnapshotHead {
     pub(super) vote: Vote,
@@ -57,7 +59,7 @@ pub(super) struct SnapshotHead {
     pub(super) done: bool,
 }
 
-/// Why another node has not answered.
+/// The reason why a request to another node has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LinkError {
     #[error("cluster networking is not enabled on this node")]
@@ -95,7 +97,7 @@ impl Links {
         }
     }
 
-    /// Asks one node.
+    /// Sends a request to a node by id, and returns the response.
     pub(crate) async fn call<Q: Serialize, A: DeserializeOwned>(
         &self,
         to: NodeId,
@@ -122,7 +124,7 @@ impl Links {
         Ok(wire::read_answer(&answer)?)
     }
 
-    /// Asks whoever listens at an address.
+    /// Sends a request to whichever node listens at `address`, and returns the response.
     pub(crate) async fn ask<Q: Serialize, A: DeserializeOwned>(
         &self,
         address: &str,
@@ -137,16 +139,18 @@ impl Links {
     }
 }
 
-/// How far a node's term may be ahead of ours: an election a second takes a century for it. Who has heard of the
-/// highest number there is could never be elected, in no later life.
+/// The maximum distance by which another node's term may be ahead of the local one. One election a
+/// second takes a century to cover the distance. A node that had adopted the highest possible term
+/// could never be elected again, even after a restart.
 const TERM_LEAP_MAX: u64 = 1 << 32;
 
-/// Whether a node may be in the term of a vote while another one is in `ours`.
+/// Returns whether the term of `vote` is plausible for a peer of a node in the term `ours`.
 pub(super) fn is_credible(vote: &Vote, ours: u64) -> bool {
     vote.leader_id.term <= ours.saturating_add(TERM_LEAP_MAX)
 }
 
-/// What another node has answered to a request with the vote `asked`, unless it is in a term that cannot be.
+/// Returns the response to a request that carried the vote `asked`, or an error if the response has
+/// an implausible term.
 fn checked<A>(
     answer: Result<A, LinkError>,
     asked: &Vote,
@@ -160,7 +164,7 @@ fn checked<A>(
     }
 }
 
-/// A node as the transport knows it. Node ids are checked to be legal where they come in.
+/// Converts a node id to the transport's id. Node ids are validated where they enter the process.
 pub(crate) fn broker(node: NodeId) -> BrokerId {
     BrokerId(i32::try_from(node).unwrap_or(i32::MAX))
 }
@@ -257,9 +261,10 @@ impl RaftNetwork<Types> for Link {
     }
 }
 
-/// What openraft does next: it tries again. Without a pause if a connection broke, else after one,
-/// which is taken here: openraft's own, for what is `Unreachable`, chooses between events and its
-/// timer by dice that the environment does not give, so that a simulation would not repeat itself.
+/// Converts a failure into the error that makes openraft retry, and pauses first unless a
+/// connection broke. The pause is taken here because openraft's own pause, for `Unreachable`,
+/// chooses between events and its timer with randomness from outside the environment, which would
+/// make a simulation irreproducible.
 async fn failed<E: std::error::Error>(
     error: &LinkError,
     pause: Duration,

@@ -1,4 +1,5 @@
-//! One Raft node: starting, proposing here or through the leader, reading, closing.
+//! One Raft node, which starts and stops the log, proposes commands locally or through the leader,
+//! and serves read barriers.
 
 use std::{
     collections::BTreeMap,
@@ -42,52 +43,54 @@ use crate::{
     transport::CallError,
 };
 
-/// Entries after which the image is stored and the log trimmed.
+/// The number of entries after which the image is stored as a snapshot and the log is purged.
 const SNAPSHOT_ENTRIES: u64 = 5_000;
-/// Entries that a snapshot covers and that are kept all the same, for followers a little behind.
+/// The number of entries that are kept although a snapshot covers them, for followers that lag
+/// slightly.
 const ENTRIES_KEPT: u64 = 1_000;
-/// Bytes of one chunk of a snapshot.
+/// The size of one snapshot chunk.
 const SNAPSHOT_CHUNK_BYTES: u64 = 1024 * 1024;
-/// How long the start of a quorum of one waits until it leads: it needs two synced writes.
+/// The time that the start of a quorum of one waits for the leadership, which needs two synced
+/// writes.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(30);
-/// How long a proposal may take from the first attempt on, where there are other voters.
+/// The timeout of a proposal from the first attempt on, if there are other voters.
 pub(super) const PROPOSE_MAX: Duration = Duration::from_secs(5);
-/// How long a proposal that nobody took is tried again: an election takes less.
+/// The time for which a proposal that no leader accepted is retried. An election takes less time.
 const LEADERLESS_MAX: Duration = Duration::from_secs(2);
-/// The pause before it is tried again, unless a leader appears.
+/// The pause before a proposal is retried, unless a leader appears earlier.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A leader that no majority has answered for so long takes no proposals.
+/// The time without an answer from a majority after which a leader accepts no proposals.
 pub(super) const QUORUM_SILENCE_MS_MAX: u64 = 2 * LEASE_MS;
-/// How long a node has to answer an append, or a leader's question whether it still leads: there and
-/// back, and two syncs. While one is not answered, no other goes to that node.
+/// The timeout of an append, and of a leader's check that it still leads. The timeout covers a
+/// round trip and two syncs. Only one such request to a node is in flight at a time.
 const APPEND_MS_MAX: u64 = 1000;
-/// Commands are bounded, so that an entry always fits into a body.
+/// The maximum size of an encoded command, which ensures that an entry fits into a message body.
 const COMMAND_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// What a Raft node is made of.
+/// The dependencies and settings of a Raft node.
 pub(crate) struct RaftOptions {
     pub(crate) env: Env,
     pub(crate) node: NodeId,
-    /// A checked store.
+    /// The store, which must have passed the consistency check.
     pub(crate) store: Arc<dyn Store>,
     pub(crate) published: Arc<Published>,
     pub(crate) links: Links,
-    /// This node as the others are to know it.
+    /// The membership entry that this node advertises.
     pub(crate) me: QuorumNode,
-    /// Voters that the quorum grows to by itself.
+    /// The number of voters that the quorum grows to automatically.
     pub(crate) voters_wanted: usize,
     /// The highest level that this node supports and allows.
     pub(crate) feature_level_max: FeatureLevel,
 }
 
-/// What a Raft node does when its store is blank.
+/// The action of a Raft node whose store is blank.
 #[derive(Debug)]
 pub(crate) enum Begin {
-    /// It makes a quorum of one.
+    /// Initialise a quorum of one.
     Alone,
-    /// It makes a quorum of these voters, all of which have promised to take part.
+    /// Initialise a quorum of these voters, which have all promised to take part.
     Found(BTreeMap<NodeId, QuorumNode>),
-    /// It waits until a leader sends it the log.
+    /// Wait until a leader sends the log.
     Wait,
 }
 
@@ -103,39 +106,42 @@ pub(crate) struct RaftLog {
     pub(super) voters_wanted: usize,
     pub(super) feature_level_max: FeatureLevel,
     pub(super) election: Arc<Mutex<Election>>,
-    /// From a restart until this node leads or has caught up with a leader.
+    /// The voting restrictions after a restart. `None` once this node leads or has caught up with a
+    /// leader.
     pub(super) doubt: Mutex<Option<Doubt>>,
-    /// The last applied entry when a leader's log was found to contradict it.
+    /// The last applied entry at the time when a leader's log was found to contradict the applied
+    /// entries.
     pub(super) diverged_at: Mutex<Option<LogId>>,
-    /// Where nodes are that have moved and cannot tell the quorum, by their seed addresses.
+    /// The seed addresses at which members were found that have moved and cannot notify the quorum.
     pub(super) found_at: Mutex<BTreeMap<NodeId, String>>,
-    /// When the other members last answered a heartbeat.
+    /// The times at which the other members last answered a heartbeat.
     pub(super) contacts: Contacts,
     pub(super) incoming: Mutex<IncomingSnapshot>,
     pub(super) leadership: watch::Sender<Leadership>,
     pub(super) published: Arc<Published>,
-    /// Held while a node is admitted or the feature level is raised: each depends on the other.
+    /// A lock that is held while a node is admitted or the feature level is raised, because each
+    /// decision depends on the other.
     pub(super) admission: tokio::sync::Mutex<()>,
-    /// Held through both steps of a change of the membership.
+    /// A lock that is held through both steps of a membership change.
     pub(super) changing: tokio::sync::Mutex<()>,
     pub(super) closing: AtomicBool,
     committed: Arc<AtomicU64>,
 }
 
-/// What a leader answers to a forwarded proposal.
+/// A leader's response to a forwarded proposal.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Proposed {
-    /// Applied as this entry, with this outcome.
+    /// The command was applied at this index, with this result.
     Applied(u64, Result<Applied, ApplyError>),
-    /// Not appended: this node does not lead, and knows that one does.
+    /// The command was not appended, because the node does not lead. Holds the leader, if known.
     NotLeader(Option<NodeId>),
-    /// It may or may not come to pass.
+    /// The command may or may not be committed.
     OutcomeUnknown,
-    /// The log of this node has failed; nobody knows.
+    /// The node's log has failed, and the outcome is unknown.
     Fatal,
 }
 
-/// Where a proposal goes.
+/// The destination of a proposal.
 enum Route {
     Here,
     To(NodeId),
@@ -145,8 +151,8 @@ enum Route {
 // === impl RaftLog ===
 
 impl RaftLog {
-    /// Starts a Raft node on a checked store. Where this node is the only voter it returns once it
-    /// leads, else at once.
+    /// Starts a Raft node on a checked store. If this node is the only voter, waits until the node
+    /// leads. Otherwise returns at once.
     pub(crate) async fn start(
         options: RaftOptions,
         begin: Begin,
@@ -154,7 +160,7 @@ impl RaftLog {
         let this = Self::open(options).await?;
         let begun = Box::pin(this.begin(begin)).await;
         if let Err(error) = begun {
-            // The error matters more than how the stop goes.
+            // The start's error matters more than a failure to close.
             let _ = this.close().await;
             return Err(error);
         }
@@ -229,7 +235,7 @@ impl RaftLog {
         let initialized = self.raft.call(|raft| raft.is_initialized()).await;
         if !founders.is_empty() && !initialized.map_err(raft_failed)? {
             match self.raft.call(|raft| raft.initialize(founders)).await {
-                // Another founder was quicker to be elected: the quorum is there.
+                // Another founder was elected first, so the quorum already exists.
                 Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
                 Err(error) => return Err(raft_failed(error)),
             }
@@ -270,7 +276,7 @@ impl RaftLog {
         self.closing.load(Ordering::Acquire)
     }
 
-    /// Whether this node leads and a majority has answered it lately.
+    /// Returns whether this node leads and a majority has answered recently.
     pub(super) fn is_heard(&self, metrics: &Metrics) -> bool {
         metrics.state == ServerState::Leader
             && (is_sole_voter(metrics, self.node)
@@ -284,7 +290,8 @@ impl RaftLog {
         let metrics = metrics.borrow();
         match metrics.current_leader {
             Some(leader) if leader == self.node => {
-                // A node that is alone fails by itself if it fails.
+                // A node without a transport writes locally in any case, so that the write reports
+                // its own failure.
                 if self.is_heard(&metrics) || self.links.transport().is_none() {
                     Route::Here
                 } else {
@@ -298,7 +305,8 @@ impl RaftLog {
     }
 
     async fn write(&self, command: Command) -> Result<Applied, ProposeError> {
-        // An entry that a member cannot decode would stop its replication, even if it is then rejected.
+        // An entry that a member cannot decode would stop that member's replication, even if the
+        // command is then rejected.
         command.check_feature_level(self.published.image().feature_level)?;
         let envelope = Envelope::new(command);
         if self.links.transport().is_some() && is_too_large(&envelope) {
@@ -358,7 +366,8 @@ impl RaftLog {
                 response.log_id.index,
                 response.data.0.unwrap_or(Ok(Applied::Barrier)),
             ),
-            // Never appended, or replaced by another leader's entries before it was committed.
+            // The entry was never appended, or another leader's entries replaced it before the
+            // commit.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
                 Proposed::NotLeader(forward.leader_id)
             }
@@ -400,30 +409,30 @@ impl RaftLog {
         let lost = ProposeError::Unavailable(Unavailability::OutcomeUnknown);
         match self.env.timeout(limit, reached).await {
             Ok(Ok(metrics)) if metrics.running_state.is_ok() => Ok(()),
-            // This node has applied it before it failed, or another has.
+            // This node has applied the entry before it failed, or another node has.
             Ok(_) if self.is_closing() => Err(ProposeError::Unavailable(Unavailability::Closing)),
             Ok(_) => Err(ProposeError::Fatal),
             Err(_) => Err(lost),
         }
     }
 
-    /// Waits until another leader is known, or for a while.
+    /// Waits until the known leader changes, or for at most `limit`.
     pub(super) async fn leader_changes(&self, limit: Duration) {
         let mut metrics = self.raft.metrics();
         let before = metrics.borrow().current_leader;
         let changed = async {
             let changed = metrics.wait_for(|metrics| metrics.current_leader != before);
             if changed.await.is_err() {
-                // Raft has ended: nothing changes any more.
+                // Raft has stopped, so the leader can no longer change.
                 std::future::pending::<()>().await;
             }
         };
-        // Both ends are fine: the caller looks again.
+        // The caller checks again after a change and after a timeout alike.
         let _ = self.env.timeout(limit, changed).await;
     }
 
-    /// Up to where the log must be applied for a read that sees everything committed before; `None`
-    /// if this node does not lead, or no majority says so.
+    /// Returns the index that must be applied before a read sees every earlier commit. Returns
+    /// `None` if this node does not lead, or if no majority confirms the leadership.
     pub(super) async fn read_index(&self) -> Option<u64> {
         let asked = self.raft.call(|raft| raft.get_read_log_id());
         let (id, _) = self.env.timeout(LEADERLESS_MAX, asked).await.ok()?.ok()?;
@@ -443,7 +452,8 @@ impl RaftLog {
                     let asked = self
                         .links
                         .call(leader, Kind::ReadIndex, &(), LEADERLESS_MAX);
-                    // One that has stopped does not answer, and another one leads long before that is over.
+                    // A stopped leader does not answer, and a new leader is elected long before the
+                    // timeout.
                     let index = tokio::select! {
                         biased;
                         asked = asked => asked.ok().flatten(),
@@ -480,7 +490,7 @@ impl MetadataLog for RaftLog {
 
     fn remove_node(&self, node: BrokerId) -> BoxFuture<'_, Result<(), ProposeError>> {
         Box::pin(async move {
-            // What is no node id belongs to no node.
+            // A negative id belongs to no node.
             let Ok(id) = NodeId::try_from(node.0) else {
                 return Ok(());
             };
@@ -546,19 +556,21 @@ pub(super) fn is_sole_voter(metrics: &Metrics, node: NodeId) -> bool {
     metrics.membership_config.voter_ids().eq([node])
 }
 
-/// It is not validated: openraft's rule that heartbeats are closer together than elections wait is
-/// about heartbeats of its own, which are off.
+/// Returns openraft's configuration. The configuration is not validated, because openraft's rule
+/// that the heartbeat interval is below the election timeout concerns its own heartbeats, which are
+/// off.
 fn config() -> Config {
     Config {
         cluster_name: "mainstem".to_owned(),
-        // A leader beats by itself: see `heartbeat`. To openraft this is how long appends may take.
+        // The `heartbeat` module sends the heartbeats. openraft uses the interval as the timeout of
+        // appends.
         enable_heartbeat: false,
         heartbeat_interval: APPEND_MS_MAX,
-        // Also how long a vote may take.
+        // openraft also uses this value as the timeout of a vote.
         election_timeout_min: RAFT_LEASE_MS - 1,
-        // Also the lease within which openraft gives no vote against a leader.
+        // This value is also the lease within which openraft grants no vote against a leader.
         election_timeout_max: RAFT_LEASE_MS,
-        // Votes are sought by `drive`, after others were asked.
+        // `drive` starts elections, after a pre-vote.
         enable_elect: false,
         install_snapshot_timeout: SNAPSHOT_CHUNK_MS,
         snapshot_max_chunk_size: SNAPSHOT_CHUNK_BYTES,

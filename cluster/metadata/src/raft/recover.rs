@@ -1,4 +1,4 @@
-//! Rewriting the store of a stopped node, so that it is the only voter after a lost majority.
+//! Rewrites the store of a stopped node, so that the node is the only voter after a lost majority.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,13 +17,14 @@ use crate::{
     store::{Durability, Key, Store},
 };
 
-/// Bytes of entries read at a time.
+/// The number of bytes of entries to read at a time.
 const READ_BYTES: usize = 4 * 1024 * 1024;
-/// How far the term jumps. A node that was given up and returns has a lower one, and deposes nobody.
+/// The distance that the term jumps. A lost node that returns has a lower term, and cannot depose
+/// the leader.
 const TERM_JUMP: u64 = 1 << 20;
 
-/// A store with its whole log applied, committed or not: any entry may have been committed by the
-/// nodes that are gone.
+/// The state of a store with the whole log applied, committed or not, because the lost nodes may
+/// have committed any entry.
 pub(crate) struct Replayed {
     state: State,
     term: u64,
@@ -64,14 +65,15 @@ impl Replayed {
         nodes.map(|(id, node)| (*id, node.clone())).collect()
     }
 
-    /// The sets of voters: two while they change.
+    /// Returns the sets of voters. There are two sets during a membership change.
     pub(crate) fn voters(&self) -> &[BTreeSet<NodeId>] {
         self.state.membership.membership().get_joint_config()
     }
 
-    /// Replaces the log, in one write, by a snapshot with a membership of `kept` whose only voter is
-    /// `node`, with `commands` applied and with no eligible replica left. No command does the last, and
-    /// nodes of every release can read a snapshot.
+    /// Replaces the log, in one write, with a snapshot in which the members are `kept`, `node` is
+    /// the only voter, `commands` are applied and no replica is eligible. A snapshot is used
+    /// because no command voids eligibility, and because nodes of every release can read a
+    /// snapshot.
     pub(crate) fn force(
         &self,
         store: &dyn Store,
@@ -98,7 +100,8 @@ impl Replayed {
         store.put(Key::Vote, &vote, Durability::Synced)?;
         let meta = to_bytes("snapshot metadata", &state.snapshot_meta())?;
         store.put_snapshot(&meta, &snapshot::encode(&state.image)?)?;
-        // After a crash before this, Raft purges a log that ends below its snapshot.
+        // If the process crashes before this purge, Raft itself purges a log that ends below the
+        // snapshot.
         store.purge(last.index, &to_bytes("purged log id", &last)?)
     }
 }

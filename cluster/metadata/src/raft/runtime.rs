@@ -1,8 +1,9 @@
 //! openraft's timers, tasks and randomness, taken from the injected environment.
 //!
-//! openraft asks its runtime by functions without a receiver, so the environment is that of the task
-//! in which they are called: [`EnvRaft`] names it for every call, and every task that openraft starts
-//! inherits it. In the binary that is the operating system's; in a simulation each node has its own.
+//! openraft calls its runtime through functions without a receiver, so the environment is a
+//! task-local value. [`EnvRaft`] sets the environment for every call, and every task that openraft
+//! spawns inherits the value. The binary uses the operating system's environment, and in a
+//! simulation each node has its own.
 
 use std::{
     fmt::{self, Debug, Formatter},
@@ -24,11 +25,11 @@ use tokio::{
 use super::{Metrics, NodeId, Types};
 
 tokio::task_local! {
-    /// The environment of the task that runs.
+    /// The environment of the current task.
     static ENV: Env;
 }
 
-/// What openraft runs on.
+/// The async runtime that openraft uses.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct EnvRuntime;
 
@@ -38,21 +39,22 @@ pub(crate) struct EnvInstant(Duration);
 
 /// A sleep of the environment.
 pub(crate) struct Sleep(
-    // A boxed future cannot be shared between threads, which openraft asks for; it is only ever
-    // polled, and so the lock is never taken.
+    // openraft requires `Sync`, which a boxed future lacks. The future is only polled through
+    // `&mut`, so the lock is never taken.
     Mutex<BoxFuture<'static, ()>>,
 );
 
-/// A future with a limit.
+/// A future with a timeout.
 pub(crate) struct Timeout<F> {
     future: Pin<Box<F>>,
     limit: Sleep,
 }
 
-/// A started task; it goes on when this is dropped.
+/// The handle of a spawned task. The task continues if the handle is dropped.
 pub(crate) struct Started<T>(oneshot::Receiver<T>);
 
-/// A task ended without a result: it panicked, or its runtime has ended.
+/// The error of a task that ended without a result, because the task panicked or its runtime
+/// stopped.
 #[derive(Debug, thiserror::Error)]
 #[error("task panicked or was cancelled")]
 pub(crate) struct Lost;
@@ -63,14 +65,14 @@ pub(crate) struct EnvRng(Env);
 /// The sending half of a channel for one value.
 pub(crate) struct OneshotSender<T>(oneshot::Sender<T>);
 
-/// A node of openraft whose every call runs within its environment: also its answers to failures
-/// take timers.
+/// An openraft node whose every call runs within the environment, because even openraft's error
+/// paths use timers.
 pub(crate) struct EnvRaft {
     env: Env,
     raft: Raft<Types>,
 }
 
-/// Runs `future`, and whatever openraft starts in it, in `env`.
+/// Runs `future`, and every task that openraft spawns from it, in `env`.
 fn within<F: Future>(env: &Env, future: F) -> TaskLocalFuture<Env, F> {
     ENV.scope(env.clone(), future)
 }
@@ -82,7 +84,7 @@ pub(crate) fn within_sync<T>(env: &Env, work: impl FnOnce() -> T) -> T {
 }
 
 fn current<T>(use_env: impl FnOnce(&Env) -> T) -> T {
-    // Real time by default would go unnoticed in a simulation.
+    // A fallback to real time would go unnoticed in a simulation.
     ENV.try_with(use_env)
         .expect("openraft is started within an environment")
 }
@@ -90,7 +92,7 @@ fn current<T>(use_env: impl FnOnce(&Env) -> T) -> T {
 // === impl EnvRaft ===
 
 impl EnvRaft {
-    /// Makes a node; `making` is a call of [`Raft::new`].
+    /// Creates a node. `making` is a call of [`Raft::new`].
     pub(crate) async fn start(
         env: &Env,
         making: impl Future<Output = Result<Raft<Types>, Fatal<NodeId>>>,
@@ -101,7 +103,7 @@ impl EnvRaft {
         })
     }
 
-    /// Calls the node.
+    /// Calls the node within the environment.
     pub(crate) fn call<'a, F: Future + 'a>(
         &'a self,
         call: impl FnOnce(&'a Raft<Types>) -> F,
@@ -109,23 +111,23 @@ impl EnvRaft {
         within(&self.env, call(&self.raft))
     }
 
-    /// Has the node seek votes.
+    /// Starts an election.
     pub(crate) async fn elect(&self) -> Result<(), Fatal<NodeId>> {
         self.call(async |raft| raft.trigger().elect().await).await
     }
 
-    /// Has the node send an append to every other, or its next one where one is not answered yet.
+    /// Sends an append to every other node, or schedules one for a node with an append in flight.
     pub(crate) async fn heartbeat(&self) -> Result<(), Fatal<NodeId>> {
         self.call(async |raft| raft.trigger().heartbeat().await)
             .await
     }
 
-    /// Has the node's loop do something, after all that it was told before.
+    /// Runs `work` in the node's loop, after all earlier requests.
     pub(crate) fn in_loop(&self, work: impl FnOnce() + Send + 'static) {
         self.raft.external_request(move |_| work());
     }
 
-    /// What the node tells of itself; needs no environment.
+    /// Returns a watch on the node's metrics. Needs no environment.
     pub(crate) fn metrics(&self) -> watch::Receiver<Metrics> {
         self.raft.metrics()
     }
@@ -179,7 +181,8 @@ impl AsyncRuntime for EnvRuntime {
     }
 
     fn is_panic(_lost: &Lost) -> bool {
-        // No task is ever cancelled by itself; with the runtime gone nobody is left to ask.
+        // Tasks are never cancelled individually, and once the runtime has stopped no caller is
+        // left.
         true
     }
 
@@ -232,7 +235,7 @@ impl SubAssign<Duration> for EnvInstant {
 impl Sub for EnvInstant {
     type Output = Duration;
 
-    /// Zero if `other` is later, as of the standard library's instants.
+    /// Returns zero if `other` is later, like the standard library's instants.
     fn sub(self, other: Self) -> Duration {
         self.0.saturating_sub(other.0)
     }

@@ -1,4 +1,4 @@
-//! What other nodes ask of this one's Raft.
+//! Serves the Raft requests of other nodes, and validates each request before openraft sees it.
 
 use std::io::Cursor;
 
@@ -19,12 +19,13 @@ use super::{
 };
 use crate::{command::Envelope, error::StoreError, snapshot};
 
-/// Bytes of the largest snapshot that is taken from another node.
+/// The maximum size of a snapshot that is accepted from another node.
 const SNAPSHOT_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-/// No log comes near this index, and from it on counting could overflow.
+/// The highest accepted log index. No real log comes near the limit, and higher indexes could
+/// overflow.
 const INDEX_MAX: u64 = 1 << 62;
 
-/// Why a request gets no answer.
+/// The reason why a request is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ServeError {
     #[error(transparent)]
@@ -102,7 +103,7 @@ impl RaftLog {
         Ok(answer?)
     }
 
-    /// A node votes for itself and leads by its own vote.
+    /// Checks that the sender's vote is for the sender itself, and has a plausible term.
     fn check_vote(&self, from: BrokerId, vote: &Vote) -> Result<(), ServeError> {
         let (candidate, term) = (vote.leader_id.node_id, vote.leader_id.term);
         let ours = self.raft().metrics().borrow().vote.leader_id.term;
@@ -117,8 +118,8 @@ impl RaftLog {
         })
     }
 
-    /// A leader has no entries of later leaders, and none in the place of what is applied here.
-    /// openraft takes both for granted.
+    /// Checks that a leader has no entries of later leaders, and none that contradict the entries
+    /// applied here. openraft assumes both without checking.
     async fn check_leader(
         &self,
         from: BrokerId,
@@ -146,7 +147,8 @@ impl RaftLog {
         let Some(id) = last_known.filter(|id| Some(*id) != applied) else {
             return Ok(());
         };
-        // A former leader may have entries that were replaced. openraft answers it with the present vote.
+        // A former leader may have entries that were replaced. openraft responds to such a leader
+        // with the current vote.
         let is_present = *vote >= ours;
         if Some(id) < applied && !(is_present && self.log.has_other(id).await.map_err(raft)?) {
             return Ok(());
@@ -184,8 +186,8 @@ impl RaftLog {
         Ok(answer)
     }
 
-    /// A leader is heard when its heartbeat or request arrives, not only when what it sent is on the
-    /// disk.
+    /// Renews the leader's lease as soon as a heartbeat or request arrives, without waiting until
+    /// the entries are on disk.
     fn hear_from(&self, vote: Vote) {
         if vote.committed && vote >= self.raft().metrics().borrow().vote {
             self.hear();
@@ -205,7 +207,7 @@ impl RaftLog {
             return Err(ServeError::SnapshotTooLarge);
         }
         let vote = self.raft().metrics().borrow().vote;
-        // The chunks of a former leader must not come between those of the present one.
+        // The chunks of a former leader must not be mixed with the chunks of the current one.
         if head.vote < vote {
             return Ok(Ok(InstallSnapshotResponse { vote }));
         }
@@ -228,7 +230,7 @@ impl RaftLog {
         Ok(Ok(installed.await.map_err(raft)?.into()))
     }
 
-    /// Proposes what another node has sent; forwards it no further.
+    /// Proposes a command that another node has forwarded. The command is not forwarded again.
     async fn propose_for(&self, envelope: Envelope) -> Proposed {
         let heard = {
             let metrics = self.raft().metrics();
@@ -247,7 +249,8 @@ impl RaftLog {
     }
 }
 
-/// Entries follow each other without a hole, and so do their leaders: no node starts with another log.
+/// Checks that the entries have consecutive indexes and non-decreasing leader ids, because a node
+/// cannot start on any other log.
 fn check_order(
     mut before: Option<LogId>,
     ids: impl Iterator<Item = LogId>,

@@ -1,4 +1,4 @@
-//! Snapshots on their way into the store: the chunks that another node sends, and the one that is kept.
+//! Assembles the snapshot chunks that a leader sends, and replaces the snapshot in the store.
 
 use openraft::{SnapshotSegmentId, error::SnapshotMismatch};
 use parking_lot::Mutex;
@@ -7,15 +7,15 @@ use tokio::sync::watch;
 use super::{LogId, SnapshotMeta, network::SnapshotHead, to_bytes};
 use crate::{error::StoreError, store::Store};
 
-/// The snapshot in the store. openraft builds one, installs another and trims the log side by side; after a
-/// crash at any moment the stored one must cover what was trimmed.
+/// The snapshot in the store. openraft builds one snapshot, installs another and purges the log
+/// concurrently. After a crash at any moment, the stored snapshot must cover the purged entries.
 pub(super) struct StoredSnapshot {
-    /// Its last entry; locked while it is replaced.
+    /// The snapshot's last entry. The lock is held while the snapshot is replaced.
     covers: Mutex<watch::Sender<Option<LogId>>>,
 }
 
-/// What has come of a leader's snapshot. It is put together here, so that it can be read before openraft
-/// has it: one that cannot be installed ends Raft on this node.
+/// The received part of a leader's snapshot. The snapshot is assembled here so that it can be
+/// validated first, because a snapshot that openraft cannot install stops Raft on this node.
 #[derive(Default)]
 pub(super) struct IncomingSnapshot {
     id: String,
@@ -31,12 +31,12 @@ impl StoredSnapshot {
         }
     }
 
-    /// Tells its last entry, once it is on stable storage.
+    /// Returns a watch on the last entry of the snapshot on stable storage.
     pub(super) fn covers(&self) -> watch::Receiver<Option<LogId>> {
         self.covers.lock().subscribe()
     }
 
-    /// Stores a snapshot, unless a later one has overtaken it. Blocks.
+    /// Stores a snapshot, unless a later one is already stored. Blocks the thread.
     pub(super) fn replace(
         &self,
         store: &dyn Store,
@@ -55,10 +55,10 @@ impl StoredSnapshot {
 // === impl IncomingSnapshot ===
 
 impl IncomingSnapshot {
-    /// Takes a chunk, also one that is repeated; returns the whole with the last one.
+    /// Adds a chunk, which may be a repeated one. Returns the whole snapshot after the last chunk.
     ///
     /// # Errors
-    /// What lies before it has not come: the leader begins again.
+    /// Fails if an earlier chunk is missing. The leader then starts again.
     pub(super) fn push(
         &mut self,
         head: &SnapshotHead,

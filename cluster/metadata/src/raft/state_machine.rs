@@ -27,7 +27,7 @@ use crate::{
     store::{Key, Store, on_store},
 };
 
-/// Where requests find the image.
+/// The latest image, as published to requests.
 #[derive(Debug)]
 pub(crate) struct Published {
     image: ArcSwap<Image>,
@@ -35,7 +35,7 @@ pub(crate) struct Published {
     snapshot_bytes: AtomicUsize,
 }
 
-/// The image as far as it was applied.
+/// The state machine that openraft applies committed entries to.
 pub(crate) struct StateMachine {
     env: Env,
     store: Arc<dyn Store>,
@@ -44,7 +44,7 @@ pub(crate) struct StateMachine {
     state: State,
 }
 
-/// What a snapshot holds. Cheap to clone.
+/// The content of a snapshot. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub(super) struct State {
     pub(super) image: Image,
@@ -52,7 +52,7 @@ pub(super) struct State {
     pub(super) membership: StoredMembership,
 }
 
-/// Makes one snapshot, while the state machine goes on.
+/// Builds one snapshot while the state machine continues.
 pub(crate) struct SnapshotBuilder {
     published: Arc<Published>,
     env: Env,
@@ -110,7 +110,8 @@ impl State {
         })
     }
 
-    /// Equal states have equal snapshots, so what it covers is its name.
+    /// Returns the snapshot's metadata. Equal states have equal snapshots, so the last applied
+    /// entry serves as the id.
     pub(super) fn snapshot_meta(&self) -> SnapshotMeta {
         let snapshot_id = match self.applied {
             Some(id) => format!("{}-{}", id.leader_id, id.index),
@@ -143,7 +144,7 @@ impl State {
 // === impl StateMachine ===
 
 impl StateMachine {
-    /// A state machine that goes on from `state`, that of the stored snapshot.
+    /// Creates a state machine that continues from `state`, the state of the stored snapshot.
     pub(super) fn new(
         env: Env,
         store: Arc<dyn Store>,
@@ -160,7 +161,8 @@ impl StateMachine {
         }
     }
 
-    /// Tells the last entry of the stored snapshot, as long as this state machine works.
+    /// Returns a watch on the last entry of the stored snapshot. The watch closes when the state
+    /// machine is dropped.
     pub(super) fn snapshot_covers(&self) -> watch::Receiver<Option<LogId>> {
         self.stored.covers()
     }
@@ -183,7 +185,7 @@ impl RaftStateMachine<Types> for StateMachine {
             .into_iter()
             .map(|entry| self.state.apply(entry))
             .collect();
-        // Once per round: what a proposer waits for is visible before it gets its answer.
+        // The image is published once per batch, and before any proposer gets its result.
         if self.state.image.version != before {
             self.published.publish(&self.state.image);
         }

@@ -1,4 +1,5 @@
-//! Raising the cluster's feature level once every member of the quorum supports and allows it.
+//! Raises the cluster's feature level once every member of the quorum supports and allows the new
+//! level.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +20,7 @@ use crate::{
 
 /// The pause between two attempts.
 const PAUSE: Duration = Duration::from_millis(250);
-/// How long a starting node waits for the leader to raise a level that all members support.
+/// The time that a starting node waits for the leader to raise a level that all members support.
 const START_WAIT_MAX: Duration = Duration::from_secs(3);
 
 // === impl RaftLog ===
@@ -71,7 +72,8 @@ impl RaftLog {
         self.published.image().feature_level >= self.feature_level_max
     }
 
-    /// Does nothing unless this node leads.
+    /// Raises the level to the highest one that all members allow. Does nothing unless this node
+    /// leads.
     async fn raise_feature_level(&self) {
         if self.is_upgraded() || !self.leads() {
             return;
@@ -134,12 +136,13 @@ impl RaftLog {
         level
     }
 
-    /// The highest level that `member` supports and allows. One that does not answer may be of any release.
+    /// Returns the highest level that `member` supports and allows. A member that does not answer
+    /// may run any release, and counts as level 1.
     async fn allowed_by(&self, member: NodeId) -> FeatureLevel {
         if member == self.node {
             return self.feature_level_max;
         }
         let hello = self.links.call(member, Kind::Hello, &(), HELLO_MAX).await;
-        hello.map_or(FeatureLevel::V1, |it: Hello| it.feature_level)
+        hello.map_or(FeatureLevel::V1, |hello: Hello| hello.feature_level)
     }
 }

@@ -1,12 +1,12 @@
-//! The bodies that nodes of the quorum exchange.
+//! The message bodies that nodes of the quorum exchange.
 //!
 //! ```text
 //! request: version u8 | kind u8 | cluster id length u8 | cluster id | JSON length u32 BE | JSON | raw
 //! answer:  version u8 | JSON
 //! ```
-//! `raw` is the data of a snapshot's chunk. A request of another version, kind or cluster is refused
-//! with a text that says so. Lengths are checked against the body before anything is read; the body
-//! itself is bounded by the transport ([`BODY_BYTES_MAX`]).
+//! `raw` is the data of a snapshot chunk. A request with an unknown version or kind, or from
+//! another cluster, is rejected with a message that says so. Lengths are checked against the body
+//! before anything is read, and the transport bounds the body itself ([`BODY_BYTES_MAX`]).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Serialize, de::DeserializeOwned};
@@ -16,44 +16,44 @@ use crate::transport::{BODY_BYTES_MAX, Purpose};
 /// The version that this build speaks.
 pub(crate) const WIRE_VERSION: u8 = 1;
 
-/// What a request asks.
+/// The type of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// Raft: a vote.
+    /// Raft's vote request.
     Vote,
-    /// Raft: entries, or that there are none.
+    /// Raft's append request, which may have no entries.
     Append,
-    /// Raft: a chunk of a snapshot.
+    /// A chunk of a Raft snapshot.
     Snapshot,
-    /// Whether a vote would be given, without anything being changed.
+    /// Asks whether a vote would be granted, without changing anything.
     PreVote,
     /// A command for the leader to commit.
     Propose,
-    /// Up to where the log must be applied for a linearizable read.
+    /// Asks for the index that must be applied for a linearizable read.
     ReadIndex,
-    /// Who is there, and what it belongs to.
+    /// Asks for the receiver's identity and cluster membership.
     Hello,
-    /// Binds a blank node to a cluster that is being made.
+    /// Binds a blank node to a cluster that is being bootstrapped.
     Found,
-    /// Takes a node, or its new address, into the cluster.
+    /// Admits a node to the cluster, or updates the node's address.
     Join,
-    /// Who asks leads.
+    /// Asserts that the sender is the leader.
     Heartbeat,
-    /// Takes a node that is gone for good out of the quorum.
+    /// Removes a node from the quorum permanently.
     Remove,
 }
 
-/// A request, split up.
+/// A request whose header is decoded.
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) kind: Kind,
-    /// The sender's cluster; empty if it has none yet.
+    /// The sender's cluster id. Empty if the sender has no cluster yet.
     pub(crate) cluster_id: String,
     json: Bytes,
     pub(crate) raw: Bytes,
 }
 
-/// Why a body cannot be read or written.
+/// The reason why a body cannot be decoded or encoded.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum WireError {
     #[error("unsupported message version {0}; this build supports version {WIRE_VERSION}")]
@@ -87,7 +87,7 @@ const KINDS: [Kind; 11] = [
 // === impl Kind ===
 
 impl Kind {
-    /// The stored number; never changes its meaning.
+    /// Returns the number on the wire. A number never changes its meaning.
     fn code(self) -> u8 {
         match self {
             Self::Vote => 1,
@@ -111,7 +111,7 @@ impl Kind {
             .ok_or(WireError::Kind(code))
     }
 
-    /// What it is to the transport.
+    /// Returns the transport's class for this kind of request.
     pub(crate) fn purpose(self) -> Purpose {
         match self {
             Self::Vote | Self::PreVote | Self::Heartbeat => Purpose::Vote,
@@ -122,7 +122,7 @@ impl Kind {
         }
     }
 
-    /// Whether a node that belongs to no cluster yet may ask it.
+    /// Returns whether a node that belongs to no cluster yet may send this kind of request.
     pub(crate) fn is_open(self) -> bool {
         matches!(self, Self::Hello | Self::Found | Self::Join)
     }
@@ -154,7 +154,7 @@ impl Request {
         })
     }
 
-    /// What it says.
+    /// Decodes the request's JSON payload.
     pub(crate) fn value<T: DeserializeOwned>(&self) -> Result<T, WireError> {
         Ok(serde_json::from_slice(&self.json)?)
     }
@@ -167,7 +167,7 @@ fn take(body: &mut Bytes, len: usize) -> Result<Bytes, WireError> {
     Ok(body.split_to(len))
 }
 
-/// The body of a request.
+/// Encodes the body of a request.
 pub(crate) fn request<T: Serialize>(
     kind: Kind,
     cluster_id: &str,
@@ -185,7 +185,7 @@ pub(crate) fn request<T: Serialize>(
     let mut body = BytesMut::with_capacity(total);
     body.put_u8(WIRE_VERSION);
     body.put_u8(kind.code());
-    // Cluster ids have 22 bytes; bounds are checked above and when one is set.
+    // Cluster ids have 22 bytes. The length is checked above, and when an id is set.
     body.put_u8(u8::try_from(cluster_id.len()).map_err(|_| WireError::Large(total))?);
     body.put_slice(cluster_id.as_bytes());
     body.put_u32(u32::try_from(json.len()).map_err(|_| WireError::Large(total))?);
@@ -194,7 +194,7 @@ pub(crate) fn request<T: Serialize>(
     Ok(body.freeze())
 }
 
-/// The body of an answer.
+/// Encodes the body of a response.
 pub(crate) fn answer<T: Serialize>(value: &T) -> Result<Bytes, WireError> {
     let mut body = vec![WIRE_VERSION];
     serde_json::to_writer(&mut body, value)?;
@@ -204,7 +204,7 @@ pub(crate) fn answer<T: Serialize>(value: &T) -> Result<Bytes, WireError> {
     Ok(body.into())
 }
 
-/// What an answer says.
+/// Decodes the body of a response.
 pub(crate) fn read_answer<T: DeserializeOwned>(body: &Bytes) -> Result<T, WireError> {
     match body.split_first() {
         Some((&WIRE_VERSION, json)) => Ok(serde_json::from_slice(json)?),

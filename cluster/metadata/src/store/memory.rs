@@ -7,12 +7,12 @@ use parking_lot::Mutex;
 use super::{Durability, Key, Store};
 use crate::{command::Command, error::StoreError, raft::command_of};
 
-/// A disk in memory. Clones share it; it outlives the service that keeps its log there, as a disk
-/// would: a simulation that restarts nodes hands it from one to the next.
+/// A disk in memory, which clones share. Like a real disk, the content outlives the service, so a
+/// simulation can pass the disk to a restarted node.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryDisk(Arc<Mutex<Content>>);
 
-/// The store on such a disk.
+/// The store on a [`MemoryDisk`].
 #[derive(Debug)]
 pub(crate) struct MemoryStore(Mutex<Option<MemoryDisk>>);
 
@@ -25,13 +25,13 @@ struct Content {
 // === impl MemoryDisk ===
 
 impl MemoryDisk {
-    /// A disk of its own with what is on this one now: what a crash at this moment leaves, since
-    /// every write is synced.
+    /// Returns an independent copy of the disk. Every write counts as synced, so the copy is what a
+    /// crash at this moment would leave.
     pub fn copy(&self) -> Self {
         Self(Arc::new(Mutex::new(self.0.lock().clone())))
     }
 
-    /// The commands in its log, applied or rejected, oldest first.
+    /// Returns the commands in the disk's log, applied or rejected, oldest first.
     pub fn commands(&self) -> Vec<Command> {
         let content = self.0.lock();
         let entries = content.log.values();
@@ -41,7 +41,7 @@ impl MemoryDisk {
 
 #[cfg(test)]
 impl MemoryDisk {
-    /// What was on the disk right after the node had promised to belong to a cluster.
+    /// Returns a copy of the disk as it was right after the node had stored its promise.
     pub(crate) fn only_promise(&self) -> Self {
         let mut content = self.0.lock().clone();
         content.log.clear();

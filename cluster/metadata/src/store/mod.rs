@@ -1,8 +1,9 @@
-//! Where the Raft log is kept: keys and bytes, no Raft.
+//! The key-value store that holds the Raft log. The store knows only keys and bytes, and
+//! [`crate::raft`] interprets the values.
 //!
-//! Calls block, so they are made through [`on_store`], never on an asynchronous worker. What Raft
-//! needs to survive a crash (entries, votes, snapshots, truncations) is on stable storage when a call
-//! returns. What a value means is decided in [`crate::raft`].
+//! Calls block, so they go through [`on_store`] and never run on an asynchronous worker. The data
+//! that Raft needs after a crash (entries, votes, snapshots, truncations) is on stable storage when
+//! a call returns.
 
 mod memory;
 #[cfg(feature = "rocksdb")]
@@ -20,7 +21,7 @@ pub(crate) use self::memory::MemoryStore;
 pub(crate) use self::rocks::RocksStore;
 use crate::error::StoreError;
 
-/// The values besides the log.
+/// The keys of the values that are stored beside the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Key {
     /// The last vote.
@@ -29,29 +30,30 @@ pub(crate) enum Key {
     Committed,
     /// The last log id that was trimmed from the log.
     Purged,
-    /// What the snapshot covers.
+    /// The snapshot's last entry and membership.
     SnapshotMeta,
     /// The snapshot.
     SnapshotData,
-    /// Which cluster this node has promised to belong to.
+    /// The cluster that this node has promised to belong to.
     Promise,
 }
 
 /// Whether a value must survive a crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Durability {
-    /// On stable storage when the call returns.
+    /// The value is on stable storage when the call returns.
     Synced,
-    /// With the next synced write, or when the operating system likes.
+    /// The value becomes durable with the next synced write, or when the operating system writes it
+    /// back.
     Lazy,
 }
 
 /// A log of entries by index, and a few values. One writer; all calls block.
 pub(crate) trait Store: Send + Sync + 'static {
-    /// Adds or replaces entries. Synced, all or nothing.
+    /// Adds or replaces entries, atomically and synced.
     fn append(&self, entries: &[(u64, Vec<u8>)]) -> Result<(), StoreError>;
-    /// The entries from `start` to before `end`, in order, with their indexes; stops once
-    /// `bytes_max` is passed, but not before the first.
+    /// Returns the entries in `start..end` in order, with their indexes. Stops once `bytes_max` is
+    /// exceeded, but always includes the first entry.
     fn read(
         &self,
         start: u64,
@@ -62,13 +64,13 @@ pub(crate) trait Store: Send + Sync + 'static {
     fn last(&self) -> Result<Option<Vec<u8>>, StoreError>;
     /// Removes all entries from `from` on. Synced.
     fn truncate(&self, from: u64) -> Result<(), StoreError>;
-    /// Removes all entries up to `to`, inclusive, and sets [`Key::Purged`], both or neither.
+    /// Atomically removes all entries up to and including `to`, and sets [`Key::Purged`].
     fn purge(&self, to: u64, purged: &[u8]) -> Result<(), StoreError>;
-    /// A value.
+    /// Returns the value of `key`, if any.
     fn get(&self, key: Key) -> Result<Option<Vec<u8>>, StoreError>;
     /// Sets a value.
     fn put(&self, key: Key, value: &[u8], durability: Durability) -> Result<(), StoreError>;
-    /// Sets both snapshot values, both or neither. Synced.
+    /// Sets both snapshot values, atomically and synced.
     fn put_snapshot(&self, meta: &[u8], data: &[u8]) -> Result<(), StoreError>;
     /// Writes out everything and releases the files; every later call fails.
     fn close(&self) -> Result<(), StoreError>;
@@ -77,7 +79,6 @@ pub(crate) trait Store: Send + Sync + 'static {
 // === impl Key ===
 
 impl Key {
-    /// All of them.
     #[cfg(test)]
     pub(crate) const ALL: [Self; 6] = [
         Self::Vote,

@@ -1,13 +1,13 @@
 //! The store on RocksDB.
 //!
-//! Column families: `log` (big-endian index to entry), `meta` (vote, committed, purged), `snapshot`
-//! (what it covers, and the image). All share one write-ahead log, so a batch over several of them is
-//! atomic, and a synced write makes every earlier one durable.
+//! The column families are `log` (big-endian index to entry), `meta` (vote, committed, purged) and
+//! `snapshot` (the snapshot's metadata, and the image). All share one write-ahead log, so a batch
+//! over several families is atomic, and a synced write makes every earlier write durable.
 //!
-//! A crash may tear the unsynced tail of the write-ahead log, and its last record may as well be a
-//! synced one that has rotted. To tell them apart, synced writes are counted twice: in their own batch,
-//! and afterwards in the [`SyncPoint`]. Recovery stops at the first bad record, and must have reached
-//! that count.
+//! A bad last record in the write-ahead log may be an unsynced tail that a crash has torn, or a
+//! synced write with bit rot. To distinguish the two cases, synced writes are counted twice: in
+//! their own batch, and afterwards in the [`SyncPoint`]. Recovery stops at the first bad record,
+//! and must have reached that count.
 
 use std::path::Path;
 
@@ -23,18 +23,18 @@ use crate::error::StoreError;
 const LOG: &str = "log";
 const META: &str = "meta";
 const SNAPSHOT: &str = "snapshot";
-/// In [`META`]: the number of synced writes, big-endian.
+/// The key in [`META`] that holds the number of synced writes, big-endian.
 const SYNCED_WRITES: &[u8] = b"synced";
 
-/// Bytes of write-ahead log before RocksDB writes out what holds it back. RocksDB allocates them at once, so a
-/// small disk gets less.
+/// The bounds on the size of the write-ahead log, at which RocksDB flushes the column families that
+/// keep the log alive. RocksDB preallocates the space, so a small disk gets less.
 const WAL_BYTES: std::ops::RangeInclusive<u64> = (2 << 20)..=(64 << 20);
-/// The part of the disk that the write-ahead log takes within those bounds.
+/// The divisor of the disk size that gives the size of the write-ahead log, within [`WAL_BYTES`].
 const WAL_PART: u64 = 64;
-/// The part of those bytes that each column family keeps in memory. The log is trimmed after snapshots, so it
-/// mostly dies there and never becomes a table file.
+/// The divisor of the write-ahead log's size that gives each column family's write buffer. The Raft
+/// log is purged after snapshots, so most entries never reach a table file.
 const WRITE_BUFFER_PART: u64 = 4;
-/// RocksDB's own log files that are kept, and the bytes of each.
+/// The number of RocksDB's own log files that are kept. The next constant is the size of each.
 const INFO_LOGS_MAX: usize = 3;
 const INFO_LOG_BYTES_MAX: usize = 1024 * 1024;
 
@@ -44,19 +44,19 @@ const AFTER_ALL: [u8; 9] = [0xff; 9];
 /// A RocksDB database, until it is closed.
 pub(crate) struct RocksStore {
     db: RwLock<Option<DB>>,
-    /// Locked for a whole synced write, so that counts reach the write-ahead log in order. `None` in a
-    /// store that is open for reading.
+    /// The count of synced writes. The lock is held for a whole synced write, so that counts reach
+    /// the write-ahead log in order. `None` in a read-only store.
     sync_point: Option<Mutex<SyncPoint>>,
 }
 
 // === impl RocksStore ===
 
 impl RocksStore {
-    /// Opens the database in `path`; makes it, and what is missing in it, only if `create`. `disk_bytes` is the
-    /// size of its disk.
+    /// Opens the database in `path`. Creates the database and missing column families only if
+    /// `create` is set. `disk_bytes` is the size of the disk.
     ///
     /// # Errors
-    /// It is not there, damaged, incomplete or open in another process.
+    /// Fails if the database is missing, corrupt, incomplete or open in another process.
     pub(crate) fn open(path: &Path, create: bool, disk_bytes: u64) -> Result<Self, StoreError> {
         let synced = SyncPoint::read(path)?;
         let wal_bytes = (disk_bytes / WAL_PART).clamp(*WAL_BYTES.start(), *WAL_BYTES.end());
@@ -73,13 +73,14 @@ impl RocksStore {
         })
     }
 
-    /// Opens the database in `path` for reading: no file with data is written, moved or deleted,
-    /// while [`Self::open`] turns the write-ahead log into a table before anything can be checked.
+    /// Opens the database in `path` for reading, without writing, moving or deleting any data file.
+    /// [`Self::open`], in contrast, turns the write-ahead log into a table before anything can be
+    /// checked.
     ///
     /// # Errors
-    /// It is not there, damaged or incomplete.
+    /// Fails if the database is missing, corrupt or incomplete.
     pub(crate) fn open_to_read(path: &Path) -> Result<Self, StoreError> {
-        /// What the last process wrote is still in the write-ahead log.
+        /// A write-ahead log is expected, because it still holds the last process's writes.
         const LOG_FILE_IS_ERROR: bool = false;
         let synced = SyncPoint::read(path)?;
         let options = options(synced);
@@ -98,7 +99,8 @@ impl RocksStore {
     }
 
     fn with<T>(&self, work: impl FnOnce(&DB) -> Result<T, StoreError>) -> Result<T, StoreError> {
-        // Shared with other calls; only closing takes it alone, and waits for them.
+        // Calls share the lock. Only closing takes the lock exclusively, and so waits for running
+        // calls.
         work(self.db.read().as_ref().ok_or(StoreError::Closed)?)
     }
 
@@ -124,10 +126,10 @@ impl RocksStore {
     }
 }
 
-/// How many synced writes the database holds.
+/// Returns the number of synced writes that the database holds.
 ///
 /// # Errors
-/// Fewer than `synced`, which had completed.
+/// Fails if the number is below `synced`, the number of writes that had completed.
 fn recovered_writes(db: &DB, synced: Option<u64>) -> Result<u64, StoreError> {
     let stored = db
         .get_cf(family(db, META)?, SYNCED_WRITES)
@@ -145,10 +147,11 @@ fn options(synced: Option<u64>) -> Options {
     options.set_paranoid_checks(true);
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_wal_recovery_mode(match synced {
-        // Silently drops everything from the first bad record on, which the count then judges.
+        // This mode silently drops everything from the first bad record on. The count then shows
+        // whether synced writes were lost.
         Some(_) => DBRecoveryMode::PointInTime,
-        // Without a count, a bad checksum may be in an acknowledged write. Only a record that is cut
-        // short passes.
+        // Without a count, a bad checksum may be in an acknowledged write, so only a truncated
+        // record is tolerated.
         None => DBRecoveryMode::TolerateCorruptedTailRecords,
     });
     options.set_keep_log_file_num(INFO_LOGS_MAX);
@@ -219,7 +222,7 @@ impl Store for RocksStore {
     }
 
     fn purge(&self, to: u64, purged: &[u8]) -> Result<(), StoreError> {
-        // Not synced: after a crash the entries are there again, and are trimmed again.
+        // The purge is not synced. After a crash, the entries reappear and are purged again.
         self.write(Durability::Lazy, |db, batch| {
             let after = to.saturating_add(1).to_be_bytes();
             batch.delete_range_cf(family(db, LOG)?, &0u64.to_be_bytes()[..], &after[..]);
@@ -256,8 +259,8 @@ impl Store for RocksStore {
         let Some(db) = self.db.write().take() else {
             return Ok(());
         };
-        // Table files are checksummed and named in the manifest; so after a clean stop nothing hangs
-        // on the write-ahead log.
+        // Table files are checksummed and named in the manifest, so after a clean stop no data
+        // depends on the write-ahead log.
         let families = [LOG, META, SNAPSHOT].map(|name| family(&db, name));
         let families = families.into_iter().collect::<Result<Vec<_>, _>>()?;
         let mut options = FlushOptions::default();
@@ -272,7 +275,7 @@ fn family<'a>(db: &'a DB, name: &'static str) -> Result<&'a ColumnFamily, StoreE
     db.cf_handle(name).ok_or(StoreError::Missing { what: name })
 }
 
-/// Column family and key of a value.
+/// Returns the column family and the RocksDB key of a value.
 fn place(key: Key) -> (&'static str, &'static [u8]) {
     match key {
         Key::Vote => (META, b"vote"),

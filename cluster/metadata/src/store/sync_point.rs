@@ -1,7 +1,8 @@
-//! How many synced writes the store has completed, kept outside its write-ahead log.
+//! The number of synced writes that the store has completed, kept outside the write-ahead log.
 //!
-//! The file `sync-point` holds the count (8 bytes) and its CRC-32C (4 bytes), both little-endian. It is
-//! overwritten in place, within one sector, and synced before a write is acknowledged.
+//! The file `sync-point` holds the count (8 bytes) and its CRC-32C (4 bytes), both little-endian.
+//! The file is overwritten in place, within one sector, and is synced before a write is
+//! acknowledged.
 
 use std::{
     io::{self, IoSlice},
@@ -17,7 +18,7 @@ use crate::error::StoreError;
 pub(super) const FILE: &str = "sync-point";
 const FILE_BYTES: usize = 12;
 
-/// The open file.
+/// The open `sync-point` file and the current count.
 pub(super) struct SyncPoint {
     path: PathBuf,
     file: Arc<dyn File>,
@@ -46,7 +47,8 @@ impl SyncPoint {
         }
     }
 
-    /// Opens the file of a store that durably holds `count` writes. `stored` is what [`Self::read`] gave.
+    /// Opens the file of a store that durably holds `count` writes. `stored` is the result of
+    /// [`Self::read`].
     pub(super) fn open(dir: &Path, count: u64, stored: Option<u64>) -> Result<Self, StoreError> {
         let path = dir.join(FILE);
         let open = || {
@@ -63,8 +65,8 @@ impl SyncPoint {
         self.count
     }
 
-    /// Removes the file of a store whose write-ahead log is no longer needed. The first release may
-    /// run on it next, which would leave the count behind the synced writes.
+    /// Removes the file of a store whose write-ahead log is no longer needed. The first release
+    /// does not update the file, and would leave a stale count if it ran on the store next.
     pub(super) fn remove(&self) -> Result<(), StoreError> {
         let removed = RealFs.remove_file(&self.path);
         removed.map_err(|error| failed(&self.path, &error))

@@ -12,13 +12,13 @@ use mainstem_record::BrokerId;
 
 use super::{BODY_BYTES_MAX, CallError, Handler, PeerName, Purpose, Transport};
 
-// What a transport must carry, these connections do.
+// The inter-node connections must support the largest body.
 const _: () = assert!(BODY_BYTES_MAX <= mainstem_peers::BODY_BYTES_MAX);
 
-/// The code of every refusal; what matters is its text.
+/// The code of every rejection. Only the rejection's text matters.
 const REFUSED: u16 = 1;
 
-/// Calls over [`Peers`].
+/// The transport over [`Peers`].
 #[derive(Clone, Debug)]
 pub struct PeersTransport(Peers);
 
@@ -28,7 +28,7 @@ struct Serving(Arc<dyn Handler>);
 // === impl PeersTransport ===
 
 impl PeersTransport {
-    /// The services of the metadata quorum on `peers`.
+    /// Creates the transport of the metadata quorum on `peers`.
     pub fn new(peers: Peers) -> Self {
         Self(peers)
     }
@@ -132,7 +132,7 @@ fn failed(error: PeerError) -> CallError {
         PeerError::Unreachable(Unreachable::Handshake(handshake)) => match handshake {
             HandshakeError::Itself => CallError::Myself,
             HandshakeError::Duplicate { node } => CallError::Duplicate(node),
-            // These are a matter of configuration: they do not heal by waiting.
+            // These errors come from the configuration, so a retry does not help.
             error @ (HandshakeError::Cluster { .. }
             | HandshakeError::Secret
             | HandshakeError::PeerRequiresTls
