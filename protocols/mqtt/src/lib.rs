@@ -1,8 +1,8 @@
 //! The MQTT protocol: codec, packet-level session machine, connection shell.
 //!
-//! - [`codec`]: bytes to packets and back; no state.
-//! - [`machine`]: what each packet makes the server do next; no I/O, no clock.
-//! - `shell`: sockets, clock and broker around the two: [`MqttProtocol`].
+//! - [`codec`] converts bytes to packets and back, and has no state.
+//! - [`machine`] decides what the server does for each packet, and has no I/O or clock.
+//! - `shell` connects both to the sockets, the clock and the broker, as [`MqttProtocol`].
 
 pub mod codec;
 pub mod machine;

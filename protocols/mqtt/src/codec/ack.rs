@@ -1,4 +1,4 @@
-//! PUBACK, PUBREC, PUBREL and PUBCOMP (3.4 to 3.7): one shape, both directions.
+//! PUBACK, PUBREC, PUBREL and PUBCOMP (3.4 to 3.7), which have the same layout in both directions.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -10,7 +10,7 @@ use super::{
     write::{self, Explain},
 };
 
-/// Which of the four.
+/// The packet type of an acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AckKind {
     /// Answers a QoS 1 PUBLISH.
@@ -26,9 +26,8 @@ pub enum AckKind {
 /// The content of an acknowledgement.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ack {
-    /// The exchange that it belongs to.
     pub packet_id: PacketId,
-    /// Always success before version 5.
+    /// The reason code, which is always success before version 5.
     pub reason: ReasonCode,
     /// Reason string and user properties.
     pub properties: Properties,
@@ -44,7 +43,7 @@ impl AckKind {
         }
     }
 
-    /// The reason codes of tables 3-4 to 3-7.
+    /// Whether tables 3-4 to 3-7 allow `reason` for this packet type.
     fn allows(self, reason: ReasonCode) -> bool {
         match self {
             Self::PubAck | Self::PubRec => matches!(
@@ -108,12 +107,12 @@ impl Ack {
         Ok(ack)
     }
 
-    /// Appends the packet to `out`, in the shortest form that says it. Before version 5 only the
-    /// identifier is said, so a refusal must not be encoded for those: it would read as success.
+    /// Appends the packet to `out` in its shortest form. Before version 5 the packet holds only the
+    /// identifier, so a rejection cannot be encoded: the client would read it as success.
     ///
     /// # Errors
-    /// [`EncodeError::NotInVersion`] for a refused PUBLISH before version 5;
-    /// [`EncodeError::TooLarge`] as its variant says.
+    /// [`EncodeError::NotInVersion`] for a rejected PUBLISH before version 5, and
+    /// [`EncodeError::TooLarge`] if the packet exceeds the client's maximum size.
     pub fn encode(
         &self,
         kind: AckKind,

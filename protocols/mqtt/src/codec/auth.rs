@@ -16,15 +16,15 @@ use super::{
 /// A step of enhanced authentication.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Auth {
-    /// Continue (0x18); from a client also re-authenticate (0x19), from a server success.
+    /// Continue (0x18), re-authenticate (0x19, only from a client) or success (only from a server).
     pub reason: ReasonCode,
-    /// The method that the step belongs to.
+    /// The authentication method.
     pub method: Utf8Str,
-    /// Properties, method and data among them.
+    /// All properties, including the authentication method and data.
     pub properties: Properties,
 }
 
-/// Leaves the data out.
+/// Omits the authentication data.
 impl fmt::Debug for Auth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Auth")
@@ -35,11 +35,11 @@ impl fmt::Debug for Auth {
 }
 
 impl Auth {
-    /// A packet with a method and its data.
+    /// Creates a packet with an authentication method and its data.
     ///
     /// # Errors
-    /// Protocol error (0x82) for more than 65,535 bytes of data, which a server has only if it
-    /// repeats what the client has sent.
+    /// Protocol error (0x82) for more than 65,535 bytes of data, which happens only if the server
+    /// echoes the client's data.
     pub fn new(reason: ReasonCode, method: &Utf8Str, data: &[u8]) -> Result<Auth, DecodeError> {
         let mut block = PropertyWriter::new();
         block
@@ -71,8 +71,8 @@ impl Auth {
     /// Decodes the body of a client's AUTH.
     ///
     /// # Errors
-    /// Malformed (0x81); protocol error (0x82) for a reason code that is a server's to send, which
-    /// success is (an empty AUTH says that), and without a method.
+    /// Malformed (0x81). Protocol error (0x82) if the method is missing, or for a reason code that
+    /// only a server may send. Success is such a code, and an empty AUTH means success.
     pub fn decode(body: Bytes, limits: &Limits) -> Result<Auth, DecodeError> {
         let mut reader = Reader::new(body);
         let reason = if reader.is_empty() {

@@ -1,5 +1,5 @@
-//! The other side of the codec: what clients write and read, for links to other brokers. What a server
-//! sends is checked as strictly as what a client sends.
+//! The client's side of the codec, which links to other brokers use. Packets from a server are
+//! checked as strictly as packets from a client.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -33,7 +33,7 @@ impl ServerPacket {
     /// Decodes a packet from a server. CONNACK before version 5 has its return code as `reason`.
     ///
     /// # Errors
-    /// As for packets from clients.
+    /// The same errors as for packets from clients.
     pub fn decode(frame: Frame, version: Version) -> Result<ServerPacket, DecodeError> {
         let limits = &limits();
         let kind = frame
@@ -89,7 +89,7 @@ impl ServerPacket {
     }
 }
 
-/// A server's topics are bounded by their length alone.
+/// The limits for packets from a server, whose topics may have any number of levels.
 fn limits() -> Limits {
     Limits {
         topic_levels_max: usize::MAX,
@@ -97,8 +97,8 @@ fn limits() -> Limits {
     }
 }
 
-/// PUBACK or PUBREC. Mosquitto answers a payload above its limit with Packet too large, which the standard
-/// does not list for them.
+/// Decodes PUBACK or PUBREC. Also accepts Packet too large, which the standard does not list for
+/// these packets, but with which Mosquitto answers a payload above its limit.
 fn decode_receipt(kind: AckKind, body: Bytes, version: Version) -> Result<Ack, DecodeError> {
     if version.is_v5() && body.get(2) == Some(&ReasonCode::PACKET_TOO_LARGE.0) {
         let packet_id = Reader::new(body).packet_id()?;
@@ -265,7 +265,7 @@ pub fn encode_unsubscribe(
     encode_body(PacketType::Unsubscribe.first_byte(), &body, out)
 }
 
-/// Appends a client's DISCONNECT; only version 5 says more than that.
+/// Appends a client's DISCONNECT. The reason code and properties are written only in version 5.
 ///
 /// # Errors
 /// [`EncodeError::TooLarge`] if the wire format cannot express its size.
@@ -284,7 +284,7 @@ pub fn encode_disconnect(
     encode_body(first, &body, out)
 }
 
-/// Appends an AUTH; its method and data are among `properties`.
+/// Appends an AUTH. `properties` must include the authentication method and data.
 ///
 /// # Errors
 /// [`EncodeError::TooLarge`] if the wire format cannot express its size.

@@ -11,11 +11,10 @@ use super::{
 /// The server's answer to CONNECT.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConnAck {
-    /// Whether the server has a session for the client; false with every refusal.
+    /// Whether the server has a session for the client. False with every rejection.
     pub session_present: bool,
-    /// Success or why not.
     pub reason: ReasonCode,
-    /// Properties of the session and of a refusal; dropped before version 5.
+    /// The properties of the session or of the rejection. Not encoded before version 5.
     pub properties: Properties,
 }
 
@@ -32,8 +31,9 @@ impl ConnAck {
     /// Appends the packet to `out`.
     ///
     /// # Errors
-    /// [`EncodeError::NotInVersion`] where an older version has no return code for the reason: the
-    /// connection is then closed without an answer. [`EncodeError::TooLarge`] as its variant says.
+    /// [`EncodeError::NotInVersion`] if an older version has no return code for the reason. The
+    /// connection is then closed without an answer. [`EncodeError::TooLarge`] if the packet exceeds
+    /// the client's maximum size.
     pub fn encode(&self, peer: &Peer, out: &mut BytesMut) -> Result<(), EncodeError> {
         let session_present = self.session_present && !self.reason.is_error();
         let code = if peer.version.is_v5() {
@@ -46,7 +46,7 @@ impl ConnAck {
         let properties = write::fit(peer, Explain::Always, 2, &self.properties)?;
         let remaining = 2 + write::properties_len(peer.version, &properties);
         write::header(out, peer, PacketType::ConnAck.first_byte(), remaining)?;
-        // In MQTT 3.1 the first byte is reserved and 0: that version knows no "session present".
+        // MQTT 3.1 has no Session Present flag: the first byte is reserved and must be 0.
         let known = peer.version != super::Version::V31;
         out.put_u8(u8::from(session_present && known));
         out.put_u8(code);

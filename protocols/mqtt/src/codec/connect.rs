@@ -25,44 +25,38 @@ const USER_NAME: u8 = 0x80;
 /// A client's first packet.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Connect {
-    /// The version that the client speaks.
     pub version: Version,
-    /// Whether the client is another broker. Never in version 5, whose bridges ask for what they
-    /// need in their subscription options.
+    /// Whether the client is another broker. Always false in version 5, where bridges use
+    /// subscription options instead.
     pub is_bridge: bool,
     /// Clean Start, or Clean Session before version 5.
     pub clean_start: bool,
-    /// Keep alive in seconds; 0 turns it off.
+    /// The keep alive in seconds. 0 disables it.
     pub keep_alive_secs: u16,
-    /// The client identifier; if empty, the server is to assign one.
+    /// The client identifier. If it is empty, the server must assign one.
     pub client_id: Utf8Str,
-    /// The message to publish when the client is gone.
     pub will: Option<Will>,
-    /// The user name; it may be present and empty.
+    /// The user name, which may be present and empty.
     pub username: Option<Utf8Str>,
-    /// The password: binary; it may be present and empty.
+    /// The binary password, which may be present and empty.
     pub password: Option<Bytes>,
-    /// Properties; empty before version 5.
+    /// Empty before version 5.
     pub properties: Properties,
 }
 
-/// The message that a server publishes on behalf of a client that is gone (3.1.3).
+/// The message that the server publishes on behalf of a client whose connection has ended (3.1.3).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Will {
-    /// Where to.
     pub topic: TopicName,
-    /// What.
     pub payload: Bytes,
-    /// How.
     pub qos: QoS,
-    /// Whether as a retained message.
     pub retain: bool,
-    /// Will properties, the delay among them; empty before version 5.
+    /// The will properties, including the delay. Empty before version 5.
     pub properties: Properties,
 }
 
 impl Will {
-    /// Seconds between the loss of the connection and the will.
+    /// The delay in seconds between the loss of the connection and the publication of the will.
     pub fn delay_secs(&self) -> u32 {
         self.properties
             .u32(PropertyId::WillDelayInterval)
@@ -74,13 +68,13 @@ impl Will {
         self.properties.u32(PropertyId::MessageExpiryInterval)
     }
 
-    /// Whether the payload is what its Payload Format Indicator says.
+    /// Whether the payload matches its Payload Format Indicator.
     pub fn is_payload_format_kept(&self) -> bool {
         super::publish::is_payload_format_kept(&self.properties, &self.payload)
     }
 }
 
-/// Leaves the password out.
+/// Omits the password.
 impl fmt::Debug for Connect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Connect")
@@ -175,8 +169,8 @@ impl Connect {
         })
     }
 
-    /// Seconds that the session outlives the connection; `u32::MAX` means for ever. Before version
-    /// 5 that is all that Clean Session can say.
+    /// The number of seconds that the session outlives the connection. `u32::MAX` means forever.
+    /// Before version 5, Clean Session selects either 0 or forever.
     pub fn session_expiry_secs(&self) -> u32 {
         match self.version {
             Version::V5 => self
@@ -188,26 +182,27 @@ impl Connect {
         }
     }
 
-    /// QoS 1 and 2 messages that the client takes unacknowledged; 65,535 where it does not say.
+    /// The number of unacknowledged QoS 1 and 2 messages that the client accepts, by default
+    /// 65,535.
     pub fn receive_maximum(&self) -> u16 {
         self.properties
             .u16(PropertyId::ReceiveMaximum)
             .unwrap_or(u16::MAX)
     }
 
-    /// Topic aliases that the client takes; 0 where it does not say.
+    /// The number of topic aliases that the client accepts, by default 0.
     pub fn topic_alias_maximum(&self) -> u16 {
         self.properties
             .u16(PropertyId::TopicAliasMaximum)
             .unwrap_or(0)
     }
 
-    /// The method of enhanced authentication, if the client wants it.
+    /// The method of enhanced authentication, if the client requests one.
     pub fn authentication_method(&self) -> Option<Utf8Str> {
         self.properties.text(PropertyId::AuthenticationMethod)
     }
 
-    /// What encoders must know of this client.
+    /// Returns the client's settings that affect encoding.
     pub fn peer(&self) -> Peer {
         Peer {
             version: self.version,
@@ -221,9 +216,12 @@ impl Connect {
     }
 }
 
-/// In which version to answer a CONNECT that cannot be decoded, from what its first bytes say, or
-/// `None` if they speak of no MQTT at all and the connection is just closed. A level above 5 is
-/// answered as version 5, any other unknown one as 3.1.1, whose clients read return code 1.
+/// Returns the version in which to answer a CONNECT that cannot be decoded, judging by the first
+/// bytes.
+///
+/// `None` means that the protocol name is not MQTT's, and the connection is closed without an
+/// answer. A level above 5 is answered as version 5, and any other unknown level as 3.1.1, whose
+/// clients read return code 1.
 pub fn answer_version(body: &Bytes) -> Option<Version> {
     let mut reader = Reader::new(body.clone());
     let name = reader.binary().ok()?;
@@ -235,11 +233,11 @@ pub fn answer_version(body: &Bytes) -> Option<Version> {
     })
 }
 
-/// The client identifier of a CONNECT that cannot be decoded, unchecked: for the log only.
+/// Returns the unchecked client identifier of a CONNECT that cannot be decoded, for logging only.
 pub fn claimed_client_id(body: &Bytes) -> Option<Bytes> {
     let mut reader = Reader::new(body.clone());
     let version = version(&reader.binary().ok()?, reader.u8().ok()?)?;
-    // Flags and keep alive.
+    // These bytes are the flags and the keep alive.
     reader.take(3).ok()?;
     if version.is_v5() {
         let properties = reader.varint().ok()?;
@@ -257,7 +255,7 @@ fn version(name: &[u8], level: u8) -> Option<Version> {
     }
 }
 
-/// Checks the connect flags (3.1.2.3 to 3.1.2.9); the QoS of the will.
+/// Checks the connect flags (3.1.2.3 to 3.1.2.9), and returns the QoS of the will.
 fn check_flags(flags: u8, version: Version) -> Result<QoS, DecodeError> {
     // MQTT 3.1 calls bit 0 unused.
     if flags & 0x01 != 0 && version != Version::V31 {
@@ -276,8 +274,9 @@ fn check_flags(flags: u8, version: Version) -> Result<QoS, DecodeError> {
     Ok(will_qos)
 }
 
-/// Before version 5 an empty identifier needs a clean session (3.1.1) or is not known at all (3.1);
-/// we assign one to clean 3.1 sessions too, since some 3.1 clients do as 3.1.1 taught.
+/// Checks the client identifier. MQTT 3.1.1 allows an empty identifier only with a clean session,
+/// and 3.1 does not allow one. We apply the rule of 3.1.1 to both, because some 3.1 clients follow
+/// it.
 fn check_client_id(id: &Utf8Str, clean_start: bool, version: Version) -> Result<(), DecodeError> {
     if id.is_empty() && !version.is_v5() && !clean_start {
         return Err(DecodeError::new(
@@ -304,8 +303,8 @@ fn user_name(name: Utf8Str) -> Result<Utf8Str, DecodeError> {
     Ok(name)
 }
 
-/// In MQTT 3.1 the remaining length has the last word over the user name and password flags (3.1
-/// specification, 3.1): a flag without its field means that the field is absent.
+/// Whether the user name or password is present. In MQTT 3.1 the remaining length overrides the
+/// flags (3.1 specification, 3.1): a flag without its field means that the field is absent.
 fn is_present(flags: u8, flag: u8, reader: &Reader, version: Version) -> bool {
     flags & flag != 0 && !(version == Version::V31 && reader.is_empty())
 }

@@ -1,4 +1,4 @@
-//! DISCONNECT (3.14), both directions, and PINGRESP, which has nothing of its own to say.
+//! DISCONNECT (3.14) in both directions, and PINGRESP, which has no content.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -13,9 +13,9 @@ use super::{
 /// The end of a connection, with its reason.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Disconnect {
-    /// Why; always success (a normal end) from older clients.
+    /// The reason code. Before version 5 it is always success, which means a normal disconnect.
     pub reason: ReasonCode,
-    /// Properties; empty before version 5.
+    /// Empty before version 5.
     pub properties: Properties,
 }
 
@@ -67,8 +67,8 @@ impl Disconnect {
         Ok(disconnect)
     }
 
-    /// The session expiry interval in seconds that the client wants from now on, if it says so.
-    /// That it may not be raised from 0 (3.14.2.2.2) needs the CONNECT to tell.
+    /// The new session expiry interval in seconds, if the client sends one. The caller must check
+    /// against the CONNECT that the interval is not raised from 0 (3.14.2.2.2).
     pub fn session_expiry_secs(&self) -> Option<u32> {
         self.properties.u32(PropertyId::SessionExpiryInterval)
     }
@@ -76,8 +76,8 @@ impl Disconnect {
     /// Appends the packet to `out`.
     ///
     /// # Errors
-    /// [`EncodeError::NotInVersion`] before version 5, where servers only close;
-    /// [`EncodeError::TooLarge`] as its variant says.
+    /// [`EncodeError::NotInVersion`] before version 5, where a server just closes the connection.
+    /// [`EncodeError::TooLarge`] if the packet exceeds the client's maximum size.
     pub fn encode(&self, peer: &Peer, out: &mut BytesMut) -> Result<(), EncodeError> {
         if !peer.version.is_v5() {
             return Err(EncodeError::NotInVersion);
@@ -109,7 +109,7 @@ pub fn encode_ping_resp(out: &mut BytesMut) {
     out.put_slice(&[PacketType::PingResp.first_byte(), 0]);
 }
 
-/// The reason codes of table 3-13 that are marked as sent by clients.
+/// Whether table 3-13 allows a client to send `reason`.
 fn is_reason_of_client(reason: ReasonCode) -> bool {
     matches!(
         reason,

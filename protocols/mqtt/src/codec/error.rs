@@ -1,16 +1,19 @@
-//! What can go wrong between bytes and packets.
+//! The errors of decoding and encoding.
 
 use super::ReasonCode;
 
-/// A packet that cannot be accepted. The connection must be closed; `reason` is what a v5 client is
-/// told first (in CONNACK for a CONNECT, else in DISCONNECT), older ones are told nothing, except
-/// by [`ReasonCode::connack_code_v3`].
+/// A packet that cannot be accepted. The connection must be closed.
+///
+/// A version 5 client first receives `reason`, in CONNACK for a CONNECT and otherwise in
+/// DISCONNECT. An older client receives at most the return code from
+/// [`ReasonCode::connack_code_v3`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{what} (0x{:02x})", reason.0)]
 pub struct DecodeError {
     /// The v5 reason code, always 0x80 or above.
     pub reason: ReasonCode,
-    /// What was wrong: ours, never the peer's text, so that it may go into logs and reason strings.
+    /// A description of the fault. It never contains the peer's text, so it is safe in logs and
+    /// reason strings.
     pub what: &'static str,
 }
 
@@ -20,30 +23,31 @@ impl DecodeError {
         Self { reason, what }
     }
 
-    /// Bytes that are no packet (0x81).
+    /// Creates a Malformed Packet error (0x81), for bytes that cannot be parsed.
     pub const fn malformed(what: &'static str) -> Self {
         Self::new(ReasonCode::MALFORMED_PACKET, what)
     }
 
-    /// A packet that the protocol forbids here (0x82).
+    /// Creates a Protocol Error (0x82), for a packet that the protocol forbids here.
     pub const fn protocol(what: &'static str) -> Self {
         Self::new(ReasonCode::PROTOCOL_ERROR, what)
     }
 }
 
-/// A packet that was not written; the output buffer is as it was before.
+/// The reason that a packet was not written. The output buffer is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
-    /// Larger than the client's Maximum Packet Size, even without its reason string and user
+    /// The packet exceeds the client's Maximum Packet Size, even without the reason string and user
     /// properties. A PUBLISH is then dropped as if it had been delivered (3.1.2.11.4).
     #[error("packet of {bytes} bytes exceeds the client's maximum packet size of {max}")]
     TooLarge {
         /// Size of the packet in bytes, saturated at `usize::MAX`.
         bytes: usize,
-        /// What the client (or the wire format) allows.
+        /// The limit of the client or of the wire format, in bytes.
         max: usize,
     },
-    /// The client's protocol version has no way to say this; the sender just closes or goes on.
+    /// The client's protocol version cannot express this packet. The sender closes the connection
+    /// or continues without the packet.
     #[error("packet is not supported by the client's protocol version")]
     NotInVersion,
 }

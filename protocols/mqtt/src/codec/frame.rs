@@ -1,24 +1,24 @@
-//! Frames: where a packet begins and ends. The only place that looks at bytes which may be a part
-//! of a packet.
+//! Splits a byte stream into frames, each of which holds one packet. No other part of the codec
+//! sees incomplete packets.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::{DecodeError, ReasonCode, packet::PacketType, varint};
 
-/// What the start of a buffer says.
+/// The result of looking for a packet at the start of a buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
-    /// Not a whole packet yet.
+    /// The packet is incomplete.
     NeedMore {
-        /// The buffer must hold at least this many bytes before it is worth looking again. Bounded
-        /// by the packet limit, so reserving it is safe.
+        /// The number of bytes that the buffer must hold before the next check. The packet limit
+        /// bounds this number, so reserving that much is safe.
         buffer_bytes: usize,
     },
-    /// A whole packet lies at the start.
+    /// The buffer starts with a complete packet.
     Ready {
-        /// Bytes of type, flags and remaining length.
+        /// The size of the fixed header: type, flags and remaining length.
         header_bytes: usize,
-        /// Bytes of the packet, header included.
+        /// The size of the packet, including the header.
         frame_bytes: usize,
     },
 }
@@ -28,7 +28,7 @@ pub enum Check {
 pub struct Frame {
     /// Packet type (high four bits) and flags (low four).
     pub first: u8,
-    /// Variable header and payload; exactly as long as the remaining length said.
+    /// The variable header and the payload, exactly as long as the remaining length.
     pub body: Bytes,
 }
 
@@ -80,16 +80,17 @@ pub fn check(buffer: &[u8], packet_bytes_max: u32) -> Result<Check, DecodeError>
     })
 }
 
-/// As [`check`], for the first packet of a connection: refuses by the very first byte what is no
-/// CONNECT, so that a stranger cannot make the server wait for anything else.
+/// Like [`check`], for the first packet of a connection. Rejects anything but a CONNECT by the
+/// first byte, so that an unauthenticated peer cannot make the server wait for another packet.
 ///
 /// # Errors
-/// Those of [`check`]; malformed (0x81) for a CONNECT with QoS 3 and the reserved type 0; protocol
-/// error (0x82) for other packets.
+/// The errors of [`check`]. Malformed (0x81) for a CONNECT with QoS 3 and for the reserved type 0.
+/// Protocol error (0x82) for other packets.
 pub fn check_first(buffer: &[u8], packet_bytes_max: u32) -> Result<Check, DecodeError> {
     if let Some(&first) = buffer.first() {
         match PacketType::from_bits(first >> 4) {
-            // MQTT 3.1 ignores the flags. It has no QoS 3 either, which is how TLS begins.
+            // MQTT 3.1 ignores the flags. But it has no QoS 3, and the first byte of a TLS
+            // handshake reads as a CONNECT with QoS 3.
             Some(PacketType::Connect) if first & 0b0110 != 0b0110 => {}
             Some(PacketType::Connect) => {
                 return Err(DecodeError::malformed(
@@ -103,20 +104,20 @@ pub fn check_first(buffer: &[u8], packet_bytes_max: u32) -> Result<Check, Decode
     check(buffer, packet_bytes_max)
 }
 
-/// Takes one packet off the start of `buffer`, or `None` if it is not all there. The frame shares
-/// the buffer's memory.
+/// Removes one packet from the start of `buffer`, or returns `None` if the packet is incomplete.
+/// The frame shares the buffer's memory.
 ///
 /// # Errors
-/// Those of [`check`]; the buffer is then untouched.
+/// The errors of [`check`]. The buffer is then unchanged.
 pub fn split(buffer: &mut BytesMut, packet_bytes_max: u32) -> Result<Option<Frame>, DecodeError> {
     let checked = check(buffer, packet_bytes_max)?;
     Ok(take(buffer, checked))
 }
 
-/// As [`split`], for the first packet of a connection; see [`check_first`].
+/// Like [`split`], for the first packet of a connection. See [`check_first`].
 ///
 /// # Errors
-/// Those of [`check_first`]; the buffer is then untouched.
+/// The errors of [`check_first`]. The buffer is then unchanged.
 pub fn split_first(
     buffer: &mut BytesMut,
     packet_bytes_max: u32,

@@ -1,17 +1,16 @@
 //! The MQTT wire format, versions 3.1, 3.1.1 and 5, for the server's role.
 //!
-//! Here live: frame detection, decoding of what clients send, encoding of what servers send, and
-//! the rules of topic names and filters. Here may not live: I/O, clocks, session state, or a
-//! decision about what a packet means; a packet that leaves this module is well-formed and
-//! allowed for its version and its sender, nothing more.
+//! This module finds frames, decodes client packets, encodes server packets, and validates topic
+//! names and filters. It has no I/O, clock or session state, and does not interpret packets. A
+//! decoded packet is only known to be well-formed and allowed for its version and sender.
 //!
-//! Rules that hold everywhere:
-//! - nothing is allocated because of a length that a peer claims; a frame is bounded by its header
-//!   ([`frame::check`]) and everything inside is a slice of it;
-//! - a frame is used up to its last byte, or it is malformed;
-//! - a [`DecodeError`] carries the v5 reason code with which the connection is to be closed;
-//! - v5 properties stay the validated raw bytes of the frame ([`Properties`]) and are read lazily,
-//!   so that a PUBLISH that is only passed on costs no allocation.
+//! These rules hold throughout:
+//! - Nothing is allocated for a length that a peer claims. A frame is bounded by its header
+//!   ([`frame::check`]), and every field is a slice of the frame.
+//! - A frame with trailing bytes is malformed.
+//! - A [`DecodeError`] carries the v5 reason code with which the connection must be closed.
+//! - Version 5 properties remain validated raw bytes of the frame ([`Properties`]) and are read
+//!   lazily, so forwarding a PUBLISH costs no allocation.
 //!
 //! ```text
 //! bytes --frame::split--> Frame --Packet::decode(version, limits)--> Packet
@@ -66,5 +65,5 @@ pub const PACKET_BYTES_MAX_DEFAULT: u32 = 2_000_000;
 /// Largest packet that the protocol can express, in bytes and with its fixed header (2.1.4).
 pub const PACKET_BYTES_MAX_WIRE: u32 = varint::VALUE_MAX + 5;
 
-/// Levels of a topic name or topic filter (a share prefix not counted), by default.
+/// The default limit on the levels of a topic name or filter, not counting a share prefix.
 pub const TOPIC_LEVELS_MAX: usize = 201;

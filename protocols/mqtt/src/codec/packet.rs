@@ -1,4 +1,4 @@
-//! All packets that a client may send, and the way from a frame to one of them.
+//! The packets that a client may send, and their decoding from a frame.
 
 use super::{
     Ack, AckKind, Auth, Connect, DecodeError, Disconnect, Frame, Limits, Publish, Subscribe,
@@ -31,7 +31,7 @@ pub enum PacketType {
 }
 
 impl PacketType {
-    /// The type of four bits, or `None` for the reserved type 0 (and everything above 15).
+    /// Converts the four type bits. Returns `None` for the reserved type 0 and for values above 15.
     pub const fn from_bits(bits: u8) -> Option<Self> {
         Some(match bits {
             1 => Self::Connect,
@@ -53,7 +53,7 @@ impl PacketType {
         })
     }
 
-    /// The flag bits that the type must have (table 2-2); those of PUBLISH mean something.
+    /// The flag bits that this type must have (table 2-2). Only PUBLISH has variable flags.
     const fn flags(self) -> u8 {
         match self {
             Self::PubRel | Self::Subscribe | Self::Unsubscribe => 0b0010,
@@ -70,41 +70,36 @@ impl PacketType {
 /// A packet from a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Packet {
-    /// Opens the session; the first packet and only that.
+    /// Opens the session. Allowed only as the first packet.
     Connect(Box<Connect>),
-    /// A message.
     Publish(Publish),
-    /// The client has a QoS 1 message.
+    /// The client has received a QoS 1 message.
     PubAck(Ack),
-    /// The client has a QoS 2 message.
+    /// The client has received a QoS 2 message.
     PubRec(Ack),
     /// The client will not send this QoS 2 message again.
     PubRel(Ack),
     /// The client is done with a QoS 2 message.
     PubComp(Ack),
-    /// Wants messages.
     Subscribe(Subscribe),
-    /// Wants them no more.
     Unsubscribe(Unsubscribe),
-    /// Is alive.
     PingReq,
-    /// Leaves.
     Disconnect(Disconnect),
-    /// Proves who it is (v5 only).
+    /// A step of enhanced authentication (version 5 only).
     Auth(Auth),
 }
 
 impl Packet {
-    /// Decodes the first packet of a connection. On an error, [`super::connect::answer_version`]
-    /// tells how to say so.
+    /// Decodes the first packet of a connection. After an error, [`super::connect::answer_version`]
+    /// gives the version in which to answer.
     ///
     /// # Errors
-    /// Protocol error (0x82) if it is no CONNECT; else those of a CONNECT, see
+    /// Protocol error (0x82) if the packet is not a CONNECT, and otherwise the errors of
     /// [`Connect::decode`].
     pub fn decode_first(frame: Frame, limits: &Limits) -> Result<Connect, DecodeError> {
         match frame.packet_type() {
             Some(PacketType::Connect) => {
-                // The flags of CONNECT are unused in MQTT 3.1, and reserved later.
+                // The flags of CONNECT are unused in MQTT 3.1, and reserved in later versions.
                 if answer_version(&frame.body) != Some(Version::V31) {
                     check_flags(&frame, PacketType::Connect, Version::V5)?;
                 }
@@ -167,8 +162,9 @@ impl Packet {
     }
 }
 
-/// MQTT 3.1 let clients mark a repeated PUBREL, SUBSCRIBE or UNSUBSCRIBE with the DUP bit (3.1
-/// specification, 2.1); later versions made all flags but those of PUBLISH reserved.
+/// Checks the flags of the fixed header. MQTT 3.1 lets clients mark a repeated PUBREL, SUBSCRIBE or
+/// UNSUBSCRIBE with the DUP bit (3.1 specification, 2.1). Later versions reserve the flags of all
+/// packets but PUBLISH.
 fn check_flags(frame: &Frame, kind: PacketType, version: Version) -> Result<(), DecodeError> {
     let required = kind.flags();
     let ignored = if version == Version::V31 && required != 0 {

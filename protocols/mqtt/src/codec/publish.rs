@@ -1,4 +1,4 @@
-//! PUBLISH (3.3): decoding what clients send, encoding what subscribers get.
+//! PUBLISH (3.3): decoding for publishers, and encoding for subscribers.
 
 use std::{num::NonZeroU16, str};
 
@@ -19,17 +19,15 @@ const RETAIN: u8 = 0b0001;
 /// A message from a client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Publish {
-    /// Whether the client says that it may have sent this before.
+    /// Whether the client may have sent this message before.
     pub dup: bool,
-    /// Quality of service.
     pub qos: QoS,
-    /// Whether it is to become the topic's retained message.
     pub retain: bool,
-    /// The topic; `None` only if there is an alias to tell it.
+    /// The topic name. `None` only if the packet has a topic alias.
     pub topic: Option<TopicName>,
-    /// The identifier; `Some` exactly for QoS 1 and 2.
+    /// `Some` exactly for QoS 1 and 2.
     pub packet_id: Option<PacketId>,
-    /// Properties; empty before version 5. A topic alias is still among them.
+    /// The properties, still including any topic alias. Empty before version 5.
     pub properties: Properties,
     /// The payload, a slice of the frame.
     pub payload: Bytes,
@@ -105,9 +103,11 @@ impl Publish {
         self.properties.u32(PropertyId::MessageExpiryInterval)
     }
 
-    /// Whether the payload is what its Payload Format Indicator says (3.3.2.3.2). The standard
-    /// leaves the check to the server's choice, and it costs a walk over the payload, so decoding
-    /// does not make it; the answer to "no" is 0x99.
+    /// Whether the payload matches its Payload Format Indicator (3.3.2.3.2). A mismatch is answered
+    /// with 0x99.
+    ///
+    /// Decoding skips this check, because the standard makes it optional and it scans the whole
+    /// payload.
     pub fn is_payload_format_kept(&self) -> bool {
         is_payload_format_kept(&self.properties, &self.payload)
     }
@@ -121,27 +121,25 @@ pub(crate) fn is_payload_format_kept(properties: &Properties, payload: &[u8]) ->
 /// A message to a subscriber.
 #[derive(Debug, Clone, Copy)]
 pub struct PublishOut<'a> {
-    /// Whether it may have been sent before.
+    /// Whether the message may have been sent before.
     pub dup: bool,
-    /// Quality of service.
     pub qos: QoS,
     /// The retain flag that this subscriber is to see.
     pub retain: bool,
-    /// The topic: a legal topic name, or empty if the client knows `topic_alias`. Only its length is
-    /// checked here.
+    /// A valid topic name, or empty if the client knows `topic_alias`. The encoder checks only the
+    /// length.
     pub topic: &'a str,
     /// The topic alias, for version 5 only.
     pub topic_alias: Option<NonZeroU16>,
-    /// The identifier; `Some` exactly for QoS 1 and 2.
+    /// `Some` exactly for QoS 1 and 2.
     pub packet_id: Option<PacketId>,
     /// Seconds that are left until the message expires.
     pub expiry_secs: Option<u32>,
     /// Identifiers of the subscriptions that matched.
     pub subscription_ids: &'a [u32],
-    /// The raw block ([`Properties::raw`]) of the other properties: the same for all subscribers,
-    /// without those that fields of this struct stand for. Ignored before version 5.
+    /// The raw block ([`Properties::raw`]) of the properties that are the same for all subscribers.
+    /// It must omit the properties that have a field in this struct. Ignored before version 5.
     pub properties: &'a [u8],
-    /// The payload.
     pub payload: &'a Bytes,
 }
 
@@ -158,8 +156,8 @@ impl PublishOut<'_> {
         Ok(())
     }
 
-    /// Appends all of the packet but its payload, which the caller sends next: a large payload is
-    /// then never copied.
+    /// Appends the packet without the payload, which the caller sends next. This avoids copying a
+    /// large payload.
     ///
     /// # Errors
     /// [`EncodeError::TooLarge`]: the message is not to be sent to this client at all.

@@ -5,7 +5,7 @@ use mainstem_record::fields::read_array;
 
 use super::{DecodeError, PacketId, Utf8Str, text::TextError, varint};
 
-/// Reads a frame from its start; everything that it hands out is a slice of the frame.
+/// Reads a frame from the start. All returned bytes are slices of the frame.
 pub(crate) struct Reader {
     frame: Bytes,
     at: usize,
@@ -38,8 +38,8 @@ impl Reader {
         Ok(self.frame.slice(start..self.at))
     }
 
-    /// Everything that is left. Gives the frame itself away: a PUBLISH ends so, and is spared one
-    /// count of references.
+    /// Returns the rest of the frame. Moves the frame out instead of slicing it, which saves a
+    /// reference count update for each PUBLISH.
     pub(crate) fn take_rest(&mut self) -> Bytes {
         let at = std::mem::take(&mut self.at);
         let mut rest = std::mem::take(&mut self.frame);
@@ -69,13 +69,13 @@ impl Reader {
         Ok(value)
     }
 
-    /// Two bytes of length, then as many bytes (1.5.6).
+    /// Reads binary data with a two-byte length prefix (1.5.6).
     pub(crate) fn binary(&mut self) -> Result<Bytes, DecodeError> {
         let bytes = self.u16()?;
         self.take(usize::from(bytes))
     }
 
-    /// Two bytes of length, then UTF-8 (1.5.4).
+    /// Reads a UTF-8 string with a two-byte length prefix (1.5.4).
     pub(crate) fn text(&mut self) -> Result<Utf8Str, DecodeError> {
         Ok(Utf8Str::from_bytes(self.binary()?)?)
     }
@@ -84,7 +84,7 @@ impl Reader {
         PacketId::new(self.u16()?).ok_or(DecodeError::protocol("packet identifier must not be 0"))
     }
 
-    /// A frame must be used up.
+    /// Fails if the frame has unread bytes.
     pub(crate) fn finish(&self) -> Result<(), DecodeError> {
         if self.is_empty() {
             Ok(())

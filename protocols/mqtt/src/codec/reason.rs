@@ -1,6 +1,7 @@
-//! Reason codes (2.4) and what is left of them in CONNACK before version 5.
+//! Reason codes (2.4), and their mapping to the CONNACK return codes of older versions.
 
-/// A v5 reason code. Any byte is a value of this type; decoding checks which ones a packet may have.
+/// A version 5 reason code. The type can hold any byte, and decoding checks the codes that each
+/// packet allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct ReasonCode(pub u8);
 
@@ -59,13 +60,13 @@ reason_codes! {
 }
 
 impl ReasonCode {
-    /// Whether this code refuses something.
+    /// Whether this code reports a failure.
     pub const fn is_error(self) -> bool {
         self.0 >= 0x80
     }
 
-    /// The CONNACK return code of MQTT 3.1 and 3.1.1 (3.1.1 specification, table 3.1) that says the
-    /// same, or `None` where the connection is to be closed without a CONNACK.
+    /// The equivalent CONNACK return code of MQTT 3.1 and 3.1.1 (3.1.1 specification, table 3.1).
+    /// `None` means that the connection must be closed without a CONNACK.
     pub const fn connack_code_v3(self) -> Option<u8> {
         match self {
             Self::SUCCESS => Some(0),

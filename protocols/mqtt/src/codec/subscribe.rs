@@ -11,10 +11,10 @@ use super::{
     write::{self, Explain},
 };
 
-/// A client's wish for messages.
+/// A SUBSCRIBE packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subscribe {
-    /// Answered by the SUBACK of the same identifier.
+    /// The identifier that the SUBACK repeats.
     pub packet_id: PacketId,
     /// User properties and the subscription identifier; empty before version 5.
     pub properties: Properties,
@@ -25,9 +25,7 @@ pub struct Subscribe {
 /// One filter of a SUBSCRIBE.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subscription {
-    /// Which topics.
     pub filter: TopicFilter,
-    /// And how.
     pub options: SubscribeOptions,
 }
 
@@ -36,23 +34,22 @@ pub struct Subscription {
 pub struct SubscribeOptions {
     /// The highest QoS that the subscriber wants.
     pub qos: QoS,
-    /// Not the subscriber's own messages.
+    /// Whether to withhold the subscriber's own messages.
     pub no_local: bool,
-    /// The retain flag as it was published.
+    /// Whether deliveries keep the publisher's retain flag.
     pub retain_as_published: bool,
-    /// When to send retained messages.
     pub retain_handling: RetainHandling,
 }
 
-/// When retained messages are sent on a SUBSCRIBE.
+/// The condition under which a SUBSCRIBE gets the retained messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum RetainHandling {
-    /// Always (0).
+    /// Every SUBSCRIBE gets the retained messages (value 0).
     #[default]
     Send,
-    /// Only if the subscription is new (1).
+    /// Only a new subscription gets the retained messages (value 1).
     SendIfNew,
-    /// Never (2).
+    /// No SUBSCRIBE gets the retained messages (value 2).
     DoNotSend,
 }
 
@@ -153,19 +150,19 @@ impl Subscribe {
 /// The answer to a SUBSCRIBE.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SubAck {
-    /// That of the SUBSCRIBE.
+    /// The identifier of the SUBSCRIBE.
     pub packet_id: PacketId,
-    /// One for each filter, in the order of the SUBSCRIBE: granted QoS or a refusal.
+    /// The granted QoS or the rejection for each filter, in the order of the SUBSCRIBE.
     pub reasons: Vec<ReasonCode>,
     /// Reason string and user properties; dropped before version 5.
     pub properties: Properties,
 }
 
 impl SubAck {
-    /// Appends the packet to `out`. Before version 5 all refusals are 0x80.
+    /// Appends the packet to `out`. Before version 5 every rejection is encoded as 0x80.
     ///
     /// # Errors
-    /// [`EncodeError::TooLarge`] as its variant says.
+    /// [`EncodeError::TooLarge`] if the packet exceeds the client's maximum size.
     pub fn encode(&self, peer: &Peer, out: &mut BytesMut) -> Result<(), EncodeError> {
         let fixed = 2 + self.reasons.len();
         let properties = write::fit(peer, Explain::IfAsked, fixed, &self.properties)?;

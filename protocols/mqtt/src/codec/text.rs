@@ -8,31 +8,32 @@ use std::{
 
 use bytes::Bytes;
 
-/// The longest string that the two length bytes can tell.
+/// The longest string that a two-byte length prefix can describe.
 pub(crate) const TEXT_BYTES_MAX: usize = 65_535;
 
-/// Why bytes are no string of the protocol.
+/// The reason that bytes are not a valid MQTT string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// Not UTF-8; surrogates and overlong forms included.
+    /// The bytes are not UTF-8. Surrogates and overlong forms are invalid too.
     #[error("not valid UTF-8")]
     NotUtf8,
     /// Contains U+0000.
     #[error("contains NUL")]
     Nul,
-    /// Longer than 65,535 bytes; the length in bytes.
+    /// The string exceeds 65,535 bytes. Holds the length in bytes.
     #[error("length of {0} bytes exceeds 65,535")]
     TooLong(usize),
 }
 
-/// A string of the protocol: UTF-8 without NUL, at most 65,535 bytes, a shared slice of the frame
-/// that it came in. A BOM is kept, as the standard says. Control characters are rejected only
-/// in names: topics, filters, client identifiers and user names.
+/// An MQTT string: UTF-8 without NUL, at most 65,535 bytes, held as a shared slice of its frame.
+///
+/// A BOM is kept, as the standard requires. Control characters are rejected only in topics,
+/// filters, client identifiers and user names.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Utf8Str(Bytes);
 
 impl Utf8Str {
-    /// Checks `bytes`; no copy.
+    /// Validates `bytes` without copying.
     ///
     /// # Errors
     /// See [`TextError`].
@@ -50,14 +51,14 @@ impl Utf8Str {
         Ok(Self(Bytes::copy_from_slice(text.as_bytes())))
     }
 
-    /// For bytes that were checked when they were read.
+    /// Wraps bytes that were already validated.
     pub(crate) fn from_checked(bytes: Bytes) -> Self {
         debug_assert!(check(&bytes).is_ok());
         Self(bytes)
     }
 
-    /// The string. Walks over the bytes once (there is no unsafe code here to skip that); where
-    /// bytes are good enough, [`Utf8Str::as_bytes`] is free.
+    /// Returns the string. This validates the UTF-8 again, because the crate has no unsafe code to
+    /// skip that. [`Utf8Str::as_bytes`] has no such cost.
     pub fn as_str(&self) -> &str {
         str::from_utf8(&self.0).expect("validated as UTF-8 on construction")
     }
@@ -82,14 +83,15 @@ impl Utf8Str {
         self.0.is_empty()
     }
 
-    /// A copy in memory of its own, so that keeping a short string does not keep its frame alive.
+    /// Copies the string into its own allocation, so that keeping a short string does not keep its
+    /// frame alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
     }
 }
 
-/// The rules of 1.5.4.
+/// Validates a string by the rules of 1.5.4.
 pub(crate) fn check(bytes: &[u8]) -> Result<(), TextError> {
     if bytes.len() > TEXT_BYTES_MAX {
         return Err(TextError::TooLong(bytes.len()));

@@ -1,4 +1,4 @@
-//! Topic names and topic filters (4.7, 4.8): what is legal, and what matches what.
+//! Validation and matching of topic names and topic filters (4.7, 4.8).
 
 use std::fmt;
 
@@ -9,10 +9,9 @@ use super::{DecodeError, Utf8Str};
 /// The first level of a shared subscription.
 const SHARE: &[u8] = b"$share";
 
-/// Why a string is no topic name or filter.
+/// The reason that a string is not a valid topic name or filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TopicError {
-    /// No character at all.
     #[error("topic is empty")]
     Empty,
     /// See [`has_control_character`].
@@ -46,7 +45,7 @@ impl From<TopicError> for DecodeError {
 pub struct TopicName(Utf8Str);
 
 impl TopicName {
-    /// Checks a string; no copy.
+    /// Validates a topic name without copying.
     ///
     /// # Errors
     /// See [`TopicError`].
@@ -60,17 +59,17 @@ impl TopicName {
         self.0.as_str()
     }
 
-    /// Levels of the name: one more than it has slashes.
+    /// The number of levels, which is one more than the number of slashes.
     pub fn levels(&self) -> usize {
         levels(self.0.as_bytes())
     }
 
-    /// The name as the protocol string that it is; its bytes are free to look at.
+    /// The name as an MQTT string, whose bytes can be read without another UTF-8 check.
     pub fn text(&self) -> &Utf8Str {
         &self.0
     }
 
-    /// A copy in memory of its own.
+    /// Copies the name, so that it does not keep its frame alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self(self.0.detached())
@@ -83,7 +82,7 @@ impl TopicName {
 pub struct TopicFilter(Utf8Str);
 
 impl TopicFilter {
-    /// Checks a string; no copy.
+    /// Validates a topic filter without copying.
     ///
     /// # Errors
     /// See [`TopicError`].
@@ -103,7 +102,7 @@ impl TopicFilter {
         levels(self.0.as_bytes()).saturating_sub(shared)
     }
 
-    /// The whole filter as the protocol string that it is.
+    /// The whole filter as an MQTT string.
     pub fn text(&self) -> &Utf8Str {
         &self.0
     }
@@ -120,13 +119,13 @@ impl TopicFilter {
         split_share(self.0.as_bytes()).is_some()
     }
 
-    /// What topics are matched against: the filter without a share prefix.
+    /// The filter without a share prefix, which is the part that topics are matched against.
     pub fn matched(&self) -> &str {
         self.share()
             .map_or_else(|| self.as_str(), |(_, filter)| filter)
     }
 
-    /// A copy in memory of its own.
+    /// Copies the filter, so that it does not keep its frame alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self(self.0.detached())
@@ -151,11 +150,11 @@ macro_rules! show_as_text {
 
 show_as_text!(TopicName, TopicFilter);
 
-/// Whether `filter` (without a share prefix) matches `topic`. The reference for whatever index the
-/// broker keeps; both are taken to be legal.
+/// Whether `filter` (without a share prefix) matches `topic`. Both must be valid. This function is
+/// the reference for the broker's indexes.
 ///
-/// `+` stands for one level, `#` for any number of them, none included; neither stands at the start
-/// for a level that begins with `$` (4.7.2).
+/// `+` matches one level, and `#` matches zero or more levels. A wildcard in the first level does
+/// not match a level that begins with `$` (4.7.2).
 pub fn matches(filter: &str, topic: &str) -> bool {
     if topic.starts_with('$') && filter.starts_with(['+', '#']) {
         return false;
@@ -176,7 +175,7 @@ fn levels(bytes: &[u8]) -> usize {
     1 + bytes.iter().filter(|&&byte| byte == b'/').count()
 }
 
-/// The rules of topic names, on bytes that are a protocol string.
+/// Validates a topic name. `bytes` must already be a valid MQTT string.
 pub(crate) fn check_name(bytes: &[u8]) -> Result<(), TopicError> {
     if bytes.is_empty() {
         return Err(TopicError::Empty);
@@ -190,7 +189,7 @@ pub(crate) fn check_name(bytes: &[u8]) -> Result<(), TopicError> {
     Ok(())
 }
 
-/// The rules of topic filters, on bytes that are a protocol string.
+/// Validates a topic filter. `bytes` must already be a valid MQTT string.
 fn check_filter(bytes: &[u8]) -> Result<(), TopicError> {
     if has_control_character(bytes) {
         return Err(TopicError::ControlCharacter);
@@ -232,8 +231,8 @@ fn check_filter(bytes: &[u8]) -> Result<(), TopicError> {
     Ok(())
 }
 
-/// What follows `$share/`; the empty slice for a bare `$share`, which is then refused: as an
-/// ordinary filter it could match nothing that anyone can publish.
+/// Returns the bytes after `$share/`. A bare `$share` gives the empty slice and is then rejected,
+/// because as an ordinary filter it could match nothing that anyone can publish.
 fn split_share(bytes: &[u8]) -> Option<&[u8]> {
     match bytes.strip_prefix(SHARE) {
         Some([]) => Some(&[]),

@@ -55,7 +55,7 @@ pub enum QoS {
 }
 
 impl QoS {
-    /// The level of two bits, or `None` for the reserved value 3 (and everything above).
+    /// Converts the two QoS bits. Returns `None` for the reserved value 3 and above.
     pub const fn from_bits(bits: u8) -> Option<Self> {
         match bits {
             0 => Some(Self::AtMostOnce),
@@ -79,7 +79,7 @@ impl PacketId {
     /// The smallest identifier.
     pub const FIRST: PacketId = PacketId(NonZeroU16::MIN);
 
-    /// `None` for zero, which is no identifier.
+    /// Creates an identifier. Returns `None` for zero, which is not valid.
     pub const fn new(id: u16) -> Option<Self> {
         match NonZeroU16::new(id) {
             Some(id) => Some(Self(id)),
@@ -113,12 +113,12 @@ impl fmt::Display for PacketId {
     }
 }
 
-/// What a packet may hold at most, beyond what the protocol itself bounds.
+/// The server's limits on a packet's content, in addition to the protocol's own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Levels of a topic name or topic filter, a share prefix not counted.
+    /// The maximum number of levels in a topic name or filter, not counting a share prefix.
     pub topic_levels_max: usize,
-    /// User properties in one packet.
+    /// The maximum number of user properties in one packet.
     pub user_properties_max: usize,
 }
 
@@ -151,10 +151,9 @@ impl Limits {
     }
 }
 
-/// What an encoder must know of the client that it writes for.
+/// The client's settings that affect how packets are encoded for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
-    /// The version spoken on the connection.
     pub version: Version,
     /// The client's Maximum Packet Size in bytes (3.1.2.11.4); `u32::MAX` where it gave none.
     pub packet_bytes_max: u32,
@@ -164,7 +163,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// A client of this version that asked for nothing.
+    /// Creates the settings of a client that sent no CONNECT properties.
     pub const fn new(version: Version) -> Self {
         Self {
             version,

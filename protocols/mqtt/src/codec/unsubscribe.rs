@@ -10,10 +10,10 @@ use super::{
     write::{self, Explain},
 };
 
-/// A client's wish to have no more messages.
+/// An UNSUBSCRIBE packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unsubscribe {
-    /// Answered by the UNSUBACK of the same identifier.
+    /// The identifier that the UNSUBACK repeats.
     pub packet_id: PacketId,
     /// User properties; empty before version 5.
     pub properties: Properties,
@@ -56,9 +56,9 @@ impl Unsubscribe {
 /// The answer to an UNSUBSCRIBE.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnsubAck {
-    /// That of the UNSUBSCRIBE.
+    /// The identifier of the UNSUBSCRIBE.
     pub packet_id: PacketId,
-    /// One for each filter, in the order of the UNSUBSCRIBE; dropped before version 5.
+    /// The result for each filter, in the order of the UNSUBSCRIBE. Not encoded before version 5.
     pub reasons: Vec<ReasonCode>,
     /// Reason string and user properties; dropped before version 5.
     pub properties: Properties,
@@ -68,7 +68,7 @@ impl UnsubAck {
     /// Appends the packet to `out`.
     ///
     /// # Errors
-    /// [`EncodeError::TooLarge`] as its variant says.
+    /// [`EncodeError::TooLarge`] if the packet exceeds the client's maximum size.
     pub fn encode(&self, peer: &Peer, out: &mut BytesMut) -> Result<(), EncodeError> {
         let reasons: &[ReasonCode] = if peer.version.is_v5() {
             &self.reasons

@@ -8,13 +8,13 @@ pub const VALUE_MAX: u32 = 268_435_455;
 /// The most bytes that a value may take.
 pub const BYTES_MAX: usize = 4;
 
-/// Reads a value at the start of `bytes`: the value and its length in bytes, or `None` if more bytes
-/// are needed to tell.
+/// Reads an integer at the start of `bytes`. Returns the value and its encoded length, or `None` if
+/// the integer is incomplete.
 ///
 /// # Errors
-/// Malformed (0x81) if a fifth byte is announced, or if fewer bytes would have done: the standard
-/// demands the shortest form, and two spellings of one length are a gift to whoever wants two
-/// parsers to disagree.
+/// Malformed (0x81) if a fifth byte is announced, or if the encoding is not the shortest. The
+/// standard requires the shortest form, and two encodings of one length would let an attacker make
+/// two parsers disagree.
 pub fn read(bytes: &[u8]) -> Result<Option<(u32, usize)>, DecodeError> {
     let mut value = 0u32;
     for (at, &byte) in bytes.iter().take(BYTES_MAX).enumerate() {
@@ -36,8 +36,8 @@ pub fn read(bytes: &[u8]) -> Result<Option<(u32, usize)>, DecodeError> {
     Ok(None)
 }
 
-/// Bytes that `value` takes, 1 to 4. Values above [`VALUE_MAX`] have no form; encoders refuse them
-/// by size before they get here.
+/// The encoded length of `value`, 1 to 4 bytes. Values above [`VALUE_MAX`] cannot be encoded, and
+/// the encoders' size checks reject them first.
 pub const fn len(value: u32) -> usize {
     match value {
         0..=0x7F => 1,

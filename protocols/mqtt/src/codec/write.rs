@@ -21,7 +21,8 @@ pub(crate) fn header(
     Ok(())
 }
 
-/// As [`header`], for a packet whose last `payload` bytes the caller sends on its own.
+/// Checks the packet size as [`header`] does, and returns the remaining length without writing
+/// anything.
 pub(crate) fn check_size(peer: &Peer, remaining: usize) -> Result<u32, EncodeError> {
     let max = (peer.packet_bytes_max as usize).min(super::PACKET_BYTES_MAX_WIRE as usize);
     let too_large = |bytes| EncodeError::TooLarge { bytes, max };
@@ -41,7 +42,7 @@ pub(crate) fn text(out: &mut BytesMut, text: &Utf8Str) {
     binary(out, text.as_bytes());
 }
 
-/// Two bytes of length, then the bytes: at most 65,535, which the callers' types see to.
+/// Writes `bytes` with a two-byte length prefix. The callers' types guarantee at most 65,535 bytes.
 pub(crate) fn binary(out: &mut BytesMut, bytes: &[u8]) {
     let length = u16::try_from(bytes.len()).unwrap_or(u16::MAX);
     debug_assert_eq!(usize::from(length), bytes.len());
@@ -49,7 +50,7 @@ pub(crate) fn binary(out: &mut BytesMut, bytes: &[u8]) {
     out.put_slice(bytes.get(..usize::from(length)).unwrap_or(bytes));
 }
 
-/// Bytes that a property block takes, its length included; none before version 5.
+/// The encoded size of a property block, including its length prefix. Zero before version 5.
 pub(crate) fn properties_len(version: Version, properties: &Properties) -> usize {
     if version.is_v5() {
         let bytes = properties.raw().len();
@@ -70,7 +71,7 @@ pub(crate) fn properties(out: &mut BytesMut, version: Version, properties: &Prop
     }
 }
 
-/// How much of a packet's explanations may go out whatever the client asked for.
+/// The condition under which a packet may carry a reason string and user properties.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Explain {
     /// CONNACK and DISCONNECT: always.
@@ -79,11 +80,11 @@ pub(crate) enum Explain {
     IfAsked,
 }
 
-/// Cuts `properties` down until a packet with `fixed` other bytes fits the client: the reason
-/// string goes first, then the user properties.
+/// Trims `properties` until a packet with `fixed` other bytes fits the client's maximum size. The
+/// reason string is removed first, then the user properties.
 ///
 /// # Errors
-/// [`EncodeError::TooLarge`] if it is too large even so.
+/// [`EncodeError::TooLarge`] if the packet is still too large.
 pub(crate) fn fit(
     peer: &Peer,
     explain: Explain,

@@ -1,5 +1,5 @@
-//! The order of packets in enhanced authentication (4.12). What their data means is the method's
-//! affair.
+//! Checks the order of packets in enhanced authentication (4.12). The authentication method
+//! interprets their data.
 //!
 //! ```text
 //!            CONNECT                 challenge (AUTH 0x18)
@@ -16,14 +16,14 @@ use crate::codec::{Auth, DecodeError, ReasonCode, Utf8Str};
 #[derive(Debug)]
 pub struct AuthFlow {
     method: Utf8Str,
-    phase: Phase,
+    phase: AuthPhase,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    /// The server is to answer.
+enum AuthPhase {
+    /// The server must send the next packet.
     Verifying,
-    /// The client is to answer.
+    /// The client must send the next packet.
     Challenged,
     /// No exchange is in progress.
     Authenticated,
@@ -32,19 +32,20 @@ enum Phase {
 // === impl AuthFlow ===
 
 impl AuthFlow {
-    /// A CONNECT has named `method`, and the server is to answer its data.
+    /// Starts the exchange for a CONNECT that names `method`. The server must answer next.
     pub fn new(method: &Utf8Str) -> Self {
         Self {
             // A slice would keep the whole CONNECT in memory.
             method: method.detached(),
-            phase: Phase::Verifying,
+            phase: AuthPhase::Verifying,
         }
     }
 
-    /// An AUTH came. If it is in order, the server is to answer its data.
+    /// Accepts an AUTH from the client. After success, the server must answer next.
     ///
     /// # Errors
-    /// Protocol error (0x82) for another method than that of CONNECT, and for a packet out of turn.
+    /// Protocol error (0x82) if the method differs from that of the CONNECT, or if the packet is
+    /// out of order.
     pub fn packet(&mut self, auth: &Auth) -> Result<(), DecodeError> {
         if auth.method != self.method {
             return Err(DecodeError::protocol(
@@ -52,9 +53,9 @@ impl AuthFlow {
             ));
         }
         match (self.phase, auth.reason) {
-            (Phase::Challenged, ReasonCode::CONTINUE_AUTHENTICATION)
-            | (Phase::Authenticated, ReasonCode::RE_AUTHENTICATE) => {
-                self.phase = Phase::Verifying;
+            (AuthPhase::Challenged, ReasonCode::CONTINUE_AUTHENTICATION)
+            | (AuthPhase::Authenticated, ReasonCode::RE_AUTHENTICATE) => {
+                self.phase = AuthPhase::Verifying;
                 Ok(())
             }
             (_, ReasonCode::RE_AUTHENTICATE) => Err(DecodeError::protocol(
@@ -69,7 +70,7 @@ impl AuthFlow {
     /// # Errors
     /// See [`Auth::new`].
     pub fn challenge(&mut self, data: &[u8]) -> Result<Auth, DecodeError> {
-        self.phase = Phase::Challenged;
+        self.phase = AuthPhase::Challenged;
         Auth::new(ReasonCode::CONTINUE_AUTHENTICATION, &self.method, data)
     }
 
@@ -79,7 +80,7 @@ impl AuthFlow {
     /// # Errors
     /// See [`Auth::new`].
     pub fn succeed(&mut self, data: &[u8]) -> Result<Auth, DecodeError> {
-        self.phase = Phase::Authenticated;
+        self.phase = AuthPhase::Authenticated;
         Auth::new(ReasonCode::SUCCESS, &self.method, data)
     }
 }
@@ -98,7 +99,7 @@ mod tests {
         Utf8Str::copy_from(name).expect("a method")
     }
 
-    fn flow_in(phase: Phase) -> AuthFlow {
+    fn flow_in(phase: AuthPhase) -> AuthFlow {
         let method = method("M");
         AuthFlow { method, phase }
     }
@@ -109,11 +110,15 @@ mod tests {
 
     #[test]
     fn only_the_packet_whose_turn_it_is_is_accepted() {
-        for phase in [Phase::Verifying, Phase::Challenged, Phase::Authenticated] {
+        for phase in [
+            AuthPhase::Verifying,
+            AuthPhase::Challenged,
+            AuthPhase::Authenticated,
+        ] {
             for (reason, name) in [(CONTINUE, "M"), (AGAIN, "M"), (CONTINUE, "m"), (AGAIN, "N")] {
                 let is_due = matches!(
                     (phase, reason, name),
-                    (Phase::Challenged, CONTINUE, "M") | (Phase::Authenticated, AGAIN, "M")
+                    (AuthPhase::Challenged, CONTINUE, "M") | (AuthPhase::Authenticated, AGAIN, "M")
                 );
                 let result = flow_in(phase).packet(&auth(reason, name));
                 assert_eq!(
@@ -144,6 +149,10 @@ mod tests {
 
     #[test]
     fn data_that_no_property_holds_is_an_error() {
-        assert!(flow_in(Phase::Verifying).challenge(&[0; 65_536]).is_err());
+        assert!(
+            flow_in(AuthPhase::Verifying)
+                .challenge(&[0; 65_536])
+                .is_err()
+        );
     }
 }

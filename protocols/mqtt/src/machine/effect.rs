@@ -1,4 +1,4 @@
-//! What the machine makes its shell do.
+//! The effects that the machine returns for the shell to carry out.
 
 use bytes::{Bytes, BytesMut};
 
@@ -7,12 +7,12 @@ use crate::codec::{
     Unsubscribe, disconnect::encode_ping_resp,
 };
 
-/// One thing to do. Effects are to be carried out in order; those that ask the broker may be
-/// started in order and awaited later.
+/// An action for the shell. Effects must be carried out in order. Calls to the broker must start in
+/// order, but may be awaited later.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Effect<D> {
-    /// Hand a message to the broker. If it has a receipt, tell [`super::Machine::published`] how it
-    /// went.
+    /// Hand a message to the broker. If the message has a receipt, report the result to
+    /// [`super::Machine::published`].
     Publish(InboundPublish),
     /// Make durable that the client has released this identifier, then call
     /// [`super::Machine::released`].
@@ -23,60 +23,56 @@ pub enum Effect<D> {
     Unsubscribe(Unsubscribe),
     /// Write a small packet.
     Send(Outgoing),
-    /// Write a PUBLISH. Unless it is resumed, the broker must know of its identifier first.
+    /// Write a PUBLISH. Unless the delivery is resumed, the broker must learn its packet identifier
+    /// first.
     Deliver(SendPublish<D>),
     /// Make durable that the client has a QoS 2 message, then call
     /// [`super::Machine::marked_received`].
     Received(PacketId),
-    /// The exchange is over; the broker may forget it. Its identifier can be given out again at
-    /// once: tell the broker before telling it of later deliveries.
+    /// Tell the broker that the exchange is complete. The identifier can be reused at once, so the
+    /// broker must learn this before any later delivery.
     Completed(PacketId),
-    /// The client leaves.
+    /// The client has sent DISCONNECT.
     Disconnected {
-        /// Whether its will is to be published.
         publish_will: bool,
         /// The session expiry interval in seconds that replaces that of CONNECT, if any.
         session_expiry_secs: Option<u32>,
     },
-    /// The client has broken a rule: say so (version 5 only) and close. Its will is published.
+    /// The client has violated the protocol. Send the reason (version 5 only), close the connection
+    /// and publish the will.
     Close(DecodeError),
 }
 
-/// The place of a PUBLISH among those that the client waits for.
+/// The position of a PUBLISH in the queue of publishes that await an acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Receipt(pub(super) u64);
 
 /// A message from the client, its topic resolved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InboundPublish {
-    /// Where to.
     pub topic: TopicName,
-    /// What.
     pub payload: Bytes,
-    /// How.
     pub qos: QoS,
-    /// Whether as a retained message.
     pub retain: bool,
-    /// Whether the client may have sent it before.
+    /// Whether the client may have sent the message before.
     pub dup: bool,
     /// The client's identifier; `Some` exactly for QoS 1 and 2.
     pub packet_id: Option<PacketId>,
-    /// Properties without the topic alias, which is nobody's business but this connection's.
+    /// The properties without the topic alias, which has a meaning only on this connection.
     pub properties: Properties,
-    /// What to answer with; `Some` exactly for QoS 1 and 2.
+    /// The receipt with which to report the result. `Some` exactly for QoS 1 and 2.
     pub receipt: Option<Receipt>,
 }
 
 /// A PUBLISH to write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SendPublish<D> {
-    /// Its identifier; `Some` exactly for QoS 1 and 2.
+    /// `Some` exactly for QoS 1 and 2.
     pub packet_id: Option<PacketId>,
-    /// Its QoS.
     pub qos: QoS,
-    /// Its DUP flag.
     pub dup: bool,
-    /// Whether an earlier connection has given it its identifier, so that the broker knows of it.
+    /// Whether an earlier connection assigned the packet identifier, so that the broker already
+    /// knows it.
     pub resumed: bool,
     /// The message.
     pub delivery: D,
@@ -87,7 +83,6 @@ pub struct SendPublish<D> {
 pub enum Outgoing {
     /// PUBACK, PUBREC, PUBREL or PUBCOMP.
     Ack(AckKind, Ack),
-    /// PINGRESP.
     PingResp,
 }
 
@@ -95,8 +90,8 @@ impl Outgoing {
     /// Appends the packet to `out`.
     ///
     /// # Errors
-    /// See [`Ack::encode`]. The machine gives no refusals to clients of older versions, so what is
-    /// left is a client whose Maximum Packet Size does not hold five bytes.
+    /// See [`Ack::encode`]. The machine sends no rejections to clients before version 5, so the
+    /// only possible cause is a client whose Maximum Packet Size is below five bytes.
     pub fn encode(&self, peer: &Peer, out: &mut BytesMut) -> Result<(), EncodeError> {
         match self {
             Self::Ack(kind, ack) => ack.encode(*kind, peer, out),

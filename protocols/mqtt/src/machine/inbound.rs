@@ -1,4 +1,5 @@
-//! What comes from the client: PUBLISH and PUBREL, and the broker's answers to them.
+//! The inbound half of the machine: the client's PUBLISH and PUBREL packets, and the broker's
+//! results for them.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,50 +8,51 @@ use crate::codec::{
     AckKind, DecodeError, PacketId, PropertyId, Publish, QoS, ReasonCode, TopicName, Version,
 };
 
-/// The most PUBLISHes that may wait for the broker's answer where the client knows no Receive
-/// Maximum and its shell reads on regardless of [`super::Machine::wants_publish`].
+/// The maximum number of publishes that may wait for the broker, if the client's version has no
+/// Receive Maximum and the shell keeps reading despite [`super::Machine::wants_publish`].
 const UNANSWERED_MAX: usize = 65_535;
 
-/// State of a QoS 2 identifier of the client.
+/// The state of one of the client's QoS 2 packet identifiers.
 #[derive(Debug)]
 struct Exchange {
-    phase: Phase,
-    /// Whether it takes a place of the Receive Maximum: not, if only an earlier connection saw its
-    /// PUBLISH (4.9: the quota starts anew with each connection).
+    phase: ExchangePhase,
+    /// Whether the exchange counts against the Receive Maximum. False if only an earlier connection
+    /// saw the PUBLISH, because the quota restarts with each connection (4.9).
     counted: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Phase {
-    /// Open since an earlier connection. Whether its record was stored, and so whether PUBREC may be
-    /// sent, only the broker knows: a repeated PUBLISH goes up once more, under the same identity.
+enum ExchangePhase {
+    /// The exchange was opened by an earlier connection. Only the broker knows whether the record
+    /// was stored, and so whether PUBREC may be sent. A repeated PUBLISH therefore goes to the
+    /// broker again, under the same identity.
     Resumed,
-    /// With the broker; PUBREC is to come.
+    /// The broker is storing the message. PUBREC is not yet sent.
     Publishing,
     /// PUBREC was sent.
     Received {
-        /// Another PUBREC waits its turn. One is enough for any number of repeats.
+        /// Whether a second PUBREC is queued. One is enough for any number of repeats.
         repeat_waits: bool,
     },
-    /// PUBREL came, and is being made durable.
+    /// PUBREL has arrived, and the broker is making the release durable.
     Releasing,
 }
 
-/// An acknowledgement that waits for its turn.
+/// An acknowledgement that waits for the broker's result, or for earlier acknowledgements.
 #[derive(Debug)]
-struct Waiting {
-    kind: WaitingKind,
+struct PendingAck {
+    kind: PendingAckKind,
     id: PacketId,
     outcome: Option<Result<(), ReasonCode>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WaitingKind {
-    /// PUBACK.
+enum PendingAckKind {
+    /// The PUBACK for a QoS 1 PUBLISH.
     AtLeastOnce,
-    /// PUBREC.
+    /// The first PUBREC for a QoS 2 PUBLISH.
     ExactlyOnce,
-    /// PUBREC for a PUBLISH that had its first one before.
+    /// A second PUBREC, for a repeated PUBLISH.
     Again,
 }
 
@@ -59,25 +61,28 @@ pub(super) struct Inbound {
     version: Version,
     receive_maximum: usize,
     awaiting_rel_max: usize,
-    /// Places of the Receive Maximum that are taken.
+    /// The number of publishes that count against the Receive Maximum.
     quota_used: usize,
     exchanges: BTreeMap<PacketId, Exchange>,
-    /// In the order of the PUBLISHes.
-    waiting: VecDeque<Waiting>,
-    /// Entries of `waiting` that are [`WaitingKind::ExactlyOnce`].
+    /// The pending acknowledgements, in the order of the PUBLISH packets.
+    waiting: VecDeque<PendingAck>,
+    /// The number of entries in `waiting` that are [`PendingAckKind::ExactlyOnce`].
     waiting_qos2: u32,
-    /// Exchanges in [`Phase::Releasing`].
+    /// The number of exchanges in [`ExchangePhase::Releasing`].
     releasing: u32,
     /// The receipt of the first entry of `waiting`.
     first_receipt: u64,
-    /// Topics by alias less one; as long as the highest alias used.
+    /// The topic of each alias, at index `alias - 1`. Grows to the highest alias used.
     aliases: Vec<Option<TopicName>>,
 }
 
 impl Inbound {
-    pub(super) fn new(options: &Options, released_not: impl IntoIterator<Item = PacketId>) -> Self {
+    pub(super) fn new(
+        options: &Options,
+        unreleased_ids: impl IntoIterator<Item = PacketId>,
+    ) -> Self {
         let resumed = || Exchange {
-            phase: Phase::Resumed,
+            phase: ExchangePhase::Resumed,
             counted: false,
         };
         let receive_maximum = usize::from(options.receive_maximum.max(1));
@@ -86,7 +91,10 @@ impl Inbound {
             receive_maximum,
             awaiting_rel_max: options.awaiting_rel_max.max(receive_maximum),
             quota_used: 0,
-            exchanges: released_not.into_iter().map(|id| (id, resumed())).collect(),
+            exchanges: unreleased_ids
+                .into_iter()
+                .map(|id| (id, resumed()))
+                .collect(),
             waiting: VecDeque::new(),
             waiting_qos2: 0,
             releasing: 0,
@@ -95,7 +103,7 @@ impl Inbound {
         }
     }
 
-    /// Whether a window is full that an answer of the broker may open.
+    /// Whether a window is full, and a pending result from the broker may open it.
     pub(super) fn is_waiting_for_broker(&self, options: &Options) -> bool {
         let is_full = self.waiting.len() >= self.receive_maximum
             || self.waiting_qos2 as usize >= options.qos2_unanswered_max
@@ -108,7 +116,7 @@ impl Inbound {
         let at_least_once = self
             .waiting
             .iter()
-            .filter(|waiting| waiting.kind == WaitingKind::AtLeastOnce)
+            .filter(|waiting| waiting.kind == PendingAckKind::AtLeastOnce)
             .count();
         at_least_once + self.exchanges.len()
     }
@@ -128,13 +136,13 @@ impl Inbound {
                     "payload format invalid: not valid UTF-8",
                 ));
             }
-            effects.push(Effect::Publish(upward(topic, publish, None)));
+            effects.push(Effect::Publish(to_inbound_publish(topic, publish, None)));
             return Ok(());
         };
         let open = (publish.qos == QoS::ExactlyOnce)
             .then(|| self.exchanges.get(&id))
             .flatten();
-        let is_resumed = open.is_some_and(|exchange| exchange.phase == Phase::Resumed);
+        let is_resumed = open.is_some_and(|exchange| exchange.phase == ExchangePhase::Resumed);
         if open.is_some() && !is_resumed {
             return self.publish_again(id, effects);
         }
@@ -148,17 +156,17 @@ impl Inbound {
                 ));
             }
             let exchange = Exchange {
-                phase: Phase::Publishing,
+                phase: ExchangePhase::Publishing,
                 counted: true,
             };
             self.exchanges.insert(id, exchange);
             self.waiting_qos2 += 1;
-            WaitingKind::ExactlyOnce
+            PendingAckKind::ExactlyOnce
         } else {
-            WaitingKind::AtLeastOnce
+            PendingAckKind::AtLeastOnce
         };
         let receipt = Receipt(self.first_receipt + self.waiting.len() as u64);
-        self.waiting.push_back(Waiting {
+        self.waiting.push_back(PendingAck {
             kind,
             id,
             outcome: None,
@@ -167,11 +175,16 @@ impl Inbound {
             let rejection = Err(ReasonCode::PAYLOAD_FORMAT_INVALID);
             return self.published(options, receipt, rejection, effects);
         }
-        effects.push(Effect::Publish(upward(topic, publish, Some(receipt))));
+        effects.push(Effect::Publish(to_inbound_publish(
+            topic,
+            publish,
+            Some(receipt),
+        )));
         Ok(())
     }
 
-    /// Only clients of version 5 know the limit, so only they can be blamed for passing it.
+    /// Counts a publish against the Receive Maximum. Only version 5 clients know that limit, so
+    /// older clients are held to `UNANSWERED_MAX` instead.
     fn take_quota(&mut self) -> Result<(), DecodeError> {
         let full = if self.version.is_v5() {
             self.quota_used >= self.receive_maximum
@@ -186,7 +199,8 @@ impl Inbound {
         Ok(())
     }
 
-    /// The PUBLISH of an exchange that is open: it must not go up again (4.3.3).
+    /// Handles a repeated PUBLISH of an open exchange, which must not reach the broker again
+    /// (4.3.3).
     fn publish_again<D>(
         &mut self,
         id: PacketId,
@@ -204,21 +218,23 @@ impl Inbound {
         };
         exchange.counted = true;
         match exchange.phase {
-            // Its PUBREC is on its way, and so is the second one.
-            Phase::Resumed | Phase::Publishing | Phase::Received { repeat_waits: true } => Ok(()),
-            Phase::Received {
+            // A PUBREC is already pending, and answers this repeat too.
+            ExchangePhase::Resumed
+            | ExchangePhase::Publishing
+            | ExchangePhase::Received { repeat_waits: true } => Ok(()),
+            ExchangePhase::Received {
                 repeat_waits: false,
             } => {
-                exchange.phase = Phase::Received { repeat_waits: true };
-                let kind = WaitingKind::Again;
-                self.waiting.push_back(Waiting {
+                exchange.phase = ExchangePhase::Received { repeat_waits: true };
+                let kind = PendingAckKind::Again;
+                self.waiting.push_back(PendingAck {
                     kind,
                     id,
                     outcome: Some(Ok(())),
                 });
                 self.answer_in_order(V3Rejection::Close, effects)
             }
-            Phase::Releasing => Err(DecodeError::protocol(
+            ExchangePhase::Releasing => Err(DecodeError::protocol(
                 "PUBLISH reuses a packet identifier between PUBREL and PUBCOMP",
             )),
         }
@@ -249,7 +265,7 @@ impl Inbound {
             if let Some(slot) = self.aliases.get_mut(at)
                 && slot.as_ref() != Some(topic)
             {
-                // Memory of its own, or ten aliases would keep ten frames alive.
+                // The topic is copied, or each alias would keep a frame alive.
                 *slot = Some(topic.detached());
             }
             return Ok(topic.clone());
@@ -286,13 +302,13 @@ impl Inbound {
         self.answer_in_order(options.v3_refusal, effects)
     }
 
-    /// Sends all acknowledgements that wait for nothing any more.
+    /// Sends the acknowledgements at the front of the queue whose results are known.
     fn answer_in_order<D>(
         &mut self,
         v3_refusal: V3Rejection,
         effects: &mut Vec<Effect<D>>,
     ) -> Result<(), DecodeError> {
-        while let Some(&Waiting {
+        while let Some(&PendingAck {
             kind,
             id,
             outcome: Some(mut outcome),
@@ -312,33 +328,33 @@ impl Inbound {
             }
             let reason = outcome.err().unwrap_or(ReasonCode::SUCCESS);
             match kind {
-                WaitingKind::AtLeastOnce => {
+                PendingAckKind::AtLeastOnce => {
                     self.quota_used = self.quota_used.saturating_sub(1);
                     effects.push(ack(AckKind::PubAck, id, reason));
                 }
-                WaitingKind::ExactlyOnce => {
+                PendingAckKind::ExactlyOnce => {
                     self.waiting_qos2 -= 1;
                     if outcome.is_err() {
                         self.end(id);
                     } else if let Some(exchange) = self.exchanges.get_mut(&id) {
-                        exchange.phase = Phase::Received {
+                        exchange.phase = ExchangePhase::Received {
                             repeat_waits: false,
                         };
                     }
                     effects.push(ack(AckKind::PubRec, id, reason));
                 }
-                WaitingKind::Again => self.answer_again(id, effects),
+                PendingAckKind::Again => self.answer_again(id, effects),
             }
         }
         Ok(())
     }
 
-    /// Not if PUBREL came meanwhile: then the client has the first PUBREC.
+    /// Repeats a PUBREC, unless a PUBREL has meanwhile shown that the client has the first one.
     fn answer_again<D>(&mut self, id: PacketId, effects: &mut Vec<Effect<D>>) {
         if let Some(exchange) = self.exchanges.get_mut(&id)
-            && exchange.phase == (Phase::Received { repeat_waits: true })
+            && exchange.phase == (ExchangePhase::Received { repeat_waits: true })
         {
-            exchange.phase = Phase::Received {
+            exchange.phase = ExchangePhase::Received {
                 repeat_waits: false,
             };
             effects.push(ack(AckKind::PubRec, id, ReasonCode::SUCCESS));
@@ -364,16 +380,16 @@ impl Inbound {
                 Ok(())
             }
             Some(exchange) => match exchange.phase {
-                Phase::Publishing => Err(DecodeError::protocol("PUBREL before PUBREC")),
-                // The client has its PUBREC, of this connection or an earlier one.
-                Phase::Resumed | Phase::Received { .. } => {
-                    exchange.phase = Phase::Releasing;
+                ExchangePhase::Publishing => Err(DecodeError::protocol("PUBREL before PUBREC")),
+                // The client has received PUBREC, on this connection or an earlier one.
+                ExchangePhase::Resumed | ExchangePhase::Received { .. } => {
+                    exchange.phase = ExchangePhase::Releasing;
                     self.releasing += 1;
                     effects.push(Effect::Release(id));
                     Ok(())
                 }
-                // Its PUBCOMP is on its way.
-                Phase::Releasing => Ok(()),
+                // The PUBCOMP is already pending.
+                ExchangePhase::Releasing => Ok(()),
             },
         }
     }
@@ -382,7 +398,7 @@ impl Inbound {
         let releasing = self
             .exchanges
             .get(&id)
-            .is_some_and(|exchange| exchange.phase == Phase::Releasing);
+            .is_some_and(|exchange| exchange.phase == ExchangePhase::Releasing);
         if releasing {
             self.releasing -= 1;
             self.end(id);
@@ -396,7 +412,11 @@ impl Inbound {
     }
 }
 
-fn upward(topic: TopicName, publish: Publish, receipt: Option<Receipt>) -> InboundPublish {
+fn to_inbound_publish(
+    topic: TopicName,
+    publish: Publish,
+    receipt: Option<Receipt>,
+) -> InboundPublish {
     InboundPublish {
         topic,
         payload: publish.payload,

@@ -1,35 +1,35 @@
-//! The packet-level session machine of one connection: what each packet and each answer of the
-//! broker makes the server do next.
+//! The packet-level state machine of one connection, which decides what the server does after each
+//! packet and each result from the broker.
 //!
-//! Here live the rules of 3.3 to 3.7 and chapter 4: packet identifiers, the handshakes of QoS 1 and
-//! 2 in both directions, Receive Maximum, topic aliases, order of acknowledgements, resumption.
-//! Here may not live: sockets, clocks, randomness, storage, topics' meaning. Inputs are decoded
-//! packets and answers, outputs are [`Effect`]s that the connection shell carries out **in the
-//! order in which they are given**.
+//! The machine implements sections 3.3 to 3.7 and chapter 4: packet identifiers, the QoS 1 and 2
+//! handshakes in both directions, Receive Maximum, topic aliases, the order of acknowledgements,
+//! and resumption. It has no sockets, clock, randomness or storage, and does not interpret topics.
+//! The inputs are decoded packets and the broker's results. The outputs are [`Effect`]s, which the
+//! connection shell must carry out **in the order given**.
 //!
 //! ```text
 //!  from the client, QoS 2 (inbound.rs)            to the client (outbound.rs)
 //!
 //!  PUBLISH --> Publishing --published--> Received   deliver --> Published --PUBACK--> done
 //!   (Publish)     |          (PUBREC)    |   ^  |      (PUBLISH)   | PUBREC
-//!             refused                 PUBREL +--+ PUBLISH          v (Received)
+//!             rejected                PUBREL +--+ PUBLISH          v (Received)
 //!                 v                      v    (PUBREC)          Received --marked_received-->
 //!                gone    <--released-- Releasing                           (PUBREL) Released
 //!               (PUBREC 0x8x) (PUBCOMP) (Release)                          --PUBCOMP--> done
 //! ```
 //!
 //! Invariants, upheld here and tested in `tests`:
-//! - I-PACKET-1: acknowledgements of PUBLISHes (PUBACK, PUBREC) leave in the order in which the
-//!   PUBLISHes came.
-//! - I-PACKET-2: a QoS 2 message goes up once, however often its PUBLISH comes before its PUBREL.
-//! - I-PACKET-3: no packet identifier is given out while an exchange holds it.
-//! - I-PACKET-4: never are more PUBLISHes of QoS 1 and 2 unfinished than the client's Receive Maximum
-//!   (and our own bound) allows, after a resumption either.
-//! - I-PACKET-5: state that must survive goes to the broker before the packet that reveals it goes to
-//!   the client: PUBREC after `published`, PUBCOMP after `released`, PUBREL after
+//! - I-PACKET-1: PUBACK and PUBREC are sent in the order in which the PUBLISH packets arrived.
+//! - I-PACKET-2: a QoS 2 message reaches the broker once, however often its PUBLISH is repeated
+//!   before PUBREL.
+//! - I-PACKET-3: no packet identifier is assigned while an exchange holds it.
+//! - I-PACKET-4: the QoS 1 and 2 deliveries in flight never exceed the client's Receive Maximum or
+//!   our own limit, even after a resumption.
+//! - I-PACKET-5: state that must survive reaches the broker before the packet that reveals the
+//!   state reaches the client: PUBREC after `published`, PUBCOMP after `released`, PUBREL after
 //!   `marked_received`.
 //!
-//! After [`Effect::Close`] or [`Effect::Disconnected`] a machine does nothing any more.
+//! After [`Effect::Close`] or [`Effect::Disconnected`], the machine ignores all input.
 
 mod auth;
 mod effect;
@@ -47,48 +47,49 @@ use crate::codec::{Ack, AckKind, DecodeError, Disconnect, Packet, PacketId, Reas
 use inbound::Inbound;
 use outbound::OutboundHalf;
 
-/// What [`Effect::Close`] says when a client of MQTT 3 is closed for a rejected PUBLISH.
+/// The description in [`Effect::Close`] when an MQTT 3 client is disconnected for a rejected
+/// PUBLISH.
 pub const PUBLISH_REJECTED: &str = "PUBLISH rejected";
 
-/// What a machine must know of its connection.
+/// The settings of a machine's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
-    /// The version spoken.
     pub version: Version,
-    /// PUBLISHes of QoS 1 and 2 that the client may have unacknowledged: the Receive Maximum that
-    /// CONNACK tells. A client that sends more is read no further while that helps
-    /// ([`Machine::wants_publish`]).
+    /// The Receive Maximum advertised in CONNACK: the number of QoS 1 and 2 publishes that the
+    /// client may have unacknowledged. If a client sends more, reading pauses as long as a result
+    /// from the broker can free the window ([`Machine::wants_publish`]).
     pub receive_maximum: u16,
-    /// Of those, the QoS 2 messages that may wait for their PUBREC; then reading pauses.
+    /// The number of QoS 2 publishes waiting for PUBREC at which reading pauses.
     pub qos2_unanswered_max: usize,
-    /// QoS 2 messages of the client that may wait for their PUBREL, those of earlier connections
-    /// included. A lower value than `receive_maximum` counts as that.
+    /// The maximum number of the client's QoS 2 messages that wait for PUBREL, including messages
+    /// from earlier connections. A value below `receive_maximum` is raised to that.
     pub awaiting_rel_max: usize,
-    /// Topic aliases that CONNACK allows; 0 is none.
+    /// The number of topic aliases that CONNACK allows. 0 allows none.
     pub topic_alias_maximum: u16,
-    /// PUBLISHes of QoS 1 and 2 that may be unacknowledged by the client: the smaller of its
-    /// Receive Maximum and our own bound. At least 1.
+    /// The maximum number of QoS 1 and 2 deliveries in flight: the smaller of the client's Receive
+    /// Maximum and our own limit. At least 1.
     pub window: u16,
     /// The session expiry interval of the CONNECT, which a DISCONNECT may not raise from 0.
     pub session_expiry_secs: u32,
     /// Whether payloads are checked against their Payload Format Indicator.
     pub payload_format_checked: bool,
-    /// What a refused PUBLISH of an older version gets.
+    /// The reaction to a rejected PUBLISH from an MQTT 3 client.
     pub v3_refusal: V3Rejection,
 }
 
-/// MQTT 3.1 and 3.1.1 have no negative acknowledgement.
+/// The reaction to a rejected PUBLISH in MQTT 3.1 and 3.1.1, which have no negative
+/// acknowledgement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum V3Rejection {
     /// Close the connection.
     #[default]
     Close,
-    /// Acknowledge what was not stored.
+    /// Acknowledge the message although it was not stored.
     AckAndDrop,
 }
 
-/// The machine of one connection. `D` is whatever the shell hands over to be delivered; it passes
-/// through unseen.
+/// The machine of one connection. `D` is the shell's type for a message to deliver, which the
+/// machine passes through without looking at it.
 #[derive(Debug)]
 pub struct Machine<D> {
     options: Options,
@@ -98,12 +99,12 @@ pub struct Machine<D> {
 }
 
 impl<D> Machine<D> {
-    /// A machine that goes on where the session's earlier connections ended.
+    /// Creates a machine that resumes the exchanges of the session's earlier connections.
     ///
-    /// `inbound_qos2` are the client's identifiers that were published and not released.
-    /// `outbound` are the exchanges towards the client, in the order in which they were first sent;
-    /// what of it may be sent at once (again, under the same identifiers) is in `effects`, the rest
-    /// follows as the window allows, before anything new.
+    /// `inbound_qos2` holds the client's identifiers that were published and not released.
+    /// `outbound` holds the exchanges towards the client, in the order in which they were first
+    /// sent. These are resent under the same identifiers, before any new message: as many as the
+    /// window allows are added to `effects`, and the rest follow as the window opens.
     pub fn new(
         options: Options,
         inbound_qos2: impl IntoIterator<Item = PacketId>,
@@ -120,7 +121,7 @@ impl<D> Machine<D> {
         }
     }
 
-    /// A packet came.
+    /// Handles a packet from the client.
     pub fn packet(&mut self, packet: Packet, effects: &mut Vec<Effect<D>>) {
         if self.closed {
             return;
@@ -144,7 +145,7 @@ impl<D> Machine<D> {
                 Ok(())
             }
             Packet::Disconnect(disconnect) => self.disconnect(&disconnect, effects),
-            // Those of a connection that has an `AuthFlow` go there.
+            // If the connection has an `AuthFlow`, the shell passes AUTH packets to that instead.
             Packet::Auth(_) => Err(DecodeError::protocol(
                 "AUTH without enhanced authentication",
             )),
@@ -181,11 +182,12 @@ impl<D> Machine<D> {
         }
     }
 
-    /// The broker has answered [`Effect::Publish`]: the message is as durable as its topic wants,
-    /// or refused for good. What will pass must not be told here: the shell holds it back or closes
-    /// the connection, so that the client keeps the message.
+    /// Reports the broker's result for an [`Effect::Publish`]: the message is as durable as its
+    /// topic requires, or permanently rejected.
     ///
-    /// Answers may come in any order; acknowledgements leave in the order of the PUBLISHes.
+    /// A transient failure must not be reported here. The shell retries or closes the connection
+    /// instead, so that the client keeps the message. Results may arrive in any order, and
+    /// acknowledgements are sent in the order of the PUBLISH packets.
     pub fn published(
         &mut self,
         receipt: Receipt,
@@ -201,7 +203,8 @@ impl<D> Machine<D> {
         self.close_on(result, effects);
     }
 
-    /// The broker has carried out [`Effect::Release`] durably; `known` as it said.
+    /// Reports that the broker has made an [`Effect::Release`] durable. `known` is whether the
+    /// broker knew the identifier.
     pub fn released(&mut self, id: PacketId, known: bool, effects: &mut Vec<Effect<D>>) {
         if !self.closed {
             self.inbound.released(id, known, effects);
@@ -225,25 +228,27 @@ impl<D> Machine<D> {
         }
     }
 
-    /// The broker has carried out [`Effect::Received`] durably: PUBREL may go out.
+    /// Reports that the broker has made an [`Effect::Received`] durable, so that PUBREL may be
+    /// sent.
     pub fn marked_received(&mut self, id: PacketId, effects: &mut Vec<Effect<D>>) {
         if !self.closed {
             self.outbound.marked_received(id, effects);
         }
     }
 
-    /// The message of an [`Effect::Deliver`] is not going to be written: it has expired or is too
-    /// large for the client. Its exchange counts as completed and says so, so the broker must know
-    /// of its identifier by then, as of any other. Not for a message that was written: its answer
-    /// is still to come.
+    /// Completes the exchange of an [`Effect::Deliver`] that will not be written, because the
+    /// message has expired or is too large for the client.
+    ///
+    /// This emits [`Effect::Completed`], so the broker must already know the identifier. Do not
+    /// call this for a message that was written, because the client will still acknowledge that.
     pub fn abandon(&mut self, id: PacketId, effects: &mut Vec<Effect<D>>) {
         if !self.closed {
             self.outbound.abandon(id, effects);
         }
     }
 
-    /// How many more messages of QoS 1 and 2 may be delivered now; 0 while old ones wait to be sent
-    /// again.
+    /// The number of further QoS 1 and 2 messages that may be delivered. 0 while resumed messages
+    /// wait to be resent.
     pub fn window_free(&self) -> usize {
         if self.closed {
             0
@@ -252,9 +257,9 @@ impl<D> Machine<D> {
         }
     }
 
-    /// Whether a PUBLISH of QoS 1 or 2 may be read next. False is back-pressure, and only ever
-    /// while an answer of the broker is due that ends it: never for a limit that only the client's
-    /// later packets can free.
+    /// Whether a QoS 1 or 2 PUBLISH may be read next. False means back-pressure, which applies only
+    /// while a pending result from the broker can end it. A limit that only the client's later
+    /// packets can free never pauses reading.
     pub fn wants_publish(&self) -> bool {
         !self.closed && !self.inbound.is_waiting_for_broker(&self.options)
     }
@@ -272,13 +277,12 @@ impl<D> Machine<D> {
         self.closed
     }
 
-    /// Exchanges that are open: from the client and to the client.
+    /// The numbers of open inbound and outbound exchanges.
     pub fn in_flight(&self) -> (usize, usize) {
         (self.inbound.open(), self.outbound.open())
     }
 }
 
-/// An acknowledgement to send.
 fn ack<D>(kind: AckKind, id: PacketId, reason: ReasonCode) -> Effect<D> {
     Effect::Send(Outgoing::Ack(kind, Ack::new(id, reason)))
 }

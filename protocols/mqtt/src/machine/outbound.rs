@@ -1,4 +1,5 @@
-//! What goes to the client: PUBLISH and PUBREL, and the client's answers to them.
+//! The outbound half of the machine: PUBLISH and PUBREL packets to the client, and the client's
+//! acknowledgements.
 
 use std::collections::VecDeque;
 
@@ -10,9 +11,9 @@ use crate::codec::{Ack, AckKind, DecodeError, PacketId, QoS, ReasonCode};
 /// A message for the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outbound<D> {
-    /// The QoS that its subscription was granted.
+    /// The QoS granted to the matching subscription.
     pub qos: QoS,
-    /// Whether the client may have had it before, under another identifier.
+    /// Whether the client may have received the message before, under another identifier.
     pub dup: bool,
     /// The message.
     pub delivery: D,
@@ -21,16 +22,14 @@ pub struct Outbound<D> {
 /// An exchange that an earlier connection has begun.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resume<D> {
-    /// Its identifier.
     pub packet_id: PacketId,
-    /// How far it got.
     pub phase: ResumePhase<D>,
 }
 
-/// How far an exchange got.
+/// The step that a resumed exchange had reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResumePhase<D> {
-    /// PUBLISH was (perhaps) sent; it is sent again.
+    /// The PUBLISH may have been sent, and is sent again.
     Published {
         /// QoS 1 or 2.
         qos: QoS,
@@ -41,16 +40,16 @@ pub enum ResumePhase<D> {
     Released,
 }
 
-/// State of an identifier.
+/// The state of an outbound packet identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    /// Of an earlier connection; waits for a place in the window to be sent again.
+enum ExchangeState {
+    /// An exchange from an earlier connection, which waits for room in the window to be resent.
     Queued,
     /// QoS 1, waits for PUBACK.
     AtLeastOnce,
     /// QoS 2, waits for PUBREC.
     ExactlyOnce,
-    /// PUBREC came, and is being made durable.
+    /// PUBREC has arrived, and the broker is making that durable.
     Received,
     /// PUBREL was sent, waits for PUBCOMP.
     Released,
@@ -59,11 +58,11 @@ enum State {
 #[derive(Debug)]
 pub(super) struct OutboundHalf<D> {
     window: usize,
-    exchanges: FxHashMap<PacketId, State>,
+    exchanges: FxHashMap<PacketId, ExchangeState>,
     /// Messages of earlier connections that are still to be sent again, in order.
     queue: VecDeque<(PacketId, QoS, D)>,
-    /// Where to look for the next identifier. They go round, so that one is reused as late as
-    /// possible.
+    /// The first candidate for the next identifier. Identifiers rotate, so that each is reused as
+    /// late as possible.
     next_id: PacketId,
 }
 
@@ -83,12 +82,12 @@ impl<D> OutboundHalf<D> {
             half.next_id = packet_id.next();
             match phase {
                 ResumePhase::Published { qos, delivery } => {
-                    half.exchanges.insert(packet_id, State::Queued);
+                    half.exchanges.insert(packet_id, ExchangeState::Queued);
                     half.queue.push_back((packet_id, qos, delivery));
                     half.send_queued(effects);
                 }
                 ResumePhase::Released => {
-                    half.exchanges.insert(packet_id, State::Released);
+                    half.exchanges.insert(packet_id, ExchangeState::Released);
                     effects.push(ack(AckKind::PubRel, packet_id, ReasonCode::SUCCESS));
                 }
             }
@@ -104,7 +103,8 @@ impl<D> OutboundHalf<D> {
         self.exchanges.len() - self.queue.len()
     }
 
-    /// While messages are queued the window is full, so that nothing new overtakes them.
+    /// The room left in the window. The window is full while resumed messages are queued, so no new
+    /// message overtakes them.
     pub(super) fn window_free(&self) -> usize {
         let free = self.window.saturating_sub(self.unfinished());
         debug_assert!(free == 0 || self.queue.is_empty());
@@ -153,8 +153,8 @@ impl<D> OutboundHalf<D> {
         Ok(())
     }
 
-    /// The next identifier that no exchange holds. Resumed exchanges may hold more than a window,
-    /// so the search is bounded by their number, not by the window.
+    /// Allocates the next identifier that no exchange holds. Resumed exchanges may outnumber the
+    /// window, so the number of exchanges bounds the search.
     fn allocate(&mut self) -> Option<PacketId> {
         let mut id = self.next_id;
         for _ in 0..=self.exchanges.len() {
@@ -169,7 +169,7 @@ impl<D> OutboundHalf<D> {
 
     fn complete(&mut self, id: PacketId, effects: &mut Vec<Effect<D>>) {
         self.exchanges.remove(&id);
-        // A burst must not cost an idle connection its memory for ever.
+        // An idle connection must not keep the memory that a burst needed.
         if self.exchanges.is_empty() && self.exchanges.capacity() > 64 {
             self.exchanges.shrink_to_fit();
         }
@@ -177,18 +177,20 @@ impl<D> OutboundHalf<D> {
         self.send_queued(effects);
     }
 
-    /// Any reason ends the exchange: after a refusal the message is not to be sent again (4.4).
+    /// Handles a PUBACK. Any reason code ends the exchange, because a rejected message must not be
+    /// resent (4.4).
     pub(super) fn pub_ack(
         &mut self,
         id: PacketId,
         effects: &mut Vec<Effect<D>>,
     ) -> Result<(), DecodeError> {
         match self.exchanges.get(&id) {
-            Some(State::AtLeastOnce) => {
+            Some(ExchangeState::AtLeastOnce) => {
                 self.complete(id, effects);
                 Ok(())
             }
-            // An answer to what an earlier connection sent cannot come on this one.
+            // This includes a queued exchange: an answer to an earlier connection's packet cannot
+            // arrive on this connection.
             Some(_) => Err(DecodeError::protocol(
                 "unexpected PUBACK for this packet identifier",
             )),
@@ -203,25 +205,26 @@ impl<D> OutboundHalf<D> {
     ) -> Result<(), DecodeError> {
         let id = answer.packet_id;
         match self.exchanges.get_mut(&id) {
-            Some(State::ExactlyOnce) if answer.reason.is_error() => {
+            Some(ExchangeState::ExactlyOnce) if answer.reason.is_error() => {
                 self.complete(id, effects);
                 Ok(())
             }
-            Some(state @ State::ExactlyOnce) => {
-                *state = State::Received;
+            Some(state @ ExchangeState::ExactlyOnce) => {
+                *state = ExchangeState::Received;
                 effects.push(Effect::Received(id));
                 Ok(())
             }
-            // Its PUBREL is on its way.
-            Some(State::Received) => Ok(()),
-            Some(State::Released) => {
+            // The PUBREL is already pending.
+            Some(ExchangeState::Received) => Ok(()),
+            Some(ExchangeState::Released) => {
                 effects.push(ack(AckKind::PubRel, id, ReasonCode::SUCCESS));
                 Ok(())
             }
-            Some(State::AtLeastOnce | State::Queued) => Err(DecodeError::protocol(
+            Some(ExchangeState::AtLeastOnce | ExchangeState::Queued) => Err(DecodeError::protocol(
                 "unexpected PUBREC for this packet identifier",
             )),
-            // A refusal of what we do not know needs no answer; else the client waits for one.
+            // A rejection of an unknown identifier needs no answer. After any other PUBREC the
+            // client waits for PUBREL.
             None if answer.reason.is_error() => Ok(()),
             None => {
                 effects.push(ack(AckKind::PubRel, id, ReasonCode::PACKET_ID_NOT_FOUND));
@@ -231,8 +234,8 @@ impl<D> OutboundHalf<D> {
     }
 
     pub(super) fn marked_received(&mut self, id: PacketId, effects: &mut Vec<Effect<D>>) {
-        if let Some(state @ State::Received) = self.exchanges.get_mut(&id) {
-            *state = State::Released;
+        if let Some(state @ ExchangeState::Received) = self.exchanges.get_mut(&id) {
+            *state = ExchangeState::Released;
             effects.push(ack(AckKind::PubRel, id, ReasonCode::SUCCESS));
         }
     }
@@ -243,7 +246,7 @@ impl<D> OutboundHalf<D> {
         effects: &mut Vec<Effect<D>>,
     ) -> Result<(), DecodeError> {
         match self.exchanges.get(&id) {
-            Some(State::Released) => {
+            Some(ExchangeState::Released) => {
                 self.complete(id, effects);
                 Ok(())
             }
@@ -255,16 +258,18 @@ impl<D> OutboundHalf<D> {
     }
 
     pub(super) fn abandon(&mut self, id: PacketId, effects: &mut Vec<Effect<D>>) {
-        if let Some(State::AtLeastOnce | State::ExactlyOnce) = self.exchanges.get(&id) {
+        if let Some(ExchangeState::AtLeastOnce | ExchangeState::ExactlyOnce) =
+            self.exchanges.get(&id)
+        {
             self.complete(id, effects);
         }
     }
 }
 
-fn waiting_state(qos: QoS) -> State {
+fn waiting_state(qos: QoS) -> ExchangeState {
     if qos == QoS::ExactlyOnce {
-        State::ExactlyOnce
+        ExchangeState::ExactlyOnce
     } else {
-        State::AtLeastOnce
+        ExchangeState::AtLeastOnce
     }
 }

@@ -1,10 +1,10 @@
 //! The topic aliases that a connection sets for its client (MQTT 5.0 section 3.3.2.3.4).
 //!
-//! The first topics get one and keep it, as in Mosquitto. Replacing aliases would cost every
-//! message three bytes and its own encoding once a client has more topics than aliases.
+//! The first topics get an alias and keep it, as in Mosquitto. Once a client has more topics than
+//! aliases, replacing aliases would cost every message three bytes and its own encoding.
 //!
-//! An alias is set as its packet enters the output, so the client always learns it before its use,
-//! and a message that is resent on a later connection has its topic again.
+//! An alias is set when its packet enters the output. So the client always learns an alias before
+//! its use, and a message that is resent on a later connection carries its topic again.
 
 use std::{collections::HashMap, num::NonZeroU16};
 
@@ -12,7 +12,8 @@ use bytes::BytesMut;
 
 use crate::codec::{Peer, PublishOut};
 
-/// Bytes of the topics that have an alias on one connection. Further topics get none.
+/// The limit on the total length of the aliased topics of one connection. Further topics get no
+/// alias.
 const TOPIC_BYTES_MAX: usize = 1 << 20;
 
 /// The aliases of one connection.
@@ -26,7 +27,7 @@ pub(crate) struct Aliases {
 // === impl Aliases ===
 
 impl Aliases {
-    /// `None` if the connection may have none.
+    /// Creates a table for up to `max` aliases, or returns `None` if `max` is 0.
     pub(crate) fn up_to(max: u16) -> Option<Box<Self>> {
         (max > 0).then(|| {
             Box::new(Self {

@@ -13,7 +13,7 @@ const USER: &str = "%u";
 /// A parsed pattern.
 #[derive(Debug)]
 pub(crate) struct ClientIdPattern {
-    /// The texts around the stars; at least one.
+    /// The literal parts between the stars. There is at least one.
     parts: Vec<String>,
     separators: Vec<char>,
 }
@@ -56,8 +56,10 @@ impl ClientIdPattern {
         found.is_some()
     }
 
-    /// An id for a client that has sent none, with `unique` for every star. Without a star a user
-    /// has one id only; anonymous clients get none then, as each would take over the one before.
+    /// Creates an id for a client that has sent none, by replacing every star with `unique`.
+    ///
+    /// A pattern without a star gives each user a single id. Anonymous clients then get `None`,
+    /// because each would take over the session of the previous one.
     pub(crate) fn assign(&self, user: &Principal, unique: &str) -> Option<String> {
         let parts = self.parts_for(user)?;
         let is_shared = parts.len() == 1 && user.is_anonymous();

@@ -1,11 +1,12 @@
-//! From the accepted stream to CONNACK.
+//! The start of a connection, from the accepted stream to CONNACK.
 //!
 //! ```text
 //! connection rate ─► WebSocket ─► CONNECT ─► login ─┊─► max_connections ─► session ─► CONNACK
 //!            within mqtt.connect.timeout.ms         ┊
 //! ```
 //!
-//! Nothing before the session touches the broker's sessions, so a failed login takes nothing over.
+//! The earlier steps do not touch the broker's sessions, so a failed login never takes a session
+//! over.
 
 mod handshake;
 mod login;
@@ -39,36 +40,38 @@ use crate::codec::{
     Utf8Str, Version, packet::PacketType,
 };
 
-/// Messages in flight to a bridge of MQTT 3, which cannot name its Receive Maximum: Mosquitto's
-/// default. It acknowledges QoS 2 messages beyond that, and drops them.
+/// The window of an MQTT 3 bridge, which cannot announce a Receive Maximum. This is Mosquitto's
+/// default: Mosquitto acknowledges QoS 2 messages beyond it, and drops them.
 const BRIDGE_WINDOW: u16 = 20;
 
 /// The longest client id while presence is on. Every node keeps each id in memory long after its connection.
 const PRESENCE_CLIENT_ID_BYTES_MAX: usize = 1024;
 
-/// A client that was let in; its CONNACK waits in the output.
+/// An accepted client, whose CONNACK is waiting in the output.
 pub(crate) struct Opened {
     pub(crate) peer: Peer,
     pub(crate) session: Session,
-    /// Boxed: it is moved on, and the task would keep its place.
-    pub(crate) start: Box<Start>,
+    /// Boxed, because the task's future would keep the space after the value is moved out.
+    pub(crate) start: Box<LoopStart>,
 }
 
-/// What the loop of the connection begins with.
-pub(crate) struct Start {
+/// The initial state of a connection's loop.
+pub(crate) struct LoopStart {
     pub(crate) stream: Box<dyn Stream>,
     pub(crate) input: Input,
     pub(crate) output: Output,
     pub(crate) peer: Peer,
     pub(crate) address: SocketAddr,
     pub(crate) is_bridge: bool,
-    /// QoS 1 and 2 messages that may be on their way to the client.
+    /// The maximum number of QoS 1 and 2 messages in flight to the client.
     pub(crate) window: u16,
-    /// And from it, as CONNACK says.
+    /// The maximum number of QoS 1 and 2 messages in flight from the client, as advertised in
+    /// CONNACK.
     pub(crate) receive_maximum: u16,
     /// Topic aliases that the client accepts.
     pub(crate) topic_alias_maximum: u16,
-    /// Of the CONNECT, as the client asked: a DISCONNECT may not raise it from 0.
+    /// The session expiry that the client requested in CONNECT. A DISCONNECT may not raise it from
+    /// 0.
     pub(crate) session_expiry_s: u32,
     /// One and a half keep alive periods.
     pub(crate) keep_alive: Option<Duration>,
@@ -79,19 +82,19 @@ pub(crate) struct Start {
     pub(crate) guard: Option<Box<Guard>>,
 }
 
-/// What was agreed on beside what the client asked for.
+/// The settings that the server grants to a connection.
 struct Granted {
-    /// The keep alive in seconds; 0 is none.
+    /// The keep alive in seconds. 0 disables it.
     keep_alive_s: u16,
-    /// If it is not what the client asked for.
+    /// The keep alive to announce in CONNACK. `None` if the client's request was granted.
     server_keep_alive: Option<u16>,
     receive_maximum: u16,
-    /// Asked for, as the broker is told.
+    /// The session expiry to request from the broker.
     session_expiry_s: u32,
 }
 
-/// A client that has its session.
-struct Entered {
+/// A client whose session is open.
+struct OpenedSession {
     connected: Connected,
     granted: Granted,
     meter: Meter,
@@ -109,7 +112,8 @@ struct TimeLimit<'a> {
 // === impl TimeLimit ===
 
 impl TimeLimit<'_> {
-    /// Runs a step; `missing` names what the log says has not come in time.
+    /// Runs `step` within the deadline. `missing` names the awaited packet or step in the log line
+    /// for a timeout.
     async fn run<T>(
         &self,
         missing: &str,
@@ -124,7 +128,8 @@ impl TimeLimit<'_> {
                 let cause = format!("no {missing} within mqtt.connect.timeout.ms");
                 Err(Rejected::Silently("connect_timeout", cause))
             }
-            // Only a CONNACK can tell the client of a drained node where to go.
+            // The step may finish, because only a CONNACK can refer the client of a drained node to
+            // another node.
             None if self.context.broker.core().is_decommissioning() => {
                 let deadline = self.deadline.min(env.now() + DRAIN_MAX);
                 let result = before(env, deadline, step).await;
@@ -135,8 +140,8 @@ impl TimeLimit<'_> {
     }
 }
 
-/// Reads CONNECT, logs the client in, opens the session and prepares CONNACK. `None`: the
-/// connection is closed.
+/// Reads CONNECT, logs the client in, opens the session and prepares CONNACK. Returns `None` if the
+/// connection was closed.
 pub(crate) async fn open(
     context: &Context,
     connection: Box<Connection>,
@@ -157,7 +162,7 @@ pub(crate) async fn open(
         drain: &drain,
     };
     let port = pending.listener_port;
-    // A rejected connection keeps its place among the pending ones until it is closed.
+    // A rejected connection counts as a pending login until it is closed.
     let mut pending = context.broker.security().is_some().then_some(pending);
     let accepted = limit.run("CONNECT", accept(context, stream, address, transport));
     let mut handshake = Handshake {
@@ -176,7 +181,7 @@ pub(crate) async fn open(
         let identified = identify(&mut handshake, &connect, address, proved, allow_anonymous);
         let identity = limit.run("login", identified).await?;
         pending = None;
-        match enter(context, &connect, identity, transport, port).await {
+        match open_session(context, &connect, identity, transport, port).await {
             Ok(entered) => Ok((connect, entered)),
             Err(error) => Err(Rejected::of_client(&connect, error)),
         }
@@ -191,7 +196,8 @@ pub(crate) async fn open(
     }
 }
 
-/// Waits for `connection_creation_rate`, and puts the transport on the stream.
+/// Waits for the `connection_creation_rate` quota, and then does the WebSocket upgrade if the
+/// transport needs one.
 async fn accept(
     context: &Context,
     stream: Box<dyn Stream>,
@@ -213,7 +219,7 @@ async fn accept(
     upgraded.await.map_err(|error| Rejected::of_stream(&error))
 }
 
-/// Without security everybody is anonymous, whatever credentials it has.
+/// Logs the client in. Without security, every client is anonymous, whatever credentials it sends.
 async fn identify(
     handshake: &mut Handshake<'_>,
     connect: &Connect,
@@ -228,8 +234,8 @@ async fn identify(
             let attempt = Attempt {
                 security,
                 connect,
-                certificate_user: pending.and_then(|it| it.certificate_user.as_deref()),
-                certificate: pending.and_then(|it| it.certificate.as_deref()),
+                certificate_user: pending.and_then(|pending| pending.certificate_user.as_deref()),
+                certificate: pending.and_then(|pending| pending.certificate.as_deref()),
                 allow_anonymous,
                 caller,
                 began: context.env.now(),
@@ -248,14 +254,14 @@ async fn identify(
     }
 }
 
-/// Opens the session.
-async fn enter(
+/// Checks the node's state and the connection quota, and opens the session.
+async fn open_session(
     context: &Context,
     connect: &Connect,
     mut identity: Identity,
     transport: Transport,
     listener_port: u16,
-) -> Result<Entered, DecodeError> {
+) -> Result<OpenedSession, DecodeError> {
     if context.broker.image().is_restoring() {
         let what = "a backup is being restored";
         return Err(DecodeError::new(ReasonCode::SERVER_UNAVAILABLE, what));
@@ -317,7 +323,7 @@ async fn enter(
             guard.set_client_id(&assigned);
         }
     }
-    Ok(Entered {
+    Ok(OpenedSession {
         connected,
         granted,
         meter,
@@ -326,7 +332,8 @@ async fn enter(
     })
 }
 
-/// Reports the connection to presence, or ends it without its will.
+/// Reports the connection to presence. If that fails, disconnects the session without publishing
+/// the will.
 async fn report(
     connect: &Connect,
     connected: Connected,
@@ -349,7 +356,7 @@ async fn report(
     };
     let quietly = Disconnect {
         publish_will: false,
-        // The next attempt must not be told of a session that this one has made.
+        // The next attempt must not get Session Present for a session that this attempt created.
         session_expiry_s: (!connected.session_present).then_some(0),
     };
     Box::pin(connected.session.disconnect(quietly)).await;
@@ -364,8 +371,8 @@ fn window(context: &Context, connect: &Connect) -> u16 {
     taken.min(context.config.mqtt.outgoing_inflight_max)
 }
 
-/// Only a client of version 5 can be told of another keep alive; an older one keeps its own, or it
-/// would be closed for what it does not know of.
+/// Decides the connection's settings. Only a version 5 client can be given another keep alive. An
+/// older client cannot learn of a limit, and so keeps the requested value.
 fn grant(context: &Context, connect: &Connect) -> Granted {
     let mqtt = &context.config.mqtt;
     let (asked, max) = (connect.keep_alive_secs, mqtt.keep_alive_s_max);
@@ -383,17 +390,17 @@ fn grant(context: &Context, connect: &Connect) -> Granted {
     }
 }
 
-fn begin(handshake: Handshake<'_>, connect: &Connect, entered: Entered) -> Opened {
+fn begin(handshake: Handshake<'_>, connect: &Connect, entered: OpenedSession) -> Opened {
     let context = handshake.context;
     let peer = connect.peer();
     let mut output = Output::default();
-    // If no CONNACK is small enough for the client, the output stays empty, and the loop ends before
-    // it has begun.
+    // If no CONNACK is small enough for the client, the output stays empty, and the loop ends at
+    // once.
     for explicit in [true, false] {
         let connack = ConnAck {
             session_present: entered.connected.session_present,
             reason: ReasonCode::SUCCESS,
-            properties: agreed(context, connect, &entered, explicit),
+            properties: connack_properties(context, connect, &entered, explicit),
         };
         if connack.encode(&peer, output.tail()).is_ok() {
             handshake.tap().sent(&connack);
@@ -401,14 +408,14 @@ fn begin(handshake: Handshake<'_>, connect: &Connect, entered: Entered) -> Opene
         }
     }
     context.metrics.sent(PacketType::ConnAck);
-    let Entered {
+    let OpenedSession {
         connected, granted, ..
     } = entered;
     let keep_alive = u64::from(granted.keep_alive_s) * 1500;
     Opened {
         peer,
         session: connected.session,
-        start: Box::new(Start {
+        start: Box::new(LoopStart {
             stream: handshake.stream,
             input: handshake.input.detached(),
             output,
@@ -428,9 +435,15 @@ fn begin(handshake: Handshake<'_>, connect: &Connect, entered: Entered) -> Opene
     }
 }
 
-/// The properties of CONNACK (3.2.2.3). `explicit`: those too that say what their absence says, for
-/// clients that like to be told; a client may be too small for them.
-fn agreed(context: &Context, connect: &Connect, entered: &Entered, explicit: bool) -> Properties {
+/// Builds the properties of CONNACK (3.2.2.3). With `explicit`, also adds properties that only
+/// repeat the defaults. Some clients like to see such properties, but the larger packet may exceed
+/// a client's maximum size.
+fn connack_properties(
+    context: &Context,
+    connect: &Connect,
+    entered: &OpenedSession,
+    explicit: bool,
+) -> Properties {
     if connect.version != Version::V5 {
         return Properties::EMPTY;
     }
@@ -456,7 +469,7 @@ fn agreed(context: &Context, connect: &Connect, entered: &Entered, explicit: boo
     if let Some(auth) = &entered.auth_success {
         block.text(PropertyId::AuthenticationMethod, &auth.method);
         let data = auth.data().unwrap_or_default();
-        // It has been a property before, so it fits.
+        // The data comes from a property, so it fits.
         let _ = block.binary(PropertyId::AuthenticationData, &data);
     }
     if explicit {

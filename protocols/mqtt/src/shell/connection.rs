@@ -1,7 +1,7 @@
 //! The loop of one connection.
 //!
-//! Everything that a connection waits for is polled by one task, all of it in each pass, so that no
-//! source can starve another: what a pass has found is answered with one write at its end.
+//! One task polls every event source of a connection in each pass, so that no source can starve
+//! another. The packets that a pass produces are sent in one write at its end.
 
 mod answers;
 mod effects;
@@ -26,11 +26,11 @@ use self::takeover::Takeover;
 use super::{
     Context,
     aliases::Aliases,
-    connect::Start,
+    connect::LoopStart,
     convert,
-    deadlines::{Deadlines, Passed},
+    deadlines::{Deadlines, PassedDeadline},
     deliver,
-    end::{End, Remains},
+    end::{End, EndedConnection},
     guard::Guard,
     inbound::Inbound,
     input::Input,
@@ -47,7 +47,8 @@ use crate::{
     },
 };
 
-/// How often a client that has waited for a session timeout checks whether the controller is lost.
+/// The interval at which a connection checks for a lost controller, once its client has waited a
+/// session timeout for the broker.
 const CUT_OFF_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
 
 /// A connection after its CONNECT.
@@ -67,7 +68,8 @@ pub(crate) struct Shell<'s> {
     /// `None` if the client accepts no topic aliases.
     aliases: Option<Box<Aliases>>,
     output: Output,
-    /// Reading pauses when the output holds this much: its messages, and a full output of replies.
+    /// The output size at which reading pauses: the size after the last message, plus a full output
+    /// of replies.
     reply_limit: usize,
     deadlines: Deadlines,
     throttle: Throttle,
@@ -75,7 +77,7 @@ pub(crate) struct Shell<'s> {
     guard: Option<Box<Guard>>,
     takeover: Takeover,
     end: Option<End>,
-    /// The end that a packet behind the burst has caused.
+    /// The end caused by a bad packet behind the burst. It takes effect once the burst is enqueued.
     end_after_burst: Option<Box<End>>,
     /// The error behind `end`, for the log.
     cause: Option<Box<str>>,
@@ -84,7 +86,7 @@ pub(crate) struct Shell<'s> {
 // === impl Shell ===
 
 impl<'s> Shell<'s> {
-    pub(crate) fn new(context: &'s Context, session: &'s Session, start: Box<Start>) -> Self {
+    pub(crate) fn new(context: &'s Context, session: &'s Session, start: Box<LoopStart>) -> Self {
         let start = *start;
         let mqtt = &context.config.mqtt;
         let options = Options {
@@ -102,9 +104,9 @@ impl<'s> Shell<'s> {
             },
         };
         let mut effects = Vec::new();
-        let released_not = start.inbound_qos2.into_iter().filter_map(PacketId::new);
+        let unreleased_ids = start.inbound_qos2.into_iter().filter_map(PacketId::new);
         let resumed = start.outbound.into_iter().filter_map(resume);
-        let machine = Machine::new(options, released_not, resumed, &mut effects);
+        let machine = Machine::new(options, unreleased_ids, resumed, &mut effects);
         let stall = std::time::Duration::from_millis(mqtt.write_stall_ms);
         let now = context.env.now();
         let mut shell = Self {
@@ -122,7 +124,7 @@ impl<'s> Shell<'s> {
             unacked: Unacked::default(),
             outbound: Outbound::default(),
             aliases: Aliases::up_to(start.topic_alias_maximum.min(mqtt.outgoing_aliases_max)),
-            // A client that takes no CONNACK takes nothing.
+            // An empty output means that even the CONNACK was too large for the client.
             end: start.output.is_idle().then_some(End::Lost),
             end_after_burst: None,
             cause: None,
@@ -163,7 +165,7 @@ impl<'s> Shell<'s> {
                 self.poll_login(task);
                 match self.passes(task, wanted, next.as_mut()) {
                     Poll::Pending => {
-                        self.let_go();
+                        self.free_idle_buffers();
                         Poll::Pending
                     }
                     ready => ready,
@@ -173,16 +175,16 @@ impl<'s> Shell<'s> {
         }
     }
 
-    /// Has the broker hear what the client had said before the connection ended.
+    /// Passes the client's last acknowledgements to the broker after the connection has ended.
     pub(crate) async fn settle(&mut self) {
         if let Err(error) = self.outbound.settle(self.session).await {
             tracing::debug!(%error, "failed to apply client acknowledgements at disconnect");
         }
     }
 
-    /// What is left when it has ended.
-    pub(crate) fn into_remains(self) -> Remains {
-        Remains {
+    /// Returns the parts that are needed to close the ended connection.
+    pub(crate) fn into_ended(self) -> EndedConnection {
+        EndedConnection {
             stream: self.stream,
             output: self.output,
             peer: self.peer,
@@ -193,7 +195,8 @@ impl<'s> Shell<'s> {
         }
     }
 
-    /// How many messages of QoS 1 and 2 the broker is asked for; `None`: it is not asked.
+    /// The number of QoS 1 and 2 messages to request from the broker. `None` means no request at
+    /// all.
     fn wanted(&self) -> Option<usize> {
         let asks = self.outbound.has_no_messages()
             && !self.is_stalled()
@@ -202,7 +205,8 @@ impl<'s> Shell<'s> {
         asks.then(|| self.machine.window_free())
     }
 
-    /// Whether further messages would have to wait here; they wait more cheaply in the broker.
+    /// Whether further messages would have to queue in this connection. They wait more cheaply in
+    /// the broker.
     fn is_stalled(&self) -> bool {
         self.output.is_blocked() || !self.may_feed()
     }
@@ -212,8 +216,8 @@ impl<'s> Shell<'s> {
         self.output.has_room() && !self.throttle.is_feeding_paused()
     }
 
-    /// Passes over all sources until none has anything. Ready: the connection has ended, or the
-    /// broker is to be asked anew.
+    /// Polls all sources until none makes progress. Returns `Ready` if the connection has ended, or
+    /// if the request for messages must be renewed.
     fn passes(
         &mut self,
         task: &mut TaskContext<'_>,
@@ -245,14 +249,14 @@ impl<'s> Shell<'s> {
         }
     }
 
-    /// Memory that was needed for a moment is not kept for the hours in which nothing happens.
-    fn let_go(&mut self) {
+    /// Frees temporary buffers, so that a connection does not hold them while idle for hours.
+    fn free_idle_buffers(&mut self) {
         if self.effects.is_empty() {
             self.effects = Vec::new();
         }
         self.unacked.check(self.context, self.session.client_id());
-        self.inbound.let_go();
-        self.outbound.let_go();
+        self.inbound.free_idle_buffers();
+        self.outbound.free_idle_buffers();
         if self.is_stalled() {
             self.session.stalled();
         }
@@ -275,7 +279,8 @@ impl<'s> Shell<'s> {
 
     // === sources ===
 
-    /// Ends the connection if its login no longer holds, whatever else it waits for.
+    /// Ends the connection if its login is revoked or has expired, regardless of other pending
+    /// work.
     fn poll_login(&mut self, task: &mut TaskContext<'_>) {
         if let Some(guard) = &mut self.guard
             && let Poll::Ready(end) = guard.poll_end(&self.context.env, task)
@@ -299,11 +304,13 @@ impl<'s> Shell<'s> {
         }
     }
 
-    /// Tickets and releases.
+    /// Polls the broker's results for publishes and releases, and returns whether there was
+    /// progress.
     fn poll_answers(&mut self, task: &mut TaskContext<'_>) -> bool {
         let mut progress = false;
         let (session, env) = (self.session, &self.context.env);
-        // Behind one that could not be stored at last, none is stored.
+        // Once a publish has finally failed and ended the connection, no later publish may be
+        // stored.
         while self.end.is_none()
             && let Some((ticket, result)) = self.inbound.poll_ticket(task, session, env)
         {
@@ -324,7 +331,8 @@ impl<'s> Shell<'s> {
         progress
     }
 
-    /// Tells the broker what it must know, and puts into the output what may be written then.
+    /// Reports outbound state to the broker, and moves the messages that may then be written into
+    /// the output.
     fn poll_outbound(&mut self, task: &mut TaskContext<'_>) -> bool {
         if self.end.is_some() {
             return false;
@@ -361,7 +369,7 @@ impl<'s> Shell<'s> {
         progress
     }
 
-    /// Writes. Progress is only what lets something else go on.
+    /// Writes the output. Returns true only if the write has unblocked other work.
     fn poll_output(&mut self, task: &mut TaskContext<'_>) -> bool {
         if self.output.is_idle() || self.end.is_some() {
             return false;
@@ -373,8 +381,8 @@ impl<'s> Shell<'s> {
                 (was_full && self.output.has_room())
                     || (self.outbound.has_ready() && self.may_feed())
             }
-            // The client is gone, but what it has sent may still wait for a quota. The end of the
-            // stream follows that.
+            // The client is gone, but packets that it sent may still wait for a quota. Reading
+            // continues until the end of the stream.
             Err(_) if self.throttle.lift() => {
                 self.output = Output::default();
                 true
@@ -405,17 +413,17 @@ impl<'s> Shell<'s> {
             && let Some(passed) = self.deadlines.poll(&self.context.env, task)
         {
             match passed {
-                Passed::KeepAlive if is_listening => self.end(End::KeepAlive),
-                Passed::KeepAlive => self.deadlines.heard(),
-                Passed::WriteStall => self.end(End::WriteStall),
-                Passed::Unanswered if self.context.broker.core().has_lost_controller() => {
+                PassedDeadline::KeepAlive if is_listening => self.end(End::KeepAlive),
+                PassedDeadline::KeepAlive => self.deadlines.heard(),
+                PassedDeadline::WriteStall => self.end(End::WriteStall),
+                PassedDeadline::Unanswered if self.context.broker.core().has_lost_controller() => {
                     self.end(End::CutOff);
                 }
-                Passed::Unanswered => {
+                PassedDeadline::Unanswered => {
                     self.deadlines.awaiting(None);
                     self.deadlines.awaiting(Some(CUT_OFF_CHECK_INTERVAL));
                 }
-                Passed::Drain => self.end(End::Shutdown),
+                PassedDeadline::Drain => self.end(End::Shutdown),
             }
         }
     }
@@ -450,9 +458,12 @@ impl<'s> Shell<'s> {
     }
 }
 
-/// Whether the broker is to be asked anew. It may be in the middle of reading the log for us, so not
-/// for every acknowledgement: only if a closed window has opened, or if it is not to be asked now.
-/// What is not wanted is not left standing half done either: it might hold what others need.
+/// Whether the pending request for messages must be replaced.
+///
+/// The broker may be reading the log for that request, so an acknowledgement alone does not restart
+/// it. The request is replaced only if a closed window has opened, or if messages become wanted or
+/// unwanted. An unwanted request is dropped rather than left half done, because it might hold
+/// resources that others need.
 fn is_outdated(asked: Option<usize>, wanted: Option<usize>) -> bool {
     match (asked, wanted) {
         (Some(0), Some(window)) => window > 0,

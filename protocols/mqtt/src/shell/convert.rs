@@ -1,4 +1,4 @@
-//! From the codec's words to the broker's, and back.
+//! Conversions between the codec's types and the broker's types.
 
 use std::str;
 
@@ -9,7 +9,7 @@ use crate::codec::{
     self, Properties, PropertyId, PropertyWriter, SubscribeOptions, properties::Value,
 };
 
-/// A packet's QoS as the broker has it.
+/// Converts a packet's QoS to the broker's type.
 pub fn qos_up(qos: codec::QoS) -> broker::QoS {
     match qos {
         codec::QoS::AtMostOnce => broker::QoS::AtMostOnce,
@@ -26,7 +26,8 @@ pub(crate) fn qos_down(qos: broker::QoS) -> codec::QoS {
     }
 }
 
-/// The properties of a message that travel with it. Correlation data stays a slice of its frame.
+/// Extracts the properties that are forwarded with a message. Correlation data remains a slice of
+/// the frame.
 pub fn properties_up(properties: &Properties) -> broker::MessageProperties {
     let mut up = broker::MessageProperties::default();
     for property in properties.iter() {
@@ -51,13 +52,15 @@ pub fn properties_up(properties: &Properties) -> broker::MessageProperties {
     up
 }
 
-/// The codec has checked that it is UTF-8.
+/// Copies a string that the codec has already validated as UTF-8.
 fn text(bytes: &[u8]) -> String {
     str::from_utf8(bytes).unwrap_or_default().to_owned()
 }
 
-/// The block of a PUBLISH, without what differs between receivers. What is no legal value, or has
-/// a control character, is left out: retained messages do not pass the checks of the log's records.
+/// Encodes the PUBLISH properties that are the same for all receivers.
+///
+/// Invalid values and values with a control character are omitted, because retained messages bypass
+/// the checks that records from the log get.
 pub fn properties_down(message: &broker::MessageProperties) -> Properties {
     let mut block = PropertyWriter::new();
     if let Some(format) = message.payload_format {
@@ -65,7 +68,7 @@ pub fn properties_down(message: &broker::MessageProperties) -> Properties {
     }
     let is_safe = |text: &&String| !broker::has_control_character(text.as_bytes());
     if let Some(kind) = message.content_type.as_ref().filter(is_safe) {
-        // An error has written nothing.
+        // A failed call writes nothing, so the property is just omitted.
         let _ = block.text_bytes(PropertyId::ContentType, kind.as_bytes());
     }
     if let Some(topic) = message.response_topic.as_ref().filter(is_safe) {
@@ -82,8 +85,8 @@ pub fn properties_down(message: &broker::MessageProperties) -> Properties {
     block.finish()
 }
 
-/// A bridge gets none of its own messages back and sees retain flags as they were published. Both
-/// are options of the subscription, so a persistent session keeps them.
+/// Converts a subscription. A bridge gets none of its own messages back, and sees retain flags as
+/// published. Both are set as subscription options, so a persistent session keeps them.
 pub(crate) fn filter_up(
     subscription: &codec::Subscription,
     subscription_id: Option<u32>,
@@ -109,7 +112,8 @@ pub(crate) fn filter_up(
     }
 }
 
-/// A will, in memory of its own: it stays for as long as the connection, its CONNECT does not.
+/// Converts a will. The bytes are copied, because the will lasts as long as the connection and must
+/// not keep the CONNECT in memory.
 pub(crate) fn will_up(will: &codec::Will) -> broker::Will {
     let mut properties = properties_up(&will.properties);
     properties.correlation_data = properties

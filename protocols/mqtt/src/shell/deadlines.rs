@@ -1,5 +1,7 @@
-//! The clock of a connection: keep alive, write stall, drain. One timer, which is set anew only when
-//! it has fired or a deadline comes before it: activity costs nothing but a time stamp.
+//! The deadlines of a connection: keep alive, write stall, the broker's answer, and drain.
+//!
+//! All deadlines share one timer, which is reset only when it has fired or an earlier deadline
+//! appears. So activity costs only a timestamp.
 
 use std::{
     future::poll_fn,
@@ -10,21 +12,21 @@ use std::{
 
 use mainstem_env::{Env, Timer};
 
-/// How long an ending node waits for the broker's answers, so that what was published can still be
-/// acknowledged. A drained node waits as long for each step of a handshake.
+/// The time that a stopping node waits for the broker's results, so that pending publishes can
+/// still be acknowledged. A drained node waits as long for each step of a handshake.
 pub(super) const DRAIN_MAX: Duration = Duration::from_secs(2);
 
-/// Which deadline has passed.
+/// A deadline that has passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Passed {
+pub(crate) enum PassedDeadline {
     KeepAlive,
     WriteStall,
-    /// The broker has answered nothing of what the client waits for.
+    /// The broker has answered none of the requests that the client waits for.
     Unanswered,
     Drain,
 }
 
-/// Times are those of the injected monotonic clock.
+/// The deadlines of one connection, as times of the injected monotonic clock.
 pub(crate) struct Deadlines {
     /// The time of this pass of the loop.
     pub(crate) now: Duration,
@@ -34,17 +36,18 @@ pub(crate) struct Deadlines {
     /// Whether reading was paused in the last pass.
     was_paused: bool,
     stall: Duration,
-    /// Since when the stream has taken nothing, if something waits for it.
+    /// The time since which the stream has accepted no bytes. `None` if no bytes are waiting.
     stalled_since: Option<Duration>,
-    /// Until when the broker may answer nothing, if the client waits for it.
+    /// The deadline for the broker's next answer. `None` if the client waits for none.
     answer_by: Option<Duration>,
     drain_until: Option<Duration>,
     timer: Timer,
 }
 
-/// Runs `future` until the monotonic clock reaches `deadline`. Unlike [`Env::timeout`] it reads the
-/// clock at every poll: a peer that never stops sending uses up the task's cooperative budget, and a
-/// timer does not fire without it.
+/// Runs `future` until the monotonic clock reaches `deadline`, and returns `None` after that.
+///
+/// Unlike [`Env::timeout`], this reads the clock at every poll. A peer that never stops sending
+/// uses up the task's cooperative budget, and a timer does not fire without budget.
 pub(crate) async fn before<F: Future>(
     env: &Env,
     deadline: Duration,
@@ -82,13 +85,14 @@ impl Deadlines {
         }
     }
 
-    /// Bytes came. A large packet on a slow link may take longer than the keep alive.
+    /// Restarts the keep alive. Any bytes count, because a large packet on a slow link may take
+    /// longer than the keep alive.
     pub(crate) fn heard(&mut self) {
         self.last_packet = self.now;
     }
 
-    /// Whether reading is paused now. The client's packets may be waiting meanwhile, so the keep
-    /// alive starts anew when the pause ends.
+    /// Records whether reading is paused. The client's packets may be waiting during a pause, so
+    /// the keep alive restarts when the pause ends.
     pub(crate) fn paused(&mut self, is_paused: bool) {
         if is_paused || self.was_paused {
             self.heard();
@@ -96,7 +100,7 @@ impl Deadlines {
         self.was_paused = is_paused;
     }
 
-    /// What a write did: whether the stream took something, and whether something is left.
+    /// Records a write: whether the stream accepted any bytes, and whether bytes are left.
     pub(crate) fn wrote(&mut self, took: bool, left: bool) {
         if !left {
             self.stalled_since = None;
@@ -105,20 +109,21 @@ impl Deadlines {
         }
     }
 
-    /// A quota holds the client's packets up. It may be blocked in sending them, and so not read.
+    /// Restarts the write stall timeout while a quota holds up the client's packets. The client may
+    /// be blocked in sending, and so unable to read.
     pub(crate) fn throttled(&mut self) {
         if let Some(since) = &mut self.stalled_since {
             *since = self.now;
         }
     }
 
-    /// How long the broker has for its next answer, unless that is running already; `None` if the client
-    /// waits for nothing.
+    /// Gives the broker `limit` for its next answer, unless that deadline is already set. `None`
+    /// clears the deadline.
     pub(crate) fn awaiting(&mut self, limit: Option<Duration>) {
         self.answer_by = limit.map(|limit| self.answer_by.unwrap_or(self.now + limit));
     }
 
-    /// The node is ending.
+    /// Starts the drain deadline, because the node is stopping.
     pub(crate) fn drain(&mut self) {
         self.drain_until.get_or_insert(self.now + DRAIN_MAX);
     }
@@ -127,22 +132,22 @@ impl Deadlines {
         self.drain_until.is_some()
     }
 
-    fn earliest(&self) -> Option<(Duration, Passed)> {
+    fn earliest(&self) -> Option<(Duration, PassedDeadline)> {
         let keep_alive = self.keep_alive.map(|period| self.last_packet + period);
         let stall = self.stalled_since.map(|since| since + self.stall);
         [
-            keep_alive.map(|at| (at, Passed::KeepAlive)),
-            stall.map(|at| (at, Passed::WriteStall)),
-            self.answer_by.map(|at| (at, Passed::Unanswered)),
-            self.drain_until.map(|at| (at, Passed::Drain)),
+            keep_alive.map(|at| (at, PassedDeadline::KeepAlive)),
+            stall.map(|at| (at, PassedDeadline::WriteStall)),
+            self.answer_by.map(|at| (at, PassedDeadline::Unanswered)),
+            self.drain_until.map(|at| (at, PassedDeadline::Drain)),
         ]
         .into_iter()
         .flatten()
         .min_by_key(|(at, _)| *at)
     }
 
-    /// The deadline that has passed; else the task is woken when the next one does.
-    pub(crate) fn poll(&mut self, env: &Env, task: &mut TaskContext<'_>) -> Option<Passed> {
+    /// Returns a deadline that has passed. Otherwise the task is woken at the next deadline.
+    pub(crate) fn poll(&mut self, env: &Env, task: &mut TaskContext<'_>) -> Option<PassedDeadline> {
         loop {
             let Some((at, passed)) = self.earliest() else {
                 self.timer.cancel();
@@ -210,7 +215,12 @@ mod tests {
         (env, clock)
     }
 
-    fn poll_at(deadlines: &mut Deadlines, env: &Env, clock: &Manual, at: u64) -> Option<Passed> {
+    fn poll_at(
+        deadlines: &mut Deadlines,
+        env: &Env,
+        clock: &Manual,
+        at: u64,
+    ) -> Option<PassedDeadline> {
         *clock.now.lock() = seconds(at);
         deadlines.now = env.now();
         deadlines.poll(env, &mut TaskContext::from_waker(Waker::noop()))
@@ -229,7 +239,7 @@ mod tests {
         assert_eq!(*clock.timers.lock(), 2);
         assert_eq!(
             poll_at(&mut deadlines, &env, &clock, 169),
-            Some(Passed::KeepAlive)
+            Some(PassedDeadline::KeepAlive)
         );
     }
 
@@ -244,7 +254,7 @@ mod tests {
         deadlines.paused(false);
         assert_eq!(
             poll_at(&mut deadlines, &env, &clock, 179),
-            Some(Passed::KeepAlive)
+            Some(PassedDeadline::KeepAlive)
         );
     }
 
@@ -260,7 +270,7 @@ mod tests {
         assert_eq!(poll_at(&mut deadlines, &env, &clock, 1049), None);
         assert_eq!(
             poll_at(&mut deadlines, &env, &clock, 1050),
-            Some(Passed::WriteStall)
+            Some(PassedDeadline::WriteStall)
         );
         deadlines.wrote(true, false);
         assert_eq!(poll_at(&mut deadlines, &env, &clock, 9000), None);
@@ -280,7 +290,7 @@ mod tests {
         assert_eq!(poll_at(&mut deadlines, &env, &clock, 58), None);
         assert_eq!(
             poll_at(&mut deadlines, &env, &clock, 59),
-            Some(Passed::WriteStall)
+            Some(PassedDeadline::WriteStall)
         );
     }
 
@@ -294,7 +304,7 @@ mod tests {
         deadlines.drain();
         assert_eq!(
             poll_at(&mut deadlines, &env, &clock, 7),
-            Some(Passed::Drain)
+            Some(PassedDeadline::Drain)
         );
     }
 }

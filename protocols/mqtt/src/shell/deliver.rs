@@ -1,4 +1,4 @@
-//! One PUBLISH to one client.
+//! Encodes one PUBLISH for one client.
 //!
 //! The receivers of a message share its encoded properties, and a large payload.
 
@@ -11,14 +11,13 @@ use crate::{
     machine::SendPublish,
 };
 
-/// Why a message is not sent. It counts as delivered.
+/// The reason that a message is not sent. The message still counts as delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unsent {
-    /// It has expired.
     Expired,
-    /// It is larger than the client takes (3.1.2.11.4), or than any packet can be.
+    /// The packet exceeds the client's maximum size (3.1.2.11.4) or the protocol's.
     TooLarge,
-    /// Its topic has a control character, which the stored data of a released version may have.
+    /// The topic has a control character, which data stored by a released version may contain.
     ControlCharacter,
 }
 
@@ -37,8 +36,8 @@ impl Unsent {
 
 /// Appends the PUBLISH to `output`.
 ///
-/// What an earlier connection has sent already is sent again even if it has expired: the client may
-/// have it and wait for the rest of the exchange.
+/// A message that an earlier connection has sent is resent even if it has expired, because the
+/// client may have it and wait for the rest of the exchange.
 pub(crate) fn write(
     send: &SendPublish<Delivery>,
     peer: &Peer,

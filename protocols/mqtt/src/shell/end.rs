@@ -1,4 +1,4 @@
-//! How a connection ends, and what is said then.
+//! The reasons for which a connection ends, and the steps that close it.
 
 use std::{
     fmt,
@@ -27,22 +27,22 @@ use crate::{
     machine::PUBLISH_REJECTED,
 };
 
-/// How long the broker may take to hear the last of the client, then the last packets to be written, and then
-/// the peer to close: a socket that is closed with bytes unread resets the connection, and the peer might never
-/// read the reason.
-pub(crate) const FAREWELL: Duration = Duration::from_secs(1);
+/// The timeout for each closing step: the broker's last results, the write of the last packets, and
+/// the peer's close. Closing a socket with unread bytes resets the connection, and the peer might
+/// then never read the reason.
+pub(crate) const CLOSE_STEP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Bytes that are read and thrown away while the peer closes: the rest of a packet that was too large is
-/// often among them.
+/// The maximum number of bytes that are read and discarded while the peer closes. They often
+/// include the rest of an oversized packet.
 const LINGER_BYTES_MAX: usize = 16 << 20;
 
-/// What the clients of a node are told while an operator drains it.
+/// The reason string for the clients of a node that an operator is draining.
 pub(crate) const DRAINED: &str = "this node is being drained";
 
-/// Why a connection ended.
+/// The reason that a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
-    /// The client said so.
+    /// The client sent DISCONNECT.
     Client {
         publish_will: bool,
         session_expiry_s: Option<u32>,
@@ -51,21 +51,21 @@ pub(crate) enum End {
     Lost,
     /// The client broke a rule of WebSocket.
     WebSocket,
-    /// The client broke a rule, or was refused what MQTT 3 has no answer for.
+    /// The client violated the protocol, or got a rejection that MQTT 3 cannot express.
     Protocol(DecodeError),
-    /// Nothing came for one and a half keep alive periods.
+    /// No bytes arrived for one and a half keep alive periods.
     KeepAlive,
-    /// The client took nothing of what was sent to it.
+    /// The client stopped reading.
     WriteStall,
     /// Another connection has the session.
     TakenOver,
-    /// An operator has ended it.
+    /// An operator disconnected the client.
     Kicked,
-    /// Its user was removed, or it was banned.
+    /// The client's user was removed, or the client was banned.
     Revoked(Revocation),
-    /// The token that it logged in with has expired.
+    /// The token that the client logged in with has expired.
     TokenExpired,
-    /// The node is ending.
+    /// The node is stopping.
     Shutdown,
     /// An operator drains the node.
     Moved,
@@ -73,14 +73,14 @@ pub(crate) enum End {
     CutOff,
     /// The client is too far behind.
     SlowConsumer,
-    /// The broker cannot do now what it must do before the client may be answered.
+    /// The broker is temporarily unable to complete a request that the client waits for.
     Unavailable,
-    /// A broken promise between our own layers.
+    /// An invariant between our own layers was violated.
     Internal,
 }
 
-/// What is left of a connection when it has ended, its session apart.
-pub(crate) struct Remains {
+/// The state of an ended connection, without its session.
+pub(crate) struct EndedConnection {
     pub(crate) stream: Box<dyn Stream>,
     pub(crate) output: Output,
     pub(crate) peer: Peer,
@@ -91,10 +91,11 @@ pub(crate) struct Remains {
     pub(crate) unacked: Unacked,
 }
 
-// === impl Remains ===
+// === impl EndedConnection ===
 
-impl Remains {
-    /// The listener also closes connections of a node that goes on: says why.
+impl EndedConnection {
+    /// Refines [`End::Shutdown`]: the listener also closes connections when the node keeps running
+    /// but is isolated or being drained.
     pub(crate) fn explain_drain(&mut self, context: &Context) {
         let core = context.broker.core();
         if self.end == End::Shutdown && core.is_isolated() {
@@ -130,7 +131,7 @@ impl Remains {
 // === impl End ===
 
 impl End {
-    /// The label of the metric: one of a fixed set.
+    /// The metric label, which is one of a fixed set.
     pub(crate) fn label(&self) -> &'static str {
         match self {
             Self::Client {
@@ -157,7 +158,7 @@ impl End {
         }
     }
 
-    /// What a client of version 5 is told, if anything.
+    /// The reason code for the DISCONNECT to a version 5 client. `None` if no DISCONNECT is sent.
     pub(crate) fn reason(&self) -> Option<ReasonCode> {
         Some(match self {
             Self::Client { .. } | Self::Lost | Self::WebSocket => return None,
@@ -169,7 +170,7 @@ impl End {
             Self::Revoked(_) => ReasonCode::NOT_AUTHORIZED,
             Self::TokenExpired => ReasonCode::MAXIMUM_CONNECT_TIME,
             Self::Shutdown => ReasonCode::SERVER_SHUTTING_DOWN,
-            // DISCONNECT knows no 0x88 (table 3-13).
+            // DISCONNECT does not allow 0x88 (table 3-13).
             Self::Unavailable => ReasonCode::SERVER_BUSY,
             Self::Moved | Self::CutOff => ReasonCode::USE_ANOTHER_SERVER,
             Self::Internal => ReasonCode::UNSPECIFIED_ERROR,
@@ -200,7 +201,8 @@ impl End {
         Some(disconnect)
     }
 
-    /// How the session is left; `None`: it is not ours any more.
+    /// The arguments for disconnecting the session. `None` if another connection has taken the
+    /// session over.
     fn leave(&self) -> Option<Leave> {
         match *self {
             Self::TakenOver => None,
@@ -219,7 +221,8 @@ impl End {
     }
 }
 
-/// Where a client should go whose connection ends for `reason`.
+/// Returns the Server Reference that sends the client to another node, if `reason` is Use another
+/// server.
 pub(crate) fn reference(
     context: &Context,
     transport: Transport,
@@ -244,7 +247,7 @@ pub(crate) fn explanation(what: &str, reference: Option<&str>) -> crate::codec::
     block.finish()
 }
 
-/// Reason codes as labels.
+/// Maps a reason code to its metric label.
 pub(crate) fn protocol_label(reason: ReasonCode) -> &'static str {
     match reason {
         ReasonCode::MALFORMED_PACKET => "malformed",
@@ -278,15 +281,17 @@ impl fmt::Display for End {
     }
 }
 
-/// Says why, leaves the session and closes the stream. The client's DISCONNECT ends the session
-/// first: it may connect again at once, and must not be taken for one that took over.
+/// Sends the reason, disconnects the session and closes the stream.
+///
+/// After a client's DISCONNECT, the session is disconnected before any I/O. The client may
+/// reconnect at once, and that must not count as a takeover.
 pub(crate) async fn finish(
     context: &Context,
     session: Session,
-    remains: Box<Remains>,
+    remains: Box<EndedConnection>,
     transport: Transport,
 ) {
-    let Remains {
+    let EndedConnection {
         mut stream,
         mut output,
         peer,
@@ -309,15 +314,15 @@ pub(crate) async fn finish(
     }
     tap.closed(end.label(), cause.as_deref().or_else(|| end.what()));
     if writable && !matches!(end, End::Client { .. }) {
-        // Acknowledgements may wait there too.
+        // The output may also hold acknowledgements.
         writable = write_out(context, &mut *stream, &mut output).await;
     }
     match end.leave() {
         Some(leave) => session.disconnect(leave).await,
         None => drop(session),
     }
-    // Nothing follows a client's DISCONNECT, so nothing unread can reset the connection. The other
-    // transports have a farewell of their own.
+    // Nothing follows a client's DISCONNECT, so no unread bytes can reset a TCP connection. The
+    // other transports have their own closing handshake.
     let is_over = matches!(end, End::Client { .. }) && transport == Transport::Tcp;
     if writable && !is_over {
         close(context, stream).await;
@@ -327,14 +332,17 @@ pub(crate) async fn finish(
     unacked.finish(context, &client_id).await;
 }
 
-/// Writes what waits, for as long as a farewell may take; whether it was taken.
+/// Writes the pending output within [`CLOSE_STEP_TIMEOUT`], and returns whether all of it was written.
 pub(crate) async fn write_out(
     context: &Context,
     stream: &mut dyn Stream,
     output: &mut Output,
 ) -> bool {
     let all = poll_fn(|task| output.poll_write_all(stream, task));
-    matches!(context.env.timeout(FAREWELL, all).await, Ok(Ok(())))
+    matches!(
+        context.env.timeout(CLOSE_STEP_TIMEOUT, all).await,
+        Ok(Ok(()))
+    )
 }
 
 /// Closes our half and waits a little for the peer to close its own.
@@ -351,12 +359,17 @@ pub(crate) async fn close(context: &Context, mut stream: Box<dyn Stream>) {
             }
         }
     };
-    // A peer that does not close has had its time.
-    before(&context.env, context.env.now() + FAREWELL, pin!(closing)).await;
+    // A peer that has not closed by the deadline is dropped.
+    before(
+        &context.env,
+        context.env.now() + CLOSE_STEP_TIMEOUT,
+        pin!(closing),
+    )
+    .await;
 }
 
-/// Reads once and returns how many bytes came. The buffer is on the stack: in a future it would be
-/// allocated and copied for every connection that ends.
+/// Reads once, and returns the number of bytes discarded. The buffer is on the stack, because in a
+/// future it would be allocated and copied for every connection that ends.
 fn poll_discard(stream: &mut dyn Stream, task: &mut TaskContext<'_>) -> Poll<io::Result<usize>> {
     let mut scratch = [MaybeUninit::uninit(); READ_BYTES_MAX];
     let mut read = ReadBuf::uninit(&mut scratch);

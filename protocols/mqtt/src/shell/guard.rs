@@ -21,26 +21,27 @@ use crate::{
     machine::AuthFlow,
 };
 
-/// How often the wall clock is compared with a token's expiry: it may be set meanwhile.
+/// The interval at which a token's expiry is compared with the wall clock, which may be set at any
+/// time.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What may end a connection that has logged in.
+/// Watches the login of a connection, which ends when the login is revoked or expires.
 pub(crate) struct Guard {
     admitted: Admitted,
-    /// The wall time at which its token expires.
+    /// The wall time at which the login's token expires. `None` if the login does not expire.
     expires_at_ms: Option<i64>,
     expiry_timer: Option<BoxFuture<'static, ()>>,
     reauthentication: Option<Box<Reauthentication>>,
 }
 
-/// The later exchanges of a connection that began with enhanced authentication. Other packets flow
-/// meanwhile, under the login that it has.
+/// The re-authentication of a connection that began with enhanced authentication. During an
+/// exchange, other packets are handled under the existing login.
 pub(crate) struct Reauthentication {
     security: Security,
     caller: Caller,
     mechanism: SaslMechanism,
     flow: AuthFlow,
-    /// The exchange, while the client is to answer a challenge.
+    /// The SASL exchange, while it waits for the client's answer to a challenge.
     exchange: Option<SaslExchange>,
     /// The verification of the client's last message.
     step: Option<BoxFuture<'static, Result<Verified, LoginError>>>,
@@ -63,7 +64,7 @@ impl Guard {
         }
     }
 
-    /// The connection has logged in through `flow`, and may do so again.
+    /// Enables re-authentication for a connection that has logged in through `flow`.
     pub(crate) fn allow_reauthentication(
         &mut self,
         security: &Security,
@@ -81,7 +82,7 @@ impl Guard {
         }));
     }
 
-    /// The broker has assigned the client id, which a ban may name.
+    /// Sets the client id that the broker has assigned, because a ban may name that id.
     pub(crate) fn set_client_id(&mut self, client_id: &Arc<str>) {
         self.admitted.set_client_id(client_id);
         if let Some(reauthentication) = &mut self.reauthentication {
@@ -94,7 +95,7 @@ impl Guard {
         self.reauthentication.as_deref_mut()
     }
 
-    /// Ready when the login no longer holds.
+    /// Returns `Ready` when the login is revoked or its token has expired.
     pub(crate) fn poll_end(&mut self, env: &Env, task: &mut TaskContext<'_>) -> Poll<End> {
         if let Poll::Ready(revocation) = self.admitted.poll_revoked(task) {
             return Poll::Ready(End::Revoked(revocation));
@@ -119,7 +120,7 @@ impl Guard {
 // === impl Reauthentication ===
 
 impl Reauthentication {
-    /// An AUTH came; [`Self::poll_answer`] answers it.
+    /// Starts to verify an AUTH from the client. [`Self::poll_answer`] returns the answer.
     ///
     /// # Errors
     /// See [`AuthFlow::packet`].
@@ -133,7 +134,7 @@ impl Reauthentication {
         Ok(())
     }
 
-    /// The AUTH to send, or why the connection ends.
+    /// Polls for the AUTH to send, or for the reason to end the connection.
     pub(crate) fn poll_answer(&mut self, task: &mut TaskContext<'_>) -> Poll<Result<Auth, End>> {
         let Some(step) = &mut self.step else {
             return Poll::Pending;
@@ -176,7 +177,8 @@ async fn verify(
         authenticator.reject(&caller, "another_user", began).await;
         return Err(LoginError::BadCredentials);
     }
-    // The first admission stays in force: a user that was removed and added again is another one.
+    // The first admission stays in force, because a user that was removed and added again is a
+    // different user.
     if let Err(error) = security.admission().admit(&caller, &login) {
         authenticator.delay_failure(began).await;
         return Err(error);

@@ -1,15 +1,15 @@
-//! From the client to the broker: what was started, in order, and what is waited for.
+//! Passes the client's requests to the broker in order, and tracks the pending results.
 //!
-//! One *step* at a time takes its place with the broker: publishes, a SUBSCRIBE or an UNSUBSCRIBE;
-//! nothing is decoded behind it until it has. A PUBLISH then leaves a ticket, and many tickets are
-//! open at once. Releases (PUBREL) need no order among the rest, and are made durable side by side.
+//! Only one *step* is enqueued with the broker at a time: publishes, a SUBSCRIBE or an UNSUBSCRIBE.
+//! No later packet is decoded until the step is enqueued. A PUBLISH then leaves a ticket, and many
+//! tickets can be open at once. Releases (PUBREL) need no order, and are made durable concurrently.
 //!
-//! Publishes that were read together are decoded first and queued as a `burst`. Each step takes as many of
-//! them as the broker stores in one append.
+//! Publishes that were read together are decoded first and queued as a `burst`. Each step takes as
+//! many publishes as the broker stores in one append.
 //!
-//! What the broker cannot take now is held back in its place: nothing behind it is read, and
-//! nothing of this client is stored before it. `retry` does that for a PUBLISH that fails after it
-//! has taken its place, as one does that finds the disk full.
+//! A publish that fails transiently keeps its position: no later packet is read, and no later
+//! message of this client is stored first. `retry` does the same for a PUBLISH that fails after it
+//! was enqueued, for example on a full disk.
 
 mod burst;
 mod retry;
@@ -32,19 +32,19 @@ use burst::Burst;
 use retry::RetryState;
 pub(crate) use retry::{Status, Ticket};
 
-/// How often a PUBLISH that the broker cannot take now is tried again while nothing behind it is
-/// read, and the pause before each try. Then the connection is closed, and the client sends again.
+/// The number of attempts for a PUBLISH that fails transiently. Reading pauses meanwhile, and each
+/// retry waits for [`ATTEMPT_PAUSE`]. After the last attempt the connection is closed, and the
+/// client resends.
 const ATTEMPTS_MAX: u32 = 20;
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(250);
 
-/// Releases that are made durable at once; more are not read.
+/// The number of releases in flight at which reading pauses.
 const RELEASES_MAX: usize = 256;
 
-/// Bytes of PUBLISHes that are kept until the broker has answered; then no more of QoS 1 and 2 are
-/// read.
+/// The total size of unanswered publishes at which the reading of QoS 1 and 2 publishes pauses.
 const UNANSWERED_BYTES_MAX: usize = 8 << 20;
 
-/// What takes its place now.
+/// The request that is being enqueued with the broker.
 pub(crate) enum Step<'s> {
     Publish(BoxFuture<'s, (Burst, Result<PublishTicket, PublishError>)>),
     Subscribe(BoxFuture<'s, Stepped>),
@@ -54,9 +54,10 @@ pub(crate) enum Step<'s> {
     },
 }
 
-/// A step that has taken its place, or could not.
+/// The result of a [`Step`].
 pub(crate) enum Stepped {
-    /// Of the publishes at the front of the burst, which [`Inbound::pop_publish`] must remove.
+    /// The result for the publishes at the front of the burst, which [`Inbound::pop_publish`] must
+    /// remove.
     Published(Result<PublishTicket, PublishError>),
     Subscribed(
         Box<Subscribe>,
@@ -67,11 +68,11 @@ pub(crate) enum Stepped {
 
 type Release<'s> = (PacketId, BoxFuture<'s, Result<bool, PublishError>>);
 
-/// Everything from the client that the broker has not answered.
+/// The client's requests that the broker has not answered.
 #[derive(Default)]
 pub(crate) struct Inbound<'s> {
     step: Option<Step<'s>>,
-    /// Empty while a step has it.
+    /// Empty while a step owns the burst.
     burst: Burst,
     tickets: VecDeque<Ticket<'s>>,
     ticket_bytes: usize,
@@ -90,12 +91,13 @@ impl<'s> Inbound<'s> {
             && self.retry_state == RetryState::Flowing
     }
 
-    /// Whether another PUBLISH may be kept until its answer.
+    /// Whether there is room to keep another PUBLISH until the broker answers.
     pub(crate) fn has_room(&self) -> bool {
         self.ticket_bytes < UNANSWERED_BYTES_MAX
     }
 
-    /// Whether a SUBSCRIBE is on its way. Its messages are better not sent before its SUBACK.
+    /// Whether a SUBSCRIBE is in flight. The new subscription's messages should not be sent before
+    /// the SUBACK.
     pub(crate) fn is_subscribing(&self) -> bool {
         matches!(self.step, Some(Step::Subscribe(_)))
     }
@@ -129,7 +131,8 @@ impl<'s> Inbound<'s> {
         starts
     }
 
-    /// Removes the first PUBLISH of the burst, and tells when it was decoded.
+    /// Removes the first PUBLISH of the burst, and returns it with the time at which it was
+    /// decoded.
     pub(crate) fn pop_publish(&mut self) -> Option<(InboundPublish, Duration)> {
         self.burst.pop()
     }
@@ -187,7 +190,8 @@ impl<'s> Inbound<'s> {
         Some(ticket)
     }
 
-    /// A PUBLISH got no place, and is tried again in its turn; nothing behind it is read until then.
+    /// Queues a PUBLISH that could not be enqueued for an ordered retry. No later packet is read
+    /// until then.
     pub(crate) fn hold_back(&mut self, ticket: Ticket<'s>) {
         self.wait_for(ticket);
         if self.retry_state == RetryState::Flowing {
@@ -195,7 +199,7 @@ impl<'s> Inbound<'s> {
         }
     }
 
-    /// The step, if it is done.
+    /// Polls the current step, and returns its result once it is done.
     pub(crate) fn poll_step(&mut self, task: &mut TaskContext<'_>) -> Option<Stepped> {
         let done = match self.step.as_mut()? {
             Step::Publish(future) => future.as_mut().poll(task).map(|(burst, result)| {
@@ -217,7 +221,7 @@ impl<'s> Inbound<'s> {
         }
     }
 
-    /// A release that is done.
+    /// Polls the releases, and returns one that is done.
     pub(crate) fn poll_release(
         &mut self,
         task: &mut TaskContext<'_>,
@@ -233,8 +237,8 @@ impl<'s> Inbound<'s> {
         None
     }
 
-    /// Gives back memory that an idle connection does not need.
-    pub(crate) fn let_go(&mut self) {
+    /// Frees the memory that an idle connection does not need.
+    pub(crate) fn free_idle_buffers(&mut self) {
         if self.tickets.is_empty() {
             self.tickets = VecDeque::new();
         }
@@ -247,7 +251,7 @@ impl<'s> Inbound<'s> {
     }
 }
 
-fn upward(publish: &InboundPublish) -> broker::Publish {
+fn to_broker_publish(publish: &InboundPublish) -> broker::Publish {
     broker::Publish {
         topic: publish.topic.as_str().to_owned(),
         payload: publish.payload.clone(),

@@ -1,4 +1,4 @@
-//! Bytes from the client, until they are packets.
+//! Buffers the bytes from a client until they form packets.
 
 use std::{
     io,
@@ -16,25 +16,26 @@ use crate::codec::{
     packet::PacketType,
 };
 
-/// Bytes that one read takes at most.
+/// The maximum size of one read.
 pub(crate) const READ_BYTES_MAX: usize = 16 << 10;
 
-/// What was read and is not decoded yet.
+/// The bytes that were read but not yet decoded.
 ///
-/// There is no buffer to read into: a read goes to the stack and what came is copied, so that a
-/// connection owns exactly the bytes that its client has sent, and an idle one owns none. A frame
-/// shares this memory.
+/// There is no preallocated read buffer. A read goes to the stack and is then copied, so a
+/// connection holds only the bytes that its client has sent, and an idle connection holds none.
+/// Frames share this memory.
 #[derive(Debug, Default)]
 pub(crate) struct Input {
     buffer: BytesMut,
-    /// Bytes at the start that are whole packets which [`Input::extract`] has left in place.
+    /// The length of the prefix of complete packets that [`Input::extract`] has left in place.
     scanned: usize,
 }
 
 // === impl Input ===
 
 impl Input {
-    /// Reads once, at most `bytes_max` (and [`READ_BYTES_MAX`]). 0 is the end of the stream.
+    /// Reads once, at most `bytes_max` and [`READ_BYTES_MAX`] bytes. Returns 0 at the end of the
+    /// stream.
     pub(crate) fn poll_fill<S: AsyncRead + Unpin + ?Sized>(
         &mut self,
         stream: &mut S,
@@ -46,19 +47,21 @@ impl Input {
         let mut read = ReadBuf::uninit(scratch.unwrap_or_default());
         ready!(Pin::new(stream).poll_read(task, &mut read))?;
         if self.buffer.capacity() - self.buffer.len() < read.filled().len() {
-            // Or every read would copy the whole backlog, as frames still share its memory.
+            // Without this reserve, every read would copy the whole backlog, because frames still
+            // share the memory.
             self.buffer.reserve(self.scanned);
         }
         self.buffer.extend_from_slice(read.filled());
         Poll::Ready(Ok(read.filled().len()))
     }
 
-    /// Bytes that wait.
+    /// The number of buffered bytes.
     pub(crate) fn len(&self) -> usize {
         self.buffer.len()
     }
 
-    /// The same bytes, in memory that no earlier frame shares: that of CONNECT holds a password.
+    /// Copies the buffered bytes into memory that no earlier frame shares, because the CONNECT
+    /// frame holds a password.
     pub(crate) fn detached(self) -> Self {
         Self {
             buffer: BytesMut::from(&self.buffer[..]),
@@ -76,7 +79,7 @@ impl Input {
         PacketType::from_bits(self.first_byte()? >> 4)
     }
 
-    /// Whether [`Self::frame`] has something to say: a whole packet, or an error.
+    /// Whether [`Self::frame`] would return a packet or an error.
     pub(crate) fn has_frame(&self, packet_bytes_max: u32) -> bool {
         !matches!(
             frame::check(&self.buffer, packet_bytes_max),
@@ -84,13 +87,13 @@ impl Input {
         )
     }
 
-    /// Whether the next packet is a PUBLISH of QoS 1 or 2, as far as it has come.
+    /// Whether the next packet, which may be incomplete, is a PUBLISH of QoS 1 or 2.
     pub(crate) fn starts_with_acknowledged_publish(&self) -> bool {
         let is_one = |first: &u8| first >> 4 == PacketType::Publish as u8 && first & 0b110 != 0;
         self.buffer.first().is_some_and(is_one)
     }
 
-    /// The next packet, if it is there.
+    /// Removes the next packet, or returns `None` if it is incomplete.
     ///
     /// # Errors
     /// See [`frame::split`].
@@ -98,12 +101,13 @@ impl Input {
         let before = self.buffer.len();
         let split = frame::split(&mut self.buffer, packet_bytes_max)?;
         self.scanned = self.scanned.saturating_sub(before - self.buffer.len());
-        self.let_go();
+        self.free_idle_buffers();
         Ok(split)
     }
 
-    /// Takes out the whole packets of the wanted types, wherever they are. The others keep their
-    /// order, and are not looked at again. It stops at a bad header, which [`Self::frame`] reports.
+    /// Removes all complete packets of the wanted types from anywhere in the buffer. The other
+    /// packets keep their order, and are not scanned again. The scan stops at a bad header, which
+    /// [`Self::frame`] reports.
     pub(crate) fn extract(
         &mut self,
         packet_bytes_max: u32,
@@ -143,12 +147,12 @@ impl Input {
         packet_bytes_max: u32,
     ) -> Result<Option<Frame>, DecodeError> {
         let split = frame::split_first(&mut self.buffer, packet_bytes_max)?;
-        self.let_go();
+        self.free_idle_buffers();
         Ok(split)
     }
 
-    /// An empty rest would keep the memory of the frames alive.
-    fn let_go(&mut self) {
+    /// Drops an empty buffer, which would otherwise keep the memory of earlier frames alive.
+    fn free_idle_buffers(&mut self) {
         if self.buffer.is_empty() {
             self.buffer = BytesMut::new();
         }

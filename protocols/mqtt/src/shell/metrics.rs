@@ -1,4 +1,4 @@
-//! What is counted.
+//! The Prometheus metrics of the MQTT protocol.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,7 +10,7 @@ use prometheus::{
 
 use crate::codec::{Version, packet::PacketType};
 
-/// Seconds of the publish histogram: from what memory takes to what a stalled disk takes.
+/// The buckets of the publish latency in seconds, from a write to memory to a stalled disk.
 const PUBLISH_SECONDS: [f64; 14] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
 ];
@@ -35,7 +35,7 @@ const TYPES: [&str; 16] = [
     "auth",
 ];
 
-/// Counters of the protocol. A label has few values, all of them ours.
+/// The protocol's metrics. Every label has a few fixed values, and none comes from a client.
 pub(crate) struct Metrics {
     connections: IntGaugeVec,
     received: [IntCounter; 16],
@@ -52,7 +52,7 @@ pub(crate) struct Metrics {
     fetched_records: IntCounter,
 }
 
-/// What all connections have carried since the node started.
+/// The traffic of all connections since the node started.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Totals {
     pub(crate) packets_received: u64,
@@ -61,13 +61,13 @@ pub(crate) struct Totals {
     pub(crate) publishes_received: u64,
     pub(crate) publishes_sent: u64,
     pub(crate) publishes_unsent: u64,
-    /// Of the publishes that were accepted.
+    /// The payload bytes of the accepted publishes.
     pub(crate) payload_bytes_received: u64,
     pub(crate) payload_bytes_sent: u64,
 }
 
-/// A connection that is counted as live until this is dropped.
-pub(crate) struct Live(IntGauge);
+/// A guard that counts a connection as live until the guard is dropped.
+pub(crate) struct LiveConnection(IntGauge);
 
 // === impl Metrics ===
 
@@ -157,7 +157,7 @@ impl Metrics {
     }
 
     /// Counts a connection as live.
-    pub(crate) fn live(&self, version: Version) -> Live {
+    pub(crate) fn live(&self, version: Version) -> LiveConnection {
         let label = match version {
             Version::V31 => "3.1",
             Version::V311 => "3.1.1",
@@ -165,48 +165,48 @@ impl Metrics {
         };
         let gauge = self.connections.with_label_values(&[label]);
         gauge.inc();
-        Live(gauge)
+        LiveConnection(gauge)
     }
 
-    /// A packet came; `first` is its first byte.
+    /// Counts a received packet by its `first` byte.
     pub(crate) fn received(&self, first: u8) {
         if let Some(counter) = self.received.get(usize::from(first >> 4)) {
             counter.inc();
         }
     }
 
-    /// A packet goes out.
+    /// Counts a sent packet.
     pub(crate) fn sent(&self, kind: PacketType) {
         if let Some(counter) = self.sent.get(kind as usize) {
             counter.inc();
         }
     }
 
-    /// A connection ended; `reason` is one of a fixed set.
+    /// Counts an ended connection. `reason` must be one of a fixed set.
     pub(crate) fn disconnected(&self, reason: &'static str) {
         self.disconnects.with_label_values(&[reason]).inc();
     }
 
-    /// A message may be acknowledged.
+    /// Records the time until a publish could be acknowledged.
     pub(crate) fn published(&self, qos: QoS, elapsed: std::time::Duration) {
         if let Some(histogram) = self.publish_seconds.get(qos as usize) {
             histogram.observe(elapsed.as_secs_f64());
         }
     }
 
-    /// A message with so many bytes of payload was stored.
+    /// Counts a stored message.
     pub(crate) fn produced(&self, payload_bytes: usize) {
         self.produced_bytes.inc_by(payload_bytes as u64);
         self.produced_records.inc();
     }
 
-    /// A message with so many bytes of payload goes out.
+    /// Counts a message sent to a subscriber.
     pub(crate) fn fetched(&self, payload_bytes: usize) {
         self.fetched_bytes.inc_by(payload_bytes as u64);
         self.fetched_records.inc();
     }
 
-    /// So many publishes or filters were rejected; `reason` is one of a fixed set.
+    /// Counts rejected publishes or filters. `reason` must be one of a fixed set.
     pub(crate) fn rejected(&self, kind: PacketType, reason: &'static str, count: usize) {
         if let Some(kind) = TYPES.get(kind as usize) {
             let counter = self.rejected.with_label_values(&[*kind, reason]);
@@ -214,7 +214,7 @@ impl Metrics {
         }
     }
 
-    /// A message was not sent; `reason` is one of a fixed set.
+    /// Counts a message that was not sent. `reason` must be one of a fixed set.
     pub(crate) fn unsent(&self, reason: &'static str) {
         self.unsent.with_label_values(&[reason]).inc();
         self.unsent_total.fetch_add(1, Ordering::Relaxed);
@@ -247,17 +247,18 @@ fn by_type(
     Ok(TYPES.map(|kind| counters.with_label_values(&[kind])))
 }
 
-/// A counter that the other protocol has too, each with its own constant label. The registry takes
-/// both only if their help is the same; here a batch is one message, and its bytes are the payload.
+/// Registers a counter that Kafka has too, with a constant `protocol` label. The registry accepts
+/// both counters only if their help is the same. For MQTT, a batch in that help means one message,
+/// and its bytes are the payload.
 fn flow(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
     let counter = IntCounter::with_opts(Opts::new(name, help).const_label("protocol", "mqtt"))?;
     registry.register(Box::new(counter.clone()))?;
     Ok(counter)
 }
 
-// === impl Live ===
+// === impl LiveConnection ===
 
-impl Drop for Live {
+impl Drop for LiveConnection {
     fn drop(&mut self) {
         self.0.dec();
     }

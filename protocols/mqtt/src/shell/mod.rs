@@ -7,27 +7,29 @@
 //!  bytes ◄─ Output ◄─ codec ◄─ effects
 //! ```
 //!
-//! - `connect`: from the accepted stream through the login to CONNACK; `websocket` puts a WebSocket
-//!   under it, and `client_id` says which ids a user may choose.
-//! - `connection`: the loop of one connection; `inbound` and `outbound` are its two halves,
-//!   `deadlines` its clock, `guard` its login and `throttle` its quotas.
-//! - `input`, `output`: bytes in, bytes out; both hold nothing while a connection is idle.
-//! - `deliver`: one PUBLISH to a client, encoded once per message and shared; `aliases` shortens its topic.
-//! - `unacked`: QoS 0 publishes, whose failures nobody is told of.
-//! - `trace`: what operators see of the packets of a traced client.
-//! - `end`: how connections end, and what is said then; `sys`: what the node tells of itself.
+//! - `connect` leads from the accepted stream through the login to CONNACK. `websocket` adds the
+//!   WebSocket framing, and `client_id` limits the ids that a user may choose.
+//! - `connection` is the loop of one connection. `inbound` and `outbound` are the two directions,
+//!   `deadlines` has the timers, `guard` watches the login, and `throttle` applies the quotas.
+//! - `input` and `output` buffer bytes, and hold no memory while a connection is idle.
+//! - `deliver` encodes a PUBLISH, sharing the parts that all receivers get. `aliases` shortens the
+//!   topic.
+//! - `unacked` tracks QoS 0 publishes, whose failures the client never learns.
+//! - `trace` describes the packets of a traced client for operators.
+//! - `end` closes connections, and `sys` publishes the `$SYS` topics.
 //!
 //! Invariants:
-//! - a connection is one task; nothing of it waits in a queue without a bound: it reads no further
-//!   while the broker has not taken what was read, and asks the broker for no more messages while
-//!   the client has not taken what was written;
-//! - a PUBLISH is answered only when the broker has answered, and what may pass is never refused:
-//!   the acknowledgement is held back and the connection closed in the end;
-//! - nothing that a client sends is acted on before its login has succeeded;
-//! - a connection that is alive is never closed for being silent while it is we who do not read.
+//! - A connection is one task, and has no unbounded queue. It stops reading until the broker has
+//!   accepted the packets already read, and requests no more messages until the client has accepted
+//!   the bytes already written.
+//! - A PUBLISH is acknowledged only after the broker has answered. A transient failure never
+//!   becomes a rejection: the acknowledgement is held back, and the connection is eventually
+//!   closed.
+//! - No request of a client is acted on before the login has succeeded.
+//! - The keep alive never closes a connection while the server has paused reading.
 //!
-//! What may not live here: rules of the protocol (`codec`, `machine`), what a topic or a session is
-//! (the broker).
+//! The protocol's rules belong in `codec` and `machine`, and the meaning of topics and sessions
+//! belongs in the broker.
 
 mod aliases;
 mod client_id;
@@ -62,27 +64,23 @@ use connect::Opened;
 use connection::Shell;
 use metrics::Metrics;
 
-/// Bytes of a CONNECT beside its will.
+/// The bytes allowed for a CONNECT in addition to its will.
 const CONNECT_BYTES_WITHOUT_WILL: usize = 64 << 10;
 
-/// What the protocol is started with.
+/// The dependencies of [`MqttProtocol`].
 pub struct MqttDeps {
-    /// The outside world.
     pub env: Env,
-    /// The node's configuration.
     pub config: Arc<Config>,
-    /// What stores and delivers.
     pub broker: Broker,
-    /// What the listeners count, for `$SYS`.
+    /// The listeners' metrics, for `$SYS`.
     pub net: NetMetrics,
-    /// Where metrics are registered.
     pub registry: prometheus::Registry,
 }
 
-/// What carries the packets.
+/// The transport that carries a listener's packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
-    /// The byte stream itself.
+    /// A plain TCP stream.
     Tcp,
     /// Binary frames of a WebSocket (MQTT 5.0, chapter 6).
     WebSocket,
@@ -98,22 +96,21 @@ pub struct MqttProtocol {
     context: Arc<Context>,
 }
 
-/// What all connections share.
+/// The state that all connections share.
 pub(crate) struct Context {
     pub(crate) env: Env,
     pub(crate) config: Arc<Config>,
     pub(crate) broker: Broker,
     pub(crate) metrics: Metrics,
-    /// What the codec lets through.
     pub(crate) limits: Limits,
-    /// In force with security on.
+    /// Applies only with security on.
     pub(crate) client_id_pattern: ClientIdPattern,
-    /// After this long without an answer from the broker, a connection is closed if the node has lost the
-    /// controller. `None` if the node takes no others.
+    /// The time without an answer from the broker after which a connection is closed, if the node
+    /// has lost the controller. `None` if the node has no cluster listener.
     pub(crate) answer_limit: Option<std::time::Duration>,
-    /// Bytes of the largest CONNECT.
+    /// The maximum size of a CONNECT.
     pub(crate) connect_bytes_max: u32,
-    /// Bytes of the largest other packet.
+    /// The maximum size of any other packet.
     pub(crate) packet_bytes_max: u32,
     /// `None` if every packet is read at once.
     pub(crate) pacer: Option<Pacer>,
@@ -137,7 +134,7 @@ impl Transport {
         matches!(self, Self::WebSocket | Self::SecureWebSocket)
     }
 
-    /// As operators see it.
+    /// The transport's name as shown to operators.
     pub fn name(self) -> &'static str {
         match self {
             Self::Tcp => "tcp",
@@ -162,7 +159,8 @@ impl From<MqttTransport> for Transport {
 // === impl MqttProtocol ===
 
 impl MqttProtocol {
-    /// Prepares the protocol, and starts to say the `$SYS` topics. Must be called within a runtime.
+    /// Creates the protocol, and starts to publish the `$SYS` topics. Must be called within a
+    /// runtime.
     ///
     /// # Errors
     /// The metrics are registered already.
@@ -202,19 +200,20 @@ impl MqttProtocol {
         Ok(Self { context })
     }
 
-    /// What its listeners [pace](mainstem_net::Bound::pace) their connections with.
+    /// The pacer with which the MQTT listeners [pace](mainstem_net::Bound::pace) their connections,
+    /// if there is one.
     pub fn pacer(&self) -> Option<&Pacer> {
         self.context.pacer.as_ref()
     }
 
-    /// What a listener with the node's rules for logins hands its connections to.
+    /// Returns the connection handler for a listener that uses the node's default login rules.
     pub fn handler(&self, transport: Transport) -> Handler {
         let config = &self.context.config;
         let allow_anonymous = config.security.mqtt_allow_anonymous;
         self.handler_with(transport, allow_anonymous, config.tls.mqtt_user_from)
     }
 
-    /// What this listener hands its connections to.
+    /// Returns the connection handler for `listener`, with that listener's login rules.
     pub fn handler_of(&self, listener: &MqttListener) -> Handler {
         let (transport, user_from) = (listener.transport.into(), listener.tls.mqtt_user_from);
         self.handler_with(transport, listener.allow_anonymous, user_from)
@@ -228,7 +227,8 @@ impl MqttProtocol {
     ) -> Handler {
         let context = self.context.clone();
         Arc::new(move |connection| {
-            // An argument would take its room in the task for as long as the connection lives.
+            // An unboxed argument would occupy space in the task for the whole life of the
+            // connection.
             let mut connection: Box<Connection> = Box::new(connection);
             if user_from == UserFrom::Password {
                 connection.pending.certificate_user = None;
@@ -257,7 +257,8 @@ async fn serve(
     allow_anonymous: bool,
 ) {
     let (id, drain) = (connection.id, connection.drain.clone());
-    // Boxed, as is the end: what an idle connection keeps is only what lies between.
+    // The opening and closing futures are boxed, so that an idle connection keeps only the memory
+    // of the loop.
     let opening = Box::pin(connect::open(
         &context,
         connection,
@@ -278,7 +279,7 @@ async fn serve(
         let mut shell = Shell::new(&context, &session, start);
         shell.run(&drain).await;
         Box::pin(shell.settle()).await;
-        Box::new(shell.into_remains())
+        Box::new(shell.into_ended())
     };
     remains.explain_drain(&context);
     remains.log(session.client_id(), id);

@@ -1,9 +1,11 @@
-//! From the broker to the client: what the broker must be told before something is written.
+//! Reports the state of outbound exchanges to the broker before the packets that depend on it are
+//! written.
 //!
-//! One round at a time: exchanges that are over, then messages that the client has, then messages
-//! that are about to be sent. What comes up meanwhile is the next round, so that a slow disk makes
-//! rounds larger, not more. Within a round the order is what makes a packet identifier safe to be
-//! used again: the broker hears of its end before it hears of its next use.
+//! One round of reports runs at a time: first the completed exchanges, then the messages that the
+//! client has received, then the messages about to be sent. Changes during a round go into the next
+//! one, so a slow disk makes rounds larger rather than more numerous. The order within a round
+//! makes reuse of a packet identifier safe: the broker learns of the old exchange's end before the
+//! new one's start.
 
 use std::{
     collections::VecDeque,
@@ -18,17 +20,18 @@ use crate::{codec::PacketId, machine::SendPublish};
 
 type Messages = VecDeque<SendPublish<Delivery>>;
 
-/// What one round has done.
+/// The result of one round.
 pub(crate) struct Round {
-    /// PUBREL may be sent.
+    /// The exchanges whose PUBREL may be sent.
     pub(crate) received: Vec<PacketId>,
-    /// The broker has taken their messages back, so their exchanges are to be abandoned.
+    /// The exchanges to abandon, because the broker has withdrawn their messages.
     pub(crate) withdrawn: Vec<PacketId>,
-    /// May be written.
+    /// The messages that may be written.
     messages: Messages,
 }
 
-/// Everything to the client that is not in the output yet. It takes memory from the first message on.
+/// The messages and reports that have not reached the output or the broker. Allocated with the
+/// first message.
 #[derive(Default)]
 pub(crate) struct Outbound<'s>(Option<Box<Queues<'s>>>);
 
@@ -36,9 +39,9 @@ pub(crate) struct Outbound<'s>(Option<Box<Queues<'s>>>);
 struct Queues<'s> {
     completed: Vec<u16>,
     received: Vec<PacketId>,
-    /// The broker does not know their identifiers.
+    /// The messages whose identifiers the broker does not know yet.
     unannounced: Messages,
-    /// May be written.
+    /// The messages that may be written.
     ready: Messages,
     round: Option<BoxFuture<'s, Result<Round, PublishError>>>,
     /// Whether the round has messages.
@@ -69,20 +72,20 @@ impl<'s> Outbound<'s> {
         self.queues().completed.push(id.get());
     }
 
-    /// Whether no message is on its way to the output. Only then is the broker asked for more: it
-    /// takes what it handed out earlier and was not told of for given up.
+    /// Whether no message is on its way to the output. Only then may the broker be asked for more,
+    /// because the broker treats earlier messages that were not announced to it as abandoned.
     pub(crate) fn has_no_messages(&self) -> bool {
         let queues = self.0.as_ref();
-        queues.is_none_or(|it| {
-            it.unannounced.is_empty() && it.ready.is_empty() && !it.round_has_messages
+        queues.is_none_or(|queues| {
+            queues.unannounced.is_empty() && queues.ready.is_empty() && !queues.round_has_messages
         })
     }
 
     /// Whether there is nothing to tell the broker.
     pub(crate) fn is_settled(&self) -> bool {
         let queues = self.0.as_ref();
-        queues.is_none_or(|it| {
-            it.round.is_none() && it.completed.is_empty() && it.received.is_empty()
+        queues.is_none_or(|queues| {
+            queues.round.is_none() && queues.completed.is_empty() && queues.received.is_empty()
         })
     }
 
@@ -93,13 +96,19 @@ impl<'s> Outbound<'s> {
 
     /// Whether a message waits to be written.
     pub(crate) fn has_ready(&self) -> bool {
-        self.0.as_ref().is_some_and(|it| !it.ready.is_empty())
+        self.0
+            .as_ref()
+            .is_some_and(|queues| !queues.ready.is_empty())
     }
 
-    /// Starts a round if none runs and there is something for one. Returns whether messages became
-    /// ready without one.
+    /// Starts a round if none is running and there is something to report. Returns whether messages
+    /// became ready without a round.
     pub(crate) fn start_round(&mut self, session: &'s Session) -> bool {
-        let Some(queues) = self.0.as_deref_mut().filter(|it| it.round.is_none()) else {
+        let Some(queues) = self
+            .0
+            .as_deref_mut()
+            .filter(|queues| queues.round.is_none())
+        else {
             return false;
         };
         let has_news = !queues.completed.is_empty() || !queues.received.is_empty();
@@ -113,11 +122,13 @@ impl<'s> Outbound<'s> {
         let received = std::mem::take(&mut queues.received);
         let messages = std::mem::take(&mut queues.unannounced);
         queues.round_has_messages = !messages.is_empty();
-        queues.round = Some(Box::pin(tell(session, completed, received, messages)));
+        queues.round = Some(Box::pin(report_round(
+            session, completed, received, messages,
+        )));
         false
     }
 
-    /// The round, if it is done; its messages are ready then.
+    /// Polls the current round. When the round is done, its messages become ready.
     pub(crate) fn poll_round(
         &mut self,
         task: &mut TaskContext<'_>,
@@ -134,11 +145,13 @@ impl<'s> Outbound<'s> {
         }))
     }
 
-    /// Tells the broker which messages the client was done with, when nothing more is sent to it: what it
-    /// acknowledged before it left must not come again. What would have to be stored first is not waited for, as
-    /// the client may be back at once: it answers a repeated QoS 2 message again.
+    /// Reports the completed exchanges at the end of the connection, so that acknowledged messages
+    /// are not delivered again.
+    ///
+    /// Reports that would need a durable write are not awaited, because the client may reconnect at
+    /// once. The client just acknowledges a repeated QoS 2 message again.
     pub(crate) async fn settle(&mut self, session: &'s Session) -> Result<(), PublishError> {
-        // A round begins with what this is about.
+        // A round reports its completed exchanges first, so one poll is enough.
         poll_fn(|task| Poll::Ready(self.poll_round(task))).await;
         let Some(queues) = self.0.as_deref_mut() else {
             return Ok(());
@@ -149,8 +162,8 @@ impl<'s> Outbound<'s> {
             .await
     }
 
-    /// Gives back memory that an idle connection does not need.
-    pub(crate) fn let_go(&mut self) {
+    /// Frees the memory that an idle connection does not need.
+    pub(crate) fn free_idle_buffers(&mut self) {
         let Some(queues) = self.0.as_deref_mut() else {
             return;
         };
@@ -163,7 +176,7 @@ impl<'s> Outbound<'s> {
     }
 }
 
-/// Moves `more` behind `messages`, without a copy if that is empty.
+/// Appends `more` to `messages`, without a copy if `messages` is empty.
 fn append(messages: &mut Messages, more: &mut Messages) {
     match messages.is_empty() {
         true => std::mem::swap(messages, more),
@@ -171,12 +184,13 @@ fn append(messages: &mut Messages, more: &mut Messages) {
     }
 }
 
-/// Not QoS 0, and not what the broker itself has named.
+/// Whether the broker must learn the message's identifier. QoS 0 has none, and the broker already
+/// knows that of a resumed message.
 fn must_be_announced(message: &SendPublish<Delivery>) -> bool {
     message.packet_id.is_some() && !message.resumed
 }
 
-async fn tell(
+async fn report_round(
     session: &Session,
     completed: Vec<u16>,
     received: Vec<PacketId>,
@@ -191,7 +205,9 @@ async fn tell(
     }
     let mut sent = Vec::with_capacity(messages.len());
     let new = messages.iter().filter(|message| !message.resumed);
-    sent.extend(new.filter_map(|it| Some((it.packet_id?.get(), it.delivery.clone()))));
+    sent.extend(
+        new.filter_map(|message| Some((message.packet_id?.get(), message.delivery.clone()))),
+    );
     let mut withdrawn = Vec::new();
     if !sent.is_empty() {
         let ids = session.sent(sent).await?;

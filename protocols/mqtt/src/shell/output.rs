@@ -1,4 +1,4 @@
-//! Bytes to the client, until it takes them.
+//! Buffers the bytes for a client until the stream accepts them.
 
 use std::{
     collections::VecDeque,
@@ -10,40 +10,41 @@ use std::{
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::AsyncWrite;
 
-/// Bytes that may wait before nothing more is put in. A packet that begins below it is put in whole.
+/// The buffered size at which the output is full. A packet that starts below this limit is added
+/// whole.
 pub(crate) const OUTPUT_BYTES_MAX: usize = 256 << 10;
 
-/// From this size on, a payload is not copied: the socket gets the memory that all receivers of the
-/// message share.
+/// The size from which a payload is not copied. The socket then reads the memory that all receivers
+/// of the message share.
 const SHARED_BYTES_MIN: usize = 4 << 10;
 
-/// What the first piece of memory for small packets holds.
+/// The initial capacity of the buffer for small packets.
 const TAIL_BYTES: usize = 1024;
 
-/// Up to this size, what a blocked stream has left is moved to memory of its own size.
+/// The largest tail that is copied into an allocation of its own size when the stream blocks.
 const COMPACTED_BYTES_MAX: usize = 32 << 10;
 
-/// Slices of one write.
+/// The maximum number of slices in one vectored write.
 const SLICES_MAX: usize = 16;
 
-/// What is to be written: whole packets, in order.
+/// The packets to write, complete and in order.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    /// Comes first; no element is empty.
+    /// The bytes to write before `tail`. No chunk is empty.
     chunks: VecDeque<Bytes>,
     chunk_bytes: usize,
     /// Small packets after the last chunk.
     tail: BytesMut,
-    /// Whether the stream has something that it was not asked to flush.
+    /// Whether bytes were written to the stream since the last flush.
     unflushed: bool,
     /// Whether the stream did not take everything at the last write.
     is_blocked: bool,
 }
 
-/// What a write did.
+/// The result of a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Written {
-    /// Bytes that the stream took.
+    /// The number of bytes that the stream accepted.
     pub(crate) bytes: usize,
     /// Whether nothing is left.
     pub(crate) all: bool,
@@ -52,27 +53,26 @@ pub(crate) struct Written {
 // === impl Output ===
 
 impl Output {
-    /// Bytes that wait.
+    /// The number of buffered bytes.
     pub(crate) fn len(&self) -> usize {
         self.chunk_bytes + self.tail.len()
     }
 
-    /// Whether more may be put in.
     pub(crate) fn has_room(&self) -> bool {
         self.len() < OUTPUT_BYTES_MAX
     }
 
-    /// Whether bytes wait that the stream has not taken when it was offered them.
+    /// Whether the stream has left bytes unwritten at the last write.
     pub(crate) fn is_blocked(&self) -> bool {
         self.is_blocked
     }
 
-    /// Whether there is nothing to do.
+    /// Whether everything is written and flushed.
     pub(crate) fn is_idle(&self) -> bool {
         !self.unflushed && self.len() == 0
     }
 
-    /// Where small packets are appended.
+    /// The buffer to which small packets are appended.
     pub(crate) fn tail(&mut self) -> &mut BytesMut {
         if self.tail.capacity() == 0 {
             self.tail.reserve(TAIL_BYTES);
@@ -102,7 +102,7 @@ impl Output {
     /// Writes until the stream takes no more, and flushes it when all is written.
     ///
     /// # Errors
-    /// Those of the stream; that it takes nothing though it is ready is one.
+    /// The stream's errors, and `WriteZero` if the stream is ready but accepts no bytes.
     pub(crate) fn poll_write<S: AsyncWrite + Unpin + ?Sized>(
         &mut self,
         stream: &mut S,
@@ -137,7 +137,8 @@ impl Output {
         Ok(Written { bytes, all: true })
     }
 
-    /// The client may never take the rest, which must not pin the memory of what it has taken.
+    /// Marks the output as blocked, and compacts the tail. The client may never read the rest,
+    /// which must not pin the memory of the bytes already written.
     fn block(&mut self) {
         if !self.is_blocked && self.tail.len() <= COMPACTED_BYTES_MAX {
             self.tail = BytesMut::from(&self.tail[..]);

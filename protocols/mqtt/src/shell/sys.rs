@@ -26,9 +26,9 @@ struct Sample {
     traffic: Traffic,
 }
 
-/// What is carried from one sample to the next.
+/// The state of the `$SYS` tree that is kept between samples.
 #[derive(Debug, Default)]
-struct Tree {
+struct SysTree {
     uptime: Duration,
     clients_max: usize,
     loads: [Load; 9],
@@ -49,7 +49,7 @@ pub(crate) fn start(context: &Arc<Context>, net: NetMetrics) {
     if interval.is_zero() {
         return;
     }
-    let mut tree = Tree::default();
+    let mut tree = SysTree::default();
     let first = Sample::take(context, &net, Duration::ZERO);
     tree.publish(context.broker.mqtt(), &first);
     let env = context.env.clone();
@@ -61,7 +61,7 @@ async fn run(
     env: Env,
     context: Weak<Context>,
     net: NetMetrics,
-    mut tree: Tree,
+    mut tree: SysTree,
     interval: Duration,
 ) {
     let began = env.now();
@@ -143,9 +143,9 @@ impl Sample {
     }
 }
 
-// === impl Tree ===
+// === impl SysTree ===
 
-impl Tree {
+impl SysTree {
     fn publish(&mut self, mqtt: &Mqtt, sample: &Sample) {
         let elapsed = sample.uptime.saturating_sub(self.uptime);
         self.uptime = sample.uptime;

@@ -1,19 +1,20 @@
-//! The quotas of one connection: when its publishes are not taken, and when it is not fed.
+//! Applies the quotas of one connection, by pausing the reading of publishes or the delivery of
+//! messages.
 //!
-//! Traffic is charged after it has passed, and what follows waits until the debt is paid. So a
-//! message of any size passes, and the rate holds over time. A new connection first waits for the
-//! debt that it finds, or reconnecting would be a way round the quota.
+//! Traffic is charged after it has passed, and later traffic waits until the debt is paid. So a
+//! message of any size passes, and the rate holds over time. A new connection first waits for any
+//! existing debt, or reconnecting would evade the quota.
 
 use std::{task::Context as TaskContext, time::Duration};
 
 use mainstem_broker::security::{Meter, Rate};
 use mainstem_env::{BoxFuture, Env};
 
-/// The seconds of quota that pass between two charges at most, beyond one message: the overshoot
-/// of a connection.
+/// The most traffic that passes between two charges, in seconds of quota and in addition to one
+/// message. This bounds a connection's overshoot.
 const STEP_SECONDS: f64 = 0.02;
 
-/// How often a paused connection asks whether its quota was raised or removed.
+/// The interval at which a paused connection checks whether its quota was raised or removed.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The largest debt at which [`Throttle::lift`] succeeds.
@@ -29,17 +30,17 @@ pub(crate) struct Throttle {
     pauses: Option<Box<Pauses>>,
 }
 
-/// Times are those of the injected monotonic clock.
+/// The ends of a connection's pauses, as times of the injected monotonic clock.
 #[derive(Default)]
 struct Pauses {
     reading_until: Option<Duration>,
     feeding_until: Option<Duration>,
-    /// Reading is charged, but not paused any more.
+    /// True if reading is still charged, but no longer paused.
     is_lifted: bool,
     timer: Option<BoxFuture<'static, ()>>,
 }
 
-/// What one read or write batch has not charged yet.
+/// The uncharged traffic of one read or write batch.
 pub(crate) struct Tally {
     rate: Rate,
     uncharged: usize,
@@ -91,7 +92,7 @@ impl Throttle {
         limit.map_or(usize::MAX, |limit| (limit * STEP_SECONDS) as usize)
     }
 
-    /// Counts what has passed, and charges it once it is a step.
+    /// Counts traffic that has passed, and charges it once it reaches a step.
     pub(crate) fn count(&mut self, tally: &mut Tally, amount: usize, now: Duration) {
         tally.uncharged += amount;
         let rate = tally.rate;
@@ -107,9 +108,12 @@ impl Throttle {
         }
     }
 
-    /// Stops pausing the reading of a connection that is about to end, since what its client has
-    /// sent would be lost. It is still charged, and the next connection waits for it. False without
-    /// such a quota, and beyond [`LIFT_DEBT_MAX`], so that takeovers are no way round the quota.
+    /// Stops pausing the reading of a connection that is about to end, because the client's unread
+    /// packets would be lost. The traffic is still charged, and the next connection waits for that
+    /// debt.
+    ///
+    /// Returns false if no quota limits reading, or if the debt exceeds [`LIFT_DEBT_MAX`], so that
+    /// takeovers cannot evade the quota.
     pub(crate) fn lift(&mut self) -> bool {
         if self.pauses.as_ref().is_some_and(|pauses| pauses.is_lifted) {
             return true;
@@ -125,7 +129,7 @@ impl Throttle {
         true
     }
 
-    /// Whether a pause has ended; the task is woken when the next one may.
+    /// Returns whether a pause has ended. The task is woken when the next pause may end.
     pub(crate) fn poll(&mut self, env: &Env, task: &mut TaskContext<'_>) -> bool {
         let mut has_resumed = false;
         while let Some(pauses) = &mut self.pauses {
@@ -165,14 +169,15 @@ impl Throttle {
     }
 }
 
-/// How long it takes until nothing is owed for any of these rates.
+/// The time until the debt of all `rates` is paid.
 fn debt(meter: &Meter, rates: &[Rate]) -> Duration {
     let waits = rates.iter().map(|&rate| meter.charge(rate, 0));
     waits.max().unwrap_or_default()
 }
 
-/// Shortens a pause to the present debt; whether that ends it. A pause is never extended: other
-/// connections may keep the bucket in debt for ever, and each must get its turn.
+/// Shortens a pause to the current debt, and returns whether that ends the pause. A pause is never
+/// extended, because other connections may keep the bucket in debt forever, and each must get its
+/// turn.
 fn review(pause: &mut Option<Duration>, debt: Duration, now: Duration) -> bool {
     let Some(until) = *pause else {
         return false;

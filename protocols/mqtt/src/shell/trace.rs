@@ -1,7 +1,7 @@
-//! What a trace shows of packets. Nothing is described unless the client is traced.
+//! Describes packets for an operator's trace. A packet is described only if its client is traced.
 //!
-//! Passwords and authentication data never get here. Neither do the values of user properties in
-//! CONNECT and AUTH, where clients also put credentials, nor the content of a will.
+//! A trace never shows passwords, authentication data or the content of a will. It also hides the
+//! values of user properties in CONNECT and AUTH, where clients put credentials too.
 
 use std::net::SocketAddr;
 
@@ -17,9 +17,9 @@ use crate::{
     machine::{Outgoing, SendPublish},
 };
 
-/// What stands for a value that is not shown.
+/// The placeholder for a value that is not shown.
 const HIDDEN: &str = "(hidden)";
-/// The bytes that are shown of binary data.
+/// The maximum number of bytes that are shown of binary data.
 const BINARY_BYTES_MAX: usize = 64;
 
 /// A packet that can be shown in a trace.
@@ -44,7 +44,7 @@ pub(crate) fn version_name(version: Version) -> &'static str {
     }
 }
 
-/// A client's packet; `aliased` is the topic that the alias of a PUBLISH stands for.
+/// Describes a client's packet. `aliased` is the topic that the alias of a PUBLISH stands for.
 pub(crate) fn of_client(packet: &Packet, aliased: Option<&str>) -> Traced {
     match packet {
         Packet::Connect(connect) => connect.describe(),
@@ -62,14 +62,13 @@ pub(crate) fn of_client(packet: &Packet, aliased: Option<&str>) -> Traced {
 }
 
 fn of_publish(publish: &Publish, aliased: Option<&str>) -> Traced {
-    let flags = (publish.qos, publish.retain, publish.dup);
-    let mut traced = publish_head(publish.packet_id, flags);
+    let mut traced = publish_head(publish.packet_id, publish.qos, publish.retain, publish.dup);
     let topic = publish.topic.as_ref().map(|topic| topic.as_str());
     traced.message(topic.or(aliased).unwrap_or_default(), &publish.payload);
     with_properties(traced, &publish.properties, false)
 }
 
-fn publish_head(packet_id: Option<PacketId>, (qos, retain, dup): (QoS, bool, bool)) -> Traced {
+fn publish_head(packet_id: Option<PacketId>, qos: QoS, retain: bool, dup: bool) -> Traced {
     let mut traced = Traced::packet("PUBLISH");
     if let Some(packet_id) = packet_id {
         traced.field("packet_id", packet_id.get());
@@ -155,7 +154,7 @@ fn hexadecimal(bytes: &[u8]) -> String {
     format!("0x{digits}{}", if is_cut { "..." } else { "" })
 }
 
-/// Its name in the specification, in snake case.
+/// The property's name in the specification, in snake case.
 fn property_name(id: PropertyId) -> String {
     let mut name = String::new();
     for letter in format!("{id:?}").chars() {
@@ -192,7 +191,7 @@ impl<'a> Tap<'a> {
         self.record(EventKind::Sent, || packet.describe());
     }
 
-    /// A message that is dropped, with the label of its metric.
+    /// Records a dropped message. `reason` is the metric label.
     pub(crate) fn unsent(self, message: &SendPublish<Delivery>, reason: &str) {
         self.record(EventKind::Unsent, || {
             let mut traced = message.describe();
@@ -201,7 +200,7 @@ impl<'a> Tap<'a> {
         });
     }
 
-    /// The end of the connection, with the label of its metric.
+    /// Records the end of the connection. `reason` is the metric label.
     pub(crate) fn closed(self, reason: &str, cause: Option<&str>) {
         self.record(EventKind::Closed, || {
             let mut traced = Traced::default();
@@ -288,7 +287,7 @@ impl Describe for Outgoing {
 impl Describe for SendPublish<Delivery> {
     fn describe(&self) -> Traced {
         let (delivery, message) = (&self.delivery, &self.delivery.message);
-        let mut traced = publish_head(self.packet_id, (self.qos, delivery.retain, self.dup));
+        let mut traced = publish_head(self.packet_id, self.qos, delivery.retain, self.dup);
         for id in delivery.subscription_ids.as_slice() {
             traced.field("subscription_identifier", id);
         }

@@ -1,8 +1,10 @@
-//! QoS 0 publishes that are enqueued. Nobody is told if one fails, so it is counted and logged here.
+//! Tracks enqueued QoS 0 publishes. The client never learns of a failure, so failures are counted
+//! and logged here.
 //!
-//! Their tickets are looked at when the connection is awake anyway, and when it ends: a wake-up for
-//! each message would cost as much as the message. One that waits for replicas holds up those behind it,
-//! so a growing queue is swept as a whole. What is left is bounded by the queues of the log.
+//! A wake-up for each message would cost as much as the message. So tickets are checked only when
+//! the connection is awake anyway, and when it ends. A ticket that waits for replicas holds up the
+//! later ones, so a growing queue is swept as a whole. The log's queues bound the tickets that
+//! remain.
 
 use std::{
     collections::VecDeque,
@@ -13,7 +15,7 @@ use std::{
 
 use mainstem_broker::{PublishError, PublishTicket};
 
-use super::{Context, end::FAREWELL};
+use super::{Context, end::CLOSE_STEP_TIMEOUT};
 
 /// The tickets of one connection; boxed, since an idle one has none.
 #[derive(Default)]
@@ -22,18 +24,19 @@ pub(crate) struct Unacked(Option<Box<Tickets>>);
 struct Tickets {
     /// Oldest first.
     queue: VecDeque<PublishTicket>,
-    /// The length at which the whole queue is looked at.
+    /// The length at which the whole queue is swept.
     sweep_at: usize,
 }
 
-/// Tickets that may wait behind the oldest before the first sweep.
+/// The queue length that triggers the first sweep.
 const SWEEP_AT_MIN: usize = 1024;
 
 // === impl Unacked ===
 
 impl Unacked {
     pub(crate) fn push(&mut self, ticket: PublishTicket) {
-        // A device that sleeps after a publish keeps that one.
+        // The queue starts with room for one ticket, because a device that sleeps after a publish
+        // keeps the allocation.
         let one = || {
             Box::new(Tickets {
                 queue: VecDeque::with_capacity(1),
@@ -49,7 +52,7 @@ impl Unacked {
         let mut task = TaskContext::from_waker(Waker::noop());
         let mut is_done = |ticket: &mut PublishTicket| {
             let count = ticket.reported_count();
-            // Outside the task's budget, which is for the socket.
+            // The poll must not use the task's cooperative budget, which is for the socket.
             let mut ticket = tokio::task::unconstrained(ticket);
             let Poll::Ready(result) = Pin::new(&mut ticket).poll(&mut task) else {
                 return false;
@@ -69,7 +72,7 @@ impl Unacked {
         }
     }
 
-    /// Waits a little for the rest.
+    /// Waits up to [`CLOSE_STEP_TIMEOUT`] for the remaining tickets, and reports their failures.
     pub(crate) async fn finish(self, context: &Context, client_id: &str) {
         let Some(tickets) = self.0 else { return };
         let all = async {
@@ -77,8 +80,8 @@ impl Unacked {
                 report(context, client_id, ticket.reported_count(), ticket.await);
             }
         };
-        // What takes longer is held up, not lost.
-        let _ = context.env.timeout(FAREWELL, all).await;
+        // A publish that takes longer is delayed, not lost.
+        let _ = context.env.timeout(CLOSE_STEP_TIMEOUT, all).await;
     }
 }
 

@@ -1,4 +1,5 @@
-//! Property identifiers, the kinds of their values, and which packet may carry which (table 2-4).
+//! Property identifiers, their value types, and the properties that each packet may carry (table
+//! 2-4).
 
 /// A property identifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -37,7 +38,7 @@ pub enum PropertyId {
     SharedSubscriptionAvailable = 0x2A,
 }
 
-/// How the value of a property is written.
+/// The wire type of a property's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Byte,
@@ -50,7 +51,7 @@ pub(crate) enum Kind {
 }
 
 impl PropertyId {
-    /// The identifier of a byte, or `None` if there is none.
+    /// Converts a wire byte, or returns `None` for an unknown identifier.
     pub const fn from_byte(byte: u8) -> Option<Self> {
         Some(match byte {
             0x01 => Self::PayloadFormatIndicator,
@@ -89,7 +90,7 @@ impl PropertyId {
         self as u8
     }
 
-    /// The identifier's bit in a mask; all are below 64.
+    /// The identifier's bit in a mask. All identifiers are below 64.
     pub const fn bit(self) -> u64 {
         1 << (self as u8)
     }
@@ -126,15 +127,16 @@ impl PropertyId {
     }
 }
 
-/// Which properties a packet may carry.
+/// The properties that a packet may carry.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Allowed {
-    /// Allowed in this packet from this sender.
+    /// The properties that this sender may put into this packet.
     pub(crate) mask: u64,
-    /// Of those, the ones that may repeat.
+    /// The allowed properties that may repeat.
     pub(crate) repeat: u64,
-    /// Known in this packet, but not from this sender: a protocol error (0x82), where an identifier
-    /// that the packet does not know at all is malformed (0x81).
+    /// The properties that only the other side may put into this packet. They cause a protocol
+    /// error (0x82), whereas a property that neither side may send makes the packet malformed
+    /// (0x81).
     pub(crate) other_role: u64,
 }
 

@@ -1,9 +1,9 @@
 //! Properties (2.2.2): a block of validated raw bytes, read lazily.
 //!
-//! A block is walked once, when its packet is decoded: every identifier known, allowed in this
-//! packet, present once only unless it may repeat, every value complete and in its range. After
-//! that it is only a slice of the frame and a bitmap of what is in it: looking for a property that
-//! is not there costs one AND.
+//! A block is validated once, when its packet is decoded. Every identifier must be known, allowed
+//! in the packet, and unique unless it may repeat. Every value must be complete and in range. The
+//! block is then kept as a slice of the frame and a bitmap of the identifiers present, so looking
+//! up an absent property costs one AND.
 
 mod id;
 mod validate;
@@ -28,28 +28,22 @@ pub struct Properties {
 /// One property of a block. Strings are bytes that were checked to be UTF-8 without NUL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Property<'a> {
-    /// Which one.
     pub id: PropertyId,
-    /// Its value.
     pub value: Value<'a>,
 }
 
-/// The value of a property, by the kind that its identifier has.
+/// The value of a property. The identifier determines the variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Value<'a> {
-    /// One byte.
     Byte(u8),
-    /// Two byte integer.
     U16(u16),
-    /// Four byte integer.
     U32(u32),
     /// Variable byte integer.
     Varint(u32),
-    /// UTF-8 string, checked.
+    /// A validated UTF-8 string.
     Text(&'a [u8]),
-    /// Binary data.
     Binary(&'a [u8]),
-    /// Two UTF-8 strings, checked: a user property.
+    /// The name and value of a user property, both validated UTF-8.
     Pair(&'a [u8], &'a [u8]),
 }
 
@@ -60,7 +54,7 @@ impl Properties {
         present: 0,
     };
 
-    /// The block's bytes, without its length; what an encoder copies into another packet.
+    /// The block's bytes without the length prefix, which an encoder can copy into another packet.
     pub fn raw(&self) -> &Bytes {
         &self.raw
     }
@@ -70,7 +64,7 @@ impl Properties {
         self.raw.is_empty()
     }
 
-    /// Whether a property is there.
+    /// Whether the block contains the property `id`.
     pub fn has(&self, id: PropertyId) -> bool {
         self.present & id.bit() != 0
     }
@@ -129,7 +123,8 @@ impl Properties {
         }
     }
 
-    /// The user properties, names and values, in order and with repeats; checked UTF-8.
+    /// The names and values of the user properties, in order and with repeats. Both are valid
+    /// UTF-8.
     pub fn user_properties(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let rest = if self.has(PropertyId::UserProperty) {
             &self.raw[..]
@@ -142,8 +137,8 @@ impl Properties {
         })
     }
 
-    /// This block without the properties of a mask of [`PropertyId::bit`]s. Copies only if there
-    /// is something to leave out.
+    /// Returns this block without the properties in `mask`, a union of [`PropertyId::bit`]s. Copies
+    /// the block only if it contains one of them.
     #[must_use]
     pub fn without(&self, mask: u64) -> Properties {
         if self.present & mask == 0 {
@@ -166,7 +161,8 @@ impl Properties {
     }
 }
 
-/// Walks a property block. Ends early on bytes that are no property; a [`Properties`] has none.
+/// An iterator over a property block. It ends early at invalid bytes, which a [`Properties`] never
+/// contains.
 #[derive(Debug, Clone)]
 pub struct PropertyIter<'a> {
     rest: &'a [u8],
@@ -214,7 +210,7 @@ impl<'a> Iterator for PropertyIter<'a> {
     type Item = Property<'a>;
 
     fn next(&mut self) -> Option<Property<'a>> {
-        // All identifiers are below 128, so that their variable byte integer is one byte.
+        // All identifiers are below 128, so each is encoded in one byte.
         let [id] = self.array()?;
         let id = PropertyId::from_byte(id)?;
         let value = self.value(id.kind())?;

@@ -1,11 +1,12 @@
-//! The one walk over a block that an untrusted peer sent.
+//! Validates a property block from an untrusted peer in one pass.
 
 use bytes::Bytes;
 
 use super::{Allowed, Kind, Properties, Property, PropertyId, PropertyIter, Value};
 use crate::codec::{DecodeError, Limits, ReasonCode, read::Reader, text, topic, varint};
 
-/// What is left of one packet's user properties; a CONNECT has two blocks that share them.
+/// The number of user properties that a packet may still contain. The two blocks of a CONNECT share
+/// one budget.
 pub(crate) struct Budget {
     user: usize,
 }

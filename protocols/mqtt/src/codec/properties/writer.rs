@@ -5,9 +5,11 @@ use bytes::{BufMut, BytesMut};
 use super::{Kind, Properties, PropertyId};
 use crate::codec::{TextError, Utf8Str, text, varint, write};
 
-/// Builds a [`Properties`] block. Each method wants an identifier of the kind that it writes; that
-/// is a matter of the code that calls it, so it is only checked in debug builds. Text and lengths
-/// may come from anywhere and are always checked.
+/// Builds a [`Properties`] block.
+///
+/// Each method requires an identifier of the type that it writes. A mismatch is a bug in the
+/// caller, so only debug builds check it. Text and lengths may be untrusted, and are always
+/// checked.
 #[derive(Debug, Default)]
 pub struct PropertyWriter {
     raw: BytesMut,
@@ -64,7 +66,7 @@ impl PropertyWriter {
     /// Adds a string property from bytes of unknown origin, such as a Kafka header.
     ///
     /// # Errors
-    /// If they are no protocol string; nothing is added then.
+    /// The bytes are not a valid MQTT string. Nothing is added then.
     pub fn text_bytes(&mut self, id: PropertyId, value: &[u8]) -> Result<&mut Self, TextError> {
         text::check(value)?;
         self.id(id, Kind::Text);
@@ -88,7 +90,7 @@ impl PropertyWriter {
     /// Adds a user property from bytes of unknown origin, such as a Kafka header.
     ///
     /// # Errors
-    /// If name or value is no protocol string; nothing is added then.
+    /// The name or the value is not a valid MQTT string. Nothing is added then.
     pub fn user(&mut self, name: &[u8], value: &[u8]) -> Result<&mut Self, TextError> {
         text::check(name)?;
         text::check(value)?;
@@ -108,7 +110,7 @@ impl PropertyWriter {
         self.raw.is_empty()
     }
 
-    /// The block.
+    /// Returns the finished block.
     pub fn finish(self) -> Properties {
         Properties {
             raw: self.raw.freeze(),

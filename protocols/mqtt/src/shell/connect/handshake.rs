@@ -1,8 +1,8 @@
-//! The packets before CONNACK.
+//! Reads and writes the packets before CONNACK.
 //!
-//! A stranger gets single reads of [`FIRST_READ_BYTES_MAX`], and no memory for a length that it
-//! only claims. Only CONNECT, AUTH and DISCONNECT are decoded; whatever else has arrived stays in
-//! the input for the connection's loop.
+//! An unauthenticated peer must not be able to make the server allocate much. So each read takes at
+//! most [`FIRST_READ_BYTES_MAX`], and no memory is reserved for a claimed length. Only CONNECT,
+//! AUTH and DISCONNECT are decoded, and later bytes stay in the input for the connection's loop.
 
 use std::{
     future::{pending, poll_fn},
@@ -28,13 +28,14 @@ use crate::{
     },
 };
 
-/// Bytes of one read before the login.
+/// The maximum size of one read before the login.
 const FIRST_READ_BYTES_MAX: usize = 4 << 10;
 
-/// Bytes of an AUTH or a DISCONNECT before the login. A SCRAM message has about 200.
+/// The maximum size of an AUTH or a DISCONNECT before the login. A SCRAM message has about 200
+/// bytes.
 const AUTH_BYTES_MAX: u32 = 16 << 10;
 
-/// How long a client that has closed its sending half can still expect a CONNACK.
+/// The time for which a client that has closed its sending half can still expect a CONNACK.
 const HALF_CLOSE_GRACE: Duration = Duration::from_secs(1);
 
 /// A connection before its CONNACK.
@@ -43,7 +44,7 @@ pub(super) struct Handshake<'c> {
     pub(super) stream: Box<dyn Stream>,
     pub(super) input: Input,
     pub(super) address: SocketAddr,
-    /// As CONNECT claims it; empty until that is read.
+    /// The client id that CONNECT claims. Empty until CONNECT is read.
     pub(super) client_id: String,
 }
 
@@ -111,7 +112,8 @@ impl Handshake<'_> {
         }
     }
 
-    /// An AUTH or a DISCONNECT; any other packet is rejected by its first byte (3.1.2.11.9).
+    /// Decodes the next packet, which must be AUTH or DISCONNECT. Any other packet is rejected by
+    /// its first byte (3.1.2.11.9).
     fn next_packet(&mut self, connect: &Connect) -> Result<Option<Packet>, DecodeError> {
         let is_allowed = |kind| matches!(kind, PacketType::Auth | PacketType::Disconnect);
         if !self.input.next_type().is_none_or(is_allowed) {
@@ -130,8 +132,9 @@ impl Handshake<'_> {
         Ok(Some(packet))
     }
 
-    /// Completes if the client has left with nothing behind its CONNECT. In a storm, clients give
-    /// up while their passwords wait to be hashed, and that work would only delay the others.
+    /// Completes if the client has closed the connection and sent nothing after CONNECT. In a
+    /// reconnect storm, clients give up while their passwords wait to be hashed, and hashing for
+    /// them would only delay other logins.
     pub(super) async fn abandoned(&mut self) -> Rejected {
         self.context.env.sleep(HALF_CLOSE_GRACE).await;
         if self.input.len() == 0

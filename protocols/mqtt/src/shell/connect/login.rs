@@ -1,6 +1,7 @@
-//! Who a client is, with security on: its credentials, then its client id, then the bans.
+//! The login of an MQTT client with security on: checks the credentials, then the client id, then
+//! the bans.
 //!
-//! | The client has | It is |
+//! | The client has | The principal is |
 //! |---|---|
 //! | an authentication method | the user of the SCRAM exchange, which a certificate must name too |
 //! | else a certificate or a pre-shared key | its subject or identity; user name and password are ignored |
@@ -39,14 +40,14 @@ const AGAINST_PATTERN: DecodeError = DecodeError::new(
     "client identifier does not match mqtt.client.id.pattern",
 );
 
-/// Who opens the session.
+/// The result of a login, with which the session is opened.
 pub(super) struct Identity {
-    /// Its client id is empty if the broker is to assign one.
+    /// The client id is empty if the broker must assign one.
     pub(super) caller: Caller,
     pub(super) user_id: Option<UserId>,
     /// `None` without security.
     pub(super) guard: Option<Box<Guard>>,
-    /// The end of an enhanced authentication, for CONNACK.
+    /// The final step of an enhanced authentication, whose method and data go into CONNACK.
     pub(super) auth_success: Option<Auth>,
 }
 
@@ -55,9 +56,10 @@ pub(super) struct Attempt<'a> {
     pub(super) security: &'a Security,
     pub(super) connect: &'a Connect,
     pub(super) certificate_user: Option<&'a str>,
-    /// For the login service, if the certificate does not decide the user.
+    /// The certificate's subject, which is passed to the login service if the certificate does not
+    /// decide the user.
     pub(super) certificate: Option<&'a CertificateSubject>,
-    /// The rule of its listener.
+    /// Whether the listener allows anonymous clients.
     pub(super) allow_anonymous: bool,
     /// Anonymous until the credentials are verified.
     pub(super) caller: Caller,
@@ -74,7 +76,7 @@ struct Enhanced {
 // === impl Attempt ===
 
 impl Attempt<'_> {
-    /// A failure is audited and delayed when this returns.
+    /// Runs the login. A failure has already been audited and delayed when this function returns.
     pub(super) async fn run(mut self, handshake: &mut Handshake<'_>) -> Result<Identity, Rejected> {
         let context = handshake.context;
         let (login, enhanced) = match self.connect.authentication_method() {
@@ -124,7 +126,7 @@ impl Attempt<'_> {
         })
     }
 
-    /// Verifies what needs no further packet.
+    /// Verifies credentials that need no further packet: a certificate, a password or a token.
     async fn verify(&self, context: &Context) -> Result<Login, Rejected> {
         let authenticator = self.security.authenticator();
         // MQTT 3 allows no password without a user name, so a token comes with an empty one.
@@ -137,9 +139,9 @@ impl Attempt<'_> {
         let login = if let Some(subject) = self.certificate_user {
             authenticator.certificate(&self.caller, subject).await
         } else if is_checked && !self.is_ignored(context, name) {
-            let certificate = self.certificate.map(|it| CertificateNames {
-                subject: &it.name,
-                common_name: it.common_name.as_deref(),
+            let certificate = self.certificate.map(|certificate| CertificateNames {
+                subject: &certificate.name,
+                common_name: certificate.common_name.as_deref(),
             });
             authenticator
                 .password_with(&self.caller, name, password, certificate)
@@ -152,8 +154,10 @@ impl Attempt<'_> {
         login.map_err(|error| self.failed(error))
     }
 
-    /// Whether `mqtt.allow.unknown.user` ignores the credentials of `name`. The user of a token or
-    /// of the login service need not be stored, and until the users are loaded no name is known to be unknown.
+    /// Whether `mqtt.allow.unknown.user` applies, so that the credentials of `name` are ignored.
+    ///
+    /// The setting never applies with tokens or a login service, whose users need not be stored.
+    /// Nor does it apply until the users are loaded, because any name might exist.
     fn is_ignored(&self, context: &Context, name: Option<&str>) -> bool {
         let (config, users) = (&context.config.security, self.security.users());
         config.mqtt_allow_unknown_user
@@ -175,7 +179,7 @@ impl Attempt<'_> {
             return Err(self.reject("unsupported_mechanism", BAD_METHOD).await);
         };
         match self.converse(handshake, method, mechanism).await {
-            // The authenticator has audited its own verdicts, and knows nothing of the packets.
+            // The authenticator audits its own failures, but does not see protocol violations.
             Err(Rejected::With { error, .. }) if is_violation(error) => {
                 Err(self.reject(protocol_label(error.reason), error).await)
             }
@@ -218,7 +222,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// The client id under `mqtt.client.id.pattern`; `None` if there is no such id.
+    /// Returns the client's id, or assigns one, under `mqtt.client.id.pattern`. Returns `None` if
+    /// the pattern forbids the id.
     fn client_id(&self, context: &Context) -> Option<Arc<str>> {
         let (pattern, chosen) = (&context.client_id_pattern, &self.caller.client_id);
         if pattern.allows_all() {
@@ -257,7 +262,7 @@ impl Attempt<'_> {
     }
 }
 
-/// Whether an error is about the packets, not one of [`Attempt::failed`].
+/// Whether `error` is a protocol violation, rather than a login failure from [`Attempt::failed`].
 fn is_violation(error: DecodeError) -> bool {
     !matches!(
         error.reason,

@@ -16,14 +16,14 @@ use crate::{
     },
 };
 
-/// Why there is no connection.
+/// The reason that a connection ended before it had a session.
 pub(super) enum Rejected {
-    /// It ended through no fault of the client, as those of health checks do; the label of the
-    /// metric.
+    /// The connection ended without a fault of the client, as a health check's does. Holds the
+    /// metric label.
     Ended(&'static str),
-    /// Nothing is said to the client; the label of the metric, and the cause.
+    /// The connection is closed without an answer. Holds the metric label and the cause.
     Silently(&'static str, String),
-    /// With a CONNACK, if the version has a word for it.
+    /// The client gets a CONNACK, if its version has a code for the error.
     With {
         peer: Peer,
         error: DecodeError,
@@ -31,7 +31,7 @@ pub(super) enum Rejected {
     },
 }
 
-/// The CONNACK for a session that the broker does not open.
+/// Maps the broker's failure to open a session to the error for CONNACK.
 pub(super) fn session_error(error: ConnectError) -> DecodeError {
     let (reason, what) = match error {
         ConnectError::ClientIdentifier => (
@@ -83,7 +83,7 @@ impl Rejected {
         }
     }
 
-    /// Counts it, and logs what the client is to blame for.
+    /// Counts the rejection, and logs it if the client is at fault.
     pub(super) fn report(&self, context: &Context, peer: SocketAddr) {
         let (client_id, reason, cause) = match self {
             Self::Ended(label) => return context.metrics.disconnected(label),
@@ -93,7 +93,7 @@ impl Rejected {
             } => (client_id.as_str(), protocol_label(error.reason), error.what),
         };
         context.metrics.disconnected(reason);
-        // The metric's label is public, and stays.
+        // The log uses a clearer name. The metric label is public, and must not change.
         let reason = match reason {
             "user_name" => "user_name_or_password",
             other => other,
@@ -101,7 +101,7 @@ impl Rejected {
         tracing::warn!(client_id, reason, cause, %peer, "rejected mqtt connection");
     }
 
-    /// Says why, where there is a word for it, and closes.
+    /// Sends a CONNACK if there is one for this rejection, and closes the connection.
     pub(super) async fn answer(self, handshake: Handshake<'_>, transport: crate::shell::Transport) {
         let (context, mut stream) = (handshake.context, handshake.stream);
         drop(handshake.input);

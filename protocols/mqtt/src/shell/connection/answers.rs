@@ -1,4 +1,4 @@
-//! What the broker has answered to a client's packets. Each rejection is counted and logged here.
+//! Handles the broker's results for a client's packets. Each rejection is counted and logged here.
 
 use mainstem_broker::{PublishError, PublishTicket, Rejection};
 
@@ -30,7 +30,8 @@ impl Shell<'_> {
         }
     }
 
-    /// The publishes of `ticket` have their place.
+    /// Handles the publishes at the front of the burst, which the broker has enqueued under
+    /// `ticket`.
     fn enqueued(&mut self, ticket: PublishTicket) {
         let (count, is_appended) = (ticket.count(), ticket.is_appended());
         let mut ticket = Some(ticket);
@@ -58,7 +59,7 @@ impl Shell<'_> {
         }
     }
 
-    /// The first publish of the burst got no place.
+    /// Handles the broker's failure to enqueue the first publish of the burst.
     fn not_enqueued(&mut self, error: PublishError) {
         let Some((publish, began)) = self.inbound.pop_publish() else {
             return;
@@ -114,7 +115,7 @@ impl Shell<'_> {
         }
     }
 
-    /// The broker could not do what had to be done.
+    /// Ends the connection because a call to the broker has failed.
     pub(super) fn failed(&mut self, error: &PublishError) {
         let end = match error {
             PublishError::Fenced => End::TakenOver,
@@ -137,7 +138,8 @@ impl Shell<'_> {
         );
     }
 
-    /// One line for each reason, with the first of the packet's filters that it concerns.
+    /// Counts the rejected filters of a SUBSCRIBE, and logs one line for each reason, with the
+    /// first affected filter.
     fn rejected_filters(
         &self,
         subscribe: &Subscribe,
@@ -164,7 +166,8 @@ impl Shell<'_> {
     }
 }
 
-/// PUBACK and PUBREC have no 0x95 (tables 3-4 and 3-5): a limit is exceeded is what is left to say.
+/// Maps a rejection to its reason code. PUBACK and PUBREC have no 0x95 (tables 3-4 and 3-5), so an
+/// oversized message gets Quota exceeded.
 fn rejection_code(rejection: Rejection) -> ReasonCode {
     match rejection {
         Rejection::TooLarge => ReasonCode::QUOTA_EXCEEDED,

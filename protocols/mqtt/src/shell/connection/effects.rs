@@ -1,4 +1,4 @@
-//! What a connection does: effects of the machine, and packets into the output.
+//! Carries out the machine's effects, and encodes packets into the output.
 
 use mainstem_broker::{Delivery, Rejection};
 
@@ -15,7 +15,7 @@ use crate::{
 // === impl Shell ===
 
 impl Shell<'_> {
-    /// Carries out all effects, and those that follow from them.
+    /// Carries out all effects, including any that they cause.
     pub(super) fn carry_out(&mut self) {
         while !self.effects.is_empty() {
             let mut effects = std::mem::take(&mut self.effects);
@@ -43,7 +43,7 @@ impl Shell<'_> {
                 self.inbound.unsubscribe(self.session, &unsubscribe);
             }
             Effect::Send(outgoing) => {
-                // The one rejection that the machine makes without asking the broker.
+                // This is the only rejection that the machine makes without asking the broker.
                 if let Outgoing::Ack(_, ack) = &outgoing
                     && ack.reason == ReasonCode::PAYLOAD_FORMAT_INVALID
                 {
@@ -98,7 +98,8 @@ impl Shell<'_> {
         self.written(PacketType::UnsubAck, &unsuback, encoded);
     }
 
-    /// An answer that the client has no room for cannot be left out: the client would wait for it.
+    /// Counts and traces an encoded response. A response that is too large for the client ends the
+    /// connection, because the client would otherwise wait for it forever.
     pub(super) fn written(
         &mut self,
         kind: PacketType,

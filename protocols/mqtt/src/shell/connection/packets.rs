@@ -1,4 +1,4 @@
-//! From the stream to packets, as fast as the broker and the quotas take them.
+//! Reads and decodes packets, as fast as the broker and the quotas allow.
 
 use std::{
     io,
@@ -13,15 +13,18 @@ use crate::{
     shell::{end::End, input::READ_BYTES_MAX, throttle::Tally, trace, websocket},
 };
 
-/// Bytes that are read behind a PUBLISH that waits for a quota, to find what need not wait.
+/// The maximum number of bytes that are buffered behind a throttled PUBLISH, to find packets that
+/// need not wait.
 const LOOK_AHEAD_BYTES_MAX: usize = 256 << 10;
 
 // === impl Shell ===
 
 impl Shell<'_> {
-    /// Whether the next packet may be decoded. A full window or a quota holds up only the PUBLISH
-    /// that would exceed it, so a client within its limits is heard; and a client that writes before
-    /// it reads is heard while messages wait for it.
+    /// Whether the next packet may be decoded.
+    ///
+    /// A full window or a quota holds up only the PUBLISH that would exceed it, so a client within
+    /// its limits is always read. A client that writes before it reads is also read while messages
+    /// wait for it.
     pub(super) fn takes_input(&self) -> bool {
         self.inbound.is_open() && self.may_decode()
     }
@@ -45,7 +48,7 @@ impl Shell<'_> {
             && !self.deadlines.is_draining()
     }
 
-    /// Decodes what was read until something must be waited for.
+    /// Decodes buffered packets until one must wait. Returns whether there was progress.
     pub(super) fn poll_input(&mut self, task: &mut TaskContext<'_>) -> bool {
         let mut progress = false;
         let mut tallies = [Rate::MqttMessages, Rate::ProducedBytes].map(Tally::new);
@@ -92,8 +95,8 @@ impl Shell<'_> {
         true
     }
 
-    /// Decodes the publishes that can join the burst. A bad one ends the connection only when those before it
-    /// have their place.
+    /// Decodes the publishes that can join the burst. A bad one ends the connection only after the
+    /// earlier ones are enqueued.
     fn decode_followers(&mut self, tallies: &mut [Tally; 2]) {
         while (self.input.first_byte()).is_some_and(|first| self.inbound.burst_takes(first))
             && self.may_decode()
@@ -128,7 +131,7 @@ impl Shell<'_> {
         self.carry_out();
     }
 
-    /// Reads, if there is nothing left to decode.
+    /// Reads from the stream if no complete packet is buffered. Returns whether there was progress.
     pub(super) fn poll_stream(&mut self, task: &mut TaskContext<'_>) -> bool {
         if self.is_throttled() {
             return self.may_answer() && self.look_ahead(task);
@@ -144,9 +147,9 @@ impl Shell<'_> {
         true
     }
 
-    /// Serves the pings and acknowledgements behind publishes that wait for a quota: a client gives
-    /// up its connection if a ping is not answered. The end of the stream is left to be read again
-    /// in its turn.
+    /// Serves the pings and acknowledgements behind throttled publishes, because a client drops its
+    /// connection if a ping is not answered. The end of the stream is ignored here, and is read
+    /// again after those publishes.
     fn look_ahead(&mut self, task: &mut TaskContext<'_>) -> bool {
         let frames = self
             .input
@@ -160,7 +163,7 @@ impl Shell<'_> {
                 && self.poll_fill(task) == Poll::Ready(true))
     }
 
-    /// Reads once; whether bytes came.
+    /// Reads once, and returns whether any bytes arrived.
     fn poll_fill(&mut self, task: &mut TaskContext<'_>) -> Poll<bool> {
         let read = self
             .input
@@ -174,7 +177,7 @@ impl Shell<'_> {
                 self.end_because(End::WebSocket, &error);
                 false
             }
-            // Its certificate is revoked, so what waits for a quota is not taken either.
+            // The client's certificate was revoked, so the throttled publishes are dropped too.
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {
                 self.end(End::Lost);
                 false
@@ -184,7 +187,7 @@ impl Shell<'_> {
     }
 }
 
-/// Whether a packet means the same before and after the client's publishes. PUBREL does not: a
+/// Whether a packet may be handled before the client's earlier publishes. PUBREL may not: a
 /// repeated PUBLISH that it overtook would be stored again.
 fn may_overtake(kind: PacketType) -> bool {
     use PacketType::{PingReq, PubAck, PubComp, PubRec};

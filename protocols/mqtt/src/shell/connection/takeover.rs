@@ -1,19 +1,22 @@
-//! A new connection wants the session. What the client had sent on this one before it connected
-//! again comes first: its last publishes, and the DISCONNECT that cancels its will.
+//! Hands a session over to a new connection.
+//!
+//! The client may have sent packets on the old connection just before it reconnected: its last
+//! publishes, and the DISCONNECT that cancels its will. The old connection handles those packets
+//! before it gives up the session.
 
 use std::task::{Context as TaskContext, Poll};
 
 use super::Shell;
 use crate::shell::end::End;
 
-/// How far the connection is in giving up its session.
+/// The progress of a connection in handing over its session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Takeover {
-    /// No other connection wants it.
+    /// No other connection wants the session.
     None,
-    /// What has arrived is read.
+    /// The packets that have already arrived are being read.
     Reading,
-    /// Nothing more is read; the broker's answers are awaited.
+    /// Reading has stopped, and the connection waits for the broker's results.
     Finishing,
 }
 
@@ -22,7 +25,7 @@ impl Shell<'_> {
         self.takeover = Takeover::Reading;
         self.throttle.lift();
         if let Some(pacer) = &self.context.pacer {
-            // What has arrived must be read before the session is handed over.
+            // The packets that have arrived must be read before the session is handed over.
             pacer.pass();
         }
         if self.session.is_kicked() {
@@ -30,7 +33,8 @@ impl Shell<'_> {
         }
     }
 
-    /// After a pass without progress. Ready: the session is handed over.
+    /// Advances the takeover after a pass without progress. Returns `Ready` once the session is
+    /// handed over.
     pub(super) fn poll_takeover(&mut self, task: &mut TaskContext<'_>) -> Poll<()> {
         if self.takeover == Takeover::None {
             return Poll::Pending;

@@ -1,4 +1,4 @@
-//! Publishes that are decoded and have no place yet.
+//! Publishes that are decoded but not yet enqueued with the broker.
 
 use std::{
     collections::{VecDeque, vec_deque},
@@ -8,14 +8,14 @@ use std::{
 use mainstem_broker::{Follower, PublishError, PublishTicket, Session};
 use mainstem_env::Env;
 
-use super::{ATTEMPT_PAUSE, ATTEMPTS_MAX, upward};
+use super::{ATTEMPT_PAUSE, ATTEMPTS_MAX, to_broker_publish};
 use crate::{
     codec::{QoS, packet::PacketType},
     machine::InboundPublish,
     shell::convert,
 };
 
-/// A longer run of publishes is cut here. An append then costs each of them next to nothing.
+/// The maximum length of a burst. At this length, the cost of an append per publish is negligible.
 const PUBLISHES_MAX: usize = 256;
 
 /// The DUP flag in the first byte of a PUBLISH.
@@ -28,7 +28,7 @@ pub(crate) struct Burst {
     decoded_at: Duration,
 }
 
-/// Those behind the first, converted only as far as the broker takes them.
+/// The publishes after the first, each converted only when the broker takes it.
 struct Followers<'a>(vec_deque::Iter<'a, InboundPublish>);
 
 // === impl Burst ===
@@ -42,7 +42,7 @@ impl Burst {
         self.publishes.len()
     }
 
-    /// Whether the packet that begins with `first_byte` is a PUBLISH that may follow those in it.
+    /// Whether the packet that begins with `first_byte` is a PUBLISH that may join this burst.
     pub(super) fn takes(&self, first_byte: u8) -> bool {
         self.publishes.back().is_some_and(|last| {
             let alike = (PacketType::Publish as u8) << 4 | last.qos.bits() << 1;
@@ -62,9 +62,10 @@ impl Burst {
         Some((self.publishes.pop_front()?, self.decoded_at))
     }
 
-    /// Takes the place of the first PUBLISH, and of those that the broker stores with it. For QoS 0 what may
-    /// pass is waited for; others are tried again when it is known what became of those before them
-    /// ([`super::Inbound::hold_back`]).
+    /// Enqueues the first PUBLISH, and any followers that the broker stores with it.
+    ///
+    /// A transient failure is retried here only for QoS 0. Other publishes are retried once the
+    /// results of earlier publishes are known ([`super::Inbound::hold_back`]).
     pub(super) async fn enqueue(
         self,
         session: &Session,
@@ -76,7 +77,10 @@ impl Burst {
             let first = rest
                 .next()
                 .expect("only a burst with a publish is enqueued");
-            match session.publish_burst(upward(first), Followers(rest)).await {
+            match session
+                .publish_burst(to_broker_publish(first), Followers(rest))
+                .await
+            {
                 Err(PublishError::Transient(why))
                     if first.receipt.is_none() && attempts < ATTEMPTS_MAX =>
                 {

@@ -8,10 +8,10 @@
 //!     └──────────────── none is left: each was stored, in order ───────────────┘
 //! ```
 //!
-//! Outside `Flowing` nothing is read. Those that failed are stored again one by one, each only when
-//! all before it are; so none of this client overtakes another. If one was overtaken already (a
-//! later message to its topic is stored), storing it now would turn their order round: it is only
-//! held back, and the connection is closed as if it could not be stored.
+//! Reading pauses outside `Flowing`. The failed publishes are retried one by one, each only after
+//! all earlier ones are stored, so the client's messages keep their order. If a later message to
+//! the same topic is already stored, a retry would reverse the two. The failed publish is then not
+//! retried, and the connection is closed after a delay, as if the retries had failed.
 
 use std::{
     collections::HashSet,
@@ -24,7 +24,7 @@ use std::{
 use mainstem_broker::{PublishError, PublishTicket, Session};
 use mainstem_env::{BoxFuture, Env};
 
-use super::{ATTEMPT_PAUSE, ATTEMPTS_MAX, Inbound, upward};
+use super::{ATTEMPT_PAUSE, ATTEMPTS_MAX, Inbound, to_broker_publish};
 use crate::machine::{InboundPublish, Receipt};
 
 /// A PUBLISH that waits for the broker's result.
@@ -32,36 +32,36 @@ pub(crate) struct Ticket<'s> {
     pub(crate) receipt: Receipt,
     pub(crate) publish: InboundPublish,
     pub(crate) began: Duration,
-    /// Whether a record of it is appended; not for what was stored before.
+    /// Whether this PUBLISH appends a record. False if the message was stored before.
     pub(crate) is_appended: bool,
     pub(crate) status: Status<'s>,
 }
 
 /// The broker's result for a PUBLISH.
 pub(crate) enum Status<'s> {
-    /// Nothing yet.
+    /// The result is not yet known.
     Pending(PublishTicket),
-    /// That of the ticket before it, with which it was appended.
+    /// The PUBLISH was appended with the previous ticket, and shares that ticket's result.
     Following,
-    /// This, while older ones were not answered.
+    /// The result is known, and waits for older tickets to be answered.
     Done(Result<(), PublishError>),
-    /// It is stored again, or held back.
+    /// The PUBLISH is being retried, or held back.
     Retrying(BoxFuture<'s, Result<(), PublishError>>),
 }
 
 /// Whether tickets are being retried.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryState {
-    /// None has failed.
+    /// No ticket has failed.
     #[default]
     Flowing,
-    /// One has failed; what became of the others is awaited.
+    /// A ticket has failed, and the results of the others are awaited.
     Failing,
-    /// What became of all is known.
+    /// The results of all tickets are known.
     Settled {
-        /// A failed one may not be stored any more.
+        /// Whether a later message has overtaken a failed one, which therefore must not be retried.
         is_overtaken: bool,
-        /// None was stored again yet.
+        /// True until the first ticket has been retried.
         is_first: bool,
     },
 }
@@ -69,8 +69,8 @@ pub(crate) enum RetryState {
 // === impl Inbound ===
 
 impl<'s> Inbound<'s> {
-    /// The oldest ticket, if it is done. Those behind it wait, as their acknowledgements do. A
-    /// failure that may pass has been held back already.
+    /// Removes and returns the oldest ticket once it is done. Later tickets wait, as their
+    /// acknowledgements do. A transient failure is returned only after the retries have ended.
     pub(crate) fn poll_ticket(
         &mut self,
         task: &mut TaskContext<'_>,
@@ -79,7 +79,7 @@ impl<'s> Inbound<'s> {
     ) -> Option<(Ticket<'s>, Result<(), PublishError>)> {
         loop {
             let Some(oldest) = self.tickets.front_mut() else {
-                // A step that was started before may still make a ticket, and that is no failure.
+                // A step that started earlier may still add a ticket, which has not failed.
                 self.retry_state = RetryState::Flowing;
                 return None;
             };
@@ -122,7 +122,8 @@ impl<'s> Inbound<'s> {
         }
     }
 
-    /// The result of a ticket, which is kept as its status and as that of its followers.
+    /// Polls the ticket at `index`, and stores the result as the status of that ticket and of its
+    /// followers.
     fn poll_status(
         &mut self,
         index: usize,
@@ -133,14 +134,14 @@ impl<'s> Inbound<'s> {
         if !matches!(status, Status::Done(_)) {
             *status = Status::Done(result.clone());
             let behind = self.tickets.range_mut(index + 1..);
-            for follower in behind.take_while(|it| matches!(it.status, Status::Following)) {
+            for follower in behind.take_while(|ticket| matches!(ticket.status, Status::Following)) {
                 follower.status = Status::Done(result.clone());
             }
         }
         Some(result)
     }
 
-    /// Waits for all that is under way, so that nothing can come between what is stored again.
+    /// Waits for every publish in flight, so that none can be stored between the retries.
     fn settle(&mut self, task: &mut TaskContext<'_>) -> Option<()> {
         let mut is_settled = self.step.is_none();
         for index in 0..self.tickets.len() {
@@ -165,7 +166,7 @@ impl<'s> Inbound<'s> {
 // === impl Ticket ===
 
 impl Ticket<'_> {
-    /// The memory that it keeps alive.
+    /// The number of bytes that the ticket keeps in memory.
     pub(super) fn bytes(&self) -> usize {
         let publish = &self.publish;
         publish.topic.text().len() + publish.properties.raw().len() + publish.payload.len()
@@ -174,12 +175,12 @@ impl Ticket<'_> {
 
 // === impl Status ===
 
-/// What became of a PUBLISH, as far as order goes.
+/// The result of a PUBLISH, as far as it affects ordering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
     Stored,
     Failed,
-    /// It is rejected, and never stored.
+    /// The PUBLISH is rejected, and is never stored.
     Rejected,
 }
 
@@ -206,7 +207,8 @@ impl Status<'_> {
     }
 }
 
-/// Whether one is stored behind a failed one of the same topic: the order that counts (4.6).
+/// Whether a message is stored after a failed message to the same topic. MQTT guarantees order only
+/// within a topic (4.6).
 fn is_overtaken<'a>(given: impl Iterator<Item = (&'a str, Outcome)>) -> bool {
     let mut failed = HashSet::new();
     for (topic, outcome) in given {
@@ -221,8 +223,9 @@ fn is_overtaken<'a>(given: impl Iterator<Item = (&'a str, Outcome)>) -> bool {
     false
 }
 
-/// Stores a PUBLISH that has failed once; what may pass is waited for. The first of several waits
-/// before it tries: the failure was only just now. Those behind it follow at once.
+/// Retries a failed PUBLISH until it no longer fails transiently, or the attempts are used up. The
+/// first ticket pauses before its first retry, because the failure has only just happened. Later
+/// tickets follow at once.
 async fn retry_publish(
     session: &Session,
     env: Env,
@@ -235,7 +238,7 @@ async fn retry_publish(
             env.sleep(ATTEMPT_PAUSE).await;
         }
         attempts += 1;
-        let result = match session.publish(upward(&publish)).await {
+        let result = match session.publish(to_broker_publish(&publish)).await {
             Ok(ticket) => ticket.await,
             Err(error) => Err(error),
         };
@@ -246,8 +249,8 @@ async fn retry_publish(
     }
 }
 
-/// As long as [`retry_publish`] takes to give up: a client that connects again at once is no hot
-/// loop.
+/// Fails after as long as [`retry_publish`] takes to give up, so that a client that reconnects at
+/// once does not cause a hot loop.
 async fn hold_back(env: Env, why: String) -> Result<(), PublishError> {
     env.sleep(ATTEMPT_PAUSE * (ATTEMPTS_MAX - 1)).await;
     Err(PublishError::Transient(why))

@@ -1,4 +1,4 @@
-//! Frames of a client, taken apart in place (RFC 6455, section 5).
+//! Decodes a client's WebSocket frames in place (RFC 6455, section 5).
 
 use std::io;
 
@@ -18,37 +18,36 @@ const CLOSE: u8 = 8;
 const PING: u8 = 9;
 const PONG: u8 = 10;
 
-/// What the client is to be sent.
+/// A control frame that the client must be sent.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Reply {
-    /// With the payload of its ping.
+    /// A pong with the payload of the client's ping.
     Pong(Vec<u8>),
-    /// It has closed.
+    /// The answer to the client's close frame.
     Close,
 }
 
-/// Why a connection is no longer understood.
+/// A violation of the WebSocket framing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FrameError {
     /// MQTT is binary (MQTT 5.0, 6.0-1).
     #[error("WebSocket text frames are not allowed")]
     Text,
-    /// No such opcode.
     #[error("unknown WebSocket opcode")]
     Opcode,
-    /// Extension bits without an extension.
+    /// Extension bits are set, but no extension was negotiated.
     #[error("reserved bits are set in WebSocket frame")]
     Reserved,
     /// Clients must mask.
     #[error("unmasked WebSocket frame")]
     Unmasked,
-    /// Control frames are short and whole.
+    /// A control frame must be short and unfragmented.
     #[error("WebSocket control frame is too long or fragmented")]
     Control,
-    /// A continuation of nothing, or a new message within one.
+    /// A continuation frame outside a message, or a new message inside one.
     #[error("WebSocket fragment is out of order")]
     Order,
-    /// Larger than the configured size.
+    /// The frame exceeds the configured size.
     #[error("WebSocket frame is too large")]
     TooLarge,
 }
@@ -59,20 +58,21 @@ impl From<FrameError> for io::Error {
     }
 }
 
-/// Where in the stream of frames the next byte is.
+/// An incremental decoder, which remembers its position in the stream of frames.
 #[derive(Debug)]
 pub(super) struct Decoder {
     frame_bytes_max: u64,
     header: [u8; HEADER_BYTES_MAX],
     header_bytes: usize,
-    /// Payload of the frame that is still to come; its header is complete then.
+    /// The payload bytes of the current frame that have not arrived. If not 0, the header is
+    /// complete.
     left: u64,
     mask: [u8; 4],
     mask_at: usize,
     opcode: u8,
-    /// Within a message whose last frame has not come.
+    /// Whether a fragmented message still lacks its last frame.
     in_message: bool,
-    /// The payload of the control frame that is coming.
+    /// The payload received so far of the current control frame.
     control: Vec<u8>,
     reply: Option<Reply>,
     closed: bool,
@@ -97,18 +97,19 @@ impl Decoder {
         }
     }
 
-    /// Whether the client's close has come. What follows it is not looked at.
+    /// Whether the client's close frame has arrived. Later bytes are ignored.
     pub(super) fn is_closed(&self) -> bool {
         self.closed
     }
 
-    /// What is to be sent. Of several pings only the latest is answered (5.5.3), so that nobody can
-    /// make replies pile up.
+    /// Takes the pending reply. Only the latest of several pings is answered (5.5.3), so a client
+    /// cannot make replies pile up.
     pub(super) fn take_reply(&mut self) -> Option<Reply> {
         self.reply.take()
     }
 
-    /// Takes the frames in `bytes` apart, and moves their payload to the front; how much it is.
+    /// Decodes the frames in `bytes`, moves their payload to the front, and returns the payload's
+    /// length.
     pub(super) fn decode(&mut self, bytes: &mut [u8]) -> Result<usize, FrameError> {
         let (mut from, mut to) = (0, 0);
         while from < bytes.len() && !self.closed {
@@ -139,7 +140,7 @@ impl Decoder {
         Ok(to)
     }
 
-    /// Takes bytes of a header; how many.
+    /// Consumes header bytes, and returns their number.
     fn decode_header(&mut self, bytes: &[u8]) -> Result<usize, FrameError> {
         let mut taken = 0;
         for &byte in bytes {
@@ -159,7 +160,7 @@ impl Decoder {
         Ok(taken)
     }
 
-    /// Bytes of the header, as far as its first two tell.
+    /// The length of the header, which is known once the first two bytes have arrived.
     fn header_needs(&self) -> usize {
         match (self.header_bytes, self.header[1] & !MASKED) {
             (0 | 1, _) => 2,

@@ -14,15 +14,15 @@ use tokio_tungstenite::tungstenite::{
 
 use super::WebSocket;
 
-/// Bytes of the request, headers included; cookies of a browser are among them.
+/// The maximum size of the upgrade request with its headers, which may include a browser's cookies.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
-/// Bytes of one read of it.
+/// The size of one read of the request.
 const READ_BYTES: usize = 1024;
 
-/// The names that MQTT goes by, the better one first.
+/// The subprotocol names of MQTT, in order of preference.
 const PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
 
-/// What a request that is none of ours is told.
+/// The reason that an upgrade request is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Rejection {
     #[error("request is not a WebSocket upgrade")]
@@ -35,13 +35,14 @@ pub(super) enum Rejection {
     TooLarge,
 }
 
-/// Makes a WebSocket of a stream that has just been accepted. The time that this may take is the
-/// caller's to limit. The request's origin is not looked at: authorisation is not by cookies.
-/// Without a `path` any is accepted: libraries and reverse proxies have their own.
+/// Upgrades a newly accepted stream to a WebSocket. The caller must apply a timeout.
+///
+/// The request's origin is not checked, because authorization does not use cookies. Without a
+/// `path`, any path is accepted, because libraries and reverse proxies use their own.
 ///
 /// # Errors
-/// The stream broke, or the request was rejected ([`io::ErrorKind::InvalidData`]), which the client
-/// was told.
+/// The stream failed, or the request was rejected ([`io::ErrorKind::InvalidData`]). The client has
+/// then received an HTTP error.
 pub(crate) async fn upgrade(
     mut stream: Box<dyn Stream>,
     path: Option<&str>,
@@ -63,7 +64,7 @@ pub(crate) async fn upgrade(
     }
 }
 
-/// The response, and the bytes that came after the request.
+/// Reads the upgrade request, and returns the response and any bytes that followed the request.
 async fn read_request(
     stream: &mut dyn Stream,
     path: Option<&str>,

@@ -1,9 +1,9 @@
 //! A WebSocket as a byte stream (RFC 6455; MQTT 5.0, chapter 6).
 //!
-//! Packets may lie across frames in any way, so frames are taken apart as their bytes pass:
-//! a frame is never gathered, and its length is only a number to count down. What is written
-//! becomes one frame for each write. Of the library we use the handshake; its framing gathers whole
-//! messages in buffers of its own.
+//! Packets may span frames in any way, so frames are decoded as their bytes arrive. A frame is
+//! never buffered whole, and its length is only counted down. Each write becomes one frame. Only
+//! the handshake comes from the library, because the library's framing collects whole messages in
+//! its own buffers.
 
 mod decoder;
 mod handshake;
@@ -20,27 +20,28 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use decoder::{Decoder, FrameError, Reply};
 pub(crate) use handshake::upgrade;
 
-/// A final frame of binary data, a pong and a close, as a server sends them: unmasked.
+/// The first byte of a final binary frame. The server's frames are unmasked.
 const BINARY: u8 = 0x82;
 const PONG: u8 = 0x8A;
 const CLOSE: u8 = 0x88;
 
-/// The status of a close that nobody is to blame for.
+/// The close status for a connection that ends without a fault.
 const NORMAL_CLOSURE: u16 = 1000;
 
-/// Slices of one write, the frame's header among them.
+/// The maximum number of slices in one write, including the frame's header.
 const SLICES_MAX: usize = 17;
 
 /// A WebSocket after its handshake, the server's side.
 struct WebSocket {
     inner: Box<dyn Stream>,
     decoder: Decoder,
-    /// Read together with the handshake.
+    /// The bytes that were read together with the handshake.
     ahead: Vec<u8>,
-    /// Headers and control frames that come before anything else; written up to `prefix_at`.
+    /// A frame header or control frame that must be written first. It is already written up to
+    /// `prefix_at`.
     prefix: Vec<u8>,
     prefix_at: usize,
-    /// Bytes of the frame that is announced and not yet written.
+    /// The unwritten payload bytes of the current frame.
     frame_left: usize,
     close_sent: bool,
     /// Whether a control frame may still be in the buffer of the inner stream, as TLS has one.
@@ -70,7 +71,8 @@ impl WebSocket {
         }
     }
 
-    /// Reads raw bytes and leaves in `place` what of them is payload; how much that is.
+    /// Reads raw bytes, and leaves their payload in `place`. Returns the numbers of raw bytes and
+    /// of payload bytes.
     fn poll_read_raw(
         &mut self,
         task: &mut TaskContext<'_>,
@@ -100,7 +102,7 @@ impl WebSocket {
         self.prefix_at < self.prefix.len()
     }
 
-    /// Puts a waiting control frame in line, where one may stand: not within a frame.
+    /// Queues a pending control frame, unless that would put it inside another frame.
     fn queue_reply(&mut self) {
         if self.frame_left > 0 || self.has_prefix() || self.close_sent {
             return;
@@ -117,7 +119,7 @@ impl WebSocket {
         self.set_prefix(CLOSE, &NORMAL_CLOSURE.to_be_bytes());
     }
 
-    /// Control frames have at most 125 bytes.
+    /// Sets the prefix to a control frame, whose payload is at most 125 bytes.
     fn set_prefix(&mut self, first: u8, payload: &[u8]) {
         self.is_reply_unflushed = true;
         self.prefix.clear();
@@ -153,7 +155,7 @@ impl WebSocket {
         }
     }
 
-    /// Writes what comes before anything else.
+    /// Writes the prefix and any pending control frames.
     fn poll_prefix(&mut self, task: &mut TaskContext<'_>) -> Poll<io::Result<()>> {
         loop {
             self.queue_reply();
@@ -168,7 +170,8 @@ impl WebSocket {
         }
     }
 
-    /// Sends the replies to control frames, which no writer knows of and so none flushes.
+    /// Writes and flushes the replies to control frames. The stream's writer does not know of these
+    /// replies, and would not flush them.
     fn poll_replies(&mut self, task: &mut TaskContext<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_prefix(task))?;
         if self.is_reply_unflushed {
@@ -178,7 +181,7 @@ impl WebSocket {
         Poll::Ready(Ok(()))
     }
 
-    /// One write of the frame's header and as much of it as the slices have.
+    /// Writes the frame's header and as much of its payload as `data` holds, in one write.
     fn poll_frame(
         &mut self,
         task: &mut TaskContext<'_>,
@@ -229,13 +232,13 @@ impl AsyncRead for WebSocket {
     ) -> Poll<io::Result<()>> {
         let socket = self.get_mut();
         while buffer.remaining() > 0 {
-            // A pong that cannot be written yet waits; a later ping takes its place. If the peer
-            // is gone, what it has sent is still read, and then the read fails.
+            // A pong that cannot be written yet waits, and a later ping replaces it. If the peer is
+            // gone, the bytes that it sent are still read, and then the read fails.
             let _ = socket.poll_replies(task);
             if socket.decoder.is_closed() {
                 break;
             }
-            // The bytes are decoded where they land: a payload is never longer than its frame.
+            // The bytes are decoded in place, because a payload is never longer than its frame.
             let place = buffer.initialize_unfilled();
             let (raw, payload) = ready!(socket.poll_read_raw(task, place))?;
             buffer.advance(payload);
@@ -256,7 +259,8 @@ impl AsyncWrite for WebSocket {
         self.poll_write_vectored(task, &[IoSlice::new(bytes)])
     }
 
-    /// What is announced as a frame must be offered again until it is written, as writers do.
+    /// Writes the slices as one frame. Once the frame's header is queued, the caller must offer the
+    /// same bytes again until they are written.
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         task: &mut TaskContext<'_>,
