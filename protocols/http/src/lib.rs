@@ -1,5 +1,8 @@
-//! The HTTP/1 client of the command line and of the JWKS: one bounded request per connection, plain
-//! or over TLS. It uses no proxy, and only `get` follows redirects. Only the login service has a [`pool`].
+//! The HTTP/1 client of the command line, the JWKS download and the login service.
+//!
+//! A request is bounded in time and in response size, and uses its own connection, plain or over
+//! TLS. Only the login service keeps connections open, in a [`pool`]. The client uses no proxy, and
+//! only [`get`] follows redirects.
 
 mod pool;
 
@@ -35,33 +38,34 @@ const GET_LIMITS: Limits = Limits {
     response_bytes_max: 1 << 20,
     wait_max: Duration::from_secs(10),
 };
-/// How long an address may take to connect while another is left to try.
+/// The connect timeout for an address that is not the last one to try.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(3);
-/// The redirects that [`get`] follows.
+/// The maximum number of redirects that [`get`] follows.
 const REDIRECTS_MAX: usize = 5;
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 const USER_AGENT: &str = concat!("mainstem/", env!("CARGO_PKG_VERSION"));
 
-/// Where requests go.
+/// An HTTP server to send requests to.
 #[derive(Debug, Clone)]
 pub struct Server {
-    /// Its name or IP address as in a URL, for the `Host` header and its certificate.
+    /// The server's name or IP address as written in a URL, for the `Host` header and the
+    /// certificate check.
     pub host: String,
-    /// Its addresses, in the order in which they are tried.
+    /// The server's addresses, in the order in which they are tried.
     pub addresses: Vec<SocketAddr>,
-    /// `None`: plain HTTP.
+    /// The TLS configuration. `None` means plain HTTP.
     pub tls: Option<Arc<ClientConfig>>,
 }
 
-/// Which server certificates are accepted.
+/// The policy for accepting a server's certificate.
 #[derive(Debug, Clone)]
 pub enum Trust {
-    /// Those that the system's CAs have issued for the host.
+    /// Accepts certificates that the system's CAs have issued for the host.
     System,
-    /// Those that these CAs have issued for the host.
+    /// Accepts certificates that the given CAs have issued for the host.
     Authorities(Vec<CertificateDer<'static>>),
-    /// Only this one, whatever its issuer, names and dates.
+    /// Accepts only the given certificate, without checking its issuer, names or dates.
     Pinned(CertificateDer<'static>),
 }
 
@@ -74,7 +78,7 @@ pub struct Limits {
     pub wait_max: Duration,
 }
 
-/// Why there is no response.
+/// The reason that a request got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     /// The URL or its host cannot be used.
@@ -86,24 +90,21 @@ pub enum HttpError {
     /// There is no certificate to trust.
     #[error("no usable CA certificate")]
     NoAuthority,
-    /// The handshake failed.
     #[error("TLS handshake failed: {0}")]
     Tls(io::Error),
-    /// The server's certificate is not trusted.
     #[error("the server's certificate is not trusted: {0}")]
     Untrusted(CertificateError),
     /// The connection ended early, or the server does not speak HTTP.
     #[error("no valid HTTP response: {0}")]
     Http(Box<dyn std::error::Error + Send + Sync>),
-    /// The body is above the limit.
+    /// The body exceeds the given limit in bytes.
     #[error("the response is larger than {0} bytes")]
     TooLarge(usize),
-    /// The time is up.
     #[error("no response within {0:?}")]
     Timeout(Duration),
 }
 
-/// Accepts one certificate, from a server that proves to have its key.
+/// Accepts one certificate, from a server that proves possession of the private key.
 #[derive(Debug)]
 struct PinnedVerifier {
     certificate: CertificateDer<'static>,
@@ -119,8 +120,11 @@ struct Url {
     target: Uri,
 }
 
-/// The body of an `https:` URL whose server the system's CAs vouch for, or of an `http:` URL on
-/// loopback; at most 1 MiB, within 10 s for all redirects together.
+/// Downloads `url` and returns the body of the response.
+///
+/// The URL must be `https:` with a certificate from one of the system's CAs, or `http:` on
+/// loopback. The download fails if the final status is not 200, if the body exceeds 1 MiB, or after
+/// 10 s for all redirects together.
 pub async fn get(env: Env, url: String) -> Result<Bytes, String> {
     let body = env.timeout(GET_LIMITS.wait_max, follow(&env, &url)).await;
     body.unwrap_or_else(|_| Err(HttpError::Timeout(GET_LIMITS.wait_max).to_string()))
@@ -178,7 +182,7 @@ async fn exchange(
     let mut response = std::pin::pin!(response);
     tokio::select! {
         response = &mut response => return response,
-        // Its errors reach the response too.
+        // A connection error also fails the response, so it is ignored here.
         _ = connection => {}
     }
     response.await
@@ -214,7 +218,7 @@ impl Url {
         Self::parse_with(url, false)
     }
 
-    /// `is_insecure` also accepts `http:` on other hosts.
+    /// Parses a URL. With `is_insecure`, `http:` is also accepted for hosts other than loopback.
     fn parse_with(url: &str, is_insecure: bool) -> Result<Self, HttpError> {
         let malformed = || HttpError::Url("expected https://HOST[:PORT]/PATH");
         let url: Uri = url.parse().map_err(|_| malformed())?;
@@ -249,7 +253,7 @@ impl Url {
         })
     }
 
-    /// Where a `Location` header leads, which may be relative. It never leaves HTTPS.
+    /// Resolves a `Location` header, which may be relative. Rejects a redirect from HTTPS to HTTP.
     fn redirect(&self, location: &str) -> Result<Self, HttpError> {
         let scheme = if self.is_https { "https" } else { "http" };
         let origin = format!("{scheme}://{}:{}", self.host, self.port);
@@ -321,7 +325,7 @@ impl Server {
         exchange(stream.map_err(handshake_error)?, request, bytes_max).await
     }
 
-    /// The first connection that succeeds, with its port.
+    /// Tries the addresses in order, and returns the first connection that succeeds, with its port.
     async fn connect(&self, env: &Env) -> io::Result<(Box<dyn Stream>, u16)> {
         let no_address = || io::Error::other("the host has no address");
         let (last, others) = self.addresses.split_last().ok_or_else(no_address)?;
@@ -338,7 +342,8 @@ impl Server {
 // === impl Trust ===
 
 impl Trust {
-    /// The TLS configuration for [`Server::tls`]. For [`Self::System`] it reads files, and blocks.
+    /// Builds the TLS configuration for [`Server::tls`]. For [`Self::System`], this function blocks
+    /// while it reads files.
     ///
     /// # Errors
     /// None of the CA certificates is usable.

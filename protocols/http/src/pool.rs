@@ -1,4 +1,7 @@
-//! The connections to the login service, which are kept open between calls.
+//! The connection pool for the login service.
+//!
+//! A new connection and TLS handshake for each login would be slow, so connections stay open
+//! between calls. A connection is dropped once it is too old or has been idle for too long.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -30,9 +33,9 @@ use super::{
 const IDLE_MAX: Duration = Duration::from_secs(20);
 /// A connection is not used again at this age, so that calls follow a change in the DNS.
 const AGE_MAX: Duration = Duration::from_secs(300);
-/// Bytes of the file of headers, and of the CA file.
+/// The maximum size of the headers file and of the CA file.
 const FILE_BYTES_MAX: usize = 1 << 20;
-/// Headers in that file.
+/// The maximum number of headers in the headers file.
 const HEADERS_MAX: usize = 100;
 
 struct Pool {
@@ -42,7 +45,8 @@ struct Pool {
     /// Whether plain HTTP may leave this machine.
     is_insecure: bool,
     headers: HeaderMap,
-    /// The one that was used last is at the end. The bound on calls in flight is theirs too.
+    /// The idle connections, with the most recently used one last. The limit on calls in flight
+    /// also bounds this list.
     idle: Mutex<Vec<Connection>>,
 }
 
@@ -50,11 +54,15 @@ struct Connection {
     sender: SendRequest<Full<Bytes>>,
     opened_at: Duration,
     used_at: Duration,
-    /// Closes it when it is dropped, also in the middle of a call.
+    /// Closes the connection on drop, even in the middle of a call.
     _close: DropGuard,
 }
 
-/// What calls `mainstem.auth.http.url`, if that is set. It reads its files now, and connects later.
+/// Returns the function that calls `mainstem.auth.http.url`, or `None` if that key is unset or
+/// security is disabled.
+///
+/// The headers file and the CA file are read here, and an unusable file or URL is an error. The
+/// first connection is opened by the first call.
 pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPost>, SecurityError> {
     let security = &config.security;
     let Some(url) = security.http_url.as_ref().filter(|_| security.enable) else {
@@ -62,7 +70,7 @@ pub async fn login_service(env: &Env, config: &Config) -> Result<Option<HttpsPos
     };
     let unusable = |key, path: Option<&Path>, reason| SecurityError::Unusable {
         key,
-        location: path.map_or_else(|| "its value".to_owned(), |it| it.display().to_string()),
+        location: path.map_or_else(|| "its value".to_owned(), |path| path.display().to_string()),
         reason,
     };
     let url = Url::parse_with(url, config.insecure);
@@ -115,7 +123,7 @@ async fn trust(env: &Env, ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, S
     config.map_err(|error| error.to_string())
 }
 
-/// The headers of every request. Those of the file replace ours.
+/// Builds the headers of every request. Headers from `file` replace the defaults.
 async fn headers(env: &Env, url: &Url, file: Option<&Path>) -> Result<HeaderMap, String> {
     let host = match (url.is_https, url.port) {
         (true, HTTPS_PORT) | (false, HTTP_PORT) => url.host.clone(),
@@ -135,7 +143,7 @@ async fn headers(env: &Env, url: &Url, file: Option<&Path>) -> Result<HeaderMap,
     Ok(headers)
 }
 
-/// `Name: value` on each line. The error quotes nothing of the file.
+/// Parses one `Name: value` on each line. The error quotes nothing from the file.
 fn parse_headers(file: &[u8]) -> Result<HeaderMap, String> {
     let text = std::str::from_utf8(file).map_err(|_| "the file is not UTF-8")?;
     let mut headers = HeaderMap::new();
@@ -165,7 +173,8 @@ fn parse_headers(file: &[u8]) -> Result<HeaderMap, String> {
 // === impl Pool ===
 
 impl Pool {
-    /// The service may have closed an idle connection, so a call that fails on one is made again on a new one.
+    /// Posts `body`. The service may have closed an idle connection, so a call that fails on a
+    /// reused connection is retried on a new one.
     async fn post(&self, body: Bytes) -> Result<Response<Bytes>, HttpError> {
         if let Some(connection) = self.take_idle() {
             match self.call(connection, body.clone()).await {
@@ -236,7 +245,7 @@ impl Pool {
         let (sender, connection) = opened.map_err(|error| HttpError::Http(error.into()))?;
         let (close, now) = (CancellationToken::new(), self.env.now());
         let driven = close.clone().run_until_cancelled_owned(connection);
-        // Its errors reach the call too.
+        // A connection error also fails the call, so it is ignored here.
         self.env
             .spawn("login connection", async move { drop(driven.await) });
         Ok(Connection {

@@ -1,25 +1,26 @@
-//! A bound on the bytes of what is being worked on.
+//! A limit on the bytes of the requests in flight.
 
 use std::{fmt, sync::Arc};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Bytes that may be in use at a time, shared by its clones. Waiters are served in the order in
-/// which they came, so that a large request is not starved by small ones.
+/// A number of bytes that may be in use at a time, shared by all clones. Waiters are served in
+/// order of arrival, so small requests cannot starve a large one.
 #[derive(Clone)]
 pub struct ByteBudget {
-    shared: Arc<Shared>,
+    shared: Arc<BudgetPermits>,
 }
 
-struct Shared {
+struct BudgetPermits {
     semaphore: Arc<Semaphore>,
-    /// The permits in all: at most `u32::MAX`, because that is what one request can take.
+    /// The total number of permits. At most `u32::MAX`, which is the most that one request can
+    /// take.
     permits: u32,
-    /// Bytes that one permit stands for: 1 for every budget below 4 GiB.
+    /// The bytes that one permit stands for: 1 for every budget below 4 GiB.
     permit_bytes: usize,
 }
 
-/// Bytes taken from a [`ByteBudget`]; given back when dropped.
+/// Bytes taken from a [`ByteBudget`], which are released on drop.
 #[must_use = "the bytes are released when the lease is dropped"]
 pub struct ByteLease {
     permit: OwnedSemaphorePermit,
@@ -35,7 +36,7 @@ impl ByteBudget {
         let permit_bytes = bytes_max.div_ceil(u32::MAX as usize);
         let permits = u32::try_from(bytes_max / permit_bytes).unwrap_or(u32::MAX);
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new(BudgetPermits {
                 semaphore: Arc::new(Semaphore::new(permits as usize)),
                 permits,
                 permit_bytes,
@@ -43,8 +44,8 @@ impl ByteBudget {
         }
     }
 
-    /// Takes `bytes`, waiting until they are free. More than the whole budget counts as the whole:
-    /// such a request passes, but alone. Cancel safe: a dropped future has taken nothing.
+    /// Takes `bytes`, waiting until they are free. A request larger than the budget takes the whole
+    /// budget, and so runs alone. Cancel safe: a dropped future has taken nothing.
     pub async fn acquire(&self, bytes: usize) -> ByteLease {
         let permits = self.permits_for(bytes);
         let permit = Arc::clone(&self.shared.semaphore)
@@ -54,7 +55,8 @@ impl ByteBudget {
         self.lease(permit)
     }
 
-    /// Takes `bytes` if they are free and nobody waits for them; else `None`.
+    /// Takes `bytes` without waiting. Returns `None` if they are not free, or if another request is
+    /// waiting.
     pub fn try_acquire(&self, bytes: usize) -> Option<ByteLease> {
         let permits = self.permits_for(bytes);
         let permit = Arc::clone(&self.shared.semaphore)
@@ -63,14 +65,14 @@ impl ByteBudget {
         Some(self.lease(permit))
     }
 
-    /// Bytes that are taken now.
+    /// The number of bytes that are taken.
     pub fn in_use(&self) -> usize {
         let free = self.shared.semaphore.available_permits();
         let taken = (self.shared.permits as usize).saturating_sub(free);
         taken * self.shared.permit_bytes
     }
 
-    /// Bytes that can be taken in all.
+    /// The size of the budget in bytes.
     pub fn bytes_max(&self) -> usize {
         self.shared.permits as usize * self.shared.permit_bytes
     }
@@ -101,7 +103,7 @@ impl fmt::Debug for ByteBudget {
 // === impl ByteLease ===
 
 impl ByteLease {
-    /// The bytes that it holds: what was asked for, cut to the whole budget.
+    /// The number of bytes held: the requested amount, capped at the whole budget.
     pub fn bytes(&self) -> usize {
         self.permit.num_permits() * self.permit_bytes
     }

@@ -11,22 +11,24 @@ use std::{
 use mainstem_env::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::listening::Shared;
+use crate::listening::ListenerShared;
 
 /// The first byte of a TLS connection: the type of a handshake record.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Counts what is read from and written to a socket. It also looks at the first bytes that are read anyway:
-/// a client that is wrong about whether the listener has TLS is logged, and its stream ends there.
+/// A socket that counts the bytes read and written.
+///
+/// The first read also detects a client that uses TLS on a plain listener, or plain text on a TLS
+/// listener. Such a client is logged, and its stream ends there.
 pub(crate) struct Counted {
     inner: Box<dyn Stream>,
-    listener: Arc<Shared>,
+    listener: Arc<ListenerShared>,
     peer: SocketAddr,
-    state: State,
+    state: FirstReadState,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum FirstReadState {
     Unread,
     Open,
     Mismatched,
@@ -35,28 +37,32 @@ enum State {
 // === impl Counted ===
 
 impl Counted {
-    pub(crate) fn new(inner: Box<dyn Stream>, listener: Arc<Shared>, peer: SocketAddr) -> Self {
+    pub(crate) fn new(
+        inner: Box<dyn Stream>,
+        listener: Arc<ListenerShared>,
+        peer: SocketAddr,
+    ) -> Self {
         Self {
             inner,
             listener,
             peer,
-            state: State::Unread,
+            state: FirstReadState::Unread,
         }
     }
 
-    fn check_first(&self, bytes: &[u8]) -> State {
+    fn check_first(&self, bytes: &[u8]) -> FirstReadState {
         let (reason, why) = match (self.listener.has_tls(), bytes) {
-            (true, [TLS_HANDSHAKE, ..]) => return State::Open,
+            (true, [TLS_HANDSHAKE, ..]) => return FirstReadState::Open,
             (true, _) => ("plaintext_on_tls", "plain text on a TLS listener"),
-            // A record of version 3.x with a ClientHello. No MQTT or HTTP client begins like this, and to
-            // Kafka it is a first request of 369 MB.
+            // This is a TLS record of version 3.x with a ClientHello. No MQTT or HTTP client begins
+            // like this, and for Kafka it would be a first request of 369 MB.
             (false, [TLS_HANDSHAKE, 3, 0..=4, ..]) if matches!(bytes.get(5), None | Some(1)) => {
                 ("tls_on_plaintext", "TLS on a plain text listener")
             }
-            (false, _) => return State::Open,
+            (false, _) => return FirstReadState::Open,
         };
         self.listener.reject(self.peer, reason, why);
-        State::Mismatched
+        FirstReadState::Mismatched
     }
 
     fn count_sent(&self, result: io::Result<usize>) -> Poll<io::Result<usize>> {
@@ -75,16 +81,16 @@ impl AsyncRead for Counted {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.state == State::Mismatched {
+        if self.state == FirstReadState::Mismatched {
             return Poll::Ready(Ok(()));
         }
         let before = buffer.filled().len();
         let result = ready!(Pin::new(&mut self.inner).poll_read(context, buffer));
         let count = buffer.filled().len().saturating_sub(before);
         self.listener.metrics.received.inc_by(count as u64);
-        if self.state == State::Unread && count > 0 {
+        if self.state == FirstReadState::Unread && count > 0 {
             self.state = self.check_first(&buffer.filled()[before..]);
-            if self.state == State::Mismatched {
+            if self.state == FirstReadState::Mismatched {
                 buffer.set_filled(before);
             }
         }

@@ -1,4 +1,4 @@
-//! The file descriptors that connections may take together, so that the log keeps those that it needs.
+//! Limits the file descriptors that all connections may take, so that enough remain for the log.
 
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
@@ -10,7 +10,7 @@ pub struct FileLimit {
 }
 
 impl FileLimit {
-    /// At most `max` connections.
+    /// Creates a limit of `max` connections.
     pub fn new(max: usize) -> Self {
         Self {
             max,
@@ -22,7 +22,7 @@ impl FileLimit {
         self.max
     }
 
-    /// By how many connections the limit is exceeded; `None` if there is room for another.
+    /// The number of connections above the limit. `None` if there is room for another.
     pub(crate) fn excess(&self) -> Option<usize> {
         self.open.len().checked_sub(self.max)
     }

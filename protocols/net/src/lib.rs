@@ -1,17 +1,17 @@
 //! Listeners, byte budgets, the registry of connections and their drain.
 //!
 //! Concepts:
-//! - A [`Listening`] accepts connections of one protocol on one address and hands each to the
-//!   protocol's [`Handler`]. It knows how many are live, refuses those above the limit, and ends
-//!   them all in order when the node stops:
+//! - A [`Listening`] accepts the connections of one protocol on one address, and passes each to the
+//!   protocol's [`Handler`]. It counts live connections, rejects connections above the limit, and
+//!   ends all of them in order when the node stops:
 //!
 //! ```text
 //! stop_accepting   the address is closed to newcomers
 //! begin_drain      each connection's `drain` token is cancelled; handlers finish their work
 //! drained          waits for them; those that are still there at the limit are dropped
 //! ```
-//! - A [`ByteBudget`] bounds the bytes of what is being worked on, over all connections; whoever
-//!   finds none left waits in line, and so does not read from its socket.
+//! - A [`ByteBudget`] bounds the bytes of the requests in flight on all connections. A connection
+//!   that finds the budget empty waits, and so does not read from its socket.
 //! - A listener with a [`TlsAcceptor`] does the handshake in the connection's task, before the handler
 //!   runs. [`Tls`] has the node's certificate and reloads it. Plain text on a TLS listener, and TLS on a
 //!   plain one, are logged and closed here.
@@ -19,10 +19,10 @@
 //!   logs and the handler see the address that it names.
 //! - [`PendingLimit`] bounds the connections that have not logged in, and [`IpLimit`] those of one
 //!   address. Listeners share them.
-//! - [`NetMetrics`] counts what goes in and out, by listener.
+//! - [`NetMetrics`] counts the traffic of each listener.
 //!
-//! Nothing of MQTT, Kafka or HTTP may live here, and no storage. A panic in a handler is a broken
-//! invariant: the process ends by its panic hook, so nothing here catches one.
+//! This crate knows nothing of MQTT, Kafka, HTTP or storage. A panic in a handler is a broken
+//! invariant, and the panic hook ends the process, so nothing here catches panics.
 
 mod budget;
 mod counted;
@@ -50,17 +50,14 @@ pub use tls::{
 
 use std::{io, net::SocketAddr};
 
-/// What can go wrong before a listener serves.
+/// An error in setting up a listener.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// The address cannot be bound: taken, not of this machine, or not permitted.
+    /// The address is in use, does not belong to this machine, or is not permitted.
     #[error("failed to bind the {name} listener to {address}: {source}")]
     Listen {
-        /// The name of the listener.
         name: &'static str,
-        /// The address that was asked for.
         address: SocketAddr,
-        /// What the operating system says.
         source: io::Error,
     },
     /// The metrics are registered already.

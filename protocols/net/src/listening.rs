@@ -20,37 +20,39 @@ use crate::{
     per_ip::IpPermit,
 };
 
-/// The pause after the first accept that fails for want of something (descriptors, memory); it
-/// doubles up to [`BACKOFF_MAX`].
+/// The first pause after an accept fails for lack of descriptors or memory. The pause doubles up to
+/// [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
-/// The longest pause between two tries to accept.
+/// The longest pause between two attempts to accept.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// How long dropped connections get to be gone before [`Listening::drained`] returns without them.
+/// The time that [`Listening::drained`] waits for aborted connections to close.
 const ABORT_GRACE: Duration = Duration::from_secs(1);
-/// By how many a listener may exceed its limit with evicted connections whose tasks have yet to end.
+/// The number of evicted connections, whose tasks have yet to end, by which a listener may exceed
+/// its limit.
 const EVICTED_MAX: usize = 256;
-/// The same for the limit of files, whose reserve may be small.
+/// Like [`EVICTED_MAX`], for the file limit, whose reserve may be small.
 const EVICTED_FILES_MAX: usize = 16;
 
-/// Into how many groups a listener's connections fall, which can be closed one at a time.
+/// The number of groups into which a listener's connections are divided, so that they can be closed
+/// one group at a time.
 pub const COHORTS: usize = 256;
 
-/// How to listen.
+/// The settings of a listener.
 #[derive(Debug, Clone)]
 pub struct ListenerOptions {
     /// The name in metrics and logs: `kafka`, `mqtt`, `mqtt-ws`, `mqtt-tls`, `mqtt-wss`, `mqtt.NAME` or
     /// `admin`.
     pub name: &'static str,
-    /// The address; port 0 takes a free one.
+    /// The address to bind. Port 0 chooses a free port.
     pub address: SocketAddr,
     /// Whether an IPv6 address accepts no IPv4 clients. Otherwise the operating system decides.
     pub is_ipv6_only: bool,
-    /// Connections at a time. A further one replaces the oldest that has not logged in, if there is a
-    /// `pending_limit`, and is otherwise closed at once.
+    /// The maximum number of connections. With a `pending_limit`, a further connection replaces the
+    /// oldest one that has not logged in. Otherwise it is closed at once.
     pub connections_max: usize,
-    /// `None`: clients connect directly.
+    /// The PROXY protocol settings. `None` if clients connect directly.
     pub proxy: Option<ProxyProtocol>,
-    /// `None`: plain text.
+    /// The TLS settings. `None` means plain text.
     pub tls: Option<TlsAcceptor>,
     /// The limit on connections that have not logged in.
     pub pending_limit: Option<PendingLimit>,
@@ -60,27 +62,28 @@ pub struct ListenerOptions {
 
 /// An accepted connection.
 pub struct Connection {
-    /// Its bytes; what passes is counted.
+    /// The byte stream, whose traffic is counted in the metrics.
     pub stream: Box<dyn Stream>,
     /// The client's address; behind a proxy, the one in the PROXY header.
     pub peer: SocketAddr,
-    /// Different for each connection of the listeners that share their [`NetMetrics`].
+    /// An id that is unique among all listeners that share their [`NetMetrics`].
     pub id: u64,
-    /// Cancelled when the connection should finish its work and close. Other connections share it, so a
-    /// handler that wants to cancel one takes a child of it.
+    /// Cancelled when the connection should finish its work and close. Other connections share the
+    /// token, so a handler must use a child token to cancel only one.
     pub drain: CancellationToken,
-    /// What is known of it before its login.
+    /// The connection's state before its login.
     pub pending: PendingLogin,
 }
 
-/// Serves one connection; it is closed when the future ends or is dropped.
+/// Serves one connection, which is closed when the future ends or is dropped.
 pub type Handler = Arc<dyn Fn(Connection) -> BoxFuture<'static, ()> + Send + Sync>;
 
 type CertificateCallback = Box<dyn Fn(SocketAddr, &'static str) + Send + Sync>;
 
-/// A bound address that accepts nothing yet: the port is known before what serves it is ready.
+/// A bound address that does not accept connections yet. This makes the port known before the
+/// protocol is ready.
 pub struct Bound {
-    /// The bound address; tells the port where 0 was asked for.
+    /// The bound address, with the actual port if 0 was requested.
     pub local_addr: SocketAddr,
     listener: Box<dyn Listener>,
     options: ListenerOptions,
@@ -89,17 +92,17 @@ pub struct Bound {
     file_limit: Option<FileLimit>,
 }
 
-/// A listener at work. Cheap to clone; it goes on when all clones are dropped, until
-/// [`Self::stop_accepting`].
+/// A running listener. Cheap to clone. It accepts connections until [`Self::stop_accepting`], even
+/// if all clones are dropped.
 #[derive(Clone)]
 pub struct Listening {
-    /// The bound address; tells the port where 0 was asked for.
+    /// The bound address, with the actual port if 0 was requested.
     pub local_addr: SocketAddr,
-    shared: Arc<Shared>,
+    shared: Arc<ListenerShared>,
 }
 
-/// What a listener shares with its connections.
-pub(crate) struct Shared {
+/// The state that a listener shares with its connections.
+pub(crate) struct ListenerShared {
     options: ListenerOptions,
     on_rejected_certificate: CertificateCallback,
     port: u16,
@@ -111,16 +114,16 @@ pub(crate) struct Shared {
     accepting: TaskTracker,
     stop: CancellationToken,
     drain: CancellationToken,
-    /// The connections' tokens, each a child of `drain`.
+    /// The drain token of each cohort, a child of `drain`.
     cohorts: Vec<parking_lot::Mutex<Arc<CancellationToken>>>,
     is_rejecting: std::sync::atomic::AtomicBool,
-    /// That of the options, until it is changed.
+    /// The current connection limit, initially the one in `options`.
     connections_max: std::sync::atomic::AtomicUsize,
     /// Drops the handlers that did not finish in time.
     abort: CancellationToken,
 }
 
-/// Counts against the limit of a client's address, if there is one, until it is dropped.
+/// Counts a connection against the per-address limit, if there is one, until dropped.
 #[derive(Default)]
 struct Admitted {
     _permit: Option<IpPermit>,
@@ -130,7 +133,7 @@ struct Admitted {
 struct Acceptor {
     env: Env,
     listener: Box<dyn Listener>,
-    shared: Arc<Shared>,
+    shared: Arc<ListenerShared>,
     handler: Handler,
     pacer: Option<Pacer>,
     file_limit: Option<FileLimit>,
@@ -142,7 +145,7 @@ struct Acceptor {
 // === impl ListenerOptions ===
 
 impl ListenerOptions {
-    /// For plain text, with no limit but `connections_max`.
+    /// Creates options for a plain text listener with no limit but `connections_max`.
     pub fn new(name: &'static str, address: SocketAddr, connections_max: usize) -> Self {
         Self {
             name,
@@ -189,7 +192,8 @@ impl Bound {
         })
     }
 
-    /// Has `callback` called with the peer and a label whenever a client's certificate is rejected.
+    /// Sets a callback that gets the peer and a reason label whenever a client's certificate is
+    /// rejected.
     pub fn on_rejected_certificate(
         &mut self,
         callback: impl Fn(SocketAddr, &'static str) + Send + Sync + 'static,
@@ -197,17 +201,17 @@ impl Bound {
         self.on_rejected_certificate = Box::new(callback);
     }
 
-    /// Has `pacer` pace the reads of the connections whose data comes seldom.
+    /// Sets the pacer for the reads of connections that seldom send data.
     pub fn pace(&mut self, pacer: Option<&Pacer>) {
         self.pacer = pacer.cloned();
     }
 
-    /// Has the connections count against `limit`.
+    /// Sets the file limit that the connections count against.
     pub fn limit_files(&mut self, limit: Option<&FileLimit>) {
         self.file_limit = limit.cloned();
     }
 
-    /// Accepts from now on; each connection is served by a task that runs `handler`.
+    /// Starts to accept connections. Each is served by a task that runs `handler`.
     pub fn serve(self, env: &Env, metrics: &NetMetrics, handler: Handler) -> Listening {
         let Self {
             local_addr,
@@ -220,7 +224,7 @@ impl Bound {
         let name = options.name;
         let drain = CancellationToken::new();
         let cohorts = (0..COHORTS).map(|_| Arc::new(drain.child_token()).into());
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ListenerShared {
             connections_max: options.connections_max.into(),
             pending: options
                 .pending_limit
@@ -257,7 +261,7 @@ impl Bound {
 // === impl Listening ===
 
 impl Listening {
-    /// Binds the address and accepts from then on; each connection is served by a task that runs
+    /// Binds the address and starts to accept connections. Each is served by a task that runs
     /// `handler`.
     ///
     /// # Errors
@@ -272,7 +276,7 @@ impl Listening {
         Ok(bound.serve(env, metrics, handler))
     }
 
-    /// Closes the address to newcomers; live connections go on.
+    /// Stops accepting new connections. Live connections continue.
     pub fn stop_accepting(&self) {
         self.shared.stop.cancel();
     }
@@ -282,8 +286,8 @@ impl Listening {
         self.shared.drain.cancel();
     }
 
-    /// Asks the present connections of one of the [`COHORTS`] to finish their work and close. Returns
-    /// how many they are.
+    /// Asks the current connections of one of the [`COHORTS`] to finish their work and close.
+    /// Returns the number of those connections.
     pub fn drain_cohort(&self, cohort: usize) -> usize {
         let fresh = Arc::new(self.shared.drain.child_token());
         let token = std::mem::replace(&mut *self.shared.cohorts[cohort % COHORTS].lock(), fresh);
@@ -291,14 +295,14 @@ impl Listening {
         Arc::strong_count(&token) - 1
     }
 
-    /// Whether new connections are closed at once, because the node cannot serve them.
+    /// Sets whether new connections are closed at once, because the node cannot serve them.
     pub fn set_rejecting(&self, is_rejecting: bool) {
         let flag = &self.shared.is_rejecting;
         flag.store(is_rejecting, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// Changes the limit of this listener, and that of one address if it has an `ip_limit`. Open
-    /// connections stay.
+    /// Changes the listener's connection limit, and the per-address limit if there is an
+    /// `ip_limit`. Open connections are not closed.
     pub fn set_limits(&self, connections_max: usize, per_ip_max: usize) {
         let limit = &self.shared.connections_max;
         limit.store(connections_max, std::sync::atomic::Ordering::Relaxed);
@@ -307,8 +311,8 @@ impl Listening {
         }
     }
 
-    /// Stops accepting and waits until all connections are closed, at most `limit`; the ones that
-    /// are left are then dropped as they are. Returns how many those were.
+    /// Stops accepting, and waits up to `limit` for all connections to close. Then aborts the
+    /// remaining connections, and returns their number.
     pub async fn drained(&self, env: &Env, limit: Duration) -> usize {
         self.stop_accepting();
         let all_closed = self.all_closed();
@@ -329,7 +333,7 @@ impl Listening {
         aborted
     }
 
-    /// Live connections.
+    /// The number of live connections.
     pub fn connections(&self) -> usize {
         self.shared.connections.len()
     }
@@ -355,7 +359,7 @@ impl fmt::Debug for Listening {
 // === impl Connection ===
 
 impl Connection {
-    fn counted(mut self, listener: &Arc<Shared>) -> Self {
+    fn counted(mut self, listener: &Arc<ListenerShared>) -> Self {
         self.stream = Box::new(Counted::new(self.stream, listener.clone(), self.peer));
         self
     }
@@ -370,18 +374,19 @@ impl fmt::Debug for Connection {
     }
 }
 
-// === impl Shared ===
+// === impl ListenerShared ===
 
-impl Shared {
+impl ListenerShared {
     pub(crate) fn has_tls(&self) -> bool {
         self.options.tls.is_some()
     }
 
     /// Counts and logs a connection that is closed before a protocol knows its client.
     pub(crate) fn reject(&self, peer: SocketAddr, reason: &'static str, why: impl fmt::Display) {
-        self.metrics.count_refused(reason);
+        self.metrics.count_rejected(reason);
         let (listener, port) = (self.options.name, self.port);
-        // The client id is not known before the first request, but makes the log rate-limit the line.
+        // The client id is not known before the first request, but the field makes the log
+        // rate-limit this line.
         tracing::warn!(client_id = "", reason, listener, port, %peer, "rejected connection: {why}");
     }
 
@@ -390,8 +395,8 @@ impl Shared {
         limit.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Whether there is room for one more connection, if need be at the cost of one that has not logged in:
-    /// otherwise silent connections could keep all clients out.
+    /// Returns whether there is room for another connection, if necessary after evicting one that
+    /// has not logged in. Without eviction, silent connections could keep all clients out.
     fn make_room(&self) -> bool {
         let excess = self.connections.len().checked_sub(self.connections_max());
         let evicts = || {
@@ -402,7 +407,7 @@ impl Shared {
         excess.is_none_or(|excess| excess < EVICTED_MAX && evicts())
     }
 
-    /// As [`Shared::make_room`], for a limit that the listeners share.
+    /// As [`ListenerShared::make_room`], for a limit that the listeners share.
     fn make_room_among(&self, files: &FileLimit) -> bool {
         let evicts = || {
             self.pending
@@ -414,7 +419,8 @@ impl Shared {
             .is_none_or(|excess| excess < EVICTED_FILES_MAX && evicts())
     }
 
-    /// Counts a connection against `max.connections.per.ip`. `None`: it is rejected.
+    /// Counts a connection against `max.connections.per.ip`. Returns `None` if the connection is
+    /// rejected.
     fn admit(&self, peer: SocketAddr) -> Option<Admitted> {
         let Some(limit) = &self.options.ip_limit else {
             return Some(Admitted::default());
@@ -448,7 +454,7 @@ impl Acceptor {
                     self.accepted(stream, peer);
                 }
                 Err(error) => {
-                    shared.metrics.count_refused("error");
+                    shared.metrics.count_rejected("error");
                     if !concerns_one_connection(&error) {
                         self.pause(&error).await;
                     }
@@ -472,7 +478,7 @@ impl Acceptor {
         }
         let admitted = match &shared.options.proxy {
             None => shared.admit(peer),
-            // Its client is admitted once the header has named it.
+            // The client is admitted later, once the PROXY header has given its address.
             Some(proxy) if proxy.trusts(peer.ip()) => Some(Admitted::default()),
             Some(_) => {
                 let why = "the address is not a trusted proxy";
@@ -526,13 +532,13 @@ impl Acceptor {
             )
             .await;
             drop(served);
-            // Captured, so they are also dropped if the task is.
+            // These guards are captured, so they are also dropped if the task is dropped.
             drop((live, admitted, cohort, file));
         });
         self.env.spawn(listener, task);
     }
 
-    /// Waits before the next try, longer each time; ends at once when accepting stops.
+    /// Waits before the next accept, longer each time. Returns at once when accepting stops.
     async fn pause(&mut self, error: &io::Error) {
         let listener = self.shared.options.name;
         let wait_ms = self.backoff.as_millis() as u64;
@@ -543,8 +549,8 @@ impl Acceptor {
     }
 }
 
-/// Whether an accept failed because its connection was gone already, so that the next one may be
-/// tried at once: a peer that connects and resets must not slow down the others.
+/// Whether an accept failed only because its connection was already gone. The next accept may then
+/// follow at once, so that a peer that connects and resets does not slow down other clients.
 fn concerns_one_connection(error: &io::Error) -> bool {
     use io::ErrorKind::{
         BrokenPipe, ConnectionAborted, ConnectionReset, Interrupted, InvalidInput, NotConnected,

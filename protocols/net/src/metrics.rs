@@ -1,4 +1,4 @@
-//! What the network layer counts. Labels are the names of listeners and a few reasons: bounded.
+//! The metrics of the network layer. The labels are bounded: listener names and a few reasons.
 
 use std::{
     collections::BTreeSet,
@@ -22,18 +22,16 @@ pub struct NetMetrics {
     received: IntCounterVec,
     sent: IntCounterVec,
     last_id: Arc<AtomicU64>,
-    /// The names of the listeners that serve.
+    /// The names of the running listeners.
     listeners: Arc<Mutex<BTreeSet<&'static str>>>,
 }
 
-/// What some listeners have carried since the node started.
+/// The traffic of some listeners since the node started.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Traffic {
-    /// Connections accepted.
+    /// The number of accepted connections.
     pub connections: u64,
-    /// Bytes read.
     pub received_bytes: u64,
-    /// Bytes written.
     pub sent_bytes: u64,
 }
 
@@ -50,15 +48,15 @@ pub(crate) struct ListenerMetrics {
 }
 
 /// Counts a connection as live until dropped.
-pub(crate) struct Live(IntGauge);
+pub(crate) struct LiveConnection(IntGauge);
 
 // === impl NetMetrics ===
 
 impl NetMetrics {
-    /// Makes the metrics and registers them.
+    /// Creates and registers the metrics.
     ///
     /// # Errors
-    /// They are registered already.
+    /// The metrics are already registered.
     pub fn register(registry: &Registry) -> Result<Self, NetError> {
         let counter = |name: &str, help: &str, labels: &[&str]| -> Result<_, NetError> {
             let counter = IntCounterVec::new(Opts::new(name, help), labels)?;
@@ -114,7 +112,7 @@ impl NetMetrics {
 
     pub(crate) fn listener(&self, name: &'static str) -> ListenerMetrics {
         self.listeners.lock().insert(name);
-        // These are reported from the start, the other reasons from their first event on.
+        // These reasons are reported from the start. Other reasons appear with their first event.
         for reason in ["limit", "error"] {
             self.refused.with_label_values(&[name, reason]);
         }
@@ -133,24 +131,24 @@ impl NetMetrics {
 // === impl ListenerMetrics ===
 
 impl ListenerMetrics {
-    /// A connection id that no other listener of these metrics gives.
+    /// Returns a connection id that is unique among all listeners of these metrics.
     pub(crate) fn next_id(&self) -> u64 {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    pub(crate) fn count_refused(&self, reason: &'static str) {
+    pub(crate) fn count_rejected(&self, reason: &'static str) {
         self.refused.with_label_values(&[self.name, reason]).inc();
     }
 
-    pub(crate) fn live(&self) -> Live {
+    pub(crate) fn live(&self) -> LiveConnection {
         self.connections.inc();
-        Live(self.connections.clone())
+        LiveConnection(self.connections.clone())
     }
 }
 
-// === impl Live ===
+// === impl LiveConnection ===
 
-impl Drop for Live {
+impl Drop for LiveConnection {
     fn drop(&mut self) {
         self.0.dec();
     }

@@ -5,7 +5,8 @@ use regex_lite::{Regex, RegexBuilder};
 /// The longest expression, in bytes.
 const TEXT_BYTES_MAX: usize = 4096;
 
-/// The largest compiled expression, in bytes. Matching takes time in proportion to it and to the text.
+/// The largest compiled expression, in bytes. The matching time is proportional to this size and to
+/// the text's length.
 const COMPILED_BYTES_MAX: usize = 256 << 10;
 
 /// A regular expression that must match a whole name.
@@ -18,7 +19,8 @@ impl Pattern {
     /// Compiles an expression.
     ///
     /// # Errors
-    /// Why it is invalid or too large, for the client. The text does not repeat the expression.
+    /// A message for the client that says why the expression is invalid or too large, without
+    /// repeating the expression.
     pub fn new(text: &str) -> Result<Self, String> {
         if text.len() > TEXT_BYTES_MAX {
             return Err(format!("it is longer than {TEXT_BYTES_MAX} bytes"));
@@ -30,12 +32,13 @@ impl Pattern {
             compiled.map_err(|error| error.to_string())
         };
         let text = translate(text);
-        // Alone first: `a)(b` would be valid inside the anchoring group.
+        // The expression is first compiled alone, because `a)(b` would be valid inside the
+        // anchoring group.
         compile(&text)?;
         compile(&format!(r"\A(?:{text})\z")).map(Self)
     }
 
-    /// Whether it matches all of `name`.
+    /// Whether the expression matches all of `name`.
     pub fn matches(&self, name: &str) -> bool {
         self.0.is_match(name)
     }
@@ -43,7 +46,7 @@ impl Pattern {
 
 // === RE2's syntax ===
 
-/// Escapes what RE2 takes literally and `regex_lite` does not.
+/// Escapes the characters that are literal in RE2 but not in `regex_lite`.
 fn translate(mut rest: &str) -> String {
     let mut out = String::new();
     while !rest.is_empty() {

@@ -1,4 +1,8 @@
-//! Connections that have not logged in.
+//! Limits the connections that have not logged in.
+//!
+//! Silent connections could otherwise fill a listener and keep real clients out. Each new
+//! connection joins a queue, and leaves it at its login. At the limit, the oldest connection in the
+//! queues is evicted.
 
 use std::{
     collections::BTreeMap,
@@ -11,23 +15,25 @@ use tokio::sync::oneshot;
 
 use crate::CertificateSubject;
 
-/// A connection's place among those that have not logged in, of which the oldest is closed when there
-/// are too many. The protocol drops it once the client has logged in, or at once if it need not.
+/// A connection's entry among the connections that have not logged in, of which the oldest is
+/// closed when there are too many.
 ///
-/// A connection is closed by dropping its handler's future, and never after the handler has dropped this.
+/// The protocol drops this value once the client has logged in, or at once if no login is needed.
+/// Eviction drops the handler's future, and never happens after the handler has dropped this value.
 #[derive(Debug, Default)]
 pub struct PendingLogin {
-    /// How long its PROXY header and TLS handshake took, which counts against its time to log in.
+    /// The time spent on the PROXY header and the TLS handshake, which counts against the login
+    /// timeout.
     pub elapsed: Duration,
-    /// The mapped subject of its verified client certificate; empty if no mapping rule matched.
-    /// Or the identity of its pre-shared key.
+    /// The mapped subject of the verified client certificate, or the identity of the pre-shared
+    /// key. Empty if no mapping rule matched.
     pub certificate_user: Option<String>,
-    /// The names in that certificate, whether or not they decide its user.
+    /// The names in the client certificate, whether or not they decide the user.
     pub certificate: Option<Box<CertificateSubject>>,
-    /// The port of the listener that has accepted it.
+    /// The port of the listener that accepted the connection.
     pub listener_port: u16,
     /// `None` on a listener without a limit.
-    _place: Option<Arc<Place>>,
+    _place: Option<Arc<PendingEntry>>,
 }
 
 /// The limit on connections that have not logged in, over all listeners that share it. Cheap to clone.
@@ -44,22 +50,22 @@ pub(crate) struct PendingQueue {
     index: usize,
 }
 
-/// Tells a connection's task to close it.
+/// The signal that tells a connection's task to close the connection.
 pub(crate) struct Eviction {
     evicted: oneshot::Receiver<()>,
-    place: Weak<Place>,
+    place: Weak<PendingEntry>,
 }
 
 #[derive(Debug, Default)]
 struct Queues {
-    /// The connections of each listener, by their order of arrival at any.
+    /// The connections of each listener, keyed by an arrival number that all listeners share.
     by_listener: Vec<BTreeMap<u64, oneshot::Sender<()>>>,
     arrivals: u64,
 }
 
-/// An entry of [`Queues`], removed when this is dropped.
+/// A guard that removes its entry from [`Queues`] on drop.
 #[derive(Debug)]
-struct Place {
+struct PendingEntry {
     queues: Arc<Mutex<Queues>>,
     index: usize,
     arrival: u64,
@@ -68,7 +74,7 @@ struct Place {
 // === impl PendingLimit ===
 
 impl PendingLimit {
-    /// At most `max` connections.
+    /// Creates a limit of `max` connections.
     pub fn new(max: usize) -> Self {
         Self {
             max,
@@ -89,7 +95,7 @@ impl PendingLimit {
 // === impl PendingQueue ===
 
 impl PendingQueue {
-    /// Adds a connection. At the limit it evicts the oldest of any listener.
+    /// Adds a connection. At the limit, first evicts the oldest connection of any listener.
     pub(crate) fn push(&self) -> (PendingLogin, Eviction) {
         let (evict, evicted) = oneshot::channel();
         let mut queues = self.limit.queues.lock();
@@ -102,7 +108,7 @@ impl PendingQueue {
         let arrival = queues.arrivals;
         queues.by_listener[self.index].insert(arrival, evict);
         drop(queues);
-        let place = Arc::new(Place {
+        let place = Arc::new(PendingEntry {
             queues: self.limit.queues.clone(),
             index: self.index,
             arrival,
@@ -146,7 +152,7 @@ impl Queues {
 
     fn evict_oldest(&mut self, index: usize) -> bool {
         let oldest = self.by_listener[index].pop_first();
-        // Its task may be ending already.
+        // The send may fail, because the connection's task may already be ending.
         oldest.map(|(_, evict)| evict.send(())).is_some()
     }
 }
@@ -156,7 +162,7 @@ impl Queues {
 impl Eviction {
     /// Completes if the connection is evicted while it is still pending, and otherwise never.
     pub(crate) async fn evicted(self) {
-        // It may have logged in on its own thread just as it was chosen.
+        // The client may have logged in on another thread just as its connection was chosen.
         let is_evicted = self.evicted.await.is_ok() && self.place.strong_count() > 0;
         drop(self.place);
         if !is_evicted {
@@ -165,9 +171,9 @@ impl Eviction {
     }
 }
 
-// === impl Place ===
+// === impl PendingEntry ===
 
-impl Drop for Place {
+impl Drop for PendingEntry {
     fn drop(&mut self) {
         self.queues.lock().by_listener[self.index].remove(&self.arrival);
     }

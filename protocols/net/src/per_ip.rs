@@ -24,14 +24,14 @@ pub(crate) struct IpPermit {
 #[derive(Debug)]
 struct Counts {
     max: AtomicUsize,
-    /// Only addresses that have a connection.
+    /// The number of connections from each address that has any.
     by_address: Mutex<HashMap<IpAddr, usize>>,
 }
 
 // === impl IpLimit ===
 
 impl IpLimit {
-    /// At most `max` connections from each address; at least one.
+    /// Creates a limit of `max` connections from each address, or of one if `max` is 0.
     pub fn new(max: usize) -> Self {
         Self(Arc::new(Counts {
             max: AtomicUsize::new(max.max(1)),
@@ -43,7 +43,7 @@ impl IpLimit {
         self.0.max.store(max.max(1), Ordering::Relaxed);
     }
 
-    /// `None` at the limit.
+    /// Counts a connection from `address`. Returns `None` at the limit.
     pub(crate) fn acquire(&self, address: IpAddr) -> Option<IpPermit> {
         // An IPv6 listener reports IPv4 clients as mapped addresses.
         let address = address.to_canonical();

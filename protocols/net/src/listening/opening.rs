@@ -1,10 +1,11 @@
-//! What precedes the handler in a connection's own task: the PROXY header, then the TLS handshake.
+//! The steps before the handler in a connection's own task: the PROXY header, then the TLS
+//! handshake.
 
 use std::{io, net::SocketAddr, sync::Arc};
 
 use mainstem_env::{BoxFuture, Env};
 
-use super::{Acceptor, Admitted, Connection, Handler, Shared};
+use super::{Acceptor, Admitted, Connection, Handler, ListenerShared};
 use crate::{
     ProxyProtocol, TlsAcceptor,
     pending::Eviction,
@@ -48,9 +49,9 @@ impl Acceptor {
     }
 }
 
-// === impl Shared ===
+// === impl ListenerShared ===
 
-impl Shared {
+impl ListenerShared {
     /// Returns the handler's future, and sets `peer` as soon as a PROXY header names the client.
     async fn open(
         self: &Arc<Self>,
@@ -72,7 +73,8 @@ impl Shared {
         Some((handler(connection), admitted))
     }
 
-    /// Reads the PROXY header and takes its source address; `None` if that fails or the node drains.
+    /// Reads the PROXY header, and sets the connection's peer to its source address. Returns `None`
+    /// if that fails or the node drains.
     async fn unproxy(
         &self,
         env: &Env,
@@ -96,7 +98,8 @@ impl Shared {
         None
     }
 
-    /// The connection inside TLS; `None` if the handshake fails or the node drains.
+    /// Does the TLS handshake, and returns the secured connection. Returns `None` if the handshake
+    /// fails or the node drains.
     async fn handshake(
         &self,
         env: &Env,

@@ -1,4 +1,4 @@
-//! The parser of PROXY headers. It is pure.
+//! The parser of PROXY headers, which does no I/O.
 //!
 //! ```text
 //! version 1   PROXY TCP4|TCP6 source destination source-port destination-port CRLF
@@ -32,7 +32,7 @@ const V2_UNIX_STREAM: u8 = 0x31;
 /// Two paths of 108 bytes.
 const V2_UNIX_BYTES: usize = 216;
 
-/// What the first bytes of a connection amount to.
+/// The result of parsing the first bytes of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Parsed {
     /// The header has at least this many more bytes.
@@ -41,7 +41,7 @@ pub(super) enum Parsed {
     Complete(Option<SocketAddr>),
 }
 
-/// Why a connection has no usable header.
+/// The reason that a connection has no usable header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HeaderError {
     #[error("the connection ended before its first byte")]
@@ -56,7 +56,8 @@ pub(crate) enum HeaderError {
     Malformed(&'static str),
 }
 
-/// Parses the bytes so far, which must not extend beyond what [`Parsed::Missing`] has asked for.
+/// Parses the bytes read so far, which must not extend beyond the amount that [`Parsed::Missing`]
+/// requested.
 pub(super) fn parse(bytes: &[u8]) -> Result<Parsed, HeaderError> {
     let begins_with = |signature: &[u8]| bytes.iter().zip(signature).all(|(a, b)| a == b);
     if begins_with(V1_SIGNATURE) {
@@ -100,7 +101,7 @@ fn source_of_fields<A: FromStr + Into<IpAddr>>(fields: &[&[u8]]) -> Option<Socke
         return None;
     };
     let address = |field| str::from_utf8(field).ok()?.parse::<A>().ok();
-    // No sign and no leading zero.
+    // A port must have no sign and no leading zero.
     let port = |field: &[u8]| match field {
         [b'0'] | [b'1'..=b'9', ..] => str::from_utf8(field).ok()?.parse::<u16>().ok(),
         _ => None,
@@ -146,7 +147,8 @@ where
     Some(socket_address(*source, u16::from_be_bytes([high, low])))
 }
 
-/// A proxy with an IPv6 listener reports IPv4 clients as mapped addresses.
+/// Builds an address in canonical form, because a proxy with an IPv6 listener reports IPv4 clients
+/// as mapped addresses.
 fn socket_address(address: impl Into<IpAddr>, port: u16) -> SocketAddr {
     SocketAddr::new(address.into().to_canonical(), port)
 }

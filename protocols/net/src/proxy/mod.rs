@@ -1,4 +1,5 @@
-//! HAProxy's PROXY protocol, versions 1 and 2: a header before the client's first byte names its address.
+//! HAProxy's PROXY protocol, versions 1 and 2, in which a header before the client's first byte
+//! gives the client's address.
 
 mod header;
 #[cfg(test)]
@@ -16,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 pub(crate) use self::header::HeaderError;
 use self::header::Parsed;
 
-/// How a listener behind a proxy learns its clients' addresses. Cheap to clone.
+/// The settings with which a listener behind a proxy learns its clients' addresses. Cheap to clone.
 #[derive(Clone)]
 pub struct ProxyProtocol {
     pub(crate) timeout: Duration,
@@ -26,7 +27,8 @@ pub struct ProxyProtocol {
 // === impl ProxyProtocol ===
 
 impl ProxyProtocol {
-    /// Only addresses for which `is_trusted` holds may connect, and must send a header within `timeout`.
+    /// Creates the settings. Only addresses for which `is_trusted` holds may connect, and they must
+    /// send a header within `timeout`.
     pub fn new(
         timeout: Duration,
         is_trusted: impl Fn(IpAddr) -> bool + Send + Sync + 'static,

@@ -1,4 +1,4 @@
-//! The metric of when the node's certificates expire.
+//! The metric for the expiry of the node's certificates.
 
 use prometheus::{
     IntGauge,

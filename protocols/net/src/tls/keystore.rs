@@ -1,5 +1,5 @@
-//! What a keystore may be beside plain PEM in the right order. An error is the text for
-//! [`TlsError::File`](super::TlsError::File).
+//! Reads keystores that are not plain, ordered PEM: PKCS#12 stores, encrypted keys and unordered
+//! chains. Each error is the text for [`TlsError::File`](super::TlsError::File).
 
 use std::{borrow::Cow, fmt};
 
@@ -16,7 +16,7 @@ pub struct Password(String);
 // === impl Password ===
 
 impl Password {
-    /// OpenSSL takes C strings, so it ends at a zero byte.
+    /// Creates a password. It is cut at a zero byte, because OpenSSL takes C strings.
     pub fn new(text: Option<&str>) -> Self {
         let text = text.and_then(|text| text.split('\0').next());
         Self(text.unwrap_or_default().to_owned())
@@ -29,26 +29,26 @@ impl fmt::Debug for Password {
     }
 }
 
-/// The certificate that a node serves from this keystore, found without its key: the first that has issued
-/// no other.
+/// Finds the certificate that a node serves from this keystore, without using the key. That is the
+/// first certificate that has issued no other.
 ///
 /// # Errors
-/// What is wrong with the file.
+/// A description of the file's problem.
 pub fn own_certificate(
     keystore: &[u8],
     password: &Password,
 ) -> Result<CertificateDer<'static>, String> {
     let mut all = pem::certificates(&as_pem(keystore, password)?)?;
     let parsed = parse_all(&all)?;
-    let is_leaf = |one: &X509Certificate<'_>| !parsed.iter().any(|it| has_issued(one, it));
+    let is_leaf = |one: &X509Certificate<'_>| !parsed.iter().any(|other| has_issued(one, other));
     let at = parsed.iter().position(is_leaf).unwrap_or(0);
     drop(parsed);
     Ok(all.swap_remove(at))
 }
 
-/// The contents of a PKCS#12 store as PEM. Any other file stays as it is.
+/// Converts a PKCS#12 store to PEM. Any other file is returned unchanged.
 pub(super) fn as_pem<'a>(bytes: &'a [u8], password: &Password) -> Result<Cow<'a, [u8]>, String> {
-    // A sequence, with any form of length, that begins with version 3.
+    // A PKCS#12 store is a DER sequence, with any form of length, that begins with version 3.
     let ([0x30, 0x80, 2, 1, 3, ..]
     | [0x30, 0x81, _, 2, 1, 3, ..]
     | [0x30, 0x82, _, _, 2, 1, 3, ..]
@@ -108,8 +108,8 @@ pub(super) fn parse_all<'a>(
     parsed.collect()
 }
 
-/// The places of the certificates in the order of a handshake: `own`, then each one's issuer, then the
-/// others. A repeated one is left out.
+/// Returns the indexes of the certificates in handshake order: `own`, then each certificate's
+/// issuer, then the rest. Duplicates are omitted.
 pub(super) fn chain_order(all: &[X509Certificate<'_>], own: usize) -> Vec<usize> {
     let mut order = vec![own];
     loop {
@@ -127,7 +127,8 @@ pub(super) fn chain_order(all: &[X509Certificate<'_>], own: usize) -> Vec<usize>
     }
 }
 
-/// By their names. A certificate that has signed itself has issued nothing by that.
+/// Whether `issuer` has issued `other`, judging by the names. A self-signed certificate does not
+/// count as issued.
 fn has_issued(issuer: &X509Certificate<'_>, other: &X509Certificate<'_>) -> bool {
     let name = issuer.subject().as_raw();
     name == other.issuer().as_raw() && name != other.subject().as_raw()

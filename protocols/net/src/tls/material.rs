@@ -1,4 +1,5 @@
-//! The last good contents of the TLS files, and the provider's configurations from them. All of it blocks.
+//! The last good contents of the TLS files, and the provider configurations built from them.
+//! Loading and reloading block.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -34,7 +35,7 @@ const FILE_BYTES_MAX: usize = 4 << 20;
 /// The largest file of CRLs or of pre-shared keys: about a million entries.
 const CRL_BYTES_MAX: usize = 64 << 20;
 
-/// What is in force.
+/// The parsed contents of the TLS files that are in force.
 pub(super) struct Material {
     env: Env,
     files: TlsFiles,
@@ -44,11 +45,11 @@ pub(super) struct Material {
     crls: Crls,
     /// Digests of the identity, the truststore, the CRL and the pre-shared keys as they were last read, good or bad.
     seen: [u64; 4],
-    /// For each of the four, whether its last reload has failed.
+    /// Whether the last reload failed, for each of the four parts in `seen`.
     has_failed: [bool; 4],
 }
 
-/// What handshakes use.
+/// The server configurations and revocations that handshakes use.
 pub(super) struct Configs {
     servers: Servers,
     roots: Arc<RootCertStore>,
@@ -58,13 +59,14 @@ pub(super) struct Configs {
 enum Servers {
     Rustls {
         without_client_certificate: Arc<ServerConfig>,
-        /// For a requested and for a required one; `None` without a truststore.
+        /// The configurations for a requested and for a required client certificate. `None` without
+        /// a truststore.
         with_client_certificate: Option<[Arc<ServerConfig>; 2]>,
     },
     Openssl(Arc<Contexts>),
 }
 
-/// What does one handshake.
+/// The provider and configuration for one handshake.
 pub(super) enum Provider {
     Rustls(Arc<ServerConfig>),
     Openssl(Arc<Contexts>),
@@ -90,14 +92,14 @@ struct Trust {
     roots: Arc<RootCertStore>,
 }
 
-/// One reading of a file.
+/// The result of reading one file.
 struct Contents {
     role: &'static str,
     path: PathBuf,
     bytes: Result<Vec<u8>, String>,
 }
 
-/// One reading of all files.
+/// The result of reading all files.
 struct Snapshot {
     files: TlsFiles,
     keystore: Option<Contents>,
@@ -131,7 +133,7 @@ impl Material {
         Ok(material)
     }
 
-    /// As [`Self::load`], but it goes on after a bad file.
+    /// Lists the problems of all files, whereas [`Self::load`] stops at the first.
     pub(super) fn problems(env: &Env, files: &TlsFiles) -> Vec<TlsError> {
         let snapshot = Snapshot::read(env, files);
         let trust = snapshot.trust();
@@ -150,8 +152,8 @@ impl Material {
         .collect()
     }
 
-    /// Takes each file that has changed, or all if `is_forced`, unless it is bad. Returns whether it
-    /// took any.
+    /// Reloads each file that has changed, or every file if `is_forced`. A bad file is skipped.
+    /// Returns whether any file was applied.
     pub(super) fn reload(&mut self, is_forced: bool) -> bool {
         let snapshot = Snapshot::read(&self.env, &self.files);
         let seen = std::mem::replace(&mut self.seen, snapshot.digests());
@@ -180,7 +182,7 @@ impl Material {
         took_identity || took_trust || took_crls || took_keys
     }
 
-    /// Whether no file is bad, so that all are in force as last read.
+    /// Whether the last reload of every file succeeded.
     pub(super) fn is_current(&self) -> bool {
         !self.has_failed.contains(&true)
     }
@@ -190,11 +192,15 @@ impl Material {
     }
 
     pub(super) fn expires_in_s(&self) -> i64 {
-        let expires_s = self.identity.as_ref().map_or(0, |it| it.expires_s);
+        let expires_s = self
+            .identity
+            .as_ref()
+            .map_or(0, |identity| identity.expires_s);
         expires_s - self.env.host_wall_ms() / 1000
     }
 
-    /// Such a certificate is still served: clients decide, and a node that does not start helps none.
+    /// Warns of a version 1 or expired certificate. Such a certificate is still served, because
+    /// clients decide whether to accept it, and a node that fails to start helps no client.
     fn warn_of_identity(&self) {
         let (Some(keystore), Some(identity)) = (&self.files.keystore, &self.identity) else {
             return;
@@ -260,7 +266,8 @@ impl Material {
         })
     }
 
-    /// Each has its own sessions, so that none is resumed under another rule on client certificates.
+    /// Builds a server configuration. Each configuration has its own sessions, so that no session
+    /// is resumed under another rule for client certificates.
     fn server_config(
         &self,
         key: &Arc<CertifiedKey>,
@@ -286,7 +293,8 @@ fn chain_verifier(
     built.map_err(|error| rustls::Error::General(error.to_string()))
 }
 
-/// Returns whether `loaded` was good.
+/// Replaces `current` if `loaded` is good, and otherwise logs the error. Returns whether `loaded`
+/// was good.
 fn replace<T>(current: &mut T, loaded: Result<T, TlsError>, has_failed: &mut bool) -> bool {
     let replaced = loaded.map(|loaded| *current = loaded).inspect_err(|error| {
         tracing::error!(%error, "failed to reload a TLS file; its previous contents stay in force");
@@ -298,7 +306,7 @@ fn replace<T>(current: &mut T, loaded: Result<T, TlsError>, has_failed: &mut boo
 // === impl Configs ===
 
 impl Configs {
-    /// Fails if a client's chain, which a handshake has verified, no longer holds at `now_s`.
+    /// Fails if a client's chain, which an earlier handshake has verified, has expired by `now_s`.
     pub(super) fn check_expiry(
         &self,
         chain: &[CertificateDer<'_>],
@@ -309,7 +317,7 @@ impl Configs {
         let holds = match (parsed.iter().position(has_expired), &self.servers) {
             (None, _) => true,
             (Some(0), _) => false,
-            // The client's certificate may not depend on the CA that has expired.
+            // The client's certificate may have another path that avoids the expired CA.
             (Some(_), Servers::Openssl(contexts)) => {
                 contexts.verifies(&chain[0], &chain[1..]).unwrap_or(false)
             }
@@ -353,7 +361,10 @@ impl Snapshot {
             path.as_deref()
                 .map(|path| Contents::new(role, path, env.fs.read(path, bytes_max), bytes_max))
         };
-        let psk_file = files.openssl.as_ref().and_then(|it| it.psk_file.clone());
+        let psk_file = files
+            .openssl
+            .as_ref()
+            .and_then(|options| options.psk_file.clone());
         Self {
             files: files.clone(),
             psk: optional("PSK file", &psk_file, CRL_BYTES_MAX),
@@ -414,7 +425,8 @@ impl Snapshot {
             let key = key.map_err(|_| key_file.error("the private key is corrupt".to_owned()))?;
             let (own, chain) = chain_of(key.public_key_to_der().ok().as_deref())?;
             let certified = Certified { chain, key };
-            // So that a bad cipher list is not blamed on the keystore.
+            // The options are first checked alone, so that a bad cipher list is not blamed on the
+            // keystore.
             legacy::builder(options, None)?;
             legacy::builder(options, Some(&certified))
                 .map_err(|error| store.error(format!("OpenSSL rejects it: {error}")))?;
@@ -451,12 +463,15 @@ impl Snapshot {
             certificates =
                 file.parse(|bytes| pem::certificates(&keystore::as_pem(bytes, password)?))?;
             for (number, certificate) in (1..).zip(&certificates) {
-                // What the provider cannot read would fail each later reload, also that of a CRL.
+                // A certificate that the provider cannot read would fail every later reload, even
+                // that of a CRL.
                 let added = match self.files.openssl.is_some() {
                     true => X509::from_der(certificate)
                         .map(drop)
-                        .map_err(|it| it.to_string()),
-                    false => roots.add(certificate.clone()).map_err(|it| it.to_string()),
+                        .map_err(|error| error.to_string()),
+                    false => roots
+                        .add(certificate.clone())
+                        .map_err(|error| error.to_string()),
                 };
                 added.map_err(|error| file.error(format!("certificate {number}: {error}")))?;
             }

@@ -62,7 +62,8 @@ const SESSIONS_MAX: u16 = 4096;
 /// The files of some listeners, and their provider.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The certificate chain, and its key unless that is apart. Only pre-shared keys work without it.
+    /// The certificate chain, and its key unless `key` is set. Without a keystore, only pre-shared
+    /// keys work.
     pub keystore: Option<PathBuf>,
     /// Opens a PKCS#12 keystore.
     pub keystore_password: Password,
@@ -70,21 +71,21 @@ pub struct TlsFiles {
     pub key: Option<PathBuf>,
     /// Opens an encrypted key.
     pub key_password: Password,
-    /// The CAs of client certificates. Without it no client certificate is accepted.
-    /// It is a file, a directory as OpenSSL reads one, or several of both with colons between them.
+    /// The CAs of client certificates: a file, a directory in OpenSSL's layout, or a
+    /// colon-separated list of both. Without a truststore, no client certificate is accepted.
     pub truststore: Option<PathBuf>,
     /// Opens a PKCS#12 truststore.
     pub truststore_password: Password,
     /// The revocation lists of those CAs.
     pub crl: Option<PathBuf>,
-    /// `None`: the provider is rustls.
+    /// The settings of the provider `openssl`. `None` selects rustls.
     pub openssl: Option<OpensslOptions>,
 }
 
 /// Whether a listener asks for a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientCertificate {
-    /// It does not.
+    /// The listener asks for no certificate.
     None,
     /// A client may have none, but not a bad one.
     Requested,
@@ -92,7 +93,7 @@ pub enum ClientCertificate {
     Required,
 }
 
-/// Why TLS cannot be set up. It never holds contents of a file.
+/// The reason that TLS cannot be set up. The error never holds the contents of a file.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be used.
@@ -100,15 +101,14 @@ pub enum TlsError {
     File {
         /// `keystore`, `key`, `truststore`, `CRL` or `PSK file`.
         role: &'static str,
-        /// The file.
         path: PathBuf,
-        /// What is wrong, and what to do about it.
+        /// The problem, and advice on fixing it.
         problem: String,
     },
-    /// The library rejects its configuration.
+    /// rustls rejects the configuration.
     #[error("failed to set up TLS: {0}")]
     Setup(#[from] rustls::Error),
-    /// OpenSSL rejects the cipher list, or something else of its configuration.
+    /// OpenSSL rejects the cipher list, or another part of the configuration.
     #[error("failed to set up TLS with OpenSSL: {0}")]
     Openssl(#[from] openssl::error::ErrorStack),
     /// The runtime is shutting down.
@@ -116,17 +116,19 @@ pub enum TlsError {
     Stopping,
 }
 
-/// A node's certificate and whom it trusts. Cheap to clone; it reloads until the last clone is dropped.
+/// A node's certificate and trusted CAs. Cheap to clone. The files are reloaded until the last
+/// clone is dropped.
 #[derive(Clone)]
-pub struct Tls(Arc<Shared>);
+pub struct Tls(Arc<TlsShared>);
 
-/// How one listener does its handshakes.
+/// The handshake settings of one listener.
 #[derive(Debug, Clone)]
 pub struct TlsAcceptor {
     tls: Tls,
     client_certificate: ClientCertificate,
     timeout: Duration,
-    /// The key that chooses the listener's provider, if it has one and that is rustls.
+    /// The config key that selects the listener's provider. `None` unless there is such a key and
+    /// the provider is rustls.
     provider_key: Option<Arc<str>>,
 }
 
@@ -138,7 +140,7 @@ pub(crate) struct Secured {
     pub(crate) certificate: Option<Box<CertificateSubject>>,
 }
 
-struct Shared {
+struct TlsShared {
     env: Env,
     configs: ArcSwap<Configs>,
     mapper: PrincipalMapper,
@@ -159,7 +161,7 @@ fn provider() -> Arc<CryptoProvider> {
 // === impl TlsFiles ===
 
 impl TlsFiles {
-    /// What [`Tls::start`] would reject, for each of the keystore, the truststore and the CRL.
+    /// Lists the problems for which [`Tls::start`] would fail, at most one for each file.
     pub async fn problems(self, env: &Env) -> Vec<TlsError> {
         let world = env.clone();
         let problems = env.blocking("tls-check", move || Material::problems(&world, &self));
@@ -170,7 +172,7 @@ impl TlsFiles {
 // === impl Tls ===
 
 impl Tls {
-    /// Loads the files, and from then on reloads those that change.
+    /// Loads the files, and starts a task that reloads changed files.
     ///
     /// # Errors
     /// The first file that cannot be used.
@@ -184,7 +186,7 @@ impl Tls {
             let loaded = env.blocking("tls-load", move || Material::load(world, files));
             let material = loaded.await.ok_or(TlsError::Stopping)??;
             let has_certificate = material.has_certificate();
-            let shared = Arc::new(Shared {
+            let shared = Arc::new(TlsShared {
                 env: env.clone(),
                 configs: ArcSwap::from_pointee(material.configs()?),
                 mapper,
@@ -208,15 +210,15 @@ impl Tls {
     /// Registers the metric of the certificate's expiry.
     ///
     /// # Errors
-    /// It is registered already.
+    /// The metric is already registered.
     pub fn register(&self, registry: &Registry) -> prometheus::Result<()> {
         Self::register_all(std::slice::from_ref(self), registry)
     }
 
-    /// Registers the metric of the earliest expiry among these, if any has a certificate.
+    /// Registers the metric of the earliest expiry in `all`, if any has a certificate.
     ///
     /// # Errors
-    /// It is registered already.
+    /// The metric is already registered.
     pub fn register_all(all: &[Self], registry: &Registry) -> prometheus::Result<()> {
         let certified = all.iter().filter(|tls| tls.0.has_certificate);
         let each: Vec<_> = certified.map(|tls| tls.0.expiry.clone()).collect();
@@ -227,12 +229,12 @@ impl Tls {
         registry.register(Box::new(expiry::Earliest { reported, each }))
     }
 
-    /// Has all files reloaded at once, changed or not. The outcome is logged.
+    /// Requests an immediate reload of all files, changed or not. The outcome is logged.
     pub fn reload(&self) {
         self.0.reload.notify_one();
     }
 
-    /// For a listener whose clients have `timeout` for their handshake.
+    /// Creates the acceptor for a listener whose clients have `timeout` for their handshake.
     pub fn acceptor(
         &self,
         client_certificate: ClientCertificate,
@@ -255,7 +257,7 @@ impl fmt::Debug for Tls {
 
 async fn reload_while_used(
     env: Env,
-    shared: Weak<Shared>,
+    shared: Weak<TlsShared>,
     requests: Arc<Notify>,
     mut material: Material,
 ) {
@@ -281,15 +283,16 @@ async fn reload_while_used(
     }
 }
 
-// === impl Shared ===
+// === impl TlsShared ===
 
-impl Shared {
+impl TlsShared {
     fn install(&self, material: &Material) {
         let configs = match material.configs() {
             Ok(configs) => Arc::new(configs),
             Err(error) => return tracing::error!(%error, "failed to apply the reloaded TLS files"),
         };
-        // In this order, and a new connection takes the opposite one, so one of both sees the other.
+        // A reload stores the configs and then scans the connections. A new connection registers
+        // and then loads the configs. So at least one of the two sees the other.
         self.configs.store(configs.clone());
         let revoked_connections = self.live.close_revoked(&configs.revocations);
         if material.is_current() {
@@ -302,7 +305,8 @@ impl Shared {
         }
     }
 
-    /// The user of a verified chain, and the connection's entry among those that a CRL can close.
+    /// Returns the user and subject of a verified chain, and registers the connection so that a
+    /// later CRL can close it.
     fn identify(
         &self,
         chain: &[CertificateDer<'_>],
@@ -310,7 +314,8 @@ impl Shared {
         let unparsable = || rustls::Error::from(rustls::CertificateError::BadEncoding);
         let own = chain.first().ok_or_else(unparsable)?;
         let subject = subject::of_certificate(own).ok_or_else(unparsable)?;
-        // A resumed session was verified when it began.
+        // The chain of a resumed session was verified when the session began, and may have expired
+        // since.
         let now_s = self.env.host_wall_ms() / 1000;
         self.configs.load().check_expiry(chain, now_s)?;
         let registration = self.live.register(CertificateId::of_chain(chain)?);
@@ -332,14 +337,15 @@ impl Shared {
 // === impl TlsAcceptor ===
 
 impl TlsAcceptor {
-    /// Has the log name `key` for a failed handshake that the provider `openssl` may accept.
+    /// Sets the config key that the log recommends after a failed handshake that the provider
+    /// `openssl` might accept.
     #[must_use]
     pub fn advising(mut self, key: &str) -> Self {
         self.provider_key = Some(key.into());
         self
     }
 
-    /// What to add to the log line of a failed handshake.
+    /// The advice to append to the log line of a failed handshake, if any.
     pub(crate) fn advice(&self, error: &io::Error) -> Option<String> {
         let (key, cause) = (self.provider_key.as_ref()?, rejection::legacy_cause(error)?);
         Some(format!("; for a device with {cause}, set {key} to openssl"))

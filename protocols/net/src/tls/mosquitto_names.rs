@@ -10,14 +10,16 @@ use x509_parser::{
 
 use super::subject;
 
-/// As with `use_identity_as_username`: the bytes of the first common name, if they are text.
+/// The user name under `use_identity_as_username`: the bytes of the first common name, if they are
+/// text.
 pub(super) fn identity(name: &X509Name<'_>) -> Option<String> {
     let bytes = name.iter_common_name().next()?.attr_value().data;
     let text = String::from_utf8(bytes.to_vec()).ok()?;
     (!text.contains('\0')).then_some(text)
 }
 
-/// As with `use_subject_as_username`: what OpenSSL prints with `XN_FLAG_RFC2253`.
+/// The user name under `use_subject_as_username`: the subject as OpenSSL prints it with
+/// `XN_FLAG_RFC2253`.
 pub(super) fn whole_subject(name: &X509Name<'_>) -> Option<String> {
     let parts = name.iter().map(|part| {
         let mut attributes: Vec<String> = part.iter().map(attribute).collect::<Option<_>>()?;
@@ -55,7 +57,7 @@ fn text(value: &Any<'_>) -> Option<String> {
             let (units, rest) = value.data.as_chunks::<4>();
             let chars = units
                 .iter()
-                .map(|it| char::from_u32(u32::from_be_bytes(*it)));
+                .map(|unit| char::from_u32(u32::from_be_bytes(*unit)));
             chars
                 .collect::<Option<String>>()
                 .filter(|_| rest.is_empty())

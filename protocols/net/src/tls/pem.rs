@@ -32,7 +32,8 @@ pub(super) fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, String
     }
 }
 
-/// The file without what editors and `cat` leave: byte order marks, indentation, joined markers.
+/// Returns the file's text without the artefacts of editors and `cat`: byte order marks,
+/// indentation and joined markers.
 /// `command` is the `openssl` command that converts DER of the expected kind.
 pub(super) fn text(bytes: &[u8], command: &str) -> Result<String, String> {
     let text = String::from_utf8_lossy(bytes).replace('\u{feff}', "");

@@ -18,11 +18,11 @@ use super::mosquitto_names;
 #[derive(Debug, Clone)]
 pub struct PrincipalMapper(Vec<Rule>);
 
-/// Why mapping rules are invalid.
+/// A syntax error in the mapping rules.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid rule {number}: {problem}")]
 pub struct RuleError {
-    /// Counted from 1.
+    /// The position of the invalid rule, counted from 1.
     number: usize,
     problem: String,
 }
@@ -31,7 +31,7 @@ pub struct RuleError {
 enum Rule {
     /// The subject itself.
     Default,
-    /// A name of Mosquitto's, which needs the subject as it is encoded.
+    /// One of Mosquitto's user names, which is derived from the encoded subject.
     Mosquitto(fn(&X509Name<'_>) -> Option<String>),
     Rewrite {
         /// `pattern`, anchored at both ends.
@@ -87,7 +87,7 @@ impl PrincipalMapper {
 // === impl Rule ===
 
 impl Rule {
-    /// Takes one rule off `rest`, up to the comma behind it.
+    /// Parses one rule from the start of `rest`, up to the following comma.
     fn parse(rest: &mut &str) -> Result<Self, String> {
         let rule = if take(rest, "DEFAULT") {
             Self::Default
@@ -151,7 +151,7 @@ impl Rule {
                 match piece {
                     Piece::Literal(c) => name.push(*c),
                     Piece::Group(index) => {
-                        name.push_str(groups.get(*index).map_or("", |it| it.as_str()))
+                        name.push_str(groups.get(*index).map_or("", |group| group.as_str()))
                     }
                 }
             }
@@ -164,14 +164,15 @@ impl Rule {
     }
 }
 
-/// Takes `prefix` off `rest`, if it is there.
+/// Removes `prefix` from `rest`, and returns whether it was there.
 fn take(rest: &mut &str, prefix: &str) -> bool {
     rest.strip_prefix(prefix)
         .map(|after| *rest = after)
         .is_some()
 }
 
-/// Takes off `rest` what is before the first slash that is not escaped, and that slash.
+/// Removes and returns the text before the first unescaped slash of `rest`. The slash is removed
+/// too.
 fn take_part<'a>(rest: &mut &'a str) -> Option<&'a str> {
     let mut is_escaped = false;
     let end = rest.find(|c| {
@@ -184,7 +185,8 @@ fn take_part<'a>(rest: &mut &'a str) -> Option<&'a str> {
     Some(part)
 }
 
-/// Java's syntax: `$1`, `${name}`, and a backslash before a literal character.
+/// Parses a replacement in Java's syntax: `$1`, `${name}`, and a backslash before a literal
+/// character.
 fn parse_replacement(text: &str, pattern: &Regex) -> Result<Vec<Piece>, String> {
     let groups = pattern.captures_len() - 1;
     let digit = |c: &char| c.to_digit(10).map(|digit| digit as usize);

@@ -1,4 +1,4 @@
-//! Why a client's certificate was rejected, for the log and the audit log.
+//! The reasons for rejecting a client's certificate, for the log and the audit log.
 
 use std::io;
 
@@ -19,7 +19,8 @@ pub(crate) struct CertificateRejection {
     pub(crate) explanation: Option<&'static str>,
 }
 
-/// What an old device has that fails a handshake of rustls and need not fail one of OpenSSL.
+/// Describes the feature of an old device that failed a rustls handshake, if OpenSSL might accept
+/// that feature.
 pub(super) fn legacy_cause(error: &io::Error) -> Option<&'static str> {
     match error.get_ref()?.downcast_ref::<rustls::Error>()? {
         rustls::Error::PeerIncompatible(

@@ -1,9 +1,9 @@
 //! Revoked client certificates, at the handshake and on live connections.
 //!
-//! A certificate is revoked if any list names its issuer and serial number, or those of a CA in its
-//! chain. One set serves handshakes and live connections alike. rustls's own check is not used: it verifies
-//! the signature of the whole list at each handshake, reads only an issuer's first list, and rejects the
-//! version 1 lists that `openssl ca` writes by default.
+//! A certificate is revoked if any list names the issuer and serial number of the certificate, or
+//! of a CA in the chain. One set serves both handshakes and live connections. The check in rustls
+//! is not used, because it verifies the signature of the whole list at each handshake, reads only
+//! an issuer's first list, and rejects the version 1 lists that `openssl ca` writes by default.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -34,7 +34,7 @@ const CERTIFICATE_ISSUER_OID: [u8; 3] = [0x55, 0x1d, 0x1d];
 type Name = Box<[u8]>;
 type Serial = Box<[u8]>;
 
-/// What a CRL calls a certificate.
+/// The issuer and serial number by which a CRL identifies a certificate.
 #[derive(Debug)]
 pub(super) struct CertificateId {
     issuer: Name,
@@ -45,7 +45,7 @@ pub(super) struct CertificateId {
 #[derive(Debug, Clone, Default)]
 pub(super) struct Crls(Arc<HashMap<Name, HashSet<Serial>>>);
 
-/// Which client certificates are revoked.
+/// The set of revoked client certificates.
 #[derive(Debug)]
 pub(super) struct Revocations {
     crls: Crls,
@@ -75,7 +75,7 @@ pub(super) struct Registration {
     watched: Arc<Watched>,
 }
 
-/// A half of a stream; each may be polled by a task of its own.
+/// The read or write half of a stream. Each half may be polled by its own task.
 #[derive(Clone, Copy)]
 pub(super) enum Half {
     Read,
@@ -85,7 +85,7 @@ pub(super) enum Half {
 struct Watched {
     chain: Box<[CertificateId]>,
     is_revoked: AtomicBool,
-    /// By [`Half`].
+    /// The waker of each [`Half`].
     wakers: Mutex<[Waker; 2]>,
 }
 
@@ -112,7 +112,7 @@ impl CertificateId {
     }
 }
 
-/// Without leading zeros, on which CAs are not consistent.
+/// Strips the leading zeros of a serial number, because CAs do not write them consistently.
 fn serial(raw: &[u8]) -> Serial {
     raw.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
@@ -127,7 +127,8 @@ fn parse_cas<'a>(truststore: &'a [CertificateDer<'_>]) -> Vec<X509Certificate<'a
 // === impl Crls ===
 
 impl Crls {
-    /// A list is in force whatever its dates, since a stale one still names what was revoked.
+    /// Parses and verifies the lists. A list applies regardless of its dates, because a stale list
+    /// still names revoked certificates.
     pub(super) fn parse(
         lists: &[CertificateRevocationListDer<'_>],
         truststore: &[CertificateDer<'_>],
@@ -142,7 +143,7 @@ impl Crls {
             for entry in list.iter_revoked_certificates() {
                 if entry
                     .iter_extensions()
-                    .any(|it| it.oid.as_bytes() == CERTIFICATE_ISSUER_OID)
+                    .any(|extension| extension.oid.as_bytes() == CERTIFICATE_ISSUER_OID)
                 {
                     return Err(format!(
                         "list {number} is an indirect CRL, which is not supported"
@@ -161,14 +162,17 @@ impl Crls {
     }
 }
 
-/// For the algorithms that ring lacks, such as P-521. It parses the whole list again.
+/// Verifies a list's signature with OpenSSL, for algorithms that ring lacks, such as P-521. This
+/// parses the whole list again.
 fn is_signed_by_openssl(list: &[u8], ca: &X509Certificate<'_>) -> Result<bool, ErrorStack> {
     let key = PKey::public_key_from_der(ca.public_key().raw)?;
     X509Crl::from_der(list)?.verify(&key)
 }
 
-/// A list whose issuer is in the truststore must be signed by it. Any other may be that of an intermediate
-/// CA which only clients present; it is taken on trust, as the operator's file, and can only deny.
+/// Checks that a list whose issuer is in the truststore is signed by that CA.
+///
+/// Any other list may belong to an intermediate CA that only clients present. Such a list is
+/// accepted unverified, because it comes from the operator's file and can only deny access.
 fn check_signature(
     der: &[u8],
     list: &CertificateRevocationList<'_>,
@@ -190,7 +194,7 @@ fn check_signature(
         algorithms
             .all
             .iter()
-            .any(|it| it.verify_signature(key, message, signature).is_ok())
+            .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
             || is_signed_by_openssl(der, ca).unwrap_or(false)
     });
     match is_signed {
@@ -210,7 +214,8 @@ impl Revocations {
             crls,
             anchors: HashSet::new(),
         };
-        // Each round reaches one level further down. A CA that was issued again under its name stays.
+        // Each round reaches one level further down. A CA that was reissued under the same name
+        // stays valid.
         loop {
             let is_revoked =
                 |ca: &&X509Certificate<'_>| revocations.contains(&CertificateId::of(ca));
@@ -302,9 +307,9 @@ impl LiveCertificates {
         Registration { live, id, watched }
     }
 
-    /// Has each connection with a revoked certificate close itself; returns how many.
+    /// Tells each connection with a revoked certificate to close, and returns their number.
     pub(super) fn close_revoked(&self, revocations: &Revocations) -> usize {
-        // Connections come and go meanwhile.
+        // The entries are copied, so that connections can open and close during the check.
         let mut revoked: Vec<_> = self.connections.lock().values().cloned().collect();
         revoked.retain(|watched| revocations.check(&watched.chain).is_err());
         for watched in &revoked {
@@ -326,7 +331,8 @@ impl Registration {
         self.watched.is_revoked.load(Ordering::Acquire)
     }
 
-    /// Has a revocation wake `waker`, at once if it has happened.
+    /// Registers `waker` for the revocation, and wakes it at once if the certificate is already
+    /// revoked.
     pub(super) fn wake_on_revocation(&self, half: Half, waker: &Waker) {
         self.watched.wakers.lock()[half as usize].clone_from(waker);
         if self.is_revoked() {

@@ -1,4 +1,5 @@
-//! A connection under TLS. Idle, it holds the library's state, and with rustls a 4 KiB read buffer.
+//! The stream of a TLS connection. An idle stream holds the library's state, and with rustls a 4
+//! KiB read buffer.
 
 use std::{
     io::{self, IoSlice},
@@ -11,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::revocation::{Half, Registration};
 
-/// Bytes of one read from the socket while a client sends in bulk.
+/// The size of one read from the socket while a client sends in bulk.
 const READ_AHEAD_BYTES: usize = 32 << 10;
 
 /// A provider's connection after its handshake.
@@ -23,18 +24,18 @@ impl Session for super::legacy::Session {}
 /// The plain text of a connection. Writes may stay buffered until a flush; the slices of a vectored write
 /// share records. It fails with `ConnectionAborted` once the client's certificate is revoked.
 pub(super) struct TlsStream<S: Session> {
-    /// `None` once it is closed for a revocation.
+    /// `None` once the stream is closed for a revocation.
     session: Option<S>,
     registration: Option<Registration>,
 }
 
-/// The socket below rustls, which reads 4 KiB at a time. After a read that filled rustls's buffer, this reads
-/// more at once, into a buffer that exists only while it has bytes.
+/// The socket below rustls, which reads only 4 KiB at a time. After a read that filled rustls's
+/// buffer, this wrapper reads more at once, into a buffer that exists only while it holds bytes.
 pub(super) struct ReadAhead {
     socket: Box<dyn Stream>,
     is_bulk: bool,
     buffer: Vec<u8>,
-    /// Bytes of `buffer` that were handed on.
+    /// The number of bytes of `buffer` that were passed to rustls.
     taken: usize,
 }
 
@@ -82,8 +83,8 @@ impl<S: Session> AsyncRead for TlsStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match ready!(self.poll(Half::Read, context, |it, context| {
-            it.poll_read(context, buffer)
+        match ready!(self.poll(Half::Read, context, |session, context| {
+            session.poll_read(context, buffer)
         })) {
             // Many clients close without close_notify. Our protocols have frames, so they notice a cut.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
@@ -98,8 +99,8 @@ impl<S: Session> AsyncWrite for TlsStream<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.poll(Half::Write, context, |it, context| {
-            it.poll_write(context, bytes)
+        self.poll(Half::Write, context, |session, context| {
+            session.poll_write(context, bytes)
         })
     }
 
@@ -108,8 +109,8 @@ impl<S: Session> AsyncWrite for TlsStream<S> {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll(Half::Write, context, |it, context| {
-            it.poll_write_vectored(context, slices)
+        self.poll(Half::Write, context, |session, context| {
+            session.poll_write_vectored(context, slices)
         })
     }
 
@@ -118,12 +119,14 @@ impl<S: Session> AsyncWrite for TlsStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll(Half::Write, context, |it, context| it.poll_flush(context))
+        self.poll(Half::Write, context, |session, context| {
+            session.poll_flush(context)
+        })
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.poll(Half::Write, context, |it, context| {
-            it.poll_shutdown(context)
+        self.poll(Half::Write, context, |session, context| {
+            session.poll_shutdown(context)
         })
     }
 }

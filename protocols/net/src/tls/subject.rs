@@ -22,16 +22,16 @@ const KEYWORDS: [(&str, &str); 9] = [
     ("0.9.2342.19200300.100.1.25", "DC"),
 ];
 
-/// Whom a certificate names.
+/// The names in a certificate's subject.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertificateSubject {
     /// The whole subject.
     pub name: String,
-    /// Its first common name, if that is text.
+    /// The first common name, if it is text.
     pub common_name: Option<String>,
 }
 
-/// `None` if it is no certificate.
+/// Extracts the subject of a certificate. Returns `None` if `der` cannot be parsed.
 pub(super) fn of_certificate(der: &[u8]) -> Option<CertificateSubject> {
     let (_, certificate) = parse_x509_certificate(der).ok()?;
     let subject = certificate.subject();
@@ -68,7 +68,8 @@ fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     Some(written)
 }
 
-/// `None` unless it is a valid string: replacement characters would give two subjects one name.
+/// Decodes a string attribute. Returns `None` for an invalid string, because replacement characters
+/// would give two subjects the same name.
 pub(super) fn text(value: &Any<'_>) -> Option<String> {
     if value.class() != Class::Universal {
         return None;

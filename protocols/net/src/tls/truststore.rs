@@ -1,4 +1,5 @@
-//! The bytes of a truststore, which may be in several files and directories. All of it blocks.
+//! Reads a truststore, which may consist of several files and directories. The functions here
+//! block.
 
 use std::{
     io,
@@ -7,7 +8,8 @@ use std::{
 
 use mainstem_env::Env;
 
-/// Joins all files that `location` stands for. If nothing has that name, it is a list with colons.
+/// Concatenates all files that `location` stands for. If no such path exists, `location` is read as
+/// a colon-separated list.
 pub(super) fn read(env: &Env, location: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
     let places: Vec<PathBuf> = match env.fs.exists(location)? {
         true => vec![location.to_owned()],
@@ -24,7 +26,8 @@ pub(super) fn read(env: &Env, location: &Path, bytes_max: usize) -> io::Result<V
     Ok(bytes)
 }
 
-/// What cannot be listed counts as a file, so that reading it gives the error.
+/// Lists the certificate files of a directory. A path that cannot be listed counts as a file, so
+/// that reading it reports the error.
 fn files_of(env: &Env, place: PathBuf) -> Vec<PathBuf> {
     let Ok(entries) = env.fs.read_dir(&place) else {
         return vec![place];

@@ -1,5 +1,6 @@
-//! The client's side of the provider `openssl`, for servers with certificates that rustls rejects: those of
-//! version 1, those with a name only in their CN, and a CA's own. The chain and the name are always verified.
+//! The client's side of the provider `openssl`, for servers whose certificates rustls rejects:
+//! version 1 certificates, certificates with a name only in the CN, and a CA's own certificate. The
+//! chain and the name are always verified.
 
 use std::io;
 
@@ -26,8 +27,8 @@ const IP_ADDRESS_MISMATCH: i32 = 64;
 #[derive(Debug)]
 pub struct OpensslClient(SslConnector);
 
-/// Whether the only fault of a server's certificate is that it has its IP address in its CN. OpenSSL reads
-/// only host names there, and Mosquitto addresses too.
+/// Whether the only fault of a server's certificate is that the IP address is in the CN. OpenSSL
+/// accepts only host names there, but Mosquitto accepts addresses too.
 fn has_address_in_common_name(store: &X509StoreContextRef, host: &str) -> bool {
     let own = store.current_cert();
     store.error().as_raw() == IP_ADDRESS_MISMATCH
@@ -39,8 +40,8 @@ fn has_address_in_common_name(store: &X509StoreContextRef, host: &str) -> bool {
 }
 
 impl OpensslClient {
-    /// A client that trusts `authorities` alone. `identity` is its chain, its own certificate first, and its
-    /// key. This reads files of the system, so it blocks.
+    /// Creates a client that trusts only `authorities`. `identity` is the client's chain, leaf
+    /// first, and its key. This function blocks, because it reads system files.
     ///
     /// # Errors
     /// OpenSSL rejects a certificate or the key.

@@ -1,7 +1,8 @@
-//! The provider for old devices: the system's OpenSSL, set up as Mosquitto 2 sets it up.
+//! The TLS provider for old devices: the system's OpenSSL, configured as in Mosquitto 2.
 //!
-//! OpenSSL verifies chains. Names and revocations are those of the other provider. It reads the system's
-//! clock and randomness itself, so the simulation does not use it.
+//! OpenSSL verifies the chains. User names and revocations use the same code as with rustls.
+//! OpenSSL reads the system's clock and randomness directly, so the simulation does not use this
+//! provider.
 
 mod client;
 mod psk;
@@ -39,8 +40,8 @@ use super::{
 };
 
 const MOSQUITTO_CIPHERS: &str = "DEFAULT:!LOW:!EXPORT:!SSLv2:@STRENGTH";
-/// Ends every cipher list. An anonymous suite would admit a client without a pre-shared key, and one without
-/// encryption would show passwords.
+/// The suffix of every cipher list. An anonymous suite would admit a client without a pre-shared
+/// key, and an unencrypted suite would expose passwords.
 const NEVER: &str = "!aNULL:!eNULL";
 /// The TLS 1.3 suites that work with a pre-shared key. With any other OpenSSL would ignore the key.
 const PSK_SUITES: &str = "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256";
@@ -48,7 +49,7 @@ const PSK_SUITES: &str = "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256";
 /// The settings of the provider `openssl`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OpensslOptions {
-    /// The suites of TLS 1.2, in OpenSSL's syntax; `None`: those of Mosquitto.
+    /// The TLS 1.2 cipher suites in OpenSSL's syntax. `None` means Mosquitto's list.
     pub ciphers: Option<String>,
     /// The file of pre-shared keys.
     pub psk_file: Option<PathBuf>,
@@ -56,32 +57,33 @@ pub struct OpensslOptions {
     pub needs_tls_1_3: bool,
 }
 
-/// The node's chain, its own certificate first, and its key.
+/// The node's certificate chain, leaf first, and the private key.
 pub(super) struct Certified {
     pub(super) chain: Vec<CertificateDer<'static>>,
     pub(super) key: PKey<Private>,
 }
 
-/// What handshakes use. Each reload makes new ones, so no session of before is resumed.
+/// The OpenSSL contexts for handshakes. Each reload creates new contexts, so no earlier session is
+/// resumed.
 pub(super) struct Contexts {
-    /// For no, a requested and a required client certificate.
+    /// One context each for no, a requested and a required client certificate.
     by_rule: [SslContext; 3],
     issuers: Arc<Issuers>,
 }
 
-/// What a client has proved in its handshake.
+/// The identity that a client has proved in its handshake.
 pub(super) enum Proof {
     Nothing,
     Chain(Vec<CertificateDer<'static>>),
     PskIdentity(String),
 }
 
-/// The CAs above client certificates, by the name of the lowest. A resumed session has only the client's own
-/// certificate, and a later CRL may revoke one of these. Only verified chains are entered.
+/// The CA certificates of verified client chains, by the name of the lowest CA. A resumed session
+/// has only the client's own certificate, but a later CRL may revoke one of the CAs above it.
 #[derive(Default)]
 struct Issuers(Mutex<HashMap<Vec<u8>, Vec<CertificateDer<'static>>>>);
 
-/// Where a connection keeps the identity whose key OpenSSL has asked for last.
+/// The ex-data index under which a connection keeps the last PSK identity that OpenSSL looked up.
 fn identity_index() -> Result<Index<Ssl, String>, ErrorStack> {
     static INDEX: OnceLock<Result<Index<Ssl, String>, ErrorStack>> = OnceLock::new();
     INDEX.get_or_init(Ssl::new_ex_index).clone()
@@ -108,7 +110,7 @@ pub(super) fn builder(
     builder.set_mode(SslMode::RELEASE_BUFFERS);
     // One read of the socket for a record, instead of one for its header and one for the rest.
     builder.set_read_ahead(true);
-    // Before the certificate, because the list may set the security level.
+    // The cipher list is set before the certificate, because the list may set the security level.
     let ciphers = options.ciphers.as_deref().unwrap_or(MOSQUITTO_CIPHERS);
     builder.set_cipher_list(&format!("{ciphers}:{NEVER}"))?;
     let (prime, generator) = (BigNum::get_rfc3526_prime_2048()?, BigNum::from_u32(2)?);
@@ -212,7 +214,7 @@ impl Contexts {
         let invalid = |error: rustls::Error| io::Error::new(io::ErrorKind::InvalidData, error);
         match self.proof(session.ssl()) {
             None => Err(invalid(CertificateError::BadEncoding.into())),
-            // In some suites OpenSSL asks nobody for a certificate.
+            // In some suites OpenSSL does not ask the client for a certificate.
             Some(Proof::Nothing) if rule == ClientCertificate::Required => {
                 Err(invalid(rustls::Error::NoCertificatesPresented))
             }
@@ -220,7 +222,7 @@ impl Contexts {
         }
     }
 
-    /// Whether `own` leads to the truststore now, through any of `others`.
+    /// Whether `own` currently has a valid chain to the truststore, through any of `others`.
     pub(super) fn verifies(
         &self,
         own: &CertificateDer<'_>,
@@ -259,7 +261,8 @@ impl Contexts {
 // === impl Issuers ===
 
 impl Issuers {
-    /// Enters the CAs of a verified chain; `None` if anything in it is revoked.
+    /// Records the CAs of a verified chain. Returns `None` if any certificate in the chain is
+    /// revoked.
     fn admit(&self, store: &X509StoreContextRef, revocations: &Revocations) -> Option<()> {
         let verified = store.chain()?;
         let chain = encoded(verified)?;

@@ -11,7 +11,7 @@ const KEY_BYTES_MAX: usize = 512;
 pub(in crate::tls) struct PreSharedKeys(Arc<HashMap<String, Vec<u8>>>);
 
 impl PreSharedKeys {
-    /// An error names the line and never quotes it.
+    /// Parses the file. An error gives the line number, and never quotes the line.
     pub(in crate::tls) fn parse(bytes: &[u8]) -> Result<Self, String> {
         let text = std::str::from_utf8(bytes).map_err(|_| "it is not UTF-8".to_owned())?;
         let mut keys = HashMap::new();
@@ -44,7 +44,8 @@ fn entry(line: &str) -> Option<(&str, Vec<u8>)> {
     let (identity, hex) = line.rsplit_once(':')?;
     let digit = |c: char| u8::try_from(c.to_digit(16)?).ok();
     let digits: Vec<u8> = hex.trim().chars().map(digit).collect::<Option<_>>()?;
-    // Mosquitto reads a number, so an odd digit is the first byte.
+    // Mosquitto reads the key as a number, so with an odd count of digits the first digit is a byte
+    // of its own.
     let pairs = digits.rchunks(2).rev();
     let key: Vec<u8> = pairs
         .map(|pair| pair.iter().fold(0, |byte, digit| (byte << 4) | digit))

@@ -1,4 +1,4 @@
-//! OpenSSL on an asynchronous socket. Idle, it holds no buffer.
+//! Runs OpenSSL on an asynchronous socket. An idle session holds no buffer.
 
 use std::{
     future::poll_fn,
@@ -19,9 +19,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The plain text of the largest record.
 const RECORD_BYTES: usize = 16 << 10;
-/// Plain text that one write takes.
+/// The maximum plain text that one write accepts.
 const WRITE_BYTES_MAX: usize = 64 << 10;
-/// What may wait for the socket. Only a client that provokes alerts and does not read them reaches it.
+/// The maximum output that may wait for the socket. Only a client that provokes alerts and does not
+/// read them reaches this limit.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
 /// The plain text of a connection. Writes may stay buffered until a flush.
@@ -33,22 +34,25 @@ pub(in crate::tls) struct Session {
 /// The socket as OpenSSL sees it. Writes are only collected, so OpenSSL never has to repeat one.
 struct Wire {
     socket: Box<dyn Stream>,
-    /// Of the task that reads.
+    /// The waker of the reading task.
     waker: Waker,
     output: Vec<u8>,
-    /// Bytes of `output` that the socket has taken.
+    /// The number of bytes of `output` that the socket has accepted.
     sent: usize,
 }
 
-/// OpenSSL derives a call's result from the thread's error queue, which may hold errors of other calls.
+/// Clears the thread's error queue. OpenSSL derives a call's result from that queue, which may hold
+/// errors of other calls.
 fn clear_errors() {
     drop(ErrorStack::get());
 }
 
-/// The error of the other provider for a result of `x509_vfy.h`, so that both are reported alike.
+/// Maps a verification result of `x509_vfy.h` to the error of rustls, so that both providers report
+/// alike.
 fn certificate_error(result: X509VerifyResult) -> CertificateError {
     match result.as_raw() {
-        // Unspecified: our callback has rejected a chain that OpenSSL accepts.
+        // The result "unspecified" means that our callback has rejected a chain that OpenSSL
+        // accepts.
         1 => CertificateError::Revoked,
         2 | 18..=21 => CertificateError::UnknownIssuer,
         9 => CertificateError::NotValidYet,
@@ -87,13 +91,14 @@ impl Session {
         self.stream.get_mut().waker.clone_from(context.waker());
         clear_errors();
         let step = self.stream.do_handshake();
-        // After a failure this is the alert.
+        // After a failed step, this sends the alert.
         let sent = self.stream.get_mut().poll_send(context);
         match step {
             Ok(()) => sent,
             Err(error) if error.code() == ErrorCode::WANT_READ => {
                 if error.io_error().is_none() {
-                    // It has paused without asking the socket, which therefore wakes nobody.
+                    // OpenSSL has paused without polling the socket, so the socket will not wake
+                    // this task.
                     context.waker().wake_by_ref();
                 }
                 ready!(sent)?;
@@ -134,7 +139,8 @@ impl AsyncRead for Session {
         let room = buffer.remaining().min(RECORD_BYTES);
         let read = self.stream.read(buffer.initialize_unfilled_to(room));
         if is_writer_idle {
-            // An alert, if anything. What the socket does not take goes out with the next write.
+            // A read can only produce an alert. Bytes that the socket does not accept go out with
+            // the next write.
             let _ = self.stream.get_mut().poll_send(context);
         }
         match read {
@@ -170,7 +176,7 @@ impl AsyncWrite for Session {
             return self.poll_write(context, only);
         }
         ready!(self.stream.get_mut().poll_send(context))?;
-        // Joined, so that the slices share records.
+        // The slices are joined so that they share TLS records.
         let total: usize = slices.iter().map(|slice| slice.len()).sum();
         let mut joined = Vec::with_capacity(total.min(WRITE_BYTES_MAX));
         for slice in slices {
