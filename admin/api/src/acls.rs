@@ -89,7 +89,7 @@ pub(super) async fn add(mut call: Call) -> Reply {
     }))
 }
 
-/// Removes exactly the listed ACLs. It fails if none of them exists.
+/// Removes exactly the listed ACLs. Fails if none of the ACLs exists.
 pub(super) async fn remove(mut call: Call) -> Reply {
     let security = call.security()?;
     let body: Rules = call.json(LIST_BODY_BYTES_MAX).await?;
@@ -108,7 +108,7 @@ pub(super) async fn remove(mut call: Call) -> Reply {
 
 pub(super) fn check(call: &Call) -> Reply {
     let security = call.security()?;
-    // Without the users, their roles would not count.
+    // The users must be loaded, or the check would ignore their roles.
     security.users().check_held()?;
     let query: CheckQuery = call.query()?;
     let principal = api::principal(&query.principal).map_err(Rejection::Invalid)?;
@@ -123,7 +123,7 @@ pub(super) fn check(call: &Call) -> Reply {
     };
     let check = |target| security.authorizer().check(&subject, operation, target);
     let mut decision = check(target);
-    // The right to the cluster includes its metrics.
+    // A right to the cluster includes the cluster's metrics.
     if !decision.is_allowed && target == CheckTarget::Kafka(Resource::Metrics) {
         decision = check(CheckTarget::Kafka(Resource::Cluster));
     }
@@ -161,7 +161,7 @@ fn check_target(query: &CheckQuery, operation: Operation) -> Result<CheckTarget<
     Ok(CheckTarget::Kafka(resource))
 }
 
-/// The distinct ACLs of a body, each of which has passed `validate`.
+/// Returns the distinct ACLs of a body, after each has passed `validate`.
 fn parse(body: Rules, validate: fn(&Acl) -> Result<(), Rejection>) -> Result<Vec<Acl>, Rejection> {
     let mut acls = BTreeSet::new();
     for (index, rule) in body.acls.into_iter().enumerate() {

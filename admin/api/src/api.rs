@@ -19,7 +19,7 @@ pub const MQTT_RESOURCE: &str = "mqtt";
 #[derive(Serialize, Deserialize)]
 pub struct Failure {
     pub error: String,
-    /// Which item of the request's list is at fault, from 0.
+    /// The index of the faulty item in the request's list, from 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub index: Option<usize>,
 }
@@ -36,7 +36,7 @@ pub struct UsersQuery {
 #[derive(Serialize, Deserialize)]
 pub struct UsersPage {
     pub users: Vec<User>,
-    /// The `after` of the next page; `None` on the last.
+    /// The `after` parameter for the next page. `None` on the last page.
     pub next: Option<String>,
 }
 
@@ -53,14 +53,15 @@ pub struct User {
 #[serde(deny_unknown_fields)]
 pub struct SetUser {
     pub name: String,
-    /// Without this, `no_password` and `keep_password`, one is generated.
+    /// If this is absent and neither `no_password` nor `keep_password` is set, the node generates a
+    /// password.
     pub password: Option<String>,
     #[serde(default)]
     pub no_password: bool,
     /// Changes only the roles of an existing user.
     #[serde(default)]
     pub keep_password: bool,
-    /// Absent: none for a new user, and unchanged for an existing one.
+    /// If absent, a new user gets no roles, and an existing user's roles stay unchanged.
     pub roles: Option<Vec<String>>,
 }
 
@@ -78,7 +79,7 @@ pub struct RemoveUser {
 #[derive(Serialize, Deserialize)]
 pub struct UserChanged {
     pub name: String,
-    /// Only if the node generated it.
+    /// The password, only if the node generated it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub password: Option<String>,
 }
@@ -103,7 +104,7 @@ pub struct HashedUser {
 #[derive(Default, Serialize, Deserialize)]
 pub struct UsersImported {
     pub imported: usize,
-    /// Those of them that had a password, which was replaced.
+    /// The number of imported users whose existing password was replaced.
     pub replaced: usize,
 }
 
@@ -140,7 +141,8 @@ pub struct Rules {
 pub struct RulesAdded {
     pub added: usize,
     pub existing: usize,
-    /// By principal, the Kafka topics that the filter Denies close over Kafka; `*` is all.
+    /// The Kafka topics that the new Deny rules on MQTT filters close to Kafka clients, by
+    /// principal. `*` means all topics.
     pub closed_topics: BTreeMap<String, Vec<String>>,
 }
 
@@ -157,7 +159,7 @@ pub struct CheckQuery {
     pub operation: String,
     /// A resource type, or [`MQTT_RESOURCE`].
     pub resource: String,
-    /// The cluster needs none.
+    /// The resource's name, which the cluster does not need.
     pub name: Option<String>,
     pub host: Option<IpAddr>,
     pub client_id: Option<String>,
@@ -212,7 +214,7 @@ pub enum BanKind {
 pub struct AddBan {
     pub kind: BanKind,
     pub value: String,
-    /// Absent: until it is removed.
+    /// The duration of the ban. If absent, the ban lasts until it is removed.
     pub seconds: Option<std::num::NonZeroU32>,
 }
 
@@ -228,9 +230,9 @@ pub struct RemoveBan {
 pub struct Ban {
     pub kind: BanKind,
     pub value: String,
-    /// Its end in milliseconds since the Unix epoch, if it has one.
+    /// The end of the ban in milliseconds since the Unix epoch. `None` for a permanent ban.
     pub until_ms: Option<i64>,
-    /// The time to that end by the node's clock, rounded up.
+    /// The time until `until_ms` by the node's clock, rounded up.
     pub seconds_left: Option<u64>,
 }
 
@@ -250,7 +252,7 @@ pub fn principal(text: &str) -> Result<String, String> {
     }
 }
 
-/// The operation with this name; the error lists all names.
+/// Parses the name of an operation. The error lists all valid names.
 pub fn operation(name: &str) -> Result<Operation, String> {
     let all = Operation::VALUES.iter().map(|one| one.name());
     Operation::from_name(name).ok_or_else(|| unknown("operation", name, all))
@@ -344,7 +346,7 @@ impl BanKind {
         }
     }
 
-    /// The target of this kind with this value.
+    /// Builds the ban target of this kind for `value`. Fails if an IP address is invalid.
     pub fn target(self, value: &str) -> Result<BanTarget, String> {
         match self {
             Self::User => Ok(BanTarget::User(value.to_owned())),

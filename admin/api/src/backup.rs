@@ -12,7 +12,8 @@ use super::{
     reply::{Rejection, Reply, as_json},
 };
 
-/// The values of a catalog, which cannot be sent in parts. The most topics, ACLs, quotas and bans fit.
+/// The maximum number of JSON values in a catalog, which cannot be sent in parts. It allows the
+/// maximum numbers of topics, ACLs, quotas and bans.
 const CATALOG_VALUES_MAX: usize = 4 << 20;
 
 /// The body of `POST /backup/records`.
@@ -29,7 +30,7 @@ pub struct ReadRecords {
 #[serde(deny_unknown_fields)]
 pub struct WriteRecords {
     pub run: Uuid,
-    /// `None` finishes the restore.
+    /// The records to restore. `None` finishes the restore.
     pub chunk: Option<Chunk>,
 }
 
@@ -38,7 +39,7 @@ pub struct WriteRecords {
 #[serde(deny_unknown_fields)]
 pub struct StartBackup {
     pub to: String,
-    /// Empty for all.
+    /// The topics to back up. Empty means all.
     #[serde(default)]
     pub topics: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

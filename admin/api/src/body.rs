@@ -1,7 +1,8 @@
 //! Request bodies, within bounds of size, time and memory.
 //!
-//! A parsed value can take far more memory than its JSON. So a body is limited in values as well as in
-//! bytes, and is charged to a budget for what it may become, before any of it is read.
+//! A parsed value can take far more memory than its JSON. So a body is limited in values as well as
+//! in bytes. Before a body is read, a budget is charged for the memory that the parsed body may
+//! take.
 
 use std::{ops::Range, time::Duration};
 
@@ -17,17 +18,19 @@ use super::reply::Rejection;
 pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of a body that lists ACLs or imported users, or holds a message. All ACLs of a cluster fit.
 pub(super) const LIST_BODY_BYTES_MAX: usize = 64 << 20;
-/// A body may have one value for so many bytes of its maximum size.
+/// The bytes of a body's maximum size that allow one JSON value.
 pub(super) const VALUE_BYTES: usize = 32;
-/// The longest string that an error of the parser quotes. A route's filter fits however it is escaped,
-/// as it must, because the parser checks it.
+/// The longest string that a parser error may quote. The parser validates a route's filter, so
+/// every filter must fit, however it is escaped.
 const QUOTED_BYTES_MAX: usize = 8 << 10;
-/// Stands for a longer string. It must pass wherever one does, so it is also valid base64.
+/// The placeholder for a longer string. It must be accepted wherever the original is, so it is also
+/// valid base64.
 const MASK: &[u8] = br#""VeryLongText""#;
-/// How long a body may wait for the budget, and then how long it may take to arrive.
+/// The timeout for acquiring the budget, and again for receiving the body.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// The bytes of the bodies in flight. Large ones have their own budget, so that they delay no login.
+/// The budgets for the bodies in flight. Large bodies have a separate budget, so that they delay no
+/// login.
 pub(super) struct Budgets {
     small: ByteBudget,
     large: ByteBudget,
@@ -47,8 +50,8 @@ pub(super) fn parse<T: DeserializeOwned>(json: &[u8], values_max: usize) -> Resu
     serde_json::from_slice(json).map_err(invalid)
 }
 
-/// Counts the items of all lists and the fields of all objects, and finds the long strings, with their
-/// quotes. An empty list or object counts as having one value.
+/// Counts the items of all lists and the fields of all objects, and finds the ranges of the long
+/// strings, including the quotes. An empty list or object counts as one value.
 fn scan(json: &[u8]) -> (usize, Vec<Range<usize>>) {
     let (mut values, mut long_strings) = (0, Vec::new());
     let (mut string_start, mut bytes) = (None, json.iter().enumerate());
@@ -70,7 +73,8 @@ fn scan(json: &[u8]) -> (usize, Vec<Range<usize>>) {
     (values, long_strings)
 }
 
-/// A copy with [`MASK`] for each of these strings. Spaces keep the columns that an error names.
+/// Copies `json` with [`MASK`] in place of each of `strings`. Padding with spaces preserves the
+/// columns that an error reports.
 fn masked(json: &[u8], strings: Vec<Range<usize>>) -> Vec<u8> {
     let mut copy = json.to_vec();
     for Range { start, end } in strings {
@@ -108,7 +112,8 @@ impl Budgets {
         }
     }
 
-    /// Reads a body of at most `bytes_max` bytes. The lease must outlive what is parsed from it.
+    /// Reads a body of at most `bytes_max` bytes. The lease must outlive the value that is parsed
+    /// from the body.
     pub(super) async fn read(
         &self,
         env: &Env,
@@ -116,7 +121,7 @@ impl Budgets {
         bytes_max: usize,
     ) -> Result<(Vec<u8>, ByteLease), Rejection> {
         let announced = body.size_hint().exact().map(usize::try_from);
-        let bytes = announced.map_or(bytes_max, |it| it.unwrap_or(usize::MAX));
+        let bytes = announced.map_or(bytes_max, |size| size.unwrap_or(usize::MAX));
         if bytes > bytes_max {
             return Err(Rejection::TooLarge(bytes_max));
         }

@@ -1,8 +1,8 @@
-//! Keeps other sites from using an operator's browser against the node. Pure.
+//! Keeps other sites from using an operator's browser against the node.
 //!
-//! A page of another origin names itself in `Origin`. A page whose own name was made to resolve to the
-//! node (DNS rebinding) is of the same origin, and gives itself away only by `Host`. With security it
-//! has no credentials, so the name is checked only without.
+//! A page of another origin is identified by the `Origin` header. A page whose own name was made to
+//! resolve to the node (DNS rebinding) has the same origin, and is identified only by `Host`. With
+//! security on, such a page has no credentials, so `Host` is checked only without security.
 
 use std::net::IpAddr;
 
@@ -10,12 +10,14 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use super::reply::Rejection;
 
-/// Nothing runs or loads but the console's own files, and no text becomes markup.
+/// The Content Security Policy: only the console's own files may load or run, and no text becomes
+/// markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
     connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";
 
-/// Read-only routes that scripts call by any name, some of which claim to be a browser.
+/// Read-only routes that scripts call under any host name. Some of those scripts claim to be a
+/// browser.
 const FOR_SCRIPTS: [&str; 6] = [
     "/healthz",
     "/readyz",
@@ -43,7 +45,7 @@ pub(super) fn protect(headers: &mut HeaderMap) {
     }
 }
 
-/// Rejects a request that another site may have made a browser send. `names` are those of
+/// Rejects a request that another site may have made a browser send. `names` is the value of
 /// `admin.allowed.hosts`.
 pub(super) fn check(
     path: &str,
@@ -62,16 +64,22 @@ pub(super) fn check(
         // A reverse proxy may have replaced `Host`.
         let is_proxied = |authority| {
             let site = text("sec-fetch-site");
-            site.map_or_else(|| is_listed(name_of(authority)), |it| it == "same-origin")
+            site.map_or_else(
+                || is_listed(name_of(authority)),
+                |site| site == "same-origin",
+            )
         };
-        if !authority.is_some_and(|it| it.eq_ignore_ascii_case(host) || is_proxied(it)) {
+        if !authority
+            .is_some_and(|authority| authority.eq_ignore_ascii_case(host) || is_proxied(authority))
+        {
             return Err(Rejection::OtherSite);
         }
     }
     if FOR_SCRIPTS.contains(&path) {
         return Ok(());
     }
-    // An image or a script of another site: it cannot read the answer, but would count as a failed login.
+    // An image or script tag of another site cannot read the answer, but its request would count as
+    // a failed login.
     let is_embedded = text("sec-fetch-mode").is_some_and(|mode| mode == "no-cors");
     if is_embedded && text("sec-fetch-site").is_some_and(|site| site.ends_with("-site")) {
         return Err(Rejection::OtherSite);
@@ -81,7 +89,7 @@ pub(super) fn check(
         || text("sec-fetch-site").is_some()
         || text("user-agent").is_some_and(|agent| agent.starts_with("Mozilla/"));
     let name = name_of(host);
-    // No other site controls what these resolve to.
+    // No other site controls the resolution of an IP address or of `localhost`.
     let is_fixed = name.parse::<IpAddr>().is_ok() || name.eq_ignore_ascii_case("localhost");
     match is_secured || !is_browser || is_fixed || is_listed(name) {
         true => Ok(()),
@@ -89,7 +97,7 @@ pub(super) fn check(
     }
 }
 
-/// `host[:port]` without the port, and an IPv6 address without its brackets.
+/// Strips the port from `host[:port]`, and the brackets from an IPv6 address.
 fn name_of(authority: &str) -> &str {
     let name = match authority.strip_prefix('[') {
         Some(rest) => rest.split(']').next(),

@@ -1,4 +1,4 @@
-//! A request that has passed the checks, as its handler sees it.
+//! The handler's view of a request that has passed the checks.
 
 use std::{any::Any, sync::Arc, time::Duration};
 
@@ -16,16 +16,17 @@ pub(super) use super::body::{BODY_BYTES_MAX, LIST_BODY_BYTES_MAX};
 use super::{
     Admin,
     body::{self, VALUE_BYTES},
-    connection::Session,
+    connection::AdminConnection,
     login::{self, Grant},
     query,
     reply::Rejection,
 };
 
-/// The body of a publish without Alter on Cluster: devices must not use up the budget of all bodies.
+/// The maximum body of a publish by a caller without Alter on Cluster, so that devices cannot use
+/// up the budget for all bodies.
 const CLIENT_BODY_BYTES_MAX: usize = 4 << 20;
 
-/// Parses a body of at most so many JSON values into the type that its route expects.
+/// Parses a body, with the given maximum of JSON values, into the type that the route expects.
 type ParseBody = fn(&[u8], usize) -> Result<Box<dyn Any + Send>, Rejection>;
 
 pub(super) struct Call {
@@ -34,20 +35,20 @@ pub(super) struct Call {
     /// `None` without security, and for an open route.
     grant: Option<Grant>,
     pub(super) head: Parts,
-    /// Not read until the handler asks for it.
+    /// The body, which is not read until the handler asks for it.
     body: Incoming,
     /// The body's part of the budget, held while the handler runs.
     lease: Option<ByteLease>,
     /// The size of the body, once it is read.
     body_bytes: usize,
-    session: Arc<Session>,
+    session: Arc<AdminConnection>,
 }
 
 // === impl Call ===
 
 impl Call {
     pub(super) fn new(
-        session: Arc<Session>,
+        session: Arc<AdminConnection>,
         caller: Caller,
         grant: Option<Grant>,
         head: Parts,
@@ -99,7 +100,8 @@ impl Call {
         self.grant.as_ref()
     }
 
-    /// Waits, and checks the caller again. `false`: the node is stopping.
+    /// Sleeps, and then checks the caller's login and rights again. Returns false if the node is
+    /// stopping.
     pub(super) async fn pause(&self, duration: Duration) -> Result<bool, Rejection> {
         let slept = self.env().sleep(duration);
         let slept = self.session.drain.run_until_cancelled(slept).await;
@@ -145,7 +147,7 @@ impl Call {
         self.parameters_within(BODY_BYTES_MAX).await
     }
 
-    /// The same, with a body of at most `bytes_max` bytes.
+    /// Like [`Self::parameters`], with a body of at most `bytes_max` bytes.
     pub(super) async fn parameters_within<T>(&mut self, bytes_max: usize) -> Result<T, Rejection>
     where
         T: DeserializeOwned + Send + 'static,
@@ -168,7 +170,7 @@ impl Call {
         self.json_of(bytes_max, bytes_max / VALUE_BYTES).await
     }
 
-    /// The same, with at most `values_max` values.
+    /// Like [`Self::json`], with at most `values_max` values.
     pub(super) async fn json_of<T>(
         &mut self,
         bytes_max: usize,
@@ -191,7 +193,7 @@ impl Call {
         values_max: usize,
         parse: ParseBody,
     ) -> Result<Box<dyn Any + Send>, Rejection> {
-        let Session { env, admin, .. } = &*self.session;
+        let AdminConnection { env, admin, .. } = &*self.session;
         let (bytes, lease) = admin.bodies.read(env, &mut self.body, bytes_max).await?;
         self.body_bytes = bytes.len();
         // The work holds the lease, because it goes on if the client disconnects.
@@ -202,8 +204,8 @@ impl Call {
         parsed
     }
 
-    /// The body of a publish of `mqtt_messages` MQTT messages. A caller that may not alter the cluster
-    /// is a client, and its quotas hold here too.
+    /// Reads the body of a publish of `mqtt_messages` MQTT messages. A caller that may not alter
+    /// the cluster counts as a client, and the client's quotas apply.
     pub(super) async fn published<T>(&mut self, mqtt_messages: u64) -> Result<T, Rejection>
     where
         T: DeserializeOwned + Send + 'static,

@@ -29,7 +29,7 @@ pub struct Drain {
 #[serde(deny_unknown_fields)]
 pub struct Remove {
     pub node: i32,
-    /// Gives up the records that only an offline node has.
+    /// Whether to give up the records that only an offline node has.
     #[serde(default)]
     pub force: bool,
     /// Checks that the quorum can do without the node, and changes nothing.

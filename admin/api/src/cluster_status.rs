@@ -1,4 +1,5 @@
-//! What a node says of its cluster on the admin HTTP: `/cluster/status` and `/cluster/nodes`.
+//! The bodies of `/cluster/status` and `/cluster/nodes`, which show the cluster as this node sees
+//! it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -7,11 +8,14 @@ use mainstem_record::BrokerId;
 use mainstem_replication::Counts;
 use serde_json::{Value, json};
 
-/// The cluster in short.
+/// Builds a summary of the cluster.
 pub(crate) fn status(node: BrokerId, image: &Arc<Image>, quorum: &QuorumStatus) -> Value {
     let voters = quorum.members.iter().filter(|member| member.voter);
     let of = |is: fn(&Broker) -> bool| -> Vec<i32> {
-        let brokers = image.brokers.values().filter(|it| is(it) && !it.removed);
+        let brokers = image
+            .brokers
+            .values()
+            .filter(|broker| is(broker) && !broker.removed);
         brokers.map(|broker| broker.id.0).collect()
     };
     let counts = Counts::of(image);
@@ -28,9 +32,9 @@ pub(crate) fn status(node: BrokerId, image: &Arc<Image>, quorum: &QuorumStatus) 
         "fenced": of(|broker| broker.fenced && !broker.roles.gateway),
         "draining": of(|broker| broker.draining && !broker.roles.gateway),
         "decommissioning": of(|broker| broker.decommissioning),
-        "reassigning": image.partitions().filter(|(.., it)| it.reassigned_from().is_some()).count(),
+        "reassigning": image.partitions().filter(|(.., record)| record.reassigned_from().is_some()).count(),
         "gateways": of(|broker| broker.roles.gateway),
-        "live_gateways": image.live_gateways().map(|it| it.id.0).collect::<Vec<_>>(),
+        "live_gateways": image.live_gateways().map(|gateway| gateway.id.0).collect::<Vec<_>>(),
         "partitions": counts.partitions,
         "leaderless": counts.leaderless,
         "under_replicated": counts.under_replicated,
@@ -39,10 +43,14 @@ pub(crate) fn status(node: BrokerId, image: &Arc<Image>, quorum: &QuorumStatus) 
     })
 }
 
-/// The partitions that lack an in-sync replica, and would lose another with `node`. A replica for which the
-/// cluster has no broker is not counted as lacking.
+/// Counts the partitions that lack an in-sync replica, and would lose another with `node`. A
+/// replica for which the cluster has no broker does not count as lacking.
 fn under_replicated_at(node: BrokerId, image: &Image) -> usize {
-    let brokers = image.brokers.values().filter(|it| it.stays()).count();
+    let brokers = image
+        .brokers
+        .values()
+        .filter(|broker| broker.stays())
+        .count();
     let partitions = image.partitions().filter(|(_, topic, record)| {
         record.active().is_some_and(|open| {
             open.isr.len() < record.replication_factor(topic).min(brokers)
@@ -52,18 +60,18 @@ fn under_replicated_at(node: BrokerId, image: &Image) -> usize {
     partitions.count()
 }
 
-/// Every node: a member of the quorum, a registered broker, or both.
+/// Lists every node that is a member of the quorum, a registered broker, or both.
 pub(crate) fn nodes(image: &Image, quorum: &QuorumStatus) -> Value {
     let mut nodes: BTreeMap<BrokerId, (Option<&QuorumMember>, Option<&Broker>)> = BTreeMap::new();
     for member in &quorum.members {
         nodes.entry(member.node).or_default().0 = Some(member);
     }
-    for broker in image.brokers.values().filter(|it| !it.removed) {
+    for broker in image.brokers.values().filter(|broker| !broker.removed) {
         nodes.entry(broker.id).or_default().1 = Some(broker);
     }
     let shown = nodes.into_iter().map(|(id, (member, broker))| {
         let holdings = broker
-            .filter(|it| it.roles.broker)
+            .filter(|broker| broker.roles.broker)
             .map(|_| image.holdings(id));
         json!({
             "node": id.0,
@@ -79,10 +87,10 @@ pub(crate) fn nodes(image: &Image, quorum: &QuorumStatus) -> Value {
             "draining": broker.map(|broker| broker.draining),
             "decommissioning": broker.map(|broker| broker.decommissioning),
             "rack": image.rack(id),
-            "leaders": holdings.map(|it| it.leaders),
-            "open_segments": holdings.map(|it| it.open_segments),
-            "sealed_segments": holdings.map(|it| it.sealed_segments),
-            "sealed_bytes": holdings.map(|it| it.sealed_bytes),
+            "leaders": holdings.map(|held| held.leaders),
+            "open_segments": holdings.map(|held| held.open_segments),
+            "sealed_segments": holdings.map(|held| held.sealed_segments),
+            "sealed_bytes": holdings.map(|held| held.sealed_bytes),
         })
     });
     shown.collect()

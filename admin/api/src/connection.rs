@@ -14,30 +14,31 @@ use super::{Admin, dispatch};
 
 /// The maximum size of a request line with its headers, and of the connection's read buffer.
 const HEAD_BYTES_MAX: usize = 64 << 10;
-/// How long a connection stays open after its last authorized request began.
+/// The time that a connection stays open after its last authorized request began.
 const IDLE_MAX: Duration = Duration::from_secs(600);
-/// How long the rest of a rejected request is discarded. Closing a socket with unread bytes resets
-/// it, and the client might never see the response.
+/// The time for which the rest of a rejected request is read and discarded. Closing a socket with
+/// unread bytes resets the connection, and the client might never see the response.
 const LINGER_MAX: Duration = Duration::from_secs(1);
 
-/// What the requests of one connection share.
-pub(super) struct Session {
+/// The state that the requests of one connection share.
+pub(super) struct AdminConnection {
     pub(super) env: Env,
     pub(super) admin: Arc<Admin>,
     pub(super) peer: SocketAddr,
-    /// From the configuration, so that it is known while the node starts.
+    /// Whether security is on. Taken from the configuration, so that it is known while the node
+    /// starts.
     pub(super) is_secured: bool,
-    /// `admin.allowed.hosts`.
+    /// The value of `admin.allowed.hosts`.
     pub(super) allowed_hosts: Arc<[String]>,
     /// Cancelled when the node stops.
     pub(super) drain: CancellationToken,
     /// Held until the first authorized request.
     pending: Mutex<Option<PendingLogin>>,
-    /// When the connection is closed, by [`Env::now`].
+    /// The time at which the connection is closed, by [`Env::now`].
     deadline: Mutex<Duration>,
 }
 
-/// Serves admin HTTP on each connection.
+/// Returns the handler that serves admin HTTP on each connection.
 pub fn handler(env: &Env, config: &Config, admin: Arc<Admin>) -> Handler {
     let env = env.clone();
     let is_secured = config.security.enable;
@@ -45,7 +46,7 @@ pub fn handler(env: &Env, config: &Config, admin: Arc<Admin>) -> Handler {
     let login_timeout = Duration::from_millis(config.security.login_timeout_ms);
     Arc::new(move |connection: Connection| {
         let time_left = login_timeout.saturating_sub(connection.pending.elapsed);
-        let session = Arc::new(Session {
+        let session = Arc::new(AdminConnection {
             env: env.clone(),
             admin: admin.clone(),
             peer: connection.peer,
@@ -62,7 +63,11 @@ pub fn handler(env: &Env, config: &Config, admin: Arc<Admin>) -> Handler {
     })
 }
 
-async fn serve(session: Arc<Session>, mut stream: Box<dyn Stream>, drain: CancellationToken) {
+async fn serve(
+    session: Arc<AdminConnection>,
+    mut stream: Box<dyn Stream>,
+    drain: CancellationToken,
+) {
     tokio::select! {
         () = serve_requests(&session, &mut stream, &drain) => {}
         () = session.expired() => {
@@ -77,7 +82,7 @@ async fn serve(session: Arc<Session>, mut stream: Box<dyn Stream>, drain: Cancel
 }
 
 async fn serve_requests(
-    session: &Arc<Session>,
+    session: &Arc<AdminConnection>,
     stream: &mut Box<dyn Stream>,
     drain: &CancellationToken,
 ) {
@@ -101,10 +106,10 @@ async fn serve_requests(
     }
 }
 
-// === impl Session ===
+// === impl AdminConnection ===
 
-impl Session {
-    /// Ends the limits of a connection that has not logged in, and restarts the idle time.
+impl AdminConnection {
+    /// Lifts the limits on a connection that has not logged in, and restarts the idle timeout.
     pub(super) fn note_authorized(&self) {
         drop(self.pending.lock().take());
         *self.deadline.lock() = self.env.now() + IDLE_MAX;

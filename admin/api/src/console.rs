@@ -1,5 +1,5 @@
-//! The files that the binary carries: the web console and the OpenAPI description. They hold no data
-//! of the cluster, so they need no login.
+//! The files embedded in the binary: the web console and the OpenAPI description. The files hold no
+//! cluster data, so they need no login.
 
 use axum::{
     http::{HeaderMap, StatusCode, header},
@@ -34,7 +34,7 @@ pub(super) const OPENAPI: File = File {
 };
 
 impl File {
-    /// Browsers ask again each time, so an upgrade shows at once.
+    /// Serves the file with an ETag. Browsers revalidate each time, so an upgrade shows at once.
     pub(super) fn serve(&self, request: &HeaderMap) -> Response {
         let tag = format!(
             "\"{:08x}-{:x}\"",
@@ -46,7 +46,7 @@ impl File {
         let headers = [
             (header::CONTENT_TYPE, self.content_type),
             (header::CACHE_CONTROL, "no-cache"),
-            // `/` is also the list of routes.
+            // `/` also serves the list of routes, depending on `Accept`.
             (header::VARY, "Accept"),
             (header::ETAG, &tag),
         ];

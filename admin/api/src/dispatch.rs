@@ -12,20 +12,20 @@ use mainstem_broker::{Caller, Protocol};
 use super::{
     browser,
     call::Call,
-    connection::Session,
+    connection::AdminConnection,
     login,
     reply::{Rejection, Reply},
     routes::{self, Access, Route},
 };
 
 /// Checks the caller, and only then serves the request.
-pub(super) async fn respond(session: Arc<Session>, request: Request<Incoming>) -> Response {
+pub(super) async fn respond(session: Arc<AdminConnection>, request: Request<Incoming>) -> Response {
     let mut response = check_and_serve(session, request).await;
     browser::protect(response.headers_mut());
     response
 }
 
-async fn check_and_serve(session: Arc<Session>, request: Request<Incoming>) -> Response {
+async fn check_and_serve(session: Arc<AdminConnection>, request: Request<Incoming>) -> Response {
     let (head, body) = request.into_parts();
     let (route, path) = routes::find(head.uri.path(), is_json(&head.headers, header::ACCEPT));
     let names = &session.allowed_hosts;
@@ -55,14 +55,14 @@ async fn check_and_serve(session: Arc<Session>, request: Request<Incoming>) -> R
         }
         None => Rejection::NoRoute.into_response(),
     };
-    // Any user gets as far as the handler of a publish, so only its success shows a right.
+    // Any user reaches the handler of a publish, so only a successful publish proves a right.
     match is_authorized && (!is_unproven || response.status().is_success()) {
         true => response,
         false => closing(response),
     }
 }
 
-/// Only an authorized caller keeps its connection.
+/// Makes the response close the connection, because only an authorized caller may keep one.
 fn closing(mut response: Response) -> Response {
     let close = HeaderValue::from_static("close");
     response.headers_mut().insert(header::CONNECTION, close);
@@ -85,7 +85,8 @@ async fn serve(route: &Route, call: Call) -> Reply {
     if !is_json(&call.head.headers, header::CONTENT_TYPE) {
         return Err(Rejection::NotJson);
     }
-    // A task of its own: a client that disconnects must not part a change from its audit event.
+    // The change runs in its own task, so that a disconnect cannot separate a change from its audit
+    // event.
     let env = call.env().clone();
     let changed = env.start("admin-change", (route.handler)(call));
     changed.await.unwrap_or(Err(Rejection::Stopping))

@@ -15,16 +15,16 @@ use super::{
     status::faults_of,
 };
 
-/// How long the other nodes have to report their status.
+/// The timeout for the other nodes to report their status.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
-/// How long a step of the clock is mentioned, in seconds.
+/// The time in seconds for which a step of the clock is reported.
 const CLOCK_STEP_SHOWN_S: i64 = 24 * 3600;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     Healthy,
-    /// Something is at fault, but the cluster can take writes to every partition.
+    /// There is a fault, but the cluster can take writes to every partition.
     Degraded,
     /// Some requests of clients fail.
     Impaired,
@@ -34,9 +34,9 @@ pub enum Verdict {
 #[derive(Serialize, Deserialize)]
 pub struct Health {
     pub verdict: Verdict,
-    /// The serious ones first.
+    /// The reasons for the verdict, serious ones first.
     pub reasons: Vec<String>,
-    /// Recent events that an operator should know of, and that leave the verdict as it is.
+    /// Recent events that an operator should know of, but that do not affect the verdict.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
@@ -84,12 +84,12 @@ async fn status_of(admin: Arc<Admin>, node: BrokerId) -> Result<Status, String> 
     serde_json::from_str(&file.text).map_err(|why| why.to_string())
 }
 
-/// What is wrong with the nodes other than this one.
+/// Collects the faults of all other nodes.
 async fn faults_of_others(admin: &Arc<Admin>, here: &Started) -> Vec<String> {
     let (env, image, quorum) = (&here.core.env, here.core.image(), here.metadata.status());
-    let brokers = image.brokers.values().filter(|it| !it.removed);
-    let mut nodes: BTreeSet<_> = brokers.map(|it| it.id).collect();
-    nodes.extend(quorum.members.iter().map(|it| it.node));
+    let brokers = image.brokers.values().filter(|broker| !broker.removed);
+    let mut nodes: BTreeSet<_> = brokers.map(|broker| broker.id).collect();
+    nodes.extend(quorum.members.iter().map(|member| member.node));
     nodes.remove(&here.core.node_id());
     let (mut faults, mut asked) = (Vec::new(), Vec::new());
     for node in nodes {

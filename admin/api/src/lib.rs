@@ -1,14 +1,15 @@
-//! Admin HTTP: health, metrics and status, the admin API and the web console. It is served before
-//! anything else: a node may wait long for others, and must say so.
+//! Admin HTTP: health, metrics and status, the admin API and the web console. The listener starts
+//! before all other parts, because a node may wait long for other nodes and must be able to report
+//! that.
 //!
 //! ```text
 //! connection ─► routes ─► browser ─► login ─► status, topics, records, groups, mqtt, users, …
 //! (time, size)  (table)   (403)      (401, 403)
 //! ```
 //!
-//! Every request passes [`dispatch::respond`], which checks the caller before it calls a handler or
-//! reads a body. [`api`] holds the JSON bodies, which the command line shares. `openapi.yaml` describes
-//! the routes, and a test compares it with them.
+//! Every request passes [`dispatch::respond`], which checks the caller before calling a handler or
+//! reading a body. [`api`] holds the JSON bodies, which the command line shares. `openapi.yaml`
+//! describes the routes, and a test compares that file with the route table.
 
 #![expect(missing_docs, reason = "openapi.yaml describes the keys of the bodies")]
 
@@ -62,7 +63,7 @@ use self::{reply::Rejection, tokens::Tokens};
 
 pub use self::connection::handler;
 
-/// What the routes look at.
+/// The state behind the admin routes.
 pub struct Admin {
     registry: Registry,
     /// The step that the node's start has reached.
@@ -72,7 +73,7 @@ pub struct Admin {
     bodies: body::Budgets,
 }
 
-/// A node that has started.
+/// The parts of a started node that the routes use.
 pub struct Started {
     pub config: Arc<Config>,
     pub addresses: Addresses,
@@ -106,12 +107,12 @@ impl Admin {
         }
     }
 
-    /// Records the step of the start, for callers that ask why the node is not ready.
+    /// Records the current startup step, for callers that ask why the node is not ready.
     pub fn starts(&self, step: &'static str) {
         *self.step.lock() = step;
     }
 
-    /// From now on every route is served.
+    /// Records that the node has started, which enables all routes.
     pub fn started(&self, node: Started) {
         // A node starts once.
         let _ = self.node.set(node);

@@ -17,7 +17,7 @@ pub struct AddLink {
     pub options: LinkSpec,
     #[serde(default)]
     pub paused: bool,
-    /// Whether the connection is tried first; by default it is.
+    /// Whether to test the connection first. True by default.
     pub check: Option<bool>,
 }
 
@@ -26,7 +26,7 @@ pub struct AddLink {
 #[serde(deny_unknown_fields)]
 pub struct AlterLink {
     pub name: String,
-    /// Those that change; null stands for the default.
+    /// The options that change. Null restores the default.
     pub options: Map<String, Value>,
     pub check: Option<bool>,
 }

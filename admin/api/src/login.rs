@@ -1,4 +1,5 @@
-//! Who sends a request, and whether they may: HTTP Basic, Bearer or a session, then the ACLs on Cluster.
+//! Authenticates and authorizes a request: first by HTTP Basic, Bearer or a session token, then by
+//! the ACLs on Cluster.
 
 use std::sync::Arc;
 
@@ -10,11 +11,11 @@ use mainstem_broker::{
 };
 use mainstem_record::Offset;
 
-use super::{connection::Session, reply::Rejection, routes::Access};
+use super::{connection::AdminConnection, reply::Rejection, routes::Access};
 
 /// The content of an `Authorization` header. Never `Debug`.
 enum Credentials {
-    /// The name is absent if it is empty, as it may be beside a token.
+    /// An empty name, which may accompany a token, becomes `None`.
     Basic {
         name: Option<String>,
         password: Vec<u8>,
@@ -24,20 +25,20 @@ enum Credentials {
     Session(String),
 }
 
-/// What let a request in. It can lapse while the body arrives.
+/// The login and right that admitted a request. Both can lapse while the body arrives.
 pub(super) struct Grant {
     security: Security,
     pub(super) admitted: Arc<Admitted>,
     pub(super) login: Login,
-    /// Of the user, when its credentials were checked.
+    /// The user's revision at the time that the credentials were checked.
     pub(super) revision: Option<Offset>,
     access: Access,
 }
 
-/// Logs the anonymous `caller` in, which sets its principal, and checks its right to `access`.
-/// No decision is kept between requests, so a removal, a ban or a changed rule holds for the next one.
+/// Logs the anonymous `caller` in, sets the caller's principal, and checks the right to `access`.
+/// No decision is cached, so a removal, a ban or a changed rule applies to the next request.
 pub(super) async fn authorize(
-    session: &Session,
+    session: &AdminConnection,
     caller: &mut Caller,
     headers: &HeaderMap,
     access: Access,
@@ -89,7 +90,7 @@ pub(super) async fn authorize(
     Ok(grant)
 }
 
-/// The token of a request that comes with a session.
+/// Returns the request's session token, if the request has one.
 pub(super) fn session_token(headers: &HeaderMap) -> Option<String> {
     match Credentials::parse(headers.get(header::AUTHORIZATION)?.to_str().ok()?)? {
         Credentials::Session(token) => Some(token),
@@ -100,7 +101,7 @@ pub(super) fn session_token(headers: &HeaderMap) -> Option<String> {
 // === impl Grant ===
 
 impl Grant {
-    /// Whether the login and the right still hold.
+    /// Fails if the login or the right no longer holds.
     pub(super) fn check(&self, caller: &Caller, now_ms: i64) -> Result<(), Rejection> {
         let is_expired = self.login.expires_at_ms.is_some_and(|end| end < now_ms);
         if is_expired || self.admitted.check().is_some() {
@@ -126,7 +127,7 @@ impl Grant {
 // === impl Credentials ===
 
 impl Credentials {
-    /// RFC 7617 and RFC 6750.
+    /// Parses an `Authorization` header (RFC 7617 and RFC 6750).
     fn parse(header: &str) -> Option<Self> {
         let (scheme, value) = header.trim().split_once(' ')?;
         let value = value.trim_start();

@@ -1,13 +1,13 @@
-//! The OpenMetrics text format (version 1.0.0), for scrapers that ask for it.
+//! The OpenMetrics text format (version 1.0.0), for scrapers that request it.
 //!
-//! It differs from the Prometheus text format in three ways that matter to us: a counter's family
-//! has no `_total`, there are no untyped metrics, and the exposition ends with `# EOF`.
+//! Three differences from the Prometheus text format matter here: a counter's family has no
+//! `_total`, there are no untyped metrics, and the exposition ends with `# EOF`.
 
 use std::fmt::Write as _;
 
 use prometheus::proto::{LabelPair, Metric, MetricFamily, MetricType};
 
-/// The media type of what [`encode`] gives.
+/// The media type of the output of [`encode`].
 pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 pub(crate) fn encode(families: &[MetricFamily]) -> String {
@@ -19,7 +19,8 @@ pub(crate) fn encode(families: &[MetricFamily]) -> String {
     out
 }
 
-/// Writing to a string does not fail, so results of `write!` are dropped here and below.
+/// Appends one metric family. Writing to a string cannot fail, so the results of `write!` are
+/// dropped here and below.
 fn encode_family(out: &mut String, family: &MetricFamily) {
     let full = family.name();
     let (name, kind) = match family.get_field_type() {

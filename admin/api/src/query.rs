@@ -21,7 +21,7 @@ pub(super) struct SearchQuery {
     pub(super) cursor: Option<String>,
 }
 
-/// The value of the parameter `name`, if it is given.
+/// Parses the value of the parameter `name`, if the parameter is given.
 pub(super) fn parsed<T>(name: &str, text: Option<String>) -> Result<Option<T>, Rejection>
 where
     T: FromStr<Err: Display>,
@@ -35,7 +35,7 @@ pub(super) fn paging(limit: Option<String>, cursor: Option<String>) -> Result<Pa
     Ok(Paging { cursor, limit })
 }
 
-/// The fields that are set, as `name=value&…`.
+/// Encodes the text fields that are set as `name=value&…`.
 pub fn encode(parameters: &impl Serialize) -> Result<String, serde_json::Error> {
     let fields = serde_json::to_value(parameters)?;
     let fields = fields.as_object().into_iter().flatten();

@@ -22,7 +22,7 @@ pub(super) fn list(call: &Call) -> Reply {
     Ok(as_json(&all.collect::<Vec<_>>()))
 }
 
-/// Responds with all quotas that the entity then has.
+/// Sets quotas, and responds with all quotas that the entity then has.
 pub(super) async fn set(mut call: Call) -> Reply {
     let quotas = quotas_of(&call)?;
     let body: EntityQuotas = call.json(BODY_BYTES_MAX).await?;
@@ -36,7 +36,8 @@ pub(super) async fn set(mut call: Call) -> Reply {
     Ok(shown(&quotas, &entity))
 }
 
-/// Responds with the quotas that the entity still has. It fails if it had none of the keys.
+/// Removes quotas, and responds with the entity's remaining quotas. Fails if the entity had none of
+/// the keys.
 pub(super) async fn remove(mut call: Call) -> Reply {
     let quotas = quotas_of(&call)?;
     let body: RemoveQuotas = call.json(BODY_BYTES_MAX).await?;
@@ -59,7 +60,8 @@ fn quotas_of(call: &Call) -> Result<Quotas, Rejection> {
     quotas.ok_or(Rejection::NotBroker)
 }
 
-/// An address gets its canonical spelling, so that every spelling names the same entity.
+/// Parses an entity. An IP address gets its canonical form, so that every spelling names the same
+/// entity.
 fn parse(entity: Entity) -> Result<QuotaEntity, Rejection> {
     let mut entity = QuotaEntity::try_from(entity).map_err(Rejection::Invalid)?;
     if let Some(EntityName::Named(name)) = &mut entity.ip

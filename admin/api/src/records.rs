@@ -16,11 +16,13 @@ use super::{
     reply::{Rejection, Reply, as_json},
 };
 
-/// The size of a read's parameters: two cursors of the most partitions.
+/// The maximum size of a read's parameters, which fits two cursors with the maximum number of
+/// partitions.
 const QUERY_BYTES_MAX: usize = 4 << 20;
-/// The shortest pause between two looks at the ends, while a read waits.
+/// The shortest pause between two polls of the log ends while a read waits.
 const POLL_PAUSE: Duration = Duration::from_millis(100);
-/// The pause is also this many times as long as a look, so that a wide filter takes little of a core.
+/// The minimum ratio of a pause to the poll before it, so that a wide filter takes little of a
+/// core.
 const REST_FACTOR: u32 = 4;
 
 #[derive(Deserialize)]
@@ -43,7 +45,7 @@ struct Query {
     condition: Option<String>,
     fields: Option<String>,
     decode: Option<String>,
-    // Only a summary takes these three.
+    // Only a summary takes the next three parameters.
     field: Option<String>,
     step_ms: Option<String>,
     merged: Option<String>,
@@ -98,7 +100,7 @@ impl Query {
             return invalid(&format!("wait_ms must be at most {WAIT_MS_MAX}"));
         }
         let paths = self.fields.iter().flat_map(|list| list.split(','));
-        // One too many is enough to be rejected.
+        // One path above the limit is enough for the search to be rejected.
         let paths = paths
             .take(FIELDS_MAX + 1)
             .map(|path| path.trim().to_owned());

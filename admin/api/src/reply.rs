@@ -19,12 +19,13 @@ const CHALLENGES: [&str; 2] = [
     r#"Bearer realm="mainstem""#,
 ];
 
-/// An error may quote the request, and its response outlives the request's part of the budget.
+/// The maximum length of an error text. An error may quote the request, and the response outlives
+/// the request's lease on the budget.
 const ERROR_BYTES_MAX: usize = 16 << 10;
 
 pub(super) type Reply = Result<Response, Rejection>;
 
-/// Why a request is not served. The text is for the caller.
+/// The reason that a request is not served. The text is shown to the caller.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Rejection {
     #[error("starting: {0}")]
@@ -72,7 +73,7 @@ pub(super) enum Rejection {
     Broker(#[from] AdminError),
     #[error(transparent)]
     Operator(#[from] mqtt_api::Error),
-    /// That of the item at this index of the request's list.
+    /// The rejection of the item at this index of the request's list.
     #[error("{1}")]
     Item(usize, Box<Rejection>),
 }
@@ -103,7 +104,7 @@ fn status_of(code: ErrorCode) -> StatusCode {
 // === impl Rejection ===
 
 impl Rejection {
-    /// The same, about the item at `index` of the request's list.
+    /// Attributes the rejection to the item at `index` of the request's list.
     pub(super) fn at(self, index: usize) -> Self {
         Self::Item(index, Box::new(self))
     }
@@ -152,7 +153,7 @@ impl IntoResponse for Rejection {
             error.replace_range(head..tail, "...");
         }
         let index = match self {
-            // Plain text, as all that `/readyz` says.
+            // This response is plain text, like every response of `/readyz`.
             Self::Starting(_) => return (status, error + "\n").into_response(),
             Self::Item(index, _) => Some(index),
             _ => None,

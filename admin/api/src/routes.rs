@@ -19,10 +19,10 @@ use super::{
     status, tier, tokens, topics, user_test, users,
 };
 
-/// What the paths of the API begin with.
+/// The prefix of the API's paths.
 const PREFIX: &str = "/api/v1";
 
-/// Served without the prefix.
+/// The routes that are served only without the prefix.
 const PAGES: &[Route] = &[
     open("/", |call| file(&call, &console::PAGE)),
     open("/console/app.js", |call| file(&call, &console::SCRIPT)),
@@ -30,10 +30,10 @@ const PAGES: &[Route] = &[
     open("/console/icon.svg", |call| file(&call, &console::ICON)),
 ];
 
-/// Served at the prefix, and at `/` to a caller that asks for JSON.
+/// The list of routes, served at the prefix, and at `/` to a caller that asks for JSON.
 const INDEX: Route = read("/", |_| now(index()));
 
-/// Served with the prefix.
+/// The routes that are served only with the prefix.
 const VERSIONED: &[Route] = &[
     open("/openapi.yaml", |call| file(&call, &console::OPENAPI)),
     open("/info", |call| now(tokens::info(&call))),
@@ -120,7 +120,7 @@ const VERSIONED: &[Route] = &[
     }),
 ];
 
-/// Served with and without the prefix.
+/// The routes that are served with and without the prefix.
 const ALIASED: &[Route] = &[
     open("/healthz", |_| now(Ok("ok\n".into_response()))),
     open("/readyz", |call| now(status::readyz(call.admin()))),
@@ -206,7 +206,7 @@ pub(super) struct Route {
     pub(super) handler: RouteHandler,
 }
 
-/// What a route does, which decides both its method and the right that it needs.
+/// The kind of a route, which decides both the HTTP method and the required right.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
     Open,
@@ -254,7 +254,7 @@ fn file(call: &Call, file: &File) -> BoxFuture<'static, Reply> {
     now(Ok(file.serve(&call.head.headers)))
 }
 
-/// The route of a path, and that path without the prefix.
+/// Returns the route for `path`, and the path without the prefix.
 pub(super) fn find(path: &str, wants_json: bool) -> (Option<&'static Route>, &str) {
     let (own, path, is_index) = match path.strip_prefix(PREFIX) {
         Some(rest) => (VERSIONED, rest, matches!(rest, "" | "/")),
@@ -298,7 +298,8 @@ impl Access {
         }
     }
 
-    /// The operation that the caller must be allowed: on Cluster, but Write on the topic.
+    /// The operation that the caller needs. Write is checked on the topic, and the others on
+    /// Cluster.
     pub(super) fn needs(self) -> Option<Operation> {
         match self {
             Self::Open => None,

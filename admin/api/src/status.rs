@@ -1,4 +1,5 @@
-//! What a node reports about itself: health, readiness, metrics, its status and its cluster's.
+//! The routes that report a node's health, readiness, metrics and status, and the status of the
+//! cluster.
 
 use axum::{
     http::{HeaderMap, StatusCode, header},
@@ -41,11 +42,12 @@ pub(super) fn readyz(admin: &Admin) -> Reply {
     if !reasons.is_empty() {
         return Ok((StatusCode::SERVICE_UNAVAILABLE, reasons.join("\n") + "\n").into_response());
     }
-    // A node that serves all but some partitions must not be taken out of service for them.
+    // A node stays ready if only some partitions are degraded, so that it is not taken out of
+    // service.
     Ok(ready_text(&node.core.degraded(), node.security.is_some()).into_response())
 }
 
-/// Anyone may read this, so with security it names no topic.
+/// Builds the body of `/readyz`. Anyone may read that, so with security on the text names no topic.
 fn ready_text(degraded: &[String], is_secured: bool) -> String {
     if is_secured && !degraded.is_empty() {
         let is_tier = degraded.iter().any(|what| what.starts_with("tier: "));
@@ -60,8 +62,8 @@ pub(super) fn status(admin: &Admin) -> Reply {
     Ok(as_json(&status_of(admin.node()?)))
 }
 
-/// The faults that leave a node ready: those of its core, then its stalled links. `/readyz` omits the
-/// links, whose faults usually lie with the remote.
+/// Lists the faults that leave a node ready: the core's faults, then the stalled links. `/readyz`
+/// omits the links, whose faults usually lie with the remote.
 pub(super) fn faults_of(node: &Started) -> Vec<String> {
     let mut faults = node.core.degraded();
     if let Some(links) = &node.links {

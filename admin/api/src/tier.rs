@@ -14,11 +14,11 @@ use super::{
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StartRestore {
-    /// Empty for all.
+    /// The topics to restore. Empty means all.
     #[serde(default)]
     pub topics: BTreeSet<String>,
-    /// Whether the store is taken over without watching for an owner that still runs. It is left out
-    /// while false, because a node of release 0.2.0 rejects it.
+    /// Whether the store is taken over without watching for an owner that still runs. The field is
+    /// omitted while false, because a node of release 0.2.0 rejects it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
 }

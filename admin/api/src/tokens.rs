@@ -1,5 +1,5 @@
-//! Login sessions, so that a browser keeps a token instead of a password. They are in this node's
-//! memory: a restart ends them, and other nodes do not know them.
+//! Login sessions, so that a browser keeps a token instead of a password. Sessions exist only in
+//! this node's memory, so other nodes do not know them, and a restart ends them.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -18,22 +18,23 @@ use super::{
     reply::{Rejection, Reply, as_json},
 };
 
-/// How long a session lasts, unless its JWT expires before.
+/// The lifetime of a session, unless its JWT expires earlier.
 const LIFETIME_MS: i64 = 12 * 3_600_000;
-/// The sessions of one principal, and of all. A further one ends the oldest.
+/// The maximum number of sessions of one principal. At this limit or at [`TOTAL_MAX`], a new
+/// session ends the oldest.
 const PER_PRINCIPAL_MAX: usize = 100;
 const TOTAL_MAX: usize = 10_000;
 
 /// The sessions, by token.
 #[derive(Default)]
-pub(super) struct Tokens(Mutex<HashMap<String, Entry>>);
+pub(super) struct Tokens(Mutex<HashMap<String, LoginSession>>);
 
-struct Entry {
-    /// With the end of the session as its expiry.
+struct LoginSession {
+    /// The login, whose expiry is the end of the session.
     login: Login,
-    /// Of its user: a new password or other roles end the session.
+    /// The user's revision at the login. A new password or changed roles end the session.
     revision: Option<Offset>,
-    /// Remembers a ban, also after it is lifted.
+    /// The admission, which remembers a ban even after the ban is lifted.
     admitted: Option<Arc<Admitted>>,
     began_ms: i64,
 }
@@ -60,7 +61,7 @@ pub(super) async fn log_in(mut call: Call) -> Reply {
     let expires_at_ms = expires_at_ms.min(began_ms + LIFETIME_MS);
     login.expires_at_ms = Some(expires_at_ms);
     let token = generate_password(&*call.env().random);
-    let entry = Entry {
+    let entry = LoginSession {
         revision: grant.revision,
         login,
         admitted: Some(grant.admitted.clone()),
@@ -86,20 +87,24 @@ pub(super) async fn log_out(mut call: Call) -> Reply {
 }
 
 impl Tokens {
-    /// The login of a session that has not lapsed.
+    /// Returns the login of the session `token`, unless the session has lapsed.
     pub(super) fn find(&self, token: &str, security: &Security, now_ms: i64) -> Option<Login> {
         let sessions = self.0.lock();
-        let entry = sessions.get(token).filter(|it| it.is_live(now_ms))?;
+        let entry = sessions.get(token).filter(|entry| entry.is_live(now_ms))?;
         let revision = security.users().revision(entry.login.principal.name());
-        let revocation = entry.admitted.as_ref().and_then(|it| it.check());
+        let revocation = entry
+            .admitted
+            .as_ref()
+            .and_then(|admitted| admitted.check());
         (revision == entry.revision && revocation.is_none()).then(|| entry.login.clone())
     }
 
-    fn insert(&self, token: String, new: Entry) {
+    fn insert(&self, token: String, new: LoginSession) {
         let mut sessions = self.0.lock();
         sessions.retain(|_, entry| entry.is_live(new.began_ms));
         let mut make_room = |of: Option<&Principal>, count_max| {
-            let is_counted = |entry: &Entry| of.is_none_or(|of| entry.login.principal == *of);
+            let is_counted =
+                |entry: &LoginSession| of.is_none_or(|of| entry.login.principal == *of);
             let counted = || sessions.iter().filter(|(_, entry)| is_counted(entry));
             let oldest = counted().min_by_key(|(_, entry)| entry.began_ms);
             let oldest = oldest.filter(|_| counted().count() >= count_max);
@@ -113,7 +118,7 @@ impl Tokens {
     }
 }
 
-impl Entry {
+impl LoginSession {
     fn is_live(&self, now_ms: i64) -> bool {
         self.login.expires_at_ms.is_some_and(|end| now_ms <= end)
     }
@@ -123,13 +128,13 @@ impl Entry {
 mod tests {
     use super::*;
 
-    fn entry(user: &str, began_ms: i64) -> Entry {
+    fn entry(user: &str, began_ms: i64) -> LoginSession {
         let login = Login {
             principal: Principal::user(user),
             expires_at_ms: Some(began_ms + LIFETIME_MS),
             ..Login::anonymous()
         };
-        Entry {
+        LoginSession {
             login,
             revision: None,
             admitted: None,

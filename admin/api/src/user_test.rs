@@ -1,4 +1,4 @@
-//! `POST /users/test`: what a login with a password would get.
+//! `POST /users/test`, which reports the outcome that a login with a password would have.
 
 use mainstem_broker::{
     Caller, Protocol,
@@ -18,9 +18,9 @@ use super::{
 pub struct TestUser {
     pub name: String,
     pub password: String,
-    /// Absent: the user's name.
+    /// The client id of the login, by default the user's name.
     pub client_id: Option<String>,
-    /// Whether it is a login by SASL PLAIN, and not by MQTT.
+    /// Whether to test a SASL PLAIN login instead of an MQTT login.
     #[serde(default)]
     pub kafka: bool,
 }
@@ -38,10 +38,10 @@ pub struct UserTested {
     pub result: TestResult,
     /// Whether the login service was asked.
     pub by_service: bool,
-    /// Why it is not allowed.
+    /// The reason that the login is not allowed.
     pub reason: Option<String>,
     pub expires_at_ms: Option<i64>,
-    /// `None` if the login brings none.
+    /// The rights that come with the login, if there are any.
     pub rights: Option<ShownRights>,
 }
 
@@ -79,6 +79,8 @@ pub(super) async fn test(mut call: Call) -> Reply {
         by_service: is_of_service,
         reason: outcome.as_ref().err().map(|(_, reason)| reason.clone()),
         expires_at_ms: login.and_then(|login| login.expires_at_ms),
-        rights: rights.filter(|it| it.has_any()).map(ShownRights::from),
+        rights: rights
+            .filter(|rights| rights.has_any())
+            .map(ShownRights::from),
     }))
 }

@@ -43,7 +43,7 @@ pub(super) async fn list(call: Call) -> Reply {
     call.blocking(page).await
 }
 
-/// As [`mainstem_broker::security::Users::list`], of the names that start with `prefix`.
+/// Like [`mainstem_broker::security::Users::list`], but only for names that start with `prefix`.
 fn starting_with(
     security: &Security,
     prefix: &str,
@@ -133,8 +133,8 @@ pub(super) async fn import(mut call: Call) -> Reply {
     Ok(as_json(&UsersImported { imported, replaced }))
 }
 
-/// Finds what the import would reject, so that a file sent in several requests can be checked whole
-/// before any of it is written.
+/// Checks one user as the import would, so that a file sent in several requests can be validated
+/// whole before any user is written.
 fn importable(
     security: &Security,
     caller: &Caller,

@@ -1,4 +1,4 @@
-//! What a node contributes to a debug bundle.
+//! The files that a node contributes to a debug bundle.
 //!
 //! Users attach the bundle to public reports. So nothing here reads the log, which holds all records,
 //! users and sessions, and each part of the metadata is included by name.
@@ -30,11 +30,11 @@ pub enum File {
     Metadata,
 }
 
-/// What a file holds.
+/// The content of a file.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Content {
     pub text: String,
-    /// Whether its last lines are left out.
+    /// Whether the last lines are omitted.
     pub truncated: bool,
 }
 
@@ -50,7 +50,7 @@ fn version() -> Value {
     })
 }
 
-/// Every key with the value that is in force. That of a secret is null.
+/// Lists every key with its effective value. The value of a secret is null.
 fn config(config: &Config, image: &Image) -> Value {
     let mut config = config.clone();
     config.cluster.listen = config.cluster.listen_address();
@@ -76,7 +76,7 @@ fn cluster(node: &Started) -> Value {
     })
 }
 
-/// The lines of the metadata. Older segments come last, so a truncated file lacks those first.
+/// The lines of the metadata file. Older segments come last, so truncation drops them first.
 fn metadata(image: &Image) -> impl Iterator<Item = Value> {
     let whole = json!({
         "kind": "cluster",
@@ -135,7 +135,7 @@ fn metadata(image: &Image) -> impl Iterator<Item = Value> {
     first.chain(heads).chain(older)
 }
 
-/// Each partition with its topic's name and its index.
+/// Lists each partition with the topic's name and the partition's index.
 fn partitions(image: &Image) -> impl Iterator<Item = (&str, usize, &PartitionRecord)> {
     image.topics_by_id.values().flat_map(|topic| {
         let indexed = topic.partitions.iter().enumerate();
@@ -146,7 +146,7 @@ fn partitions(image: &Image) -> impl Iterator<Item = (&str, usize, &PartitionRec
 // === impl File ===
 
 impl File {
-    /// All, with their names in the archive. The small ones come first.
+    /// All files, with their names in the archive. The small files come first.
     pub const ALL: [(Self, &str); 7] = [
         (Self::Version, "version.json"),
         (Self::Config, "config.json"),
@@ -157,7 +157,8 @@ impl File {
         (Self::Metadata, "metadata.jsonl"),
     ];
 
-    /// Takes long for a large cluster: call it off the threads that serve clients.
+    /// Renders the file. This is slow for a large cluster, so call it off the threads that serve
+    /// clients.
     pub(super) fn render(self, admin: &Admin) -> Result<Content, Rejection> {
         let node = admin.node()?;
         let image = node.metadata.image();

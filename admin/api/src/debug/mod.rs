@@ -1,8 +1,8 @@
 //! The route behind `mainstem debug bundle`, which returns one file of one node.
 //!
 //! The node that is asked checks the caller, and gets another node's file through
-//! [`Service::DEBUG`]. So one address and one login reach all nodes, whatever their roles. The
-//! service needs no feature level: an older release answers that it does not provide it.
+//! [`Service::DEBUG`]. So one address and one login reach all nodes, regardless of role. The
+//! service needs no feature level, because an older release answers that the service is missing.
 //!
 //! ```text
 //! DEBUG call   version, the file's name as JSON  ->  version, 1 if it is truncated, its text
@@ -31,9 +31,9 @@ use super::{
 
 /// The version of both bodies of the service.
 const VERSION: u8 = 1;
-/// The service's only code: the text of a rejection says why.
+/// The service's only error code. The rejection's text gives the cause.
 const FAILED: u16 = 1;
-/// How long another node has for one file.
+/// The timeout for fetching one file from another node.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
 /// The body of `POST /debug/file`.
@@ -62,7 +62,7 @@ pub(super) async fn file(mut call: Call) -> Reply {
     Ok(as_json(&content))
 }
 
-/// Serves this node's files to other nodes from now on.
+/// Starts to serve this node's files to other nodes.
 pub fn serve(env: &Env, peers: &Peers, admin: &Arc<Admin>) {
     let (env, admin) = (env.clone(), Arc::downgrade(admin));
     peers.serve(Service::DEBUG, Arc::new(Responder { env, admin }));
@@ -75,7 +75,10 @@ async fn own(env: &Env, admin: Arc<Admin>, file: File) -> Result<Content, Reject
 
 pub(super) async fn remote(here: &Started, node: BrokerId, file: File) -> Result<Content, Error> {
     let (image, quorum) = (here.metadata.image(), here.metadata.status());
-    let is_known = image.brokers.get(&node).is_some_and(|it| !it.removed)
+    let is_known = image
+        .brokers
+        .get(&node)
+        .is_some_and(|broker| !broker.removed)
         || quorum.members.iter().any(|member| member.node == node);
     let Some(peers) = here.peers.as_ref().filter(|_| is_known) else {
         return Err(Error::NotFound(format!("the cluster has no node {node}")));

@@ -14,7 +14,7 @@ use crate::{
     reply::{Reply, as_json},
 };
 
-/// The ACLs that are listed.
+/// The maximum number of ACLs that are listed.
 const ACLS_LISTED_MAX: usize = 200;
 
 /// The body of `GET /mqtt/device`.
@@ -30,18 +30,18 @@ pub struct Described {
     pub has_presence: bool,
 }
 
-/// What binds the user of a session.
+/// The roles and ACLs that apply to the user of a session.
 #[derive(Serialize, Deserialize)]
 pub struct Rights {
     pub principal: String,
-    /// No ACL binds a super user.
+    /// Whether the user is a super user, to whom no ACL applies.
     pub super_user: bool,
-    /// Whether `mqtt.allow.without.acl` allows what no ACL denies.
+    /// Whether `mqtt.allow.without.acl` allows everything that no ACL denies.
     pub allow_without_acl: bool,
     pub roles: Vec<String>,
     /// The number of the ACLs of the user, its roles and `User:*`.
     pub acl_count: usize,
-    /// The first of them, in this order.
+    /// The first of those ACLs, in the same order.
     pub acls: Vec<Rule>,
 }
 
@@ -54,7 +54,12 @@ fn rights(security: &Security, device: &Device, allow_without_acl: bool) -> Opti
         true => Vec::new(),
         false => security.users().roles(principal.name()),
     };
-    roles.extend(device.login_rights.iter().flat_map(|it| it.roles.clone()));
+    roles.extend(
+        device
+            .login_rights
+            .iter()
+            .flat_map(|rights| rights.roles.clone()),
+    );
     roles.sort_unstable();
     roles.dedup();
     let super_user = authorizer.is_super_user(&principal);
@@ -85,9 +90,9 @@ pub(crate) async fn show(mut call: Call) -> Reply {
     let device = mqtt.admin().device(&call.caller, &client_id).await?;
     let node = call.admin().node()?;
     let is_open = node.config.security.mqtt_allow_without_acl;
-    // Without the users, their roles would not count.
+    // The users must be loaded, or their roles would be missing.
     let security = node.security.as_ref();
-    let security = security.filter(|it| it.users().check_held().is_ok());
+    let security = security.filter(|security| security.users().check_held().is_ok());
     let rights = security.and_then(|security| rights(security, &device, is_open));
     Ok(as_json(&Described {
         client_id,

@@ -40,7 +40,7 @@ pub struct TestQuery {
 pub struct MqttRoute {
     pub filter: String,
     pub topic: String,
-    /// `None`: the whole MQTT topic.
+    /// The key template. `None` means the whole MQTT topic.
     pub key: Option<String>,
     pub partitions: i32,
     pub from_now: bool,
