@@ -1,4 +1,5 @@
-//! How far the tails of partitions have been handed to the followers that are there.
+//! The progress of the readers that push each partition's newest records to the followers at the
+//! tail.
 
 use std::{
     any::Any,
@@ -13,11 +14,11 @@ use mainstem_metadata::{Gaps, Image};
 use mainstem_record::{Offset, PartitionId, PartitionIndex, TopicId};
 use parking_lot::RwLock;
 
-/// Gaps are looked for only in a range of at least so many offsets, which keeps that off the path of
-/// a message. Those of a recovery or a restore are thousands of times as long.
+/// The smallest range of offsets in which gaps are looked for, which keeps that lookup off the path
+/// of a message. The gap of a recovery or a restore is thousands of times as long.
 const GAP_MIN: i64 = 1 << 19;
 
-/// The progress of the one reader of a partition's tail. It never moves back.
+/// The progress of the one reader of a partition's tail. The position never moves back.
 #[derive(Debug)]
 pub struct TailPosition {
     partition: PartitionId,
@@ -31,12 +32,14 @@ pub struct TailPosition {
     gaps: RwLock<Gaps>,
 }
 
-/// The tails of a topic's partitions at one moment, which all its followers share. A partition that opens
-/// or is added later is in a new value, so that no follower is at its tail without having started there.
+/// A snapshot of the tails of a topic's partitions, shared by all followers of the topic.
+///
+/// A partition that opens or is added later appears only in a new snapshot, so that no follower is
+/// at a tail without having started there.
 #[derive(Debug)]
 pub struct TopicTails {
     topic: TopicId,
-    /// By partition index. `None` if the partition cannot be read yet.
+    /// The tail of each partition, by index. `None` if the partition cannot be read yet.
     tails: Vec<Option<Arc<TailPosition>>>,
     _readers: Box<dyn Any + Send + Sync>,
 }
@@ -44,7 +47,8 @@ pub struct TopicTails {
 // === impl TopicTails ===
 
 impl TopicTails {
-    /// `readers` is dropped with the last follower, and may keep the tails' readers running until then.
+    /// Creates a snapshot. `readers` is dropped with the last follower, and may keep the tails'
+    /// readers running until then.
     pub fn new(
         topic: TopicId,
         tails: Vec<Option<Arc<TailPosition>>>,
@@ -73,7 +77,7 @@ impl TopicTails {
         indexes.map(move |index| PartitionId { topic, index })
     }
 
-    /// Each partition, with its tail if it can be read.
+    /// Lists each partition, with the tail if the partition can be read.
     pub fn partitions(&self) -> impl Iterator<Item = (PartitionId, Option<&Arc<TailPosition>>)> {
         Self::partition_ids(self.topic).zip(self.tails.iter().map(Option::as_ref))
     }
@@ -114,7 +118,7 @@ impl TailPosition {
         }
     }
 
-    /// How many offsets of `range` lie in no gap.
+    /// The number of offsets in `range` that lie in no gap.
     pub fn count(&self, range: Range<Offset>) -> i64 {
         match range.end.0.saturating_sub(range.start.0) {
             length @ ..GAP_MIN => length.max(0),
@@ -122,8 +126,9 @@ impl TailPosition {
         }
     }
 
-    /// Announces that the records below `end` are about to be matched. The reader calls this before it
-    /// looks at the subscriptions, so a subscriber that is listed and then sees a lower value will be found.
+    /// Announces that the records below `end` are about to be matched. The reader calls this before
+    /// looking at the subscriptions, so the reader will find any subscriber that registers and then
+    /// sees a lower value.
     pub fn begin(&self, end: Offset) {
         self.begun.store(end.0, Ordering::SeqCst);
     }
@@ -143,13 +148,15 @@ impl TailPosition {
         self.finish(to);
     }
 
-    /// Notes that `range` was held back and has become deliverable at once. It replaces the range
-    /// that is known if it is larger, or if a subscriber in that one exceeds `lag_max` anyway.
+    /// Records that `range` was held back and has become deliverable all at once. The new range
+    /// replaces the recorded one if it is larger, or if a subscriber in the recorded range exceeds
+    /// `lag_max` anyway.
     pub fn release(&self, range: Range<Offset>, lag_max: i64) {
         let known = self.released();
         let is_larger = range.end.0 - range.start.0 >= known.end - known.start;
         if is_larger || range.start.0 - known.end > lag_max {
-            // The end first: a concurrent reader sees both ranges at worst, never neither.
+            // The end is stored first, so a concurrent reader sees both ranges at worst, and never
+            // neither.
             self.released_end.store(range.end.0, Ordering::SeqCst);
             self.released_start.store(range.start.0, Ordering::SeqCst);
         }
@@ -160,8 +167,8 @@ impl TailPosition {
         start..self.released_end.load(Ordering::SeqCst)
     }
 
-    /// The records by which a subscriber at `offset` is behind. Released ones do not count: however
-    /// fast it is, it could not have read them as they were written.
+    /// The number of records by which a subscriber at `offset` is behind. Released records do not
+    /// count, because not even the fastest subscriber could have read them as they were written.
     pub fn lag(&self, offset: Offset) -> i64 {
         let (begun, released) = (self.begun(), self.released());
         let excused = Offset(released.start).max(offset)..Offset(released.end).min(begun);
@@ -173,18 +180,19 @@ impl TailPosition {
         self.known_end.store(end.0, Ordering::SeqCst);
     }
 
-    /// The tail gets here without a further append, once the open transactions have ended.
+    /// The offset that the tail reaches without a further append, once the open transactions have
+    /// ended.
     pub fn known_end(&self) -> Offset {
         Offset(self.known_end.load(Ordering::SeqCst)).max(self.begun())
     }
 
-    /// The records below this offset are being pushed, or have been.
+    /// The offset below which all records are being pushed, or have been.
     #[inline]
     pub fn begun(&self) -> Offset {
         Offset(self.begun.load(Ordering::SeqCst))
     }
 
-    /// The records below this offset have been pushed.
+    /// The offset below which all records have been pushed.
     #[inline]
     pub fn done(&self) -> Offset {
         Offset(self.done.load(Ordering::SeqCst))

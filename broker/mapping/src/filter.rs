@@ -1,37 +1,38 @@
-//! MQTT filters as sets of topics: cover, intersection, and the placeholders of rules. Pure.
+//! Treats MQTT filters as sets of topics: cover, intersection, and the placeholders of ACL rules.
 //!
 //! Every filter here is legal. As in MQTT, `a/#` also matches `a`, a leading wildcard matches no
 //! topic that begins with `$`, and no topic is empty.
 
 pub use mainstem_metadata::mqtt_routes::covers;
 
-/// What stands for the user's name in a rule.
+/// The placeholder for the user's name in a rule.
 pub const USER: &str = "%u";
-/// What stands for the client id in a rule.
+/// The placeholder for the client id in a rule.
 pub const CLIENT: &str = "%c";
 
-/// What a placeholder matches.
+/// The topic levels that a placeholder matches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Value<'a> {
     /// This topic level.
     Level(&'a str),
-    /// As `+`.
+    /// Any level, as `+` does.
     Any,
     /// No level, so the filter matches nothing.
     Nothing,
 }
 
-/// What `%u` and `%c` match.
+/// The values of the placeholders `%u` and `%c`.
 #[derive(Debug, Clone, Copy)]
 pub struct Values<'a> {
-    /// For `%u`.
+    /// The value of `%u`.
     pub user: Value<'a>,
-    /// For `%c`.
+    /// The value of `%c`.
     pub client: Value<'a>,
 }
 
 impl<'a> Values<'a> {
-    /// A rule's filter without placeholders; `None` if it matches nothing.
+    /// Replaces the placeholders in a rule's filter. Returns `None` if the filter then matches
+    /// nothing.
     pub fn resolve(&self, filter: &str) -> Option<String> {
         let levels = filter.split('/').map(|level| {
             let (mut text, mut is_any) = (String::new(), false);
@@ -47,7 +48,7 @@ impl<'a> Values<'a> {
         Some(levels.collect::<Option<Vec<_>>>()?.join("/"))
     }
 
-    /// Whether the level `own` of a rule, resolved, overlaps `level`. It does not allocate.
+    /// Whether the rule's level `own`, once resolved, overlaps `level`. This does not allocate.
     pub fn overlaps_level(&self, own: &str, level: &str) -> bool {
         let (mut left, mut is_any) = (Some(level), is_wildcard(level));
         for part in self.parts(own) {
@@ -60,7 +61,7 @@ impl<'a> Values<'a> {
         is_any || left.is_some_and(str::is_empty)
     }
 
-    /// The pieces of a rule's level: its text, and the values of its placeholders.
+    /// Splits a rule's level into literal text and the values of the placeholders.
     fn parts(self, mut level: &'a str) -> impl Iterator<Item = Value<'a>> {
         std::iter::from_fn(move || {
             let next = level.find(USER).into_iter().chain(level.find(CLIENT)).min();
@@ -96,7 +97,7 @@ pub fn is_wildcard(level: &str) -> bool {
     matches!(level, "+" | "#")
 }
 
-/// The filter of the topics that both match; `None` if there is no such topic.
+/// Returns a filter for the topics that both filters match, or `None` if there is no such topic.
 pub fn intersection(one: &str, other: &str) -> Option<String> {
     if excludes(one, other) || excludes(other, one) {
         return None;
@@ -122,12 +123,13 @@ pub fn intersection(one: &str, other: &str) -> Option<String> {
     Some(levels.join("/")).filter(|common| !common.is_empty())
 }
 
-/// Whether some topic matches both.
+/// Whether some topic matches both filters.
 pub fn overlaps(one: &str, other: &str) -> bool {
     intersection(one, other).is_some()
 }
 
-/// The filters that no other one covers. Of equivalent ones the first stays.
+/// Returns the filters that no other filter covers. The first of several equivalent filters is
+/// kept.
 pub fn without_covered(filters: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut kept: Vec<String> = Vec::new();
     for filter in filters {

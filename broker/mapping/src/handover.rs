@@ -1,8 +1,9 @@
-//! Order across a change of the routes.
+//! Keeps a subscriber's messages in order across a change of the routes.
 //!
-//! The change moves MQTT topics from one partition to another. A subscriber gets
-//! the former up to the change before it gets the latter past it. The route's own Kafka topic counts on
-//! both sides: under another key, an MQTT topic moves between its partitions.
+//! A change moves MQTT topics from one partition to another. A subscriber must read the old
+//! partition up to the change before reading the new partition past the change. The route's own
+//! Kafka topic counts as both old and new, because a different key moves an MQTT topic between that
+//! topic's partitions.
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
@@ -18,23 +19,28 @@ use crate::{filter, topic::split_first_level};
 /// The changes of the routes before which a subscriber has records left to read.
 pub struct Handovers<'i> {
     image: &'i Image,
-    /// Each with a partition that has lost MQTT topics, and is not read up to the boundary.
+    /// The changes that are waited for, each with a partition that has lost MQTT topics and is not
+    /// yet read up to the boundary.
     pending: Vec<(Change<'i>, PartitionId)>,
-    /// Those for which it is not known yet how far the subscriber has to read.
+    /// The changes for which it is not yet known how far the subscriber has to read.
     unsettled: Vec<Change<'i>>,
-    /// Whether the pending changes hold back every partition that they wait for.
+    /// Whether the pending changes hold back every partition that they wait for, so that none could
+    /// advance.
     is_stuck: bool,
 }
 
 struct Change<'i> {
     route: &'i MqttRoute,
     boundary: &'i Boundary,
-    /// Whether the route's topic gains MQTT topics by it.
+    /// True if the change adds the route, so that the route's Kafka topic gains MQTT topics.
     is_addition: bool,
 }
 
-/// The Kafka topics that a route of the filter `plain` can concern, with the one named `own`: all that
-/// [`shares_topics`] or [`loses_topics`] accept, and few others unless its first level is a wildcard.
+/// Lists the Kafka topics that a route with the filter `plain` can affect, including the topic
+/// named `own`.
+///
+/// The list holds every topic that [`shares_topics`] or [`loses_topics`] accepts, and few others
+/// unless the filter's first level is a wildcard.
 pub fn topics_near<'i>(
     image: &'i Image,
     plain: &str,
@@ -68,9 +74,11 @@ fn shares_name(image: &Image, route: &MqttRoute, name: &str) -> bool {
             || routes.any(|other| filter::overlaps(other.pattern.plain(), plain)))
 }
 
-/// Whether the last change of `older` must be settled before the one that leaves `next` as it is given. That is
-/// so if its boundary may lie in a Kafka topic that gains by the other: where boundaries cross, subscribers read
-/// up to the older one first, so nothing that the other has moved may lie below it.
+/// Whether the last change of `older` must be settled before the change that produces `next`.
+///
+/// That is the case if the older boundary may lie in a Kafka topic that gains MQTT topics by the
+/// newer change. Where boundaries cross, subscribers read up to the older boundary first, so no
+/// record that the newer change has moved may lie below that boundary.
 pub fn must_settle_before(image: &Image, older: &MqttRoute, next: &MqttRoute) -> bool {
     let is_same = older.topic == next.topic;
     let has_keys = |topic: &Topic| is_same && topic.partitions.len() > 1;
@@ -78,11 +86,13 @@ pub fn must_settle_before(image: &Image, older: &MqttRoute, next: &MqttRoute) ->
         (true, true) => {
             shares_name(image, older, &next.topic)
                 || filter::overlaps(older.pattern.plain(), next.pattern.plain())
-                || image.topic(&next.topic).is_some_and(|it| has_keys(it))
-                // Also with one partition: the topic may get more before either change is settled.
+                || image.topic(&next.topic).is_some_and(|topic| has_keys(topic))
+                // This holds even with one partition, because the topic may get more before either
+                // change is settled.
                 || (is_same && takes_from_own_topic(image, older))
         }
-        // The one takes from the overflow topic, and the other gives to it.
+        // The older route moves topics out of the overflow topic, and the newer removal moves
+        // topics into it.
         (true, false) => true,
         (false, true) => is_same,
         (false, false) => is_same || shares_name(image, next, &older.topic),
@@ -94,7 +104,8 @@ pub fn loses_topics(image: &Image, route: &MqttRoute, topic: &Topic) -> bool {
     if !route.is_active() {
         return topic.name == route.topic;
     }
-    // The route's key sends what its own topic held to other partitions.
+    // The route's key moves MQTT topics that were already in the route's Kafka topic to other
+    // partitions.
     let changes_keys = image.feature_level >= FeatureLevel::V3
         && topic.name == route.topic
         && topic.partitions.len() > 1
@@ -102,7 +113,8 @@ pub fn loses_topics(image: &Image, route: &MqttRoute, topic: &Topic) -> bool {
     changes_keys || shares_topics(image, route, topic)
 }
 
-/// Whether the route's own Kafka topic may hold its MQTT topics already, by default or by another route.
+/// Whether the route's own Kafka topic may already hold the route's MQTT topics, by default or by
+/// another route.
 fn takes_from_own_topic(image: &Image, route: &MqttRoute) -> bool {
     let plain = route.pattern.plain();
     let (level, _) = split_first_level(plain);
@@ -123,14 +135,15 @@ fn partitions(topic: &Topic) -> impl Iterator<Item = PartitionId> + use<> {
 // === impl Change ===
 
 impl Change<'_> {
-    /// Whether publishes wait for its settlement. Other nodes may learn of that first.
+    /// Whether publishes are waiting for this change to be settled. Other nodes may learn of the
+    /// settlement first.
     fn is_settling(&self, image: &Image) -> bool {
         !self.boundary.is_settled
             && self.is_addition == self.route.is_active()
             && image.feature_level >= FeatureLevel::V3
     }
 
-    /// Whether a Kafka topic may gain MQTT topics.
+    /// Whether `topic` may gain MQTT topics by this change.
     fn gains(&self, image: &Image, topic: &Topic) -> bool {
         match topic.name == self.route.topic {
             true => self.is_addition || topic.partitions.len() > 1,
@@ -138,7 +151,8 @@ impl Change<'_> {
         }
     }
 
-    /// Whether a Kafka topic loses MQTT topics, and the boundary does not say yet where.
+    /// Whether `topic` loses MQTT topics by this change, at offsets that the boundary does not give
+    /// yet.
     fn is_unsettled_in(&self, image: &Image, topic: &Topic) -> bool {
         !self.boundary.is_settled
             && match self.is_addition {
@@ -147,7 +161,8 @@ impl Change<'_> {
             }
     }
 
-    /// Its offset in a partition of `topic`. Until that is settled, any record may lie before it.
+    /// The change's offset in a partition of `topic`. Until the offset is settled, any record may
+    /// lie before the change.
     fn offset(&self, image: &Image, topic: &Topic, partition: PartitionId) -> Offset {
         match self.is_unsettled_in(image, topic) {
             true => Offset(i64::MAX),
@@ -155,8 +170,8 @@ impl Change<'_> {
         }
     }
 
-    /// Whether the subscriber has to read on in a partition of which it has `left` unread, and which it
-    /// has not read up to the change's offset, `end`.
+    /// Whether the subscriber must read further in partition `id`. `left` is the unread range,
+    /// which starts below the change's offset `end`.
     fn awaits(&self, image: &Image, id: PartitionId, left: &Range<Offset>, end: Offset) -> bool {
         !left.is_empty()
             || (self.boundary.is_fenced && image.count_offsets(id, left.start..end) > 0)
@@ -180,11 +195,11 @@ impl Change<'_> {
 // === impl Handovers ===
 
 impl<'i> Handovers<'i> {
-    /// `unread` goes from the subscriber's position in a partition that it follows to the end that is
-    /// known. Unless a boundary is fenced, only known records are waited for: it may lie above all that is
-    /// ever committed.
+    /// Finds the changes that a subscriber has not passed, or returns `None` if there are none.
     ///
-    /// `None` if the subscriber has passed every change.
+    /// For a followed partition, `unread` gives the range from the subscriber's position to the
+    /// known end. Unless a boundary is fenced, only known records are waited for, because the
+    /// boundary may lie above everything that is ever committed.
     pub fn new(
         image: &'i Image,
         unread: impl Fn(PartitionId) -> Option<Range<Offset>>,
@@ -192,9 +207,10 @@ impl<'i> Handovers<'i> {
         let (mut pending, mut has_passed_all) = (Vec::new(), true);
         let mut unsettled = Vec::new();
         for route in image.mqtt_routes.with_closures() {
-            // Without `from_now` it has moved only what was published while it was added.
+            // Without `from_now`, a route has moved only the messages that were published while the
+            // route was being added.
             let is_being_added = route.is_active() && !route.added.is_settled;
-            // Not `is_fenced`, which a restore clears.
+            // `is_fenced` cannot serve here, because a restore clears it.
             let is_measured = route.added.is_settled && image.feature_level >= FeatureLevel::V3;
             let has_moved = route.from_now || is_measured || is_being_added;
             let addition = has_moved.then_some((&route.added, true));
@@ -236,8 +252,9 @@ impl<'i> Handovers<'i> {
         (!has_passed_all).then_some(handovers)
     }
 
-    /// Whether a partition that a pending change waits for is below its own limit, or such a change has just
-    /// been passed: a live feed moves at any time.
+    /// Whether the subscriber can make progress: an awaited partition is below its own limit, or a
+    /// pending change has just been passed. The latter is possible because a live feed moves at any
+    /// time.
     fn can_advance(&self, unread: &impl Fn(PartitionId) -> Option<Range<Offset>>) -> bool {
         let image = self.image;
         let is_free = |(id, from): (PartitionId, Offset)| {
@@ -272,8 +289,9 @@ impl<'i> Handovers<'i> {
         let gained = changes.filter(|change| change.gains(self.image, topic));
         let offset = |change: &Change<'_>| change.offset(self.image, topic, partition);
         let limit = gained.map(offset).min()?;
-        // The boundaries of concurrent changes can cross, and one partition must always advance. Only then
-        // do versions decide: a restore can give an older change the higher one.
+        // The boundaries of concurrent changes can cross, and one partition must always advance.
+        // Versions decide only in that case, because a restore can give an older change the higher
+        // version.
         match self.is_stuck && partition == *unread {
             true => Some(limit.max(offset(first))),
             false => Some(limit),

@@ -10,22 +10,22 @@ use mainstem_broker_core::Core;
 use mainstem_config::NumberHeaders;
 use mainstem_metadata::FeatureLevel;
 
-/// The value of a header that holds a number. It needs no allocation.
+/// The value of a header that holds a number, stored without an allocation.
 pub(crate) type ShortValue = smallvec::SmallVec<[u8; 24]>;
 
-/// Which of the broker's headers are written as text.
+/// The choice of the broker's headers that are written as text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HeaderFormat {
-    /// None, as feature level 3 requires.
+    /// No header is text, as feature level 3 requires.
     Binary,
-    /// Those whose content only the broker reads.
+    /// The headers that only the broker reads are text.
     OpaqueAsText,
-    /// All of them.
+    /// All headers are text.
     Text,
 }
 
 impl HeaderFormat {
-    /// The format in which a node writes now.
+    /// The format in which this node currently writes.
     pub fn of(core: &Core) -> Self {
         if core.image().feature_level < FeatureLevel::V4 {
             return Self::Binary;
@@ -41,7 +41,8 @@ impl HeaderFormat {
         }
     }
 
-    /// The value of an opaque header whose `binary` form begins with a control character. Its text is base64.
+    /// Encodes an opaque header, whose `binary` form begins with a control character. The text form
+    /// is base64.
     pub fn opaque(self, binary: &[u8]) -> Vec<u8> {
         match self {
             Self::Binary => binary.to_vec(),
@@ -56,8 +57,8 @@ impl HeaderFormat {
             .map_or(Cow::Borrowed(value), Cow::Owned)
     }
 
-    /// The value of a header that holds a `number`, given its `binary` form. The text is decimal, with a leading
-    /// zero where it would have the length of the binary form.
+    /// Encodes a header that holds `number`, given the `binary` form. The text form is decimal,
+    /// with a leading zero if it would otherwise have the length of the binary form.
     pub(crate) fn number(self, number: i64, binary: &[u8]) -> ShortValue {
         if self < Self::Text {
             return binary.into();

@@ -1,9 +1,10 @@
-//! How MQTT and Kafka see each other's records. Pure.
+//! The mapping between MQTT messages and Kafka records. No I/O.
 //!
-//! Without configuration one sentence says it: *MQTT topic = Kafka topic + `/` + key*. What has no
-//! Kafka topic of its own is in the overflow topic with the whole MQTT topic as key. Both maps are
-//! here, as are exposure (`mqtt.access`) and the record's headers and attributes. The operator's
-//! routes, which come first, and the decisions about first levels are metadata and are passed in.
+//! By default, *MQTT topic = Kafka topic + `/` + key*. An MQTT topic that has no Kafka topic of its
+//! own goes to the overflow topic, with the whole MQTT topic as the key. This crate has both
+//! directions of the mapping, the exposure of Kafka topics (`mqtt.access`), and the record's
+//! headers and attributes. The operator's routes, which take precedence, and the decisions about
+//! first levels are metadata, which callers pass in.
 
 pub mod filter;
 mod handover;
@@ -38,33 +39,33 @@ pub use record::{
 pub use topic_of::{KeyPrefix, TopicOf, routes_fingerprint};
 pub use user::{Author, User, UserId};
 
-/// Header: the MQTT topic, where the key is something else.
+/// The header that holds the MQTT topic when the key does not.
 pub(crate) const HEADER_TOPIC: &str = "mqtt.topic";
-/// Header without a value: a route has made the whole MQTT topic the key of this publish.
+/// An empty header that marks a publish whose route has used the whole MQTT topic as the key.
 const HEADER_ROUTED: &str = "mqtt.routed";
-/// What our own headers begin with.
+/// The prefix of the broker's own headers.
 const RESERVED_PREFIX: &str = "mqtt.";
 
-/// The level whose route marks when other levels began to overflow. Its own
-/// messages go to the overflow topic by their name alone.
+/// The first level whose route marks the time at which other levels began to overflow. Messages of
+/// this level always go to the overflow topic.
 pub const MARK_LEVEL: &str = OVERFLOW_TOPIC;
 
-/// Where the records of an MQTT topic go.
+/// The destination of an MQTT topic's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place<'a> {
-    /// To the Kafka topic called `level`, under this key.
+    /// The Kafka topic called `level`, with `key` as the record key.
     Own {
         /// The first level.
         level: &'a str,
-        /// The rest; `None` for a topic without a slash.
+        /// The rest of the MQTT topic. `None` for a topic without a slash.
         key: Option<&'a str>,
     },
-    /// To the overflow topic, under the whole MQTT topic.
+    /// The overflow topic, with the whole MQTT topic as the key.
     Overflow,
 }
 
-/// Where `mqtt_topic` goes by its name alone. A first level that could have a Kafka topic may
-/// still be sent to the overflow topic by its route.
+/// Returns the destination of `mqtt_topic` by name alone. The route of a first level that could
+/// have a Kafka topic may still send that level to the overflow topic.
 pub fn place(mqtt_topic: &str) -> Place<'_> {
     let (level, key) = topic::split_first_level(mqtt_topic);
     if may_have_own_topic(level) {
@@ -90,7 +91,7 @@ pub fn goes_to_overflow(image: &Image, mqtt_topic: &str) -> bool {
     }
 }
 
-/// Whether `level` has a Kafka topic of its own, and no publish went elsewhere before it had.
+/// Whether `level` has its own Kafka topic, and no publish went to another topic before that.
 pub fn was_always_own(image: &Image, level: &str) -> bool {
     image.routes.get(level).is_some_and(|route| {
         let mark = image.routes.get(MARK_LEVEL);
@@ -107,7 +108,8 @@ pub fn is_routed_away(image: &Image, mqtt_topic: &str, kafka_topic: &str) -> boo
     if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
         return route.topic != kafka_topic;
     }
-    // A topic such as `_x` has the producers' records of its level, while publishes overflow.
+    // A Kafka topic such as `_x` holds the Kafka producers' records of that level, while publishes
+    // go to the overflow topic.
     let is_own = topic::split_first_level(mqtt_topic).0 == kafka_topic;
     !(is_own || (kafka_topic == OVERFLOW_TOPIC && goes_to_overflow(image, mqtt_topic)))
 }
@@ -135,9 +137,11 @@ pub fn is_misrouted(image: &Image, mqtt_topic: &str, kafka_topic: &str) -> bool 
             .is_none()
 }
 
-/// What MQTT clients may do with a Kafka topic. Without `mqtt.access`: everything, except with
-/// internal topics, names that begin with `_`, and compacted topics, which hold other people's
-/// configuration and changelogs unless `mqtt.retained` says that they are for MQTT.
+/// Returns the access that MQTT clients have to a Kafka topic.
+///
+/// Without `mqtt.access`, clients have full access, except to internal topics, to names that begin
+/// with `_`, and to compacted topics. Compacted topics hold other applications' configuration and
+/// changelogs, unless `mqtt.retained` marks them as meant for MQTT.
 pub fn access(topic: &Topic, config: &TopicConfig) -> MqttAccess {
     if topic.internal {
         return MqttAccess::None;

@@ -1,4 +1,4 @@
-//! An MQTT message, apart from any packet or record.
+//! An MQTT message, independent of any packet or record.
 
 use std::sync::OnceLock;
 
@@ -8,7 +8,7 @@ use mainstem_env::Timeline;
 
 use crate::Author;
 
-/// What a queued message costs besides payload and topic, in bytes of the queue's budget.
+/// The bytes that a queued message is charged in addition to its payload, topic and properties.
 pub const QUEUED_OVERHEAD_BYTES: usize = 128;
 
 /// Quality of service (MQTT 5.0 section 4.3).
@@ -23,40 +23,36 @@ pub enum QoS {
     ExactlyOnce = 2,
 }
 
-/// A message, decoded once and shared by all who get it.
+/// A message that is decoded once and shared by all receivers.
 #[derive(Debug)]
 pub struct Message {
-    /// The topic name.
     pub topic: String,
-    /// The payload.
     pub payload: Bytes,
-    /// The quality of service with which it was published; 1 for a Kafka producer's record.
+    /// The QoS of the publish. 1 for a Kafka producer's record.
     pub qos: QoS,
-    /// Whether it was published with RETAIN.
+    /// Whether the message was published with RETAIN.
     pub retain: bool,
-    /// Its properties; `expiry_s` is what was published, see [`Message::expiry_remaining_s`].
+    /// The properties. `expiry_s` is the published interval, and [`Message::expiry_remaining_s`]
+    /// gives the remainder.
     pub properties: MessageProperties,
-    /// The timestamp of its record, in milliseconds since the Unix epoch.
+    /// The record's timestamp, in milliseconds since the Unix epoch.
     pub timestamp_ms: i64,
-    /// When it expires, in milliseconds since the Unix epoch.
+    /// The expiry time in milliseconds since the Unix epoch. `None` if the message does not expire.
     pub deadline_ms: Option<i64>,
-    /// Of a retained message: who published it, if security was on.
+    /// The publisher of a retained message, if security was on.
     pub author: Option<Box<Author>>,
     encoded_properties: OnceLock<Bytes>,
 }
 
-/// The properties of a message that travel with it.
+/// The properties that are forwarded with a message.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct MessageProperties {
     /// Payload Format Indicator: 1 is UTF-8.
     pub payload_format: Option<u8>,
     /// Message Expiry Interval in seconds.
     pub expiry_s: Option<u32>,
-    /// Content Type.
     pub content_type: Option<String>,
-    /// Response Topic.
     pub response_topic: Option<String>,
-    /// Correlation Data.
     pub correlation_data: Option<Bytes>,
     /// User Properties, in order, repeats kept.
     pub user: Vec<(String, String)>,
@@ -65,12 +61,12 @@ pub struct MessageProperties {
 // === impl QoS ===
 
 impl QoS {
-    /// Reads it from one byte.
+    /// Reads a QoS from one byte.
     pub fn read(reader: &mut Reader<'_>) -> Option<Self> {
         Self::from_bits(reader.u8()?)
     }
 
-    /// From the two bits of the wire; `None` for 3 and above.
+    /// Converts the two QoS bits. Returns `None` for 3 and above.
     pub const fn from_bits(bits: u8) -> Option<Self> {
         match bits {
             0 => Some(Self::AtMostOnce),
@@ -84,7 +80,7 @@ impl QoS {
 // === impl MessageProperties ===
 
 impl MessageProperties {
-    /// Writes them as the internal topics store them.
+    /// Writes the properties in the format of the internal topics.
     pub fn write<'a>(&self, writer: &'a mut Writer) -> &'a mut Writer {
         writer.optional(self.payload_format, |w, v| {
             w.u8(v);
@@ -120,13 +116,13 @@ impl MessageProperties {
         })
     }
 
-    /// Whether `payload` has the format that they indicate.
+    /// Whether `payload` matches the Payload Format Indicator.
     #[inline]
     pub fn describe(&self, payload: &[u8]) -> bool {
         self.payload_format != Some(1) || std::str::from_utf8(payload).is_ok()
     }
 
-    /// The memory that they take outside the struct, in bytes.
+    /// The heap memory that the properties take, in bytes.
     #[inline]
     fn heap_bytes(&self) -> usize {
         let pair = |(name, value): &(String, String)| {
@@ -164,27 +160,27 @@ impl Message {
         }
     }
 
-    /// Its properties as the protocol crate encodes them. The first receiver calls `encode`, and the
-    /// others share the result.
+    /// Returns the properties as the protocol crate encodes them. The first receiver calls
+    /// `encode`, and the other receivers share the result.
     pub fn encoded_properties(&self, encode: impl FnOnce() -> Bytes) -> &Bytes {
         self.encoded_properties.get_or_init(encode)
     }
 
-    /// The Message Expiry Interval to send, rounded up; 0: expired, do not send. `None`: it does
-    /// not expire.
+    /// The Message Expiry Interval to send, rounded up. 0 means that the message has expired and
+    /// must not be sent, and `None` that it never expires.
     #[inline]
     pub fn expiry_remaining_s(&self, now_ms: i64) -> Option<u32> {
         let remaining_ms = self.deadline_ms?.saturating_sub(now_ms).max(0);
         Some(u32::try_from(remaining_ms.saturating_add(999) / 1000).unwrap_or(u32::MAX))
     }
 
-    /// Whether its deadline has passed.
+    /// Whether the message's deadline has passed.
     #[inline]
     pub fn is_expired(&self, now_ms: i64) -> bool {
         self.deadline_ms.is_some_and(|deadline| deadline <= now_ms)
     }
 
-    /// Whether its Message Expiry Interval has passed. Steps of the clock do not count.
+    /// Whether the Message Expiry Interval has passed. Steps of the clock do not count.
     #[inline]
     pub fn has_expired(&self, time: &Timeline) -> bool {
         self.deadline_ms.is_some() && self.is_expired(time.now_for(self.timestamp_ms))
@@ -195,7 +191,7 @@ impl Message {
         self.expiry_remaining_s(time.now_for(self.timestamp_ms))
     }
 
-    /// What it costs in a queue, in bytes.
+    /// The bytes that the message is charged in a queue.
     #[inline]
     pub fn queued_bytes(&self) -> usize {
         self.payload.len() + self.topic.len() + self.properties.heap_bytes() + QUEUED_OVERHEAD_BYTES

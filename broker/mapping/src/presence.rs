@@ -1,4 +1,4 @@
-//! The MQTT topics of the records in `mqtt.presence`. Pure.
+//! The MQTT topics of the records in `mqtt.presence`.
 
 use std::fmt::Write as _;
 
@@ -12,7 +12,7 @@ pub const LEVEL: &str = "$presence";
 pub const NAMES: &str = "$presence/+";
 /// The first level of the names that EMQX gives the same events.
 pub const ALIAS_LEVEL: &str = "$SYS";
-/// Matches those names.
+/// Matches the EMQX topics of all clients.
 pub const ALIASES: &str = "$SYS/brokers/+/clients/+/+";
 
 /// Whether the first level of a topic or filter is [`LEVEL`].
@@ -22,13 +22,13 @@ pub fn is_name(name: &str) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// Whether the messages of a topic or filter are those of `mqtt.presence`.
+/// Whether the messages of a topic or filter come from `mqtt.presence`.
 #[inline]
 pub fn holds(image: &Image, name: &str) -> bool {
     is_name(name) && image.presence_topic().is_some()
 }
 
-/// Writes the topic of a client to `out`. `false` if it is too long for MQTT.
+/// Writes the topic of a client to `out`. Returns false if the topic is too long for MQTT.
 pub fn write_name(client_id: &str, out: &mut String) -> bool {
     out.clear();
     out.push_str(LEVEL);
@@ -41,15 +41,15 @@ pub fn write_name(client_id: &str, out: &mut String) -> bool {
             continue;
         }
         for byte in bytes {
-            // A string takes any text.
+            // Writing to a string cannot fail.
             let _ = write!(out, "%{byte:02X}");
         }
     }
     out.len() <= TOPIC_BYTES_MAX
 }
 
-/// EMQX's topic for the record whose own topic is `name`. A tombstone has none. The value of a record
-/// begins with its event and its node, so no JSON is parsed for a delivery.
+/// Returns EMQX's topic for the record whose own topic is `name`, or `None` for a tombstone. A
+/// record's value begins with the event and the node, so a delivery parses no JSON.
 pub fn alias(name: &str, value: &[u8]) -> Option<String> {
     let client = name.strip_prefix(LEVEL)?.strip_prefix('/')?;
     let mut fields = value.split(|byte| *byte == b',').map(std::str::from_utf8);
@@ -60,7 +60,7 @@ pub fn alias(name: &str, value: &[u8]) -> Option<String> {
     (alias.len() <= TOPIC_BYTES_MAX).then_some(alias)
 }
 
-/// The own topic of the record that [`alias`] has named.
+/// Converts a topic from [`alias`] back to the record's own topic.
 pub fn name_of_alias(alias: &str) -> Option<String> {
     let client = alias.split('/').nth(4)?;
     Some(format!("{LEVEL}/{client}"))

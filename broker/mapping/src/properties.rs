@@ -1,4 +1,4 @@
-//! Properties of a message as headers of a record, and back.
+//! Converts the properties of a message to the headers of a record, and back.
 
 use bytes::Bytes;
 use mainstem_record::Headers;
@@ -19,24 +19,24 @@ const EXPIRY: &str = "mqtt.expiry";
 pub(super) const CLIENT: &str = "mqtt.client";
 /// The name of the user that published a retained message.
 pub(super) const USER: &str = "mqtt.user";
-/// Its id, if it is a stored user: an i64.
+/// The id of that user as an i64, if the user is stored.
 pub(super) const USER_ID: &str = "mqtt.user-id";
-/// What its login adds to the check of its Write: encoded `LoginRights`.
+/// The encoded `LoginRights` that the user's login adds to the check of Write.
 pub(super) const LOGIN: &str = "mqtt.login";
-/// A user property whose name would be taken for one of ours.
+/// The prefix for a user property whose name would be mistaken for one of the broker's headers.
 const ESCAPE: &str = "mqtt.up.";
 
 /// The longest string or binary value of an MQTT packet.
 const VALUE_BYTES_MAX: usize = 65_535;
 
-/// A header under construction: most names are constant, so most cost no allocation.
+/// A header's name. Most names need no escape, and so no allocation.
 pub(super) enum Name<'a> {
     Plain(&'a str),
     Escaped(String),
 }
 
-/// The name under which a user property is stored. A name that could be taken for a header of ours
-/// is escaped, so that a client cannot spoof one.
+/// Returns the header name for a user property. A name that could be mistaken for one of the
+/// broker's headers is escaped, so that a client cannot spoof such a header.
 pub(super) fn user_header(name: &str) -> Name<'_> {
     if name.starts_with(RESERVED_PREFIX) || name == CONTENT_TYPE {
         Name::Escaped(format!("{ESCAPE}{name}"))
@@ -45,8 +45,8 @@ pub(super) fn user_header(name: &str) -> Name<'_> {
     }
 }
 
-/// Calls `add` with each header of `properties`, user properties aside. `numbers` holds what must
-/// be encoded.
+/// Calls `add` with each header of `properties`, except the user properties. `numbers` holds the
+/// encoded numeric values.
 pub(super) fn own_headers<'a>(
     properties: &'a MessageProperties,
     numbers: &'a Numbers,
@@ -92,8 +92,9 @@ impl Numbers {
     }
 }
 
-/// Reads properties from headers. Returns how many headers had no place in an MQTT message (not
-/// UTF-8, a control character, too long, too many); ours that are malformed count too.
+/// Reads properties from headers. Also returns the number of dropped headers: malformed headers of
+/// the broker, and headers that MQTT cannot carry (not UTF-8, a control character, too long, too
+/// many).
 pub(super) fn read(
     headers: &Headers<'_>,
     payload: &[u8],
@@ -101,13 +102,13 @@ pub(super) fn read(
 ) -> (MessageProperties, usize) {
     let mut properties = MessageProperties::default();
     let mut dropped = 0;
-    // Every publish has that one.
+    // Every publish has the client header, which is not a property.
     for (name, value) in headers
         .iter()
         .filter(|(name, _)| *name != CLIENT.as_bytes())
     {
         let value = value.unwrap_or_default();
-        if !take(&mut properties, (name, value), payload, &share) {
+        if !take(&mut properties, name, value, payload, &share) {
             dropped += 1;
         }
     }
@@ -116,7 +117,8 @@ pub(super) fn read(
 
 fn take(
     properties: &mut MessageProperties,
-    (name, value): (&[u8], &[u8]),
+    name: &[u8],
+    value: &[u8],
     payload: &[u8],
     share: &impl Fn(&[u8]) -> Bytes,
 ) -> bool {
@@ -155,7 +157,7 @@ fn take_reserved(
         PAYLOAD_FORMAT => {
             properties.payload_format = match value {
                 [0 | b'0'] => Some(0),
-                // A Kafka producer may say so wrongly, and subscribers rely on it.
+                // A Kafka producer may claim UTF-8 wrongly, and subscribers rely on the claim.
                 [1 | b'1'] if std::str::from_utf8(payload).is_ok() => Some(1),
                 _ => None,
             };
@@ -175,12 +177,14 @@ fn take_reserved(
             properties.expiry_s = read_number(value, u32::from_be_bytes);
             properties.expiry_s.is_some()
         }
-        // Ours, and not for subscribers: the publisher, the QoS 2 identity, the topic.
+        // The broker's other headers are not for subscribers: the publisher, the QoS 2 identity and
+        // the topic.
         _ => true,
     }
 }
 
-/// An MQTT string that every client takes: UTF-8 without control characters, of at most 65,535 bytes.
+/// Returns `bytes` as a string if every client accepts that: UTF-8 without control characters, of
+/// at most 65,535 bytes.
 fn text(bytes: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
     (text.len() <= VALUE_BYTES_MAX && !topic::has_control_character(bytes)).then_some(text)

@@ -1,7 +1,7 @@
-//! What routes add to the partitions that a filter must read.
+//! The additional partitions that a filter must read because of routes.
 //!
-//! Only the filter's first level counts, as for the default rule, so subscriptions with the same first
-//! level share their positions.
+//! As for the default rule, only the filter's first level counts. So subscriptions with the same
+//! first level share positions.
 
 use mainstem_metadata::{Image, Topic, mqtt_routes::MqttRoute};
 use mainstem_record::{Offset, PartitionId};
@@ -25,8 +25,8 @@ pub fn is_routed_to(image: &Image, filter: &str, topic: &Topic) -> bool {
     routes.any(|route| shares_first_level(route, filter))
 }
 
-/// Where a subscription begins in a partition that it could not match when it was created: at 0, or
-/// where the route began that leads it there.
+/// Returns the offset at which a subscription starts in a partition that it could not match when it
+/// was created. That is 0, or the offset at which the route into that partition began.
 pub fn first_offset(image: &Image, filter: &str, topic: &Topic, partition: PartitionId) -> Offset {
     let (level, _) = split_first_level(filter);
     if matches!(level, "+" | "#") || level == topic.name {

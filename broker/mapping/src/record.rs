@@ -1,4 +1,4 @@
-//! A message as a record, and back.
+//! Converts a message to a record, and back.
 
 use std::borrow::Cow;
 
@@ -18,42 +18,38 @@ use crate::{
     properties::{self, Name},
 };
 
-/// Record attributes, bits 4-5: QoS. They mean something only in a batch with the MQTT mark.
+/// The position of the QoS in the record attributes (bits 4-5). These bits count only in a batch
+/// with the MQTT mark.
 const QOS_SHIFT: u8 = 4;
 /// Record attributes, bit 6: RETAIN.
 const RETAIN_BIT: u8 = 1 << 6;
 
-/// A record with at most this many headers needs no allocation for their list.
+/// The number of headers that a record's header list holds without an allocation.
 const HEADERS_INLINE: usize = 8;
 
 /// A name and a value.
 type Header<'a> = (&'a [u8], Option<&'a [u8]>);
 
-/// The key of a publish, and what its record needs besides to give the MQTT topic back.
+/// The key of a publish, and the header that the record also needs to recover the MQTT topic.
 pub struct RecordKey<'a> {
     text: Option<Cow<'a, str>>,
-    /// The first header of a routed publish. So reading it takes no route, which a node may not know
-    /// yet or any more.
+    /// The first header of a routed publish. With this header a reader needs no route, which a node
+    /// may not know yet or any longer.
     header: Option<(&'static str, &'a str)>,
 }
 
 /// A message that is to become a record.
 pub struct Encode<'a> {
-    /// The record's key.
     pub key: RecordKey<'a>,
-    /// The payload.
     pub payload: &'a [u8],
-    /// The QoS.
     pub qos: QoS,
-    /// The RETAIN flag.
     pub retain: bool,
-    /// The properties.
     pub properties: &'a MessageProperties,
-    /// The publisher.
+    /// The publisher's client id.
     pub client_id: &'a str,
-    /// Its user, with security. Only a retained message's record names it.
+    /// The publisher's user, if security is on. Only a retained message's record stores the user.
     pub user: Option<&'a User>,
-    /// What the record of a retained message keeps of its user's login.
+    /// The login's rights, which only a retained message's record stores.
     pub login_rights: Option<&'a LoginRights>,
     /// The QoS 2 identity.
     pub qos2: Option<Qos2Id>,
@@ -69,7 +65,7 @@ pub fn encode_into(message: &Encode<'_>, records: &mut EncodedRecords) -> usize 
     encode_into_as(HeaderFormat::Binary, message, records)
 }
 
-/// The record of a message and its attributes byte.
+/// Encodes a message as a record. Returns the record and its attributes byte.
 pub fn encode_as(format: HeaderFormat, message: &Encode<'_>) -> (EncodedRecord, u8) {
     let key = message.key.text().map(str::as_bytes);
     let record = with_headers(format, message, |headers| {
@@ -150,13 +146,13 @@ pub fn is_retained(attributes: u8) -> bool {
     attributes & RETAIN_BIT != 0
 }
 
-/// Where a record was found.
+/// The batch in which a record was found.
 pub struct Source<'a> {
-    /// The batch's bytes, for payloads that can be shared with it.
+    /// The batch's bytes, which a payload may share.
     pub batch: &'a Bytes,
 }
 
-/// What delivery asks of a record before it decodes it.
+/// A view of a record that answers delivery's questions before the message is decoded.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
     record: &'a RecordView<'a>,
@@ -192,7 +188,8 @@ impl<'a> RecordKey<'a> {
         self.text.as_deref()
     }
 
-    /// Which of `count` partitions Kafka's partitioner chooses; no key counts as the empty one.
+    /// The partition that Kafka's partitioner chooses among `count`. A missing key counts as the
+    /// empty key.
     #[inline]
     pub fn partition(&self, count: usize) -> PartitionIndex {
         let count = i32::try_from(count).unwrap_or(i32::MAX).max(1);
@@ -203,12 +200,12 @@ impl<'a> RecordKey<'a> {
 // === impl View ===
 
 impl<'a> View<'a> {
-    /// Reads a record's headers. `is_mqtt` says whether MQTT publishes made its batch.
+    /// Creates a view of `record`. `is_mqtt` says whether the batch consists of MQTT publishes.
     pub fn new(record: &'a RecordView<'a>, is_mqtt: bool) -> Self {
         Self { record, is_mqtt }
     }
 
-    /// A Kafka producer's record counts as QoS 1.
+    /// The QoS of the publish. A Kafka producer's record counts as QoS 1.
     #[inline]
     pub fn qos(&self) -> QoS {
         if !self.is_mqtt {
@@ -228,7 +225,7 @@ impl<'a> View<'a> {
         self.is_mqtt && self.record.attributes & RETAIN_BIT != 0
     }
 
-    /// The client id of the publisher, if it came by MQTT.
+    /// The client id of the publisher, if the record came by MQTT.
     pub fn publisher(&self) -> Option<&'a [u8]> {
         if !self.is_mqtt {
             return None;
@@ -236,7 +233,7 @@ impl<'a> View<'a> {
         self.record.headers.last(properties::CLIENT.as_bytes())
     }
 
-    /// Its QoS 2 identity, if it came by MQTT and has one.
+    /// The QoS 2 identity, if the record came by MQTT and has one.
     pub fn qos2(&self) -> Option<Qos2Id> {
         if !self.is_mqtt {
             return None;
@@ -244,7 +241,7 @@ impl<'a> View<'a> {
         Qos2Id::from_header(self.record.headers.last(QOS2_HEADER.as_bytes())?)
     }
 
-    /// The user that published it, if it came by MQTT, retained, while security was on.
+    /// The publisher's user, if the record is a retained MQTT publish made while security was on.
     pub fn user(&self) -> Option<User> {
         if !self.is_mqtt {
             return None;
@@ -257,7 +254,7 @@ impl<'a> View<'a> {
         })
     }
 
-    /// What it keeps of the login of [`Self::user`].
+    /// The login rights that the record stores for [`Self::user`].
     pub fn login_rights(&self) -> Option<LoginRights> {
         if !self.is_mqtt {
             return None;
@@ -266,7 +263,8 @@ impl<'a> View<'a> {
         LoginRights::decode(&HeaderFormat::read_opaque(value))
     }
 
-    /// The message, and how many headers had no place in it. `topic` is the record's MQTT topic.
+    /// Decodes the message, and also returns the number of headers that were dropped. `topic` is
+    /// the record's MQTT topic.
     pub fn message(&self, topic: &str, source: &Source<'_>) -> (Message, usize) {
         let payload = share(source.batch, self.record.value.unwrap_or_default());
         self.message_with(topic, source, payload)
@@ -293,8 +291,8 @@ impl<'a> View<'a> {
     }
 }
 
-/// `part` as a slice of `batch` if it lies within (a compressed body does not) and is worth keeping
-/// the batch in memory for; a copy otherwise.
+/// Returns `part` as a slice of `batch` if the part lies inside the batch and is worth keeping the
+/// batch in memory for. Otherwise returns a copy, as for the body of a compressed batch.
 fn share(batch: &Bytes, part: &[u8]) -> Bytes {
     let bounds = batch.as_ptr_range();
     let range = part.as_ptr_range();

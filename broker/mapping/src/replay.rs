@@ -1,4 +1,4 @@
-//! The syntax of `$replay/FROM/FILTER`, and where such a subscription begins. Pure.
+//! The syntax of `$replay/FROM/FILTER`, and the start of such a subscription.
 
 use crate::{
     limits::REPLAY_FILTER_BYTES_MAX,
@@ -11,25 +11,27 @@ const REPLAY_LEVEL: &str = "$replay";
 /// The FROM of a replay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Since {
-    /// All that is stored.
+    /// All stored messages.
     Earliest,
-    /// So many milliseconds before the SUBSCRIBE.
+    /// This many milliseconds before the SUBSCRIBE.
     Ago(i64),
     /// Milliseconds since the Unix epoch.
     Epoch(i64),
 }
 
-/// What makes a subscription a replay.
+/// The identity and start time of a replay subscription.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ReplayStart {
-    /// Unique in this process; names the replay in the trie and in its session's inbox.
+    /// A number that is unique in this process, and identifies the replay in the trie and in the
+    /// session's inbox.
     pub number: u64,
-    /// Older records belong to it if their timestamp is at least this.
+    /// The lowest timestamp with which a record from before the SUBSCRIBE belongs to the replay.
     pub from_ms: i64,
 }
 
-/// Parses a filter as SUBSCRIBE carries it: its FROM if it is a replay, and the filter behind that.
-/// `None` if it is illegal, which includes any nesting of `$replay` with itself or `$share`.
+/// Parses a filter from SUBSCRIBE into the FROM of a replay, if any, and the remaining filter.
+/// Returns `None` for an illegal filter, which includes any nesting of `$replay` with itself or
+/// `$share`.
 pub fn parse_subscription(full: &str) -> Option<(Option<Since>, ParsedFilter<'_>)> {
     let (since, parsed) = match topic::split_first_level(full) {
         (REPLAY_LEVEL, rest) if full.len() <= REPLAY_FILTER_BYTES_MAX => {

@@ -1,4 +1,4 @@
-//! Topic names and filters of MQTT: legality and matching (MQTT 5.0 section 4.7). Pure.
+//! Validation and matching of MQTT topic names and filters (MQTT 5.0 section 4.7).
 
 /// The longest topic name or filter, in bytes of UTF-8: MQTT's strings carry a 16-bit length.
 pub const TOPIC_BYTES_MAX: usize = 65_535;
@@ -6,7 +6,7 @@ pub const TOPIC_BYTES_MAX: usize = 65_535;
 /// The prefix of a shared subscription (MQTT 5.0 section 4.8.2).
 const SHARE_PREFIX: &str = "$share/";
 
-/// First levels that are the broker's.
+/// The first levels that are reserved for the broker.
 const RESERVED_LEVELS: [&str; 4] = ["$SYS", "$share", "$replay", "$CONTROL"];
 
 /// Whether `text` has a control character or a Unicode noncharacter, or is not UTF-8. A receiver may
@@ -23,8 +23,8 @@ pub fn has_control_character(text: &[u8]) -> bool {
     std::str::from_utf8(text).map_or(true, |text| text.contains(is_disallowed))
 }
 
-/// Whether only the broker may publish to `topic`. Other `$` topics are applications', and so is the
-/// one on which a bridge reports its state.
+/// Whether only the broker may publish to `topic`. Applications may use other `$` topics, and the
+/// topic on which a bridge reports its state.
 #[inline]
 pub fn is_reserved(topic: &str) -> bool {
     // The client id in between may have slashes.
@@ -76,7 +76,7 @@ pub fn level_count(topic: &str) -> usize {
     topic.bytes().filter(|byte| *byte == b'/').count() + 1
 }
 
-/// What comes before the first `/`, and what comes after it if there is one.
+/// Splits a topic at the first `/`. The second part is `None` if there is no slash.
 #[inline]
 pub fn split_first_level(topic: &str) -> (&str, Option<&str>) {
     match topic.split_once('/') {
@@ -103,7 +103,7 @@ pub fn matches(filter: &str, topic: &str) -> bool {
     names.next().is_none()
 }
 
-/// What a filter in SUBSCRIBE stands for.
+/// A parsed filter from SUBSCRIBE.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ParsedFilter<'a> {
     /// An ordinary filter.
@@ -117,7 +117,7 @@ pub enum ParsedFilter<'a> {
     },
 }
 
-/// Parses a filter as SUBSCRIBE carries it; `None` if it is illegal.
+/// Parses a filter from SUBSCRIBE. Returns `None` for an illegal filter.
 pub fn parse_filter(filter: &str) -> Option<ParsedFilter<'_>> {
     let parsed = match filter.strip_prefix(SHARE_PREFIX) {
         None if filter == "$share" => return None,

@@ -1,7 +1,8 @@
-//! The MQTT topic of a record.
+//! Derives the MQTT topic of a record.
 //!
-//! A publish says in its record which topic it has. A Kafka producer's record gets its topic from the
-//! routes that held at its offset, and never one that they send to another Kafka topic.
+//! The record of a publish identifies its own topic. A Kafka producer's record gets a topic from
+//! the routes that held at the record's offset, and never a topic that those routes send to another
+//! Kafka topic.
 
 use std::ops::Range;
 
@@ -17,24 +18,24 @@ use crate::{
     presence, topic,
 };
 
-/// What the MQTT topic of a record depends on.
+/// The context from which the MQTT topic of a record is derived.
 pub struct TopicOf<'a> {
-    /// The Kafka topic.
     pub kafka_topic: &'a str,
-    /// The partition.
     pub partition: PartitionId,
-    /// The standing routes.
+    /// The metadata that holds the routes.
     pub image: &'a Image,
     /// Whether the batch has the MQTT mark, which nobody else can set.
     pub is_mqtt: bool,
 }
 
-/// A test that spares a reader the topics of most records that it does not want; see [`TopicOf::key_prefix`].
+/// A cheap test on the key, with which a reader skips most unwanted records without deriving
+/// topics. See [`TopicOf::key_prefix`].
 #[derive(Debug, Clone, Copy)]
 pub struct KeyPrefix<'a>(&'a [u8]);
 
 impl KeyPrefix<'_> {
-    /// Whether the record is known not to have such a topic. After a route, its key tells nothing.
+    /// Whether the record's topic certainly lacks the prefix. A routed record is never ruled out,
+    /// because its key may be anything.
     #[inline]
     pub fn rules_out(self, record: &RecordView<'_>) -> bool {
         let is_route =
@@ -50,8 +51,8 @@ impl KeyPrefix<'_> {
 }
 
 impl<'a> TopicOf<'a> {
-    /// Writes the MQTT topic of a record to `out`. `false`: it has none, because a Kafka producer wrote
-    /// it here while a route sent its topic elsewhere.
+    /// Writes the MQTT topic of a record to `out`. Returns false if the record has no topic,
+    /// because a Kafka producer wrote it here while a route sent that topic elsewhere.
     pub fn write(&self, record: &RecordView<'_>, out: &mut String) -> bool {
         out.clear();
         let key = record.key.and_then(|key| std::str::from_utf8(key).ok());
@@ -105,11 +106,11 @@ impl<'a> TopicOf<'a> {
         }
     }
 
-    /// What the keys of its records begin with if their MQTT topics begin with `prefix`.
+    /// Returns the prefix that a record's key must have for the MQTT topic to begin with `prefix`.
     pub fn key_prefix<'p>(&self, prefix: &'p str) -> KeyPrefix<'p> {
         let rest = prefix
             .strip_prefix(self.kafka_topic)
-            .and_then(|it| it.strip_prefix('/'));
+            .and_then(|rest| rest.strip_prefix('/'));
         let is_known = self.is_mqtt && self.kafka_topic != OVERFLOW_TOPIC;
         KeyPrefix(rest.filter(|_| is_known).unwrap_or_default().as_bytes())
     }
@@ -137,16 +138,16 @@ impl<'a> TopicOf<'a> {
             .is_none_or(|route| route.topic == self.kafka_topic)
     }
 
-    /// Whether a record's MQTT topic may still change. A Kafka producer's may: with the decision of a
-    /// first level, if it names its topic or is in the overflow topic, and while a change of the routes
-    /// is not settled.
+    /// Whether a record's MQTT topic may still change. Only a Kafka producer's record can change
+    /// its topic: while a change of the routes is not settled, or through the decision about a
+    /// first level if the record names a topic or is in the overflow topic.
     pub fn may_change(&self, headers: &Headers<'_>, are_routes_settled: bool) -> bool {
         let is_named = || !headers.is_empty() && headers.last(HEADER_TOPIC.as_bytes()).is_some();
         !self.is_mqtt && (!are_routes_settled || self.kafka_topic == OVERFLOW_TOPIC || is_named())
     }
 
-    /// A publish keeps the topic that it was published to: with a control character it is not sent,
-    /// rather than sent under another name.
+    /// Writes the topic of a publish, which never changes. A topic with a control character is kept
+    /// too: the message is then not sent, rather than sent under another name.
     fn write_published(&self, key: Option<&str>, headers: &Headers<'_>, out: &mut String) {
         // A route's header comes first.
         let whole = match headers.iter().next() {
@@ -162,7 +163,8 @@ impl<'a> TopicOf<'a> {
         }
     }
 
-    /// The Kafka topic, and the key if it can be a part of a topic name.
+    /// Writes the default topic: the Kafka topic, followed by the key if the key can be part of a
+    /// topic name.
     fn write_default(&self, key: Option<&str>, is_usable: impl Fn(&str) -> bool, out: &mut String) {
         out.clear();
         out.push_str(self.kafka_topic);
@@ -175,8 +177,9 @@ impl<'a> TopicOf<'a> {
         }
     }
 
-    /// The topic that `key` stands for by a route into this Kafka topic: as the whole topic, or by the
-    /// route's key template. If both fit, the reading wins that a publish would have been given.
+    /// Writes the topic that `key` stands for under a route into this Kafka topic, and returns
+    /// whether there is one. The key is either the whole topic or follows the route's key template.
+    /// If both fit, the topic whose publish would have produced this key wins.
     fn write_routed(&self, key: &str, offset: Offset, out: &mut String) -> bool {
         let routes = self.routes().to_topic(self.kafka_topic);
         if routes.is_empty() {
@@ -201,8 +204,8 @@ impl<'a> TopicOf<'a> {
         whole.is_some()
     }
 
-    /// Whether a publish to `name` went to this very Kafka topic when the record at `offset` was
-    /// written: else a producer could publish as any topic.
+    /// Whether a publish to `name` went to this Kafka topic when the record at `offset` was
+    /// written. Without this check, a producer could publish as any topic.
     fn routes_back(&self, name: &str, offset: Offset) -> bool {
         if !is_deliverable(name) {
             return false;
@@ -226,9 +229,11 @@ impl<'a> TopicOf<'a> {
     }
 }
 
-/// A digest of all that [`TopicOf::candidates`] takes from the metadata for the records at `offsets`: the
-/// routes into the partition's topic, and the part of `offsets` in which each holds. It is 0 without such
-/// routes. Dictionaries store it, so it must not change between releases.
+/// A digest of the metadata that [`TopicOf::candidates`] uses for the records at `offsets`: the
+/// routes into the partition's topic, and the part of `offsets` in which each route holds.
+///
+/// The digest is 0 without such routes. Dictionaries store it, so the algorithm must not change
+/// between releases.
 pub fn routes_fingerprint(image: &Image, partition: PartitionId, offsets: &Range<Offset>) -> u64 {
     if image.mqtt_routes.all().is_empty() {
         return 0;
@@ -269,7 +274,7 @@ fn is_usable_key(key: &str) -> bool {
     topic::is_safe_name(key) && topic::level_count(key) < SENT_TOPIC_LEVELS_MAX
 }
 
-/// The header `mqtt.topic`.
+/// The value of the header `mqtt.topic`.
 fn named<'h>(headers: &Headers<'h>) -> Option<&'h str> {
     if headers.is_empty() {
         return None;

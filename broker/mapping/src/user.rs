@@ -7,45 +7,46 @@ use mainstem_broker_core::{
     codec::{Reader, Writer},
 };
 
-/// Tells a user from an earlier one of the same name: the offset of the record that created it.
+/// The offset of the record that created a user, which distinguishes the user from an earlier one
+/// of the same name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct UserId(pub i64);
 
-/// A user, told from an earlier one of the same name.
+/// A user, with the id that distinguishes it from an earlier user of the same name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
-    /// Its name.
     pub principal: Principal,
-    /// `None` if it is not stored, and so cannot be removed.
+    /// `None` if the user is not stored, and so cannot be removed.
     pub id: Option<UserId>,
 }
 
-/// Who published a retained message while security was on.
+/// The publisher of a retained message that was published while security was on.
 #[derive(Debug)]
 pub struct Author {
-    /// The publisher's user.
     pub user: User,
-    /// What `%c` stood for.
+    /// The publisher's client id, which is the value of `%c`.
     pub client_id: Arc<str>,
-    /// The roles of its login, and whether the login's rules allowed the message.
+    /// The roles of the publisher's login, and whether the login's rules allowed the message.
     pub login_rights: Option<Arc<LoginRights>>,
-    /// The stamp of the rules that were last asked, and in the lowest bit whether they allow it.
+    /// The cached verdict: the stamp of the rules that were last checked, and in the lowest bit
+    /// whether those rules allow the message.
     pub verdict: AtomicU64,
 }
 
 // === impl UserId ===
 
 impl UserId {
-    /// Stands for whom the login service has admitted, who is never a stored user.
+    /// The id of every user that the login service has admitted. Such a user is never stored.
     pub const OF_SERVICE: Self = Self(-1);
-    /// In a backup and after its restore, a user that had been removed. The first record is no user's.
+    /// The id of a removed user in a backup and after a restore. The record at offset 0 belongs to
+    /// no user.
     pub const REMOVED: Self = Self(0);
 }
 
 // === impl User ===
 
 impl User {
-    /// Writes it as the internal topics store it.
+    /// Writes the user in the format of the internal topics.
     pub fn write(&self, writer: &mut Writer) {
         writer.text(&self.principal.0).optional(self.id, |w, id| {
             w.i64(id.0);
@@ -59,7 +60,8 @@ impl User {
         })
     }
 
-    /// Reads the user with which a value ends, if it goes on at all. `None` if it is corrupt.
+    /// Reads the optional user at the end of a value. Returns `Some(None)` if no bytes are left,
+    /// and `None` if the value is corrupt.
     pub fn read_trailing(reader: &mut Reader<'_>) -> Option<Option<Self>> {
         match reader.rest().is_empty() {
             true => Some(None),

@@ -14,8 +14,8 @@ use rustc_hash::FxHashMap;
 
 use crate::{TailPosition, TopicTails};
 
-/// The time between looks at a partition that waits at a change of the routes. The tails that it waits
-/// for may pass the change without a record for this follower, and then wake nobody.
+/// The interval at which a partition that waits at a change of the routes is checked again. The
+/// awaited tails may pass the change without a record for this follower, and then cause no wake-up.
 const ROUTE_PAUSE: Duration = Duration::from_millis(500);
 /// An offset above every record.
 const NO_END: Offset = Offset(i64::MAX);
@@ -27,17 +27,17 @@ pub struct LogFollower {
     topics: Vec<Arc<TopicTails>>,
     /// The partitions of `topics` in which the follower has not begun yet.
     deferred: BTreeMap<PartitionId, StartAt>,
-    /// The followed partitions in which the follower is not simply at the tail.
+    /// The followed partitions in which the follower's position differs from the tail's.
     cursors: FxHashMap<PartitionId, Cursor>,
-    /// The partitions whose cursor is behind, in the order of their turns.
+    /// The partitions whose cursor is behind, in the order in which they are read.
     behind: VecDeque<PartitionId>,
-    /// The positions in the partitions that are not followed now.
+    /// The positions in partitions that are not currently followed.
     parked: BTreeMap<PartitionId, Offset>,
     /// The version of the routes whose changes the follower has passed in all partitions.
     passed_routes: u64,
     /// False if the records have no MQTT topics, so that routes do not order them.
     follows_routes: bool,
-    /// The records by which the follower may be behind before QoS 0 is shed.
+    /// The number of records by which the follower may lag before QoS 0 is shed.
     lag_max: i64,
 }
 
@@ -53,9 +53,9 @@ struct Cursor {
 /// The reason for which a subscriber begins to follow a partition. A later variant skips more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StartAt {
-    /// The subscriber goes on at its parked position, or at the start of its subscriptions.
+    /// The subscriber continues at its parked position, or at the start of its subscriptions.
     Left,
-    /// The same, after a time without a connection.
+    /// Like `Left`, after a time without a connection.
     Resumed,
     /// The subscriber skips to the end.
     End,
@@ -70,7 +70,7 @@ pub struct Begin {
     pub online_from: Offset,
 }
 
-/// A record that matches, as far as a follower needs to know it.
+/// A matching record, reduced to the fields that a follower needs.
 pub trait Record {
     /// The record's offset.
     fn offset(&self) -> Offset;
@@ -88,7 +88,7 @@ impl<T: Record> Record for &T {
     }
 }
 
-/// The follower's decision on a record, which its owner carries out.
+/// The follower's decision on a record, which the follower's owner carries out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
     /// The record is delivered.
@@ -100,20 +100,20 @@ pub enum Fate {
 /// The read that a follower needs next, or the time for which it needs none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextRead {
-    /// The matching records of this read are to be given to [`LogFollower::read`].
+    /// The owner must do this read, and pass the matching records to [`LogFollower::read`].
     Read(ReadRequest),
-    /// Nothing is to be read before this time, or without one, before the follower changes.
+    /// No read is needed before this time. With `None`, no read is needed until the follower
+    /// changes.
     Wait(Option<Duration>),
 }
 
 /// One read for a follower that is behind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadRequest {
-    /// The partition to read.
     pub partition: PartitionId,
     /// The first offset to read.
     pub from: Offset,
-    /// The records from here on would not be offered yet.
+    /// The offset from which records would not be offered yet.
     pub end: Offset,
     /// The tail's reader has seen the records below this offset.
     pub tail: Offset,
@@ -131,7 +131,8 @@ pub struct Advance {
 // === impl ReadRequest ===
 
 impl ReadRequest {
-    /// A read from `from` on that no follower has asked for, such as a count.
+    /// Creates a request without an end, for a read that no follower has asked for, such as a
+    /// count.
     pub fn unbounded(partition: PartitionId, from: Offset) -> Self {
         Self {
             partition,
@@ -167,10 +168,12 @@ impl LogFollower {
         }
     }
 
-    /// Begins in those partitions of a topic that it does not follow yet. The subscriber must already be
-    /// known to the tails' readers. `begin` is given each such partition and its parked position. If it
-    /// returns `None`, or the partition has no tail, a later call begins there. Nothing is offered before
-    /// the owner has asked for [`LogFollower::next_read`], so it can deliver retained messages first.
+    /// Starts to follow the partitions of a topic that are not followed yet.
+    ///
+    /// The subscriber must already be known to the tails' readers. `begin` is called with each such
+    /// partition and its parked position. If `begin` returns `None`, or the partition has no tail,
+    /// the partition is deferred to a later call. No record is offered until the owner calls
+    /// [`LogFollower::next_read`], so the owner can deliver retained messages first.
     pub fn follow(
         &mut self,
         tails: &Arc<TopicTails>,
@@ -179,7 +182,7 @@ impl LogFollower {
     ) {
         let place = self.place_of(tails.topic());
         let former = place.ok().map(|place| self.topics[place].clone());
-        // A caller may have been overtaken by one with newer tails.
+        // Another caller may already have passed newer tails.
         let has_tail = |id: PartitionId| tails.get(id.index).is_some();
         let mut known = former.iter().flat_map(|former| former.partitions());
         let is_newest = known.all(|(id, tail)| tail.is_none() || has_tail(id));
@@ -223,7 +226,7 @@ impl LogFollower {
         }
     }
 
-    /// Stops following the topics that `keep` rejects, and parks its positions in them.
+    /// Stops following the topics that `keep` rejects, and parks the positions in those topics.
     pub fn park(&mut self, keep: impl Fn(TopicId) -> bool) {
         let positions = self.followed().filter(|(id, _)| !keep(id.topic));
         let positions: Vec<_> = positions.collect();
@@ -245,7 +248,7 @@ impl LogFollower {
         self.shrink();
     }
 
-    /// Sets the position in a partition that is not followed now.
+    /// Sets the position in a partition that is not currently followed.
     pub fn park_at(&mut self, partition: PartitionId, next: Offset) {
         if self.tail(partition).is_none() {
             self.parked.insert(partition, next);
@@ -280,7 +283,8 @@ impl LogFollower {
         self.deferred.keys().copied()
     }
 
-    /// The first offset of a partition that the follower has not passed, also if that position is parked.
+    /// The first offset of a partition that the follower has not passed, whether the partition is
+    /// followed or parked.
     pub fn position(&self, partition: PartitionId) -> Option<Offset> {
         match self.tail(partition) {
             Some(tail) => Some(self.cursor(tail).next),
@@ -324,7 +328,7 @@ impl LogFollower {
         self.behind.is_empty()
     }
 
-    /// Whether the follower reads a partition itself, so that nothing has to be pushed to it.
+    /// Whether the follower reads `partition` by itself, so that no records need to be pushed.
     #[inline]
     pub fn is_behind(&self, partition: PartitionId) -> bool {
         !self.is_caught_up() && self.cursors.get(&partition).is_some_and(|at| at.is_behind)
@@ -336,7 +340,7 @@ impl LogFollower {
         tails.map(|tail| (&**tail, self.cursor(tail).next))
     }
 
-    /// The most records by which the follower is behind in a partition.
+    /// The follower's largest lag in any partition, in records.
     pub fn lag(&self) -> i64 {
         let lags = self.behind().map(|(tail, next)| tail.lag(next));
         lags.max().unwrap_or(0)
@@ -349,8 +353,8 @@ impl LogFollower {
         })
     }
 
-    /// Leaves the tail of a partition, so that its next records are read. Returns the position, or `None`
-    /// if the follower was not at that tail.
+    /// Leaves the tail of a partition, so that further records are read instead of pushed. Returns
+    /// the position, or `None` if the follower was not at that tail.
     pub fn fall_behind(&mut self, partition: PartitionId) -> Option<Offset> {
         let cursor = self.cursor(self.tail(partition)?);
         let next = (!cursor.is_behind).then_some(cursor.next)?;
@@ -366,7 +370,8 @@ impl LogFollower {
         }
     }
 
-    /// Goes on reading a followed partition at `next`, which may be above or below its position.
+    /// Continues reading a followed partition at `next`, which may be above or below the current
+    /// position.
     pub fn seek(&mut self, partition: PartitionId, next: Offset) {
         let Some(mut cursor) = self.tail(partition).map(|tail| self.cursor(tail)) else {
             return;
@@ -395,14 +400,15 @@ impl LogFollower {
         }
     }
 
-    /// Gives the next turn to a partition, if it is behind.
+    /// Makes `partition` the next one to read, if the follower is behind there.
     pub fn prefer(&mut self, partition: PartitionId) {
         if let Some(place) = self.behind.iter().position(|id| *id == partition) {
             self.behind.rotate_left(place);
         }
     }
 
-    /// Says which partition is to be read. They take turns, and those that have reached the tail stay there.
+    /// Returns the next read. The partitions that are behind take turns, and a partition that has
+    /// reached the tail stays there.
     pub fn next_read(&mut self, image: &Image, now: Duration) -> NextRead {
         if self.is_caught_up() {
             return NextRead::Wait(None);
@@ -446,8 +452,9 @@ impl LogFollower {
         NextRead::Wait((earliest < Duration::MAX).then_some(earliest))
     }
 
-    /// Offers the matching records that the reader of `tail` has found, in order. `take` returns false if
-    /// the owner is full. The result is `None` if the follower is not at that tail, and nothing is offered.
+    /// Offers the matching records that the reader of `tail` has found, in order. `take` returns
+    /// false if the owner is full. Returns `None` and offers nothing if the follower is not at that
+    /// tail.
     pub fn push<T: Record>(
         &mut self,
         image: &Image,
@@ -456,14 +463,14 @@ impl LogFollower {
         take: impl FnMut(T, Fate) -> bool,
     ) -> Option<Advance> {
         let partition = tail.partition();
-        // A reader that was stopped may still finish its round while its successor runs.
+        // A stopped reader may still finish its round while the next reader runs.
         self.tail(partition)
             .filter(|own| std::ptr::eq(&raw const ***own, tail))?;
         let mut cursor = Some(self.cursor(tail)).filter(|cursor| !cursor.is_behind)?;
         let limit = self.route_limit(image, partition);
         let (stop, is_blocked) = self.offer(tail, &mut cursor, limit, records, take);
-        // The cursor stays until the tail has passed it. A position below a record that is already in flight
-        // would repeat that record after a crash.
+        // The cursor is kept until the tail has passed it. A position below a record that is
+        // already in flight would repeat that record after a crash.
         cursor.next = stop.unwrap_or(cursor.next);
         cursor.is_behind = stop.is_some();
         self.set_cursor(partition, cursor);
@@ -518,7 +525,8 @@ impl LogFollower {
         self.cursors = cursors;
     }
 
-    /// Returns the offset at which offering has stopped before the last record, and whether `take` has declined.
+    /// Offers `records` to `take`. Returns the offset at which the offering stopped early, if it
+    /// did, and whether `take` declined a record.
     fn offer<T: Record>(
         &self,
         tail: &TailPosition,
@@ -545,7 +553,7 @@ impl LogFollower {
         (None, false)
     }
 
-    /// `None` if the record is not offered at all.
+    /// Decides the fate of a record. Returns `None` if the record is not offered at all.
     #[inline]
     fn fate(
         &self,
@@ -581,12 +589,13 @@ impl LogFollower {
         handovers
     }
 
-    /// The offsets of a partition that the follower is still to pass, as far as a change of the routes waits for them.
+    /// The offsets of a partition that the follower has yet to pass, for deciding whether a change
+    /// of the routes must wait.
     fn unread(&self, partition: PartitionId) -> Option<Range<Offset>> {
         if let Some(tail) = self.tail(partition) {
             return Some(self.cursor(tail).next..tail.known_end());
         }
-        // A partition in which the follower is about to go on may have any number of records.
+        // A deferred partition in which the follower will resume may have any number of records.
         let parked = self.parked.get(&partition).copied();
         match self.deferred.get(&partition)? {
             StartAt::Left => None,
@@ -617,7 +626,7 @@ impl LogFollower {
         tails.map(|tail| (tail.partition(), self.cursor(tail).next))
     }
 
-    /// The cursor in the partition of `tail`, whether the follower keeps one or not.
+    /// The cursor in the partition of `tail`. If none is stored, it is derived from the tail.
     fn cursor(&self, tail: &TailPosition) -> Cursor {
         let at_tail = Cursor {
             next: tail.done(),
@@ -642,7 +651,7 @@ impl LogFollower {
         if cursor.is_behind && !was_behind {
             self.behind.push_back(partition);
         } else if was_behind && !cursor.is_behind {
-            // The partition whose turn it was is at one of the two ends.
+            // The partition that was just read is at one end of the queue.
             if self.behind.back() == Some(&partition) {
                 self.behind.pop_back();
             } else if let Some(place) = self.behind.iter().position(|id| *id == partition) {
@@ -655,7 +664,7 @@ impl LogFollower {
 // === impl Cursor ===
 
 impl Cursor {
-    /// Whether the tail's own position says the same.
+    /// Whether the tail's position implies this cursor, so that the cursor need not be stored.
     fn is_redundant(&self, tail: &TailPosition) -> bool {
         !self.is_behind && self.next.max(self.online_from) <= tail.done()
     }
