@@ -1,8 +1,8 @@
 //! The coordinators of consumer groups ([`Groups`]) and of [`Transactions`], and the data path of share
 //! groups ([`Shares`]).
 //!
-//! They share a crate because they need each other: offsets are committed in transactions, and a
-//! transaction's markers go to the group log.
+//! The coordinators share a crate because they need each other: offsets are committed in
+//! transactions, and a transaction's markers go to the group log.
 
 pub mod groups;
 mod shares;

@@ -25,22 +25,22 @@ use super::{
 };
 use crate::{ShareOffset, Shares};
 
-/// The types of groups.
+/// The group types, as ListGroups reports and filters by name.
 const CLASSIC: &str = "classic";
 const CONSUMER: &str = "consumer";
 const SHARE: &str = "share";
 
-/// How long the deletion of an unknown group looks for its state as a share group.
+/// The longest time that deleting an unknown group waits to find share group state under its id.
 const LEFTOVERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Groups whose lag is computed: each becomes a time series.
+/// The most groups whose lag is computed. Each group becomes a time series.
 const LAG_GROUPS_MAX: usize = 1000;
 
 /// The longest group id that is its own metric label, in bytes.
 const LABEL_BYTES_MAX: usize = 255;
 
-/// A group id as a metric label. One that is too long or has control characters is escaped and cut,
-/// and ends in a hash that keeps it apart from others.
+/// Returns a group id as a metric label. An id that is too long or has control characters is
+/// escaped and truncated, and gets a hash suffix that keeps the label distinct.
 fn label(group: &str) -> String {
     if group.len() <= LABEL_BYTES_MAX && !group.contains(char::is_control) {
         return group.to_owned();
@@ -60,9 +60,10 @@ fn label(group: &str) -> String {
 // === impl Groups ===
 
 impl Groups {
-    /// All groups in one of these states and of one of these types; none given = all. Upper and
-    /// lower case are the same. Fails while groups that this node coordinates are not loaded.
-    /// A caller who may not describe the cluster gets only the groups that it may describe.
+    /// Lists the groups in one of `states` and of one of `types`, ignoring case. An empty filter
+    /// matches all groups. Fails while any groups that this node coordinates are not loaded. A
+    /// caller without the right to describe the cluster gets only the groups that the caller may
+    /// describe.
     pub fn list(
         &self,
         caller: &Caller,
@@ -75,7 +76,7 @@ impl Groups {
         };
         let terms = self.coordinator.runtime.serving_all()?;
         let groups = self.coordinator.all();
-        // The groups of a term go with it, perhaps before they were collected.
+        // A term that ends removes its groups, perhaps before they were collected above.
         if terms.iter().any(|term| term.is_over()) {
             return Err(ErrorCode::CoordinatorLoadInProgress);
         }
@@ -83,7 +84,7 @@ impl Groups {
             |resource: Resource<'_>| self.rights(caller).allows(Operation::Describe, resource);
         let sees_all = sees(Resource::Cluster);
         let groups = groups.into_iter();
-        let visible = groups.filter(|it| sees_all || sees(Resource::Group(&it.name)));
+        let visible = groups.filter(|group| sees_all || sees(Resource::Group(&group.name)));
         let listed = visible.filter_map(|group| {
             let data = group.data.lock();
             let machine = &data.machine;
@@ -103,7 +104,8 @@ impl Groups {
         Ok(listed.collect())
     }
 
-    /// One classic group with its members. As in Kafka, a consumer group is reported as unknown.
+    /// Describes a classic group and its members. As in Kafka, a consumer group is reported as
+    /// unknown.
     pub fn describe(&self, caller: &Caller, group: &str) -> DescribedGroup {
         let without = |error| DescribedGroup {
             error,
@@ -159,16 +161,16 @@ impl Groups {
         })
     }
 
-    /// How many records each group has not committed yet, summed over its partitions, by metric
-    /// label. At most 1000 groups. `remote_ends` has the ends of partitions that other nodes hold; a
-    /// partition whose end is unknown does not count.
+    /// Returns each group's metric label with its lag: the uncommitted records, summed over the
+    /// group's partitions. Reports at most 1000 groups. `remote_ends` has the end offsets of
+    /// partitions on other nodes. A partition whose end is unknown does not count.
     pub fn lag(&self, remote_ends: &BTreeMap<PartitionId, Offset>) -> Vec<(String, i64)> {
         let groups = self.lag_by_topic(remote_ends).into_iter();
         let lags = groups.map(|(group, of)| (group, of.into_values().fold(0, i64::saturating_add)));
         lags.collect()
     }
 
-    /// As [`Groups::lag`], for each topic of a group.
+    /// Returns the same lag as [`Groups::lag`], for each topic of each group.
     pub fn lag_by_topic(
         &self,
         remote_ends: &BTreeMap<PartitionId, Offset>,
@@ -185,7 +187,7 @@ impl Groups {
         lags.collect()
     }
 
-    /// One item of [`Groups::lag_by_topic`], for a group that has these offsets.
+    /// Returns one item of [`Groups::lag_by_topic`], for a group with the given offsets.
     pub fn lag_of(
         &self,
         group: &str,
@@ -207,7 +209,8 @@ impl Groups {
         (label(group), topics)
     }
 
-    /// The ids of the share groups whose lag is reported: the first 1000 by name, and those with members before the others.
+    /// Returns the ids of the share groups whose lag is reported: at most 1000, groups with members
+    /// first, then by name.
     pub fn share_group_ids(&self) -> Vec<String> {
         let groups = self.live_ones_first().into_iter();
         let shares = groups.filter(|group| group.data.lock().is_share());
@@ -215,26 +218,28 @@ impl Groups {
         ids.take(LAG_GROUPS_MAX).collect()
     }
 
-    /// The offsets of a share group for [`Groups::lag_of`].
+    /// Reads the stored offsets of a share group, for [`Groups::lag_of`].
     pub async fn stored_share_offsets(&self, group: &str) -> Result<Vec<ShareOffset>, ErrorCode> {
         self.coordinator.starts()?.share_offsets(group).await
     }
 
-    /// The partitions whose ends [`Groups::lag`] needs, each once.
+    /// Returns the distinct partitions whose end offsets [`Groups::lag`] needs.
     pub fn committed_partitions(&self) -> Vec<PartitionId> {
         let commits = self.commits().flat_map(|(_, commits)| commits);
         let ids: BTreeSet<_> = commits.map(|(id, _)| id).collect();
         ids.into_iter().collect()
     }
 
-    /// All groups in the order of their claim to a lag metric. Abandoned groups must not hide a live one.
+    /// Returns all groups, with members first, so that abandoned groups do not take the lag metric
+    /// of a live group.
     fn live_ones_first(&self) -> Vec<Arc<Group>> {
         let mut groups = self.coordinator.all();
         groups.sort_by_cached_key(|group| !group.data.lock().has_members());
         groups
     }
 
-    /// The first groups that have committed offsets, with those of the topics that exist.
+    /// Returns the first [`LAG_GROUPS_MAX`] groups that have commits, each with its offsets in the
+    /// topics that exist.
     fn commits(&self) -> impl Iterator<Item = (Arc<Group>, Vec<(PartitionId, Offset)>)> {
         let groups = self.live_ones_first().into_iter();
         groups
@@ -242,7 +247,8 @@ impl Groups {
             .take(LAG_GROUPS_MAX)
     }
 
-    /// None for a group without commits.
+    /// Returns a group's committed offsets in the topics that exist, or `None` if the group has no
+    /// commits.
     fn commits_of(&self, group: &Group) -> Option<Vec<(PartitionId, Offset)>> {
         let data = group.data.lock();
         if data.offsets.is_empty() {
@@ -268,7 +274,8 @@ impl Groups {
 // === impl Coordinator ===
 
 impl Coordinator {
-    /// A ShareFetch needs no membership, so it can leave state under an id that no share group has.
+    /// Whether share group state is stored under `id`. A ShareFetch needs no membership, so state
+    /// can exist under an id that no share group has.
     async fn has_leftovers(&self, id: &str) -> Result<bool, ErrorCode> {
         if !(1..=Shares::GROUP_ID_BYTES_MAX).contains(&id.len()) {
             return Ok(false);
@@ -277,8 +284,8 @@ impl Coordinator {
         Ok(!reading.await?.is_empty())
     }
 
-    /// For an id without a group, returns an empty one that keeps members out while its leftovers are
-    /// deleted.
+    /// Creates an empty group for an id that has only leftover share group state. The group keeps
+    /// members out while that state is deleted.
     async fn owner_of_leftovers(&self, caller: &Caller, id: &str) -> Result<Arc<Group>, ErrorCode> {
         let reading = Box::pin(self.has_leftovers(id));
         let found = self.world.env().timeout(LEFTOVERS_WAIT_MAX, reading).await;
@@ -288,8 +295,8 @@ impl Coordinator {
         self.group_or_new(caller, UNCHECKED.group(op::Read, id)?)
     }
 
-    /// Deletes a group without members: nobody can come in from here on, and it comes back only if
-    /// the log refuses.
+    /// Deletes a group without members. No member can join once the deletion starts, and the group
+    /// is revived only if the deletion cannot be stored.
     pub(super) async fn delete(self: &Arc<Self>, group: &Arc<Group>) -> Result<(), ErrorCode> {
         let _resetting = group.resetting.lock().await;
         let _alone = group.order.write().await;
@@ -305,11 +312,12 @@ impl Coordinator {
             (data.offsets.places(), data.was_stored(), may_have_state)
         };
         let deleting = async {
-            // First, so that a later group with this id does not inherit it.
+            // The share group state goes first, so that a later group with this id does not inherit
+            // the state.
             if may_have_state || self.has_leftovers(&group.name).await? {
                 self.change_starts(group, &Reset::Delete(None)).await?;
             }
-            self.bury(group, places, was_stored).await
+            self.write_tombstones(group, places, was_stored).await
         };
         if let Err(error) = deleting.await {
             group.data.lock().machine.revive();

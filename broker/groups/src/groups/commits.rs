@@ -31,7 +31,7 @@ use super::{
 /// The longest metadata text that the records can hold: strings have 16-bit lengths.
 const METADATA_BYTES_MAX: usize = i16::MAX as usize;
 
-/// One partition of a commit that passed its checks, and where its answer goes.
+/// One partition of a commit that passed validation, with its position in the response.
 struct Accepted<'a> {
     place: (usize, usize),
     topic: &'a str,
@@ -42,8 +42,8 @@ struct Accepted<'a> {
 // === impl Groups ===
 
 impl Groups {
-    /// Commits offsets; each partition's answer tells whether its commit is durable. Topics that the
-    /// caller may not read are answered first.
+    /// Commits offsets. Each partition's error code says whether its commit is durable. Topics that
+    /// the caller may not read come first in the result.
     pub fn commit<'a>(
         &'a self,
         caller: &'a Caller,
@@ -66,8 +66,8 @@ impl Groups {
             let request = Arc::new(request);
             let (sender, receiver) = oneshot::channel();
             let (task, work) = (coordinator.clone(), request.clone());
-            // On a task of its own: a client that disconnects must not leave us with a commit that is
-            // in the log but not in memory.
+            // The commit runs in a separate task. Otherwise a client that disconnects could leave a
+            // commit in the log but not in memory.
             let run = async move {
                 let answer = task.commit(&group, &work).await;
                 task.drop_if_vacant(&group);
@@ -80,8 +80,9 @@ impl Groups {
         })
     }
 
-    /// The committed offsets of these partitions, or of all that have any. An unknown group, like a
-    /// partition without commit, is not an error: its offset is -1.
+    /// Returns the committed offsets of the given partitions, or all committed offsets if `topics`
+    /// is `None`. An unknown group or a partition without a commit is not an error: the offset is
+    /// -1.
     ///
     /// `member` is an id and an epoch, which only a consumer group checks. With
     /// `require_stable`, a partition with a pending offset is answered UNSTABLE_OFFSET_COMMIT.
@@ -100,7 +101,9 @@ impl Groups {
         let group = coordinator.served_group(rights.group(op::Describe, group)?)?;
         let data = group.as_ref().map(|group| group.data.lock());
         let consumer = data.as_ref().and_then(|data| data.consumer.as_ref());
-        if let Some((consumer, (id, epoch))) = consumer.filter(|it| !it.is_share()).zip(member) {
+        if let Some((consumer, (id, epoch))) =
+            consumer.filter(|group| !group.is_share()).zip(member)
+        {
             consumer.check_fetch(id, epoch)?;
         }
         let none = OffsetTable::default();
@@ -137,8 +140,9 @@ impl Groups {
         Ok(found)
     }
 
-    /// Forgets commits. An error as a whole: the group is unknown, or not one of consumers and in
-    /// use; a partition's error: a member subscribes to the topic, or the caller may not read it.
+    /// Deletes committed offsets. The whole request fails if the group is unknown, or has members
+    /// that are not consumers. A partition fails if a member subscribes to the topic, or the caller
+    /// may not read the topic.
     pub fn delete_offsets<'a>(
         &'a self,
         caller: &'a Caller,
@@ -148,11 +152,11 @@ impl Groups {
         Box::pin(async move {
             let (rights, mut answers) = (self.rights(caller), Vec::new());
             let permit = rights.group(op::Delete, group)?;
-            topics.retain(|it| {
+            topics.retain(|topic| {
                 may_read(
                     rights,
-                    &it.name,
-                    it.partitions.iter().copied(),
+                    &topic.name,
+                    topic.partitions.iter().copied(),
                     &mut answers,
                 )
             });
@@ -178,7 +182,8 @@ impl Groups {
 // === impl Coordinator ===
 
 impl Coordinator {
-    /// A commit without generation makes the group: its consumer does not want to be a member.
+    /// Returns the group of a commit. A commit without a generation creates the group, because such
+    /// a consumer never joins.
     pub(super) fn group_for_commit(
         &self,
         caller: &Caller,
@@ -230,7 +235,8 @@ impl Coordinator {
         self.store_commit(group, request, None).await
     }
 
-    /// Appends and applies a commit that the group has accepted. The caller holds its order shared.
+    /// Appends and applies a commit that the group has accepted. The caller holds the group's
+    /// `order` lock for reading.
     pub(super) async fn store_commit(
         &self,
         group: &Arc<Group>,
@@ -254,7 +260,8 @@ impl Coordinator {
         }
     }
 
-    /// The partitions that can be committed; the others get their answers.
+    /// Returns the partitions that can be committed, and sets the errors of the others in
+    /// `answers`.
     fn check_partitions<'a>(
         &self,
         request: &'a CommitRequest,
@@ -288,7 +295,8 @@ impl Coordinator {
         accepted
     }
 
-    /// Commits of partitions that do not exist are refused: nothing would ever remove them.
+    /// Validates one partition of a commit. A partition that does not exist is rejected, because
+    /// nothing would ever remove its offset.
     fn check_partition(
         &self,
         view: Option<TopicView>,
@@ -391,7 +399,8 @@ impl Coordinator {
                 _ => return Err(ErrorCode::NonEmptyGroup),
             };
             for topic in topics {
-                // What a member's metadata does not tell may be in use.
+                // If a member's metadata does not reveal the subscription, every topic may be in
+                // use.
                 let subscribed = in_use.as_ref().is_some_and(|topics| {
                     topics
                         .as_ref()
@@ -419,12 +428,12 @@ impl Coordinator {
                 });
             }
         }
-        self.bury(group, places, false).await?;
+        self.write_tombstones(group, places, false).await?;
         Ok(answers)
     }
 }
 
-/// The topic, if it has this partition.
+/// Returns the topic if the partition `index` exists, and UNKNOWN_TOPIC_OR_PARTITION otherwise.
 pub(super) fn existing(
     view: Option<TopicView>,
     index: PartitionIndex,
@@ -456,7 +465,7 @@ fn set_answer(answers: &mut [CommitTopicAnswer], place: (usize, usize), error: E
     }
 }
 
-/// A commit that was meant for the topic that has the name today.
+/// Looks up a commit, and ignores one that was made for a deleted topic of the same name.
 fn lookup<'a>(
     table: &'a OffsetTable,
     topic: &str,

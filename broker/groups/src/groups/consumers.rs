@@ -31,7 +31,8 @@ use super::{
 // === impl Groups ===
 
 impl Groups {
-    /// Joins or leaves a consumer group, or keeps a member in it. The answer is durable.
+    /// Handles a ConsumerGroupHeartbeat, by which a member joins, stays in or leaves a group.
+    /// Returns once the state behind the answer is durable.
     pub fn consumer_heartbeat<'a>(
         &'a self,
         caller: &'a Caller,
@@ -46,7 +47,7 @@ impl Groups {
         })
     }
 
-    /// A member must be allowed to read its group, and to describe its topics.
+    /// Checks that the caller may read the group and describe the subscribed topics.
     pub(super) fn authorize_member<'a>(
         &self,
         caller: &Caller,
@@ -106,8 +107,8 @@ impl Groups {
         answer
     }
 
-    /// The regular expression that the caller must resolve for this heartbeat: the member's, unless
-    /// the group has its topics at the present `stamp`.
+    /// Returns the member's regular expression if the caller must resolve it for this heartbeat.
+    /// Returns `None` if the group already has the matching topics at the current `stamp`.
     pub fn unresolved_regex(
         &self,
         request: &ConsumerHeartbeat,
@@ -116,7 +117,8 @@ impl Groups {
         if request.epoch < 0 {
             return None;
         }
-        // The group may be loaded by the time of the heartbeat, which must not store an invalid one.
+        // An unavailable group may be loaded by the time of the heartbeat, which must not store an
+        // invalid expression. The expression is therefore resolved in that case too.
         let group = self
             .coordinator
             .group_unchecked(&request.group)
@@ -131,7 +133,7 @@ impl Groups {
         }
     }
 
-    /// Whether this is a member that uses the consumer protocol.
+    /// Whether `member_id` is a member of `group` that uses the consumer protocol.
     pub fn is_consumer_protocol_member(&self, group: &str, member_id: &str) -> bool {
         let group = self.coordinator.group_unchecked(group).ok().flatten();
         group.is_some_and(|group| {
@@ -140,8 +142,8 @@ impl Groups {
         })
     }
 
-    /// One consumer group with its members, as it is stored. The caller must also have the right to
-    /// describe all topics that are assigned in it.
+    /// Describes the durable state of a consumer group and its members. The caller must also have
+    /// the right to describe every topic that is assigned in the group.
     pub async fn describe_consumer_group(
         &self,
         caller: &Caller,
@@ -176,7 +178,8 @@ impl Groups {
         Ok(described)
     }
 
-    /// Until all nodes support the protocol, fails as Kafka does when it is disabled.
+    /// Fails until all nodes support the consumer protocol, as Kafka does when the protocol is
+    /// disabled.
     pub fn check_consumer_protocol(&self) -> Result<(), GroupError> {
         if self.coordinator.world.catalog().has_consumer_groups() {
             return Ok(());
@@ -190,12 +193,13 @@ impl Groups {
 // === impl Coordinator ===
 
 impl Coordinator {
-    /// What a consumer group needs to handle an event.
+    /// Returns the context in which a consumer group handles an event.
     pub(super) fn context(&self, group: &str, now: Clocks) -> Context {
         self.context_of(group, now, false)
     }
 
-    /// The same for either type. Only heartbeats and the start of sessions depend on the type.
+    /// Returns the context for a consumer group or a share group. Only heartbeats and the start of
+    /// sessions depend on the type.
     pub(super) fn context_of(&self, group: &str, now: Clocks, is_share: bool) -> Context {
         let (config, catalog) = (&self.config, self.world.catalog());
         let (keys, size_max) = match is_share {
@@ -220,7 +224,8 @@ impl Coordinator {
         }
     }
 
-    /// A member that joins a classic group converts it, unless the member is rejected.
+    /// Handles a heartbeat under the group's lock. A join converts a classic group to a consumer
+    /// group, unless the member is rejected.
     fn consumer_heartbeat(
         &self,
         group: &Group,
@@ -249,7 +254,7 @@ impl Coordinator {
             return Err(GroupError::new(ErrorCode::GroupIdNotFound, message));
         };
         let answer = consumer.heartbeat(&context, request)?;
-        // A conversion that fails in the log reloads all groups of its partition.
+        // A conversion that the log rejects would reload all groups of the partition.
         if has_members && !fits_consumer(&group.name, consumer.state()) {
             let message = "the classic group is too large to convert to a consumer group";
             return Err(GroupError::new(ErrorCode::GroupIdNotFound, message));
@@ -272,7 +277,7 @@ impl Coordinator {
             return;
         }
         let snapshot = consumer.downgraded(&self.context(&group.name, now), now.wall_ms);
-        let snapshot = snapshot.filter(|it| it.members.len() <= self.config.size_max);
+        let snapshot = snapshot.filter(|snapshot| snapshot.members.len() <= self.config.size_max);
         if let Some(snapshot) = snapshot.filter(fits_classic) {
             data.consumer = None;
             data.journal.migrate(Some(snapshot.clone()));

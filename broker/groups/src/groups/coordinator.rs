@@ -1,4 +1,5 @@
-//! The coordinator: all groups, and the carrying out of what their machines ask for.
+//! The group coordinator holds all groups of this node. The state machines of the groups do no I/O,
+//! so the coordinator carries out their output: answers, writes and timers.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -31,7 +32,7 @@ use super::{
 /// The longest group id that the records can hold: strings have 16-bit lengths.
 const GROUP_ID_BYTES_MAX: usize = i16::MAX as usize;
 
-/// Groups on one node, so that made-up names cannot fill the memory.
+/// The most groups on one node, so that arbitrary group ids cannot fill the memory.
 const GROUPS_MAX: usize = 1_000_000;
 
 /// The most records in one batch of the group log: some 500 KiB of commits.
@@ -40,7 +41,7 @@ pub(super) const BATCH_RECORDS_MAX: usize = 4096;
 /// All groups of this node.
 pub(crate) struct Coordinator {
     pub(super) world: Arc<dyn World>,
-    /// Set while the broker starts.
+    /// The access to the start offsets of share groups. Set while the broker starts.
     pub(super) starts: OnceLock<Arc<dyn StartOffsets>>,
     pub(super) config: GroupConfig,
     pub(super) metrics: Metrics,
@@ -51,7 +52,7 @@ pub(crate) struct Coordinator {
     groups: DashMap<Arc<str>, Arc<Group>>,
 }
 
-/// A group id that the records cannot hold is refused before anything is made for it.
+/// Rejects a group id that the records cannot hold, before any state is created for the id.
 pub(super) fn check_group_id_length(group: &str) -> Result<(), ErrorCode> {
     if group.len() > GROUP_ID_BYTES_MAX {
         return Err(ErrorCode::InvalidGroupId);
@@ -82,7 +83,7 @@ impl Coordinator {
         }
     }
 
-    /// Brings back a group as the log has it.
+    /// Restores a group that was replayed from the log.
     pub(super) fn restore(self: &Arc<Self>, term: &Arc<Term>, name: &str, stored: StoredGroup) {
         let mut offsets = stored.offsets;
         offsets.bind(|topic| self.world.topic(topic).map(|view| view.id));
@@ -104,13 +105,14 @@ impl Coordinator {
         let group = Arc::new(group);
         {
             let place = self.groups.entry(group.name.clone());
-            // Read late: the next term may have its own here already.
+            // The term is checked under the entry's lock, because the next term may have inserted
+            // its own group already.
             if term.is_over() {
                 return;
             }
             place.insert(group.clone());
         }
-        // Starts the sessions of the members.
+        // An empty action schedules the session timeouts of the members.
         self.act(&group, |_, _| ());
     }
 
@@ -125,13 +127,14 @@ impl Coordinator {
         }
     }
 
-    /// Fails if this node does not coordinate the group, or does not know what was kept of it: it
-    /// must not look like a group without members and offsets.
+    /// Fails if this node does not coordinate the group, or has not loaded the stored state. Such a
+    /// group must not look like a group without members and offsets.
     pub(super) fn check_served(&self, group: &str) -> Result<(), ErrorCode> {
         self.runtime.serving(group).map(drop)
     }
 
-    /// Checks that requests for this group can be served: everything but commits needs a name.
+    /// Checks that this node serves the group and that the id is valid. Only commits may have an
+    /// empty id.
     pub(super) fn check_request(&self, group: &str) -> Result<(), ErrorCode> {
         self.check_served(group)?;
         if group.is_empty() {
@@ -140,7 +143,7 @@ impl Coordinator {
         check_group_id_length(group)
     }
 
-    /// A client's way to a group.
+    /// Looks up a group for a client, which must hold a permit.
     pub(super) fn group<O>(
         &self,
         permit: Permit<O, GroupId<'_>>,
@@ -158,13 +161,14 @@ impl Coordinator {
         self.group(permit)
     }
 
-    /// A group; `None` if there is none of that name. Fails where this node cannot know that.
+    /// Looks up a group without checking rights. Returns `None` if the group does not exist, and
+    /// fails if this node cannot know.
     pub(super) fn group_unchecked(&self, name: &str) -> Result<Option<Arc<Group>>, ErrorCode> {
         let term = self.runtime.serving(name)?;
         let found = self.groups.get(name).map(|group| group.clone());
         let found = found.filter(|group| Arc::ptr_eq(&group.term, &term));
         match found {
-            // It may have gone with the term.
+            // The group may have been removed when the term ended.
             None if term.is_over() => Err(ErrorCode::NotCoordinator),
             found => Ok(found),
         }
@@ -196,7 +200,7 @@ impl Coordinator {
         let new = Arc::new(new);
         let group = match self.groups.entry(new.name.clone()) {
             Entry::Occupied(entry) if Arc::ptr_eq(&entry.get().term, &term) => entry.get().clone(),
-            // It is the next term's.
+            // The entry belongs to the next term.
             Entry::Occupied(_) if term.is_over() => return Err(ErrorCode::NotCoordinator),
             Entry::Occupied(mut entry) => {
                 entry.insert(new.clone());
@@ -208,14 +212,15 @@ impl Coordinator {
             }
         };
         if term.is_over() {
-            // Whoever ended it may have looked before the group was there.
+            // The task that ended the term may have removed the term's groups before this
+            // insertion.
             self.forget(&group);
             return Err(ErrorCode::NotCoordinator);
         }
         Ok(group)
     }
 
-    /// All groups by name, without holding any lock afterwards.
+    /// Returns all groups, ordered by name. No lock is held afterwards.
     pub(super) fn all(&self) -> Vec<Arc<Group>> {
         let groups = self.groups.iter();
         let mut all: Vec<_> = groups.map(|entry| entry.value().clone()).collect();
@@ -223,13 +228,13 @@ impl Coordinator {
         all
     }
 
-    /// Forgets a dead group, unless the name means another one already.
+    /// Removes a dead group, unless a new group has already taken the name.
     pub(super) fn forget(&self, group: &Arc<Group>) {
         self.groups
             .remove_if(&group.name, |_, known| Arc::ptr_eq(known, group));
     }
 
-    /// Does something with a group and carries out what its machine then asks for.
+    /// Runs `action` under the group's lock, and then carries out the output of the state machine.
     pub(super) fn act<T>(
         self: &Arc<Self>,
         group: &Arc<Group>,
@@ -254,7 +259,7 @@ impl Coordinator {
         data: &mut GroupData,
         action: impl FnOnce(&mut GroupData, Clocks) -> T,
     ) -> T {
-        // Read under the lock: time never goes back for one group.
+        // The clock is read under the lock, so that time never goes back for one group.
         let now = self.now();
         let result = action(data, now);
         if let Some(consumer) = &mut data.consumer {
@@ -273,14 +278,14 @@ impl Coordinator {
         result
     }
 
-    /// Lets a group's deadlines pass; called by the timers.
+    /// Handles a group's expired deadlines. Called by the timers.
     pub(super) fn tick(self: &Arc<Self>, group: &Arc<Group>, due: Duration) {
         if group.term.is_over() {
             return;
         }
         let next = self.act(group, |data, now| {
             if data.scheduled != Some(due) {
-                // An earlier entry took over and has been here already.
+                // An earlier timer entry replaced this one and has already run.
                 return None;
             }
             data.scheduled = None;
@@ -360,9 +365,10 @@ impl Coordinator {
         result
     }
 
-    /// Makes the end of these commits durable and forgets them, and with `and_group` the group's own
-    /// record too. The caller holds the group's order alone.
-    pub(super) async fn bury(
+    /// Writes tombstones for the commits at `places`, and removes the commits from memory. With
+    /// `and_group`, also writes tombstones for the group's own records. The caller holds the
+    /// group's `order` lock for writing.
+    pub(super) async fn write_tombstones(
         &self,
         group: &Arc<Group>,
         places: Vec<(String, PartitionIndex)>,
@@ -398,9 +404,9 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Forgets a group that a failed or half-made join has left behind.
+    /// Removes a vacant group, such as one that a failed or incomplete join has left behind.
     pub(super) fn drop_if_vacant(&self, group: &Arc<Group>) {
-        // Whoever holds the order is about to put something in.
+        // A task that holds the `order` lock is about to add state to the group.
         let Ok(_alone) = group.order.try_write() else {
             return;
         };
@@ -428,8 +434,8 @@ fn is_producer_error(error: ErrorCode) -> bool {
     )
 }
 
-/// What the client of a group is told when the log rejects an append. Unless the request is at
-/// fault, it looks for the coordinator and tries again.
+/// Maps the error of an append to the error for a group's client. Unless the request is at fault,
+/// the client looks up the coordinator and retries.
 pub(super) fn coordinator_error(error: ErrorCode) -> ErrorCode {
     match error {
         ErrorCode::NotLeaderOrFollower | ErrorCode::KafkaStorageError => ErrorCode::NotCoordinator,

@@ -1,4 +1,5 @@
-//! One group as the coordinator holds it: the machine, the offsets, and who waits.
+//! One group as the coordinator holds it: the state machine, the committed offsets and the waiting
+//! requests.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -14,24 +15,25 @@ use super::{
     requests::{JoinAnswer, SyncAnswer},
 };
 
-/// One group.
+/// A group of any type, with its locks.
 pub(crate) struct Group {
     pub(crate) name: Arc<str>,
-    /// The time for which all this holds.
+    /// The term in which this group's state is valid.
     pub(crate) term: Arc<Term>,
-    /// Held shared while something of the group is being appended and applied, and alone while
-    /// offsets or the group itself are deleted: no tombstone may overtake a commit or be overtaken.
+    /// Held for reading while a record of the group is appended and applied, and for writing while
+    /// offsets or the group are deleted. This keeps tombstones and commits from overtaking each
+    /// other.
     pub(crate) order: RwLock<()>,
-    /// Held while a share group is created, or its start offsets are set or deleted. No other member
-    /// joins meanwhile. It is taken before the order.
+    /// Held while a share group is created, or its start offsets are set or deleted. No other
+    /// member joins meanwhile. Acquired before `order`.
     pub(crate) resetting: tokio::sync::Mutex<()>,
     pub(crate) data: Mutex<GroupData>,
 }
 
-/// What a group's lock protects.
+/// The mutable state of a group.
 pub(crate) struct GroupData {
-    /// The classic group. While there is a consumer group, it has no members and only says whether
-    /// the group is deleted.
+    /// The classic group. While `consumer` is set, this machine has no members and only records
+    /// whether the group is deleted.
     pub(crate) machine: Machine,
     /// The consumer group or the share group.
     pub(crate) consumer: Option<Box<ConsumerGroup>>,
@@ -43,7 +45,7 @@ pub(crate) struct GroupData {
     pub(crate) scheduled: Option<Duration>,
 }
 
-/// Who waits for an answer.
+/// A JoinGroup or SyncGroup request that waits for an answer.
 enum Waiter {
     Join(oneshot::Sender<JoinAnswer>),
     Sync(oneshot::Sender<SyncAnswer>),
@@ -91,27 +93,27 @@ impl GroupData {
         token
     }
 
-    /// Answers a join. Whoever asked may be gone: then nobody wants the answer.
+    /// Answers a JoinGroup. The answer is dropped if the requester is gone.
     pub(crate) fn answer_join(&mut self, token: Token, answer: JoinAnswer) {
         if let Some(Waiter::Join(sender)) = self.waiters.remove(&token) {
             let _ = sender.send(answer);
         }
     }
 
-    /// Answers a sync. Whoever asked may be gone: then nobody wants the answer.
+    /// Answers a SyncGroup. The answer is dropped if the requester is gone.
     pub(crate) fn answer_sync(&mut self, token: Token, answer: SyncAnswer) {
         if let Some(Waiter::Sync(sender)) = self.waiters.remove(&token) {
             let _ = sender.send(answer);
         }
     }
 
-    /// Whether nothing would be lost with this group.
+    /// Whether the group can be dropped without losing any state.
     pub(crate) fn is_vacant(&self) -> bool {
         self.machine.is_vacant() && self.offsets.is_empty() && !self.was_stored()
     }
 
-    /// Whether the group has no members and no offsets, and nobody is about to come in. As in
-    /// Kafka, a share group stays until it is deleted.
+    /// Whether the group has no members, no offsets and no member about to join. As in Kafka, a
+    /// share group is never unused, and stays until it is deleted.
     pub(crate) fn is_unused(&self) -> bool {
         !self.is_share()
             && self.offsets.is_empty()
@@ -124,7 +126,8 @@ impl GroupData {
         self.machine.was_stored() || self.consumer.is_some() || self.journal.has_consumer_group()
     }
 
-    /// Marks a group without members as deleted. False, and no change, when it has members.
+    /// Marks a group without members as deleted. Returns false, and changes nothing, if the group
+    /// has members.
     pub(crate) fn kill(&mut self) -> bool {
         !self.has_consumers() && self.machine.kill()
     }
@@ -144,7 +147,8 @@ impl GroupData {
         self.live(false)
     }
 
-    /// The share group or else the consumer group, unless it is deleted.
+    /// The share group if `is_share`, or else the consumer group. `None` if the group is deleted or
+    /// of another type.
     pub(crate) fn live(&mut self, is_share: bool) -> Option<&mut ConsumerGroup> {
         let is_found = !self.is_dead() && self.is_share() == is_share;
         self.consumer.as_deref_mut().filter(|_| is_found)
@@ -154,7 +158,7 @@ impl GroupData {
         (self.consumer.as_ref()).is_some_and(|group| group.is_share())
     }
 
-    /// A share group has no committed offsets, so requests for them do not find it.
+    /// Fails with GROUP_ID_NOT_FOUND for a share group, which has no committed offsets.
     pub(crate) fn check_has_commits(&self) -> Result<(), ErrorCode> {
         match self.is_share() {
             true => Err(ErrorCode::GroupIdNotFound),
@@ -166,7 +170,7 @@ impl GroupData {
         self.machine.state() == GroupState::Dead
     }
 
-    /// By which rule the group's offsets expire (KIP-211).
+    /// Returns the rule by which the group's offsets expire (KIP-211).
     pub(crate) fn retention(&self) -> Retention {
         if let Some(group) = &self.consumer {
             return Retention::Unsubscribed(group.subscribed_topics());

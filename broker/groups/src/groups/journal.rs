@@ -1,8 +1,10 @@
-//! Writing a group's own records: one write at a time, each one batch.
+//! The writer of a group's own records. One write is in flight at a time, and each write is one
+//! batch.
 //!
-//! A classic group is one record, which its machine asks to store. A consumer group is written as the
-//! difference between its state and the stored one. If that fails, the group returns to the stored
-//! state, and every response that waited for a newer one becomes an error.
+//! A classic group is one record, which the group's machine asks to store. A consumer group is
+//! written as the difference between the current state and the stored state. If that write fails,
+//! the group reverts to the stored state, and every response that waited for a newer state becomes
+//! an error.
 
 use std::sync::Arc;
 
@@ -13,7 +15,7 @@ use mainstem_broker_core::{
 use tokio::sync::oneshot;
 
 use super::{
-    consumer::{ConsumerGroup, State, records},
+    consumer::{ConsumerGroup, ConsumerGroupState, records},
     coordinator::{Coordinator, coordinator_error},
     group::{Group, GroupData},
     machine::{Clocks, Snapshot, StoreId},
@@ -25,42 +27,43 @@ const CHANGE_BYTES_MAX: usize = 8 << 20;
 
 type Waiter = oneshot::Sender<Result<(), ErrorCode>>;
 
-/// Completes when what a request has seen of a group is durable; `None` if it is already.
+/// Completes when the group state that a request has seen is durable. `None` if that state is
+/// durable already.
 pub(super) type Ticket = Option<oneshot::Receiver<Result<(), ErrorCode>>>;
 
-/// What of a group is in the log, and what is on its way there.
+/// The stored state of a group, and the writes that are in flight or queued.
 #[derive(Default)]
 pub(super) struct Journal {
-    /// The consumer group in the log.
-    stored: Option<Arc<State>>,
-    /// The same after the write in flight.
-    sent: Option<Arc<State>>,
-    /// The classic machine's stores since the last write. The snapshot includes them all.
+    /// The state of the consumer group in the log.
+    stored: Option<Arc<ConsumerGroupState>>,
+    /// The state that the log will have after the write in flight.
+    sent: Option<Arc<ConsumerGroupState>>,
+    /// The classic machine's stores since the last write. `snapshot` includes all of these stores.
     stores: Vec<StoreId>,
     snapshot: Option<Snapshot>,
     /// Whether members have moved between the two machines since the last write.
     has_migrated: bool,
-    /// Who waits for the write in flight, if that changes the consumer group.
+    /// The waiters for the write in flight. `None` unless that write changes the consumer group.
     in_flight: Option<Vec<Waiter>>,
-    /// Who waits for the next write.
+    /// The waiters for the next write.
     queued: Vec<Waiter>,
-    /// Whether a task writes, and will look again.
+    /// Whether a writer task is running. That task checks for more work before it ends.
     is_writing: bool,
 }
 
-/// One write.
-struct Write {
+/// The content of one write to the log.
+struct GroupWrite {
     stores: Vec<StoreId>,
     snapshot: Option<Snapshot>,
-    before: Option<Arc<State>>,
-    after: Option<Arc<State>>,
+    before: Option<Arc<ConsumerGroupState>>,
+    after: Option<Arc<ConsumerGroupState>>,
     has_migrated: bool,
 }
 
 // === impl Journal ===
 
 impl Journal {
-    pub(super) fn new(stored: Option<Arc<State>>) -> Self {
+    pub(super) fn new(stored: Option<Arc<ConsumerGroupState>>) -> Self {
         Self {
             sent: stored.clone(),
             stored,
@@ -73,7 +76,8 @@ impl Journal {
         self.snapshot = Some(snapshot);
     }
 
-    /// Records a migration of members; `snapshot` is the classic group that results, if one does.
+    /// Records a migration of members. `snapshot` is the resulting classic group, or `None` after
+    /// an upgrade.
     pub(super) fn migrate(&mut self, snapshot: Option<Snapshot>) {
         self.has_migrated = true;
         self.snapshot = snapshot;
@@ -90,9 +94,9 @@ impl Journal {
     }
 }
 
-// === impl Write ===
+// === impl GroupWrite ===
 
-impl Write {
+impl GroupWrite {
     fn records(&self, group: &str) -> Result<Vec<KeyValue>, FormatError> {
         let mut records = records::changes(group, self.before.as_deref(), self.after.as_deref())?;
         let bytes = size_bytes(&records);
@@ -117,11 +121,11 @@ impl Write {
 // === impl GroupData ===
 
 impl GroupData {
-    fn consumer_state(&self) -> Option<&Arc<State>> {
+    fn consumer_state(&self) -> Option<&Arc<ConsumerGroupState>> {
         self.consumer.as_ref().map(|group| group.state())
     }
 
-    /// Whether the consumer group differs from what has been handed to the log.
+    /// Whether the consumer group differs from the state that was last handed to the log.
     pub(super) fn has_changes(&self) -> bool {
         let sent = self.journal.sent.as_ref();
         self.journal.has_migrated || self.consumer_state().map(Arc::as_ptr) != sent.map(Arc::as_ptr)
@@ -136,7 +140,7 @@ impl GroupData {
         self.has_work() && !std::mem::replace(&mut self.journal.is_writing, true)
     }
 
-    /// A ticket for the consumer group as it is.
+    /// Returns a ticket for the current state of the consumer group.
     pub(super) fn ticket(&mut self) -> Ticket {
         let waiters = match self.has_changes() {
             true => &mut self.journal.queued,
@@ -147,8 +151,8 @@ impl GroupData {
         Some(receiver)
     }
 
-    /// `None` ends the writing task.
-    fn begin_write(&mut self) -> Option<Write> {
+    /// Takes the next write. `None` ends the writer task.
+    fn begin_write(&mut self) -> Option<GroupWrite> {
         let (has_work, has_changes) = (self.has_work(), self.has_changes());
         let after = self.consumer_state().cloned();
         let journal = &mut self.journal;
@@ -161,7 +165,7 @@ impl GroupData {
         }
         journal.is_writing = has_work;
         journal.sent.clone_from(&after);
-        has_work.then(|| Write {
+        has_work.then(|| GroupWrite {
             stores: std::mem::take(&mut journal.stores),
             snapshot: journal.snapshot.take(),
             before: journal.stored.clone(),
@@ -174,7 +178,7 @@ impl GroupData {
 // === impl Coordinator ===
 
 impl Coordinator {
-    /// Writes what a group has to store until nothing is left.
+    /// Writes a group's pending changes until none is left.
     pub(super) async fn write(self: Arc<Self>, group: Arc<Group>) {
         loop {
             let _shared = group.order.read().await;
@@ -209,7 +213,7 @@ impl Coordinator {
         self.drop_if_vacant(&group);
     }
 
-    async fn append_write(&self, group: &Group, write: &Write) -> Result<(), ErrorCode> {
+    async fn append_write(&self, group: &Group, write: &GroupWrite) -> Result<(), ErrorCode> {
         let records = write.records(&group.name).map_err(|error| {
             tracing::error!(group = %group.name, %error, "failed to encode group metadata");
             ErrorCode::UnknownServerError
@@ -226,13 +230,14 @@ impl Coordinator {
         }
     }
 
-    /// Returns to the stored state. After a migration only the log has that, so it is loaded again.
+    /// Reverts to the stored state. After a migration only the log has that state, so the term is
+    /// ended and the partition is reloaded.
     fn revert(&self, group: &Group, data: &mut GroupData, now: Clocks, had_migrated: bool) {
         if std::mem::take(&mut data.journal.has_migrated) || had_migrated {
             self.runtime.terms.doubt(&group.term);
         }
         if data.is_dead() {
-            // Its deletion overtook this write, and has removed the stored state.
+            // The group's deletion overtook this write, and has removed the stored state.
             data.journal.stored = None;
         }
         data.journal.sent.clone_from(&data.journal.stored);
@@ -252,13 +257,15 @@ impl Coordinator {
 }
 
 fn size_bytes(records: &[KeyValue]) -> usize {
-    let bytes = |it: &KeyValue| it.key.len() + it.value.as_ref().map_or(0, |value| value.len());
+    let bytes =
+        |record: &KeyValue| record.key.len() + record.value.as_ref().map_or(0, |value| value.len());
     records.iter().map(bytes).sum()
 }
 
 /// Whether a whole consumer group can be written at once.
-pub(super) fn fits_consumer(group: &str, state: &State) -> bool {
-    records::changes(group, None, Some(state)).is_ok_and(|it| size_bytes(&it) <= CHANGE_BYTES_MAX)
+pub(super) fn fits_consumer(group: &str, state: &ConsumerGroupState) -> bool {
+    records::changes(group, None, Some(state))
+        .is_ok_and(|records| size_bytes(&records) <= CHANGE_BYTES_MAX)
 }
 
 /// Whether the classic group that results from a conversion can be written.
@@ -266,7 +273,7 @@ pub(super) fn fits_classic(snapshot: &Snapshot) -> bool {
     store::group_value(snapshot).is_ok_and(|value| value.len() <= CHANGE_BYTES_MAX)
 }
 
-/// Waits for a ticket. Fails if the response that it covers must not be sent.
+/// Waits for a ticket. Fails if the response that the ticket covers must not be sent.
 pub(super) async fn durable(group: &Group, ticket: Ticket) -> Result<(), ErrorCode> {
     match ticket {
         Some(written) => written.await.unwrap_or(Err(ErrorCode::NotCoordinator)),

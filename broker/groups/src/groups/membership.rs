@@ -14,14 +14,14 @@ use super::{
 /// The longest text of a member that the records can hold: strings have 16-bit lengths.
 pub(super) const TEXT_BYTES_MAX: usize = i16::MAX as usize;
 
-/// So much is kept of a client's name and address; both are for people only, and the name begins
-/// the member id.
+/// The most bytes that are kept of a client's name and address. Both are only displayed, and the
+/// name is the prefix of the member id.
 const CLIENT_TEXT_BYTES_MAX: usize = 255;
 
 // === impl Groups ===
 
 impl Groups {
-    /// Joins a group, or joins again. Waits until the rebalance is over.
+    /// Joins or rejoins a group. Waits until the rebalance completes.
     pub fn join<'a>(
         &'a self,
         caller: &'a Caller,
@@ -45,7 +45,8 @@ impl Groups {
             if let Err(error) = checked {
                 return rejected(error);
             }
-            // Only a first join makes a group: a member id is worth nothing where nobody gave it.
+            // Only a first join creates a group, because an unknown group cannot have issued a
+            // member id.
             let found = if request.member_id.is_empty() {
                 coordinator.group_or_new(caller, permit)
             } else {
@@ -102,15 +103,15 @@ impl Groups {
             if let Err(error) = durable(&group, ticket).await {
                 return JoinAnswer::rejected(error, request.member_id);
             }
-            // Only a coordinator that ends drops a waiting request.
+            // A waiting request is dropped only when the coordinator stops.
             answer.await.unwrap_or_else(|_| {
                 JoinAnswer::rejected(ErrorCode::NotCoordinator, request.member_id)
             })
         })
     }
 
-    /// Asks for the assignment, or brings it. Waits until the leader has brought it and it is
-    /// durable.
+    /// Returns the member's assignment. The leader's request supplies all assignments. Waits until
+    /// the leader's assignment has arrived and is durable.
     pub fn sync<'a>(
         &'a self,
         caller: &'a Caller,
@@ -154,8 +155,8 @@ impl Groups {
         })
     }
 
-    /// A request that came in while the coordinator closed, or stopped to be the group's, must not
-    /// wait for a rebalance that nobody ends any more.
+    /// Fails the waiting requests if the coordinator has closed or lost the group in the meantime.
+    /// Such requests would wait for a rebalance that never completes.
     fn abandon_if_closed(&self, group: &std::sync::Arc<super::group::Group>) {
         if group.term.is_over() || self.coordinator.runtime.check_open().is_err() {
             self.coordinator.act(group, |data, _| {
@@ -164,7 +165,7 @@ impl Groups {
         }
     }
 
-    /// A sign of life of a member. REBALANCE_IN_PROGRESS asks it to join again.
+    /// Handles a classic member's heartbeat. REBALANCE_IN_PROGRESS asks the member to rejoin.
     pub async fn heartbeat(
         &self,
         caller: &Caller,
@@ -197,8 +198,8 @@ impl Groups {
         durable(&group, ticket).await.err().unwrap_or(code)
     }
 
-    /// Members leave, or are made to; one result for each. An error as a whole means that nothing
-    /// was done.
+    /// Removes members from a group, and returns one error code for each. An error for the whole
+    /// request means that no member was removed.
     pub fn leave<'a>(
         &'a self,
         caller: &'a Caller,
@@ -234,7 +235,7 @@ impl Groups {
     }
 }
 
-/// What could never be stored is refused at the door.
+/// Rejects a join whose strings are too long to be stored.
 fn check_texts(request: &JoinRequest) -> Result<(), ErrorCode> {
     let instance = request.instance_id.as_deref();
     // The id of a static member is the instance id and a UUID.
@@ -251,8 +252,8 @@ fn check_texts(request: &JoinRequest) -> Result<(), ErrorCode> {
     Ok(())
 }
 
-/// The request with what is kept of it for long: copies, so that a member does not keep the whole
-/// request in memory, and client texts of bounded length.
+/// Prepares the long-lived parts of a request. The metadata is copied, so that a member does not
+/// keep the whole request frame in memory, and the client's texts are truncated.
 fn sanitised(mut request: JoinRequest) -> JoinRequest {
     for (_, metadata) in &mut request.protocols {
         *metadata = Bytes::copy_from_slice(metadata);
@@ -262,7 +263,7 @@ fn sanitised(mut request: JoinRequest) -> JoinRequest {
     request
 }
 
-/// Cuts a client's name or address to what is kept of it.
+/// Truncates a client's name or address to [`CLIENT_TEXT_BYTES_MAX`].
 pub(super) fn truncate(text: &mut String) {
     let end = text.floor_char_boundary(CLIENT_TEXT_BYTES_MAX);
     text.truncate(end);

@@ -1,8 +1,8 @@
-//! What an operator sees of the coordinator; lag is a gauge of the broker's.
+//! The metrics of the group coordinator. The broker exports the lag gauge separately.
 
 use prometheus::{IntCounter, Opts, Registry};
 
-/// Why a new group is rejected: the node has as many as it takes.
+/// The rejection reason for a new group when the node has its maximum number of groups.
 pub(super) const GROUP_LIMIT: &str = "group_limit";
 
 /// Counters of the coordinator.

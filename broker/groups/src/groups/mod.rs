@@ -19,14 +19,16 @@
 //!   store.rs              the records of `__consumer_offsets`, in Kafka's own format
 //! ```
 //!
-//! Rules that hold everywhere here:
-//! - A method that takes a `Caller` checks its rights as Kafka does, and reaches the group by a permit.
-//! - An answer that promises something is given after the record is durable: commits, a leader's
+//! These rules hold throughout the module:
+//! - A method that takes a `Caller` checks the caller's rights as Kafka does, and reaches the group
+//!   by a permit.
+//! - An answer that makes a promise is sent after the record is durable: commits, a leader's
 //!   assignment, a replaced static member, a deletion, and every answer of a consumer group.
-//! - A group's lock is never held while anything is awaited, so that groups do not block each other.
-//! - A client that goes away cancels its wait, never the work: what is appended is also applied.
+//! - A group's lock is never held across an await, so that groups do not block each other.
+//! - A client that disconnects cancels its wait, never the work: every appended record is also
+//!   applied.
 //!
-//! No wire format of requests lives here, and nothing about connections.
+//! This module knows neither the wire format of requests nor connections.
 
 mod admin;
 mod commits;
@@ -87,8 +89,8 @@ pub struct Groups {
     authority: Option<Arc<Core>>,
 }
 
-/// A handle that checks no rights: for requests that another node has authorized. The facade must
-/// not export this function.
+/// Returns a handle that checks no rights, for requests that another node has authorized. The
+/// facade must not export this function.
 pub fn unchecked(groups: &Groups) -> Groups {
     Groups {
         coordinator: groups.coordinator.clone(),
@@ -99,8 +101,8 @@ pub fn unchecked(groups: &Groups) -> Groups {
 // === impl Groups ===
 
 impl Groups {
-    /// Opens `__consumer_offsets`, brings back the groups that are coordinated here, and starts timers,
-    /// upkeep and whatever follows the leadership.
+    /// Opens `__consumer_offsets` and loads the groups that this node coordinates. Then starts the
+    /// timers, the upkeep and the task that follows leadership changes.
     pub fn start(core: &Arc<Core>) -> BoxFuture<'_, Result<Self, BrokerError>> {
         Box::pin(async move {
             let config = &core.config.group;
@@ -147,21 +149,21 @@ impl Groups {
         follow_leadership(&self.coordinator);
     }
 
-    /// Takes no more requests and answers those that wait: their clients look for the coordinator
+    /// Stops accepting requests and fails the waiting ones, so that clients look up the coordinator
     /// again.
     pub async fn close(&self) {
         self.coordinator.close();
     }
 
-    /// The broker that coordinates `group`: the leader of its partition of the group log. What
-    /// FindCoordinator asks, on any node.
+    /// Returns the broker that coordinates `group`, which is the leader of the group's partition of
+    /// the group log. Any node can answer FindCoordinator this way.
     pub fn coordinator_of(&self, group: &str) -> Result<BrokerId, ErrorCode> {
         self.coordinator.runtime.check_open()?;
         coordinator::check_group_id_length(group)?;
         self.coordinator.runtime.coordinator_of(group)
     }
 
-    /// How many groups there are.
+    /// The number of groups that this node holds.
     pub fn count(&self) -> usize {
         self.coordinator.count()
     }

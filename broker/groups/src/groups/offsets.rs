@@ -11,24 +11,25 @@ use super::store::StoredOffset;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Committed {
     pub(crate) stored: StoredOffset,
-    /// Which topic was meant: a topic that is made again under the same name is another one.
-    /// None only between replay and the first look at the metadata.
+    /// The id of the committed topic, because a topic that is re-created under the same name is a
+    /// different topic. `None` only between replay and [`OffsetTable::bind`].
     pub(crate) topic: Option<TopicId>,
-    /// Where the record is in the group's log. Of two commits at once the later record counts,
-    /// as it does at replay.
+    /// The offset of the commit's record in the group log. Of two concurrent commits the later
+    /// record wins, as in replay.
     pub(crate) at: Offset,
 }
 
-/// From when the retention of a group's offsets counts.
+/// The moment from which the retention of a group's offsets counts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Retention {
-    /// Nothing expires now.
+    /// No offset expires at present.
     Keep,
-    /// From the commit: nobody was ever a member.
+    /// Retention counts from the commit, because the group never had a member.
     SinceCommit,
-    /// From when the last member went, in milliseconds since the Unix epoch, or from a later commit.
+    /// Retention counts from when the last member left, in milliseconds since the Unix epoch, or
+    /// from a later commit.
     SinceEmpty(i64),
-    /// From the commit, for topics that no member subscribes to.
+    /// Retention counts from the commit, for topics outside this set of subscribed topics.
     Unsubscribed(BTreeSet<String>),
 }
 
@@ -49,7 +50,7 @@ impl OffsetTable {
         self.topics.is_empty() && self.pending.is_empty()
     }
 
-    /// Takes a commit over, unless a later record is known.
+    /// Applies a commit, unless a later record for the partition is already applied.
     pub(crate) fn commit(&mut self, topic: &str, partition: PartitionIndex, committed: Committed) {
         let partitions = match self.topics.get_mut(topic) {
             Some(partitions) => partitions,
@@ -75,8 +76,8 @@ impl OffsetTable {
         pending.commit(topic, partition, committed);
     }
 
-    /// Commits or drops the producer's pending offsets. Each keeps the position of its record, so a
-    /// later plain commit wins. Returns how many were committed.
+    /// Commits or drops the producer's pending offsets. Each offset keeps the position of its
+    /// record, so a later plain commit wins. Returns the number of offsets committed.
     pub(crate) fn end_transaction(&mut self, producer: ProducerId, commit: bool) -> u64 {
         let pending = self.pending.remove(&producer).filter(|_| commit);
         let mut count = 0;
@@ -89,7 +90,7 @@ impl OffsetTable {
         count
     }
 
-    /// Makes these partitions pending until [`OffsetTable::end_write`].
+    /// Marks the partitions at `places` as pending until [`OffsetTable::end_write`].
     pub(crate) fn begin_write(
         &mut self,
         producer: ProducerId,
@@ -98,7 +99,7 @@ impl OffsetTable {
         self.writing.insert(producer, places);
     }
 
-    /// Returns whether the producer has pending offsets.
+    /// Ends the producer's write. Returns whether the producer has pending offsets.
     pub(crate) fn end_write(&mut self, producer: ProducerId) -> bool {
         self.writing.remove(&producer);
         self.pending.contains_key(&producer)
@@ -112,7 +113,8 @@ impl OffsetTable {
             || writing.any(|(name, partitions)| name == topic && partitions.contains(&partition))
     }
 
-    /// Forgets a commit, and pending ones: compaction removes all records before a tombstone.
+    /// Removes a partition's commit. Pending commits go too, because compaction removes all records
+    /// before a tombstone.
     pub(crate) fn remove(&mut self, topic: &str, partition: PartitionIndex) {
         self.pending.retain(|_, table| {
             table.remove(topic, partition);
@@ -130,7 +132,7 @@ impl OffsetTable {
         self.topics.get(topic)?.get(&partition)
     }
 
-    /// The topics and their partitions.
+    /// Iterates over the commits by topic.
     pub(crate) fn topics(
         &self,
     ) -> impl Iterator<Item = (&str, &BTreeMap<PartitionIndex, Committed>)> {
@@ -139,7 +141,7 @@ impl OffsetTable {
             .map(|(topic, partitions)| (topic.as_str(), partitions))
     }
 
-    /// The place of every commit, pending or not.
+    /// The topic and partition of every commit, pending or not.
     pub(crate) fn places(&self) -> Vec<(String, PartitionIndex)> {
         let mut places = self.filter(|_, _| true);
         places.extend(self.pending.values().flat_map(Self::places));
@@ -148,7 +150,7 @@ impl OffsetTable {
         places
     }
 
-    /// The commits whose topic is gone: `current` tells the id that a name has now.
+    /// Returns the commits whose topic was deleted. `current` maps a topic name to the current id.
     pub(crate) fn orphans(
         &self,
         current: impl Fn(&str) -> Option<TopicId>,
@@ -165,7 +167,7 @@ impl OffsetTable {
         self.without_pending(orphans)
     }
 
-    /// A tombstone would delete the pending offset too.
+    /// Leaves out partitions with a pending offset, which a tombstone would delete too.
     fn without_pending(
         &self,
         mut places: Vec<(String, PartitionIndex)>,
@@ -174,7 +176,7 @@ impl OffsetTable {
         places
     }
 
-    /// Binds the commits that replay brought to the topics of today.
+    /// Binds the replayed commits to the current ids of their topics.
     pub(crate) fn bind(&mut self, current: impl Fn(&str) -> Option<TopicId>) {
         let pending = self.pending.values_mut().map(|table| &mut table.topics);
         for (topic, partitions) in pending.chain([&mut self.topics]).flatten() {
@@ -185,7 +187,7 @@ impl OffsetTable {
         }
     }
 
-    /// The commits whose time is over (KIP-211).
+    /// Returns the commits whose retention has expired (KIP-211).
     pub(crate) fn expired(
         &self,
         retention: &Retention,

@@ -1,4 +1,5 @@
-//! How groups and offsets come back from the log, and go with their term.
+//! Groups and offsets are replayed from the group log when a term starts, and unloaded when the
+//! term ends.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,28 +13,28 @@ use mainstem_broker_core::{
 use mainstem_record::{ControlType, Offset, ProducerId};
 
 use super::{
-    consumer::State,
+    consumer::ConsumerGroupState,
     coordinator::Coordinator,
     machine::Snapshot,
     offsets::{Committed, OffsetTable},
     store::{self, Entry},
 };
 
-/// What the log says of all groups.
+/// The groups replayed from one partition of the group log.
 #[derive(Default)]
 pub(crate) struct Replayed {
     pub(crate) groups: BTreeMap<String, StoredGroup>,
     /// The groups in which each open transaction has offsets.
     open: BTreeMap<ProducerId, BTreeSet<Arc<str>>>,
-    /// Records that were not understood.
+    /// The number of records that could not be decoded.
     unreadable: u64,
 }
 
-/// What the log says of one group.
+/// The replayed state of one group.
 #[derive(Default)]
 pub(crate) struct StoredGroup {
     pub(crate) classic: Option<Snapshot>,
-    pub(crate) consumer: State,
+    pub(crate) consumer: ConsumerGroupState,
     pub(crate) offsets: OffsetTable,
 }
 
@@ -61,8 +62,8 @@ impl Coordinated for Coordinator {
     fn load(self: &Arc<Self>, term: &Arc<Term>, replayed: Replayed) {
         let partition = self.runtime.partition_name(term);
         if replayed.unreadable > 0 {
-            // They passed their checksums, so a newer program wrote them. What it kept beyond our
-            // knowledge stays in the log.
+            // The records passed their checksums, so a newer version wrote them. The unknown
+            // records stay in the log.
             tracing::error!(
                 records = replayed.unreadable,
                 topic = super::OFFSETS_TOPIC,
@@ -111,7 +112,7 @@ impl Replayed {
         }
     }
 
-    /// Takes the next record over. With a `producer`, it is pending until that one's marker.
+    /// Applies the next record. A record with a `producer` is pending until that producer's marker.
     fn take(&mut self, at: Offset, key: &[u8], value: Option<&[u8]>, producer: Option<ProducerId>) {
         match store::decode(key, value) {
             Err(error) => {

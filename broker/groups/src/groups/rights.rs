@@ -12,13 +12,13 @@ pub(super) fn take_denied(
 ) -> Vec<CommitTopicAnswer> {
     let mut denied = Vec::new();
     topics.retain(|topic| {
-        let indexes = topic.partitions.iter().map(|it| it.index);
+        let indexes = topic.partitions.iter().map(|partition| partition.index);
         may_read(rights, &topic.name, indexes, &mut denied)
     });
     denied
 }
 
-/// Adds the topic's answer to `denied` if the caller may not read it.
+/// Returns whether the caller may read `topic`. If not, adds the topic's answer to `denied`.
 pub(super) fn may_read(
     rights: Rights<'_>,
     topic: &str,

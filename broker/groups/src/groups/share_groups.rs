@@ -1,7 +1,7 @@
-//! Share groups: heartbeats, descriptions, and the requests about their start offsets.
+//! Heartbeats and descriptions of share groups, and the requests about start offsets.
 //!
-//! Only the members are stored here. The start offsets and the records in flight belong to the leaders
-//! of the partitions, which keep them in `__share_group_state`.
+//! Only the members are stored here. The start offsets and the records in flight belong to the
+//! partition leaders, which store that state in `__share_group_state`.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -33,19 +33,19 @@ use super::{
 };
 use crate::{ShareOffset, ShareStates, Shares};
 
-/// How often a change of start offsets begins before it fails.
+/// The most attempts at a change of start offsets.
 const RESET_ATTEMPTS_MAX: usize = 8;
 
 /// A change of start offsets.
 pub(super) enum Reset {
-    /// Sets these, and creates the group if there is none.
+    /// Sets the given start offsets, and creates the group if it does not exist.
     To(Vec<(PartitionId, Offset)>),
-    /// Deletes those in these topics, or all.
+    /// Deletes the start offsets in the given topics, or in all topics for `None`.
     Delete(Option<Vec<TopicId>>),
 }
 
-/// The share group of `data`. With `creating`, an id that no group has becomes one; that needs
-/// [`Coordinator::clear_for_creation`] first.
+/// Returns the share group of `data`. With `creating`, a vacant group becomes a share group, which
+/// requires [`Coordinator::clear_for_creation`] first.
 pub(super) fn share_group<'a>(
     group: &Group,
     data: &'a mut GroupData,
@@ -55,7 +55,7 @@ pub(super) fn share_group<'a>(
         return Err(ErrorCode::CoordinatorNotAvailable.into());
     }
     if let Some(context) = creating.filter(|_| data.is_vacant()) {
-        // A commit that holds the order is about to make it a classic group.
+        // A commit that holds the `order` lock is about to make this a classic group.
         if group.order.try_write().is_err() {
             return Err(ErrorCode::CoordinatorLoadInProgress.into());
         }
@@ -75,7 +75,8 @@ pub(super) fn unfinished(catalog: &dyn Catalog, offset: &ShareOffset, end: Offse
 // === impl ShareOffset ===
 
 impl ShareOffset {
-    /// The lag: how many offsets below `end` the partition still has, and the group is not done with.
+    /// Returns the lag: the number of offsets below `end` that the partition still has and that the
+    /// group has not finished.
     pub fn unfinished(&self, image: &Image, end: Offset) -> i64 {
         unfinished(image, self, end)
     }
@@ -84,12 +85,14 @@ impl ShareOffset {
 // === impl Groups ===
 
 impl Groups {
-    /// Connects share groups to their start offsets. Requests that need those fail until then.
+    /// Connects share groups to the store of start offsets. Until then, requests that need start
+    /// offsets fail.
     pub fn use_share_states(&self, states: ShareStates) {
         self.coordinator.starts.get_or_init(|| Arc::new(states));
     }
 
-    /// Joins or leaves a share group, or keeps a member in it. The answer is durable.
+    /// Handles a ShareGroupHeartbeat, by which a member joins, stays in or leaves a group. Returns
+    /// once the state behind the answer is durable.
     pub fn share_heartbeat<'a>(
         &'a self,
         caller: &'a Caller,
@@ -120,8 +123,9 @@ impl Groups {
         group.is_some_and(|group| group.data.lock().is_share())
     }
 
-    /// The partitions in which a group has a start offset, and as `None` the other assigned ones.
-    /// Topics that the caller may not describe are left out. An unknown group is not an error.
+    /// Returns a group's start offsets. An assigned partition without a start offset maps to
+    /// `None`. Topics that the caller may not describe are left out. An unknown group is not an
+    /// error.
     pub fn share_offsets<'a>(
         &'a self,
         caller: &'a Caller,
@@ -139,7 +143,11 @@ impl Groups {
                 offsets.extend(share.targets().map(|partition| (partition, None)));
             }
             let stored = coordinator.starts()?.share_offsets(id).await?;
-            offsets.extend(stored.into_iter().map(|it| (it.partition, Some(it))));
+            offsets.extend(
+                stored
+                    .into_iter()
+                    .map(|offset| (offset.partition, Some(offset))),
+            );
             let catalog = coordinator.world.catalog();
             let is_shown = |name: &str| rights.allows(Operation::Describe, Resource::Topic(name));
             offsets.retain(|partition, _| catalog.name(partition.topic).is_some_and(is_shown));
@@ -147,8 +155,8 @@ impl Groups {
         })
     }
 
-    /// Sets start offsets of a share group without members, which is created if there is none. Topics
-    /// that the caller may not read are answered first.
+    /// Sets start offsets of a share group without members, and creates the group if it does not
+    /// exist. Topics that the caller may not read come first in the result.
     pub fn alter_share_offsets<'a>(
         &'a self,
         caller: &'a Caller,
@@ -186,7 +194,8 @@ impl Groups {
         })
     }
 
-    /// Deletes what a share group without members has stored of these topics. Has a result for each.
+    /// Deletes the stored state of a share group without members in the given topics. Returns one
+    /// result for each topic.
     pub fn delete_share_offsets<'a>(
         &'a self,
         caller: &'a Caller,
@@ -204,7 +213,7 @@ impl Groups {
             for name in topics {
                 let view = coordinator.world.topic(name);
                 let topic = view
-                    .map(|it| it.id)
+                    .map(|topic| topic.id)
                     .ok_or(ErrorCode::UnknownTopicOrPartition);
                 found.push(rights.topic(op::Read, name.as_str()).and(topic));
             }
@@ -223,7 +232,7 @@ impl Groups {
         })
     }
 
-    /// Until all nodes support share groups, fails as Kafka does when they are disabled.
+    /// Fails until all nodes support share groups, as Kafka does when share groups are disabled.
     fn check_share_groups(&self) -> Result<(), GroupError> {
         if self.coordinator.world.catalog().has_share_groups() {
             return Ok(());
@@ -244,8 +253,8 @@ impl Coordinator {
         Ok(&**starts)
     }
 
-    /// Carries a reset out on a task of its own, so that members stay out until it has ended. Returns
-    /// the topics whose start offsets it has deleted.
+    /// Runs a reset in a separate task, so that members stay out until the reset has ended. Returns
+    /// the topics whose start offsets were deleted.
     async fn reset(
         self: &Arc<Self>,
         group: Arc<Group>,
@@ -275,8 +284,8 @@ impl Coordinator {
         }
     }
 
-    /// Returns whether the id is free to become a share group, and if so deletes the state that fetches
-    /// without a group have left under it. The caller keeps members out.
+    /// Returns whether the id is free to become a share group. If so, deletes the state that
+    /// fetches without a group have left under the id. The caller keeps members out.
     pub(super) async fn clear_for_creation(&self, group: &Arc<Group>) -> Result<bool, GroupError> {
         let is_free = || {
             let data = group.data.lock();
@@ -293,7 +302,7 @@ impl Coordinator {
                 );
                 return Err(GroupError::new(ErrorCode::InvalidRequest, message));
             }
-            // The proof of the term must not overtake the record of a classic group.
+            // The tombstone that confirms the term must not overtake the record of a classic group.
             let _alone = group.order.write().await;
             if !is_free() {
                 return Ok(false);
@@ -332,7 +341,8 @@ impl Coordinator {
                     starts.delete_share_offsets(id, mark, topics).await
                 }
             };
-            // The mark also goes when a leader releases the records of a member that has left.
+            // The mark is also removed when a leader releases the records of a member that has
+            // left.
             if !matches!(changed, Err(ErrorCode::NonEmptyGroup)) {
                 return changed;
             }
@@ -340,8 +350,9 @@ impl Coordinator {
         Err(ErrorCode::CoordinatorNotAvailable)
     }
 
-    /// Fails if the group has another coordinator by now, at which it may have members. It appends the
-    /// tombstone of the classic group, which this group must not be unless it is being deleted.
+    /// Fails if the group has moved to another coordinator, where the group may have members. The
+    /// check appends a classic group's tombstone, so `group` must not be a classic group unless it
+    /// is being deleted.
     async fn confirm_term(&self, group: &Group) -> Result<(), ErrorCode> {
         let key = store::group_key(&group.name).map_err(|_| ErrorCode::InvalidGroupId)?;
         let appended = self

@@ -1,5 +1,5 @@
-//! The records of `__consumer_offsets`, byte for byte in Kafka's own format, so that tools that
-//! read Kafka's topic read ours.
+//! The records of `__consumer_offsets`, byte for byte in Kafka's format, so that tools for Kafka's
+//! topic can read this one.
 //!
 //! ```text
 //! OffsetCommitKey    v1  i16 1 | group | topic | i32 partition
@@ -12,8 +12,8 @@
 //!                          bytes subscription | bytes assignment )
 //! ```
 //!
-//! Written are these versions; read are also the older ones. A key without value is a tombstone.
-//! The records of the consumer protocol and of share groups are in [`records`].
+//! These versions are written, and older versions are also read. A key without a value is a
+//! tombstone. The records of the consumer protocol and of share groups are in [`records`].
 
 use bytes::Bytes;
 use mainstem_broker_core::coordinator::wire::{FormatError, Reader, Writer};
@@ -43,22 +43,22 @@ pub(crate) struct StoredOffset {
     pub(crate) commit_ms: i64,
 }
 
-/// One record, understood.
+/// One decoded record.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Entry {
-    /// A committed offset, or the end of one.
+    /// A committed offset, or its tombstone.
     Offset {
         group: String,
         topic: String,
         partition: PartitionIndex,
         value: Option<StoredOffset>,
     },
-    /// A group, or the end of one.
+    /// A classic group, or its tombstone.
     Group {
         group: String,
         value: Option<Snapshot>,
     },
-    /// A part of a consumer group or a share group, or the end of one.
+    /// A part of a consumer group or a share group, or its tombstone.
     Consumer {
         group: String,
         record: records::Record,
@@ -121,7 +121,7 @@ pub(crate) fn group_value(snapshot: &Snapshot) -> Result<Bytes, FormatError> {
     Ok(writer.finish())
 }
 
-/// Understands a record.
+/// Decodes a record. A `value` of `None` is a tombstone.
 pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Entry, FormatError> {
     let mut reader = Reader::new(key);
     let version = reader.i16()?;
@@ -151,7 +151,8 @@ pub(crate) fn decode(key: &[u8], value: Option<&[u8]>) -> Result<Entry, FormatEr
     Ok(entry)
 }
 
-/// The topic, partition and offset that a record of `__consumer_offsets` commits, if it commits any.
+/// Returns the topic, partition and offset that a record of `__consumer_offsets` commits, or `None`
+/// for any other record.
 pub fn committed_offset(
     key: &[u8],
     value: Option<&[u8]>,
@@ -185,7 +186,7 @@ fn decode_offset(value: &[u8]) -> Result<StoredOffset, FormatError> {
     let metadata = reader.string()?;
     let commit_ms = reader.i64()?;
     if version == 1 {
-        // An expiry of its own; since KIP-211 the broker's retention counts.
+        // Version 1 has an expiry time. Since KIP-211 the broker's retention applies instead.
         reader.i64()?;
     }
     reader.finish()?;
@@ -213,7 +214,7 @@ fn decode_group(value: &[u8]) -> Result<Snapshot, FormatError> {
     let state_since_ms = if version >= 2 { reader.i64()? } else { -1 };
     let count = reader.i32()?;
     let mut members = Vec::new();
-    // Not reserved by the count: it is only as true as the bytes that follow.
+    // The count may be corrupt, so no memory is reserved for it.
     for _ in 0..u32::try_from(count).map_err(|_| FormatError::Length(count))? {
         members.push(decode_member(&mut reader, version)?);
     }

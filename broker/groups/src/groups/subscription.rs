@@ -1,7 +1,7 @@
 //! The subscriptions and assignments of classic consumers (Kafka's `ConsumerProtocol`).
 //!
-//! A classic group looks only at the topics, to know which offsets are still in use and whether a
-//! static member came back with other topics. A consumer group reads and writes all of it.
+//! A classic group reads only the topics, to know which offsets are still in use and whether a
+//! static member returned with other topics. A consumer group reads and writes the whole format.
 //!
 //! ```text
 //! subscription  i16 version | topics | bytes user data | 1: owned partitions | 2: i32 generation |
@@ -20,13 +20,13 @@ use super::{
     DescribedGroup, DescribedMember, consumer::TopicAssignment, machine::CONSUMER_PROTOCOL_TYPE,
 };
 
-/// The newest version of both. Later ones only add fields.
+/// The newest known version of subscriptions and assignments. Later versions only add fields.
 const VERSION_MAX: i16 = 3;
 
 /// Partitions by topic name.
 pub(super) type NamedPartitions = Vec<(String, Vec<PartitionIndex>)>;
 
-/// What a classic consumer sends in JoinGroup.
+/// The subscription that a classic consumer sends in JoinGroup.
 #[derive(Debug, Default)]
 pub(super) struct Subscription {
     pub(super) topics: Vec<String>,
@@ -34,7 +34,7 @@ pub(super) struct Subscription {
     pub(super) rack_id: Option<String>,
 }
 
-/// `None` when the bytes are not a subscription.
+/// Parses a subscription. Returns `None` if the bytes are malformed.
 pub(super) fn parse(metadata: &[u8]) -> Option<Subscription> {
     let mut reader = Reader::new(metadata);
     let version = reader.i16().ok().filter(|version| *version >= 0)?;
@@ -54,7 +54,7 @@ pub(super) fn parse(metadata: &[u8]) -> Option<Subscription> {
     Some(subscription)
 }
 
-/// The partitions and the user data; `None` when the bytes are not an assignment.
+/// Parses an assignment into partitions and user data. Returns `None` if the bytes are malformed.
 pub(super) fn parse_assignment(assignment: &[u8]) -> Option<(NamedPartitions, Bytes)> {
     let mut reader = Reader::new(assignment);
     reader.i16().ok().filter(|version| *version >= 0)?;
@@ -62,7 +62,8 @@ pub(super) fn parse_assignment(assignment: &[u8]) -> Option<(NamedPartitions, By
 }
 
 impl DescribedGroup {
-    /// What is assigned to a member; nothing unless the group is one of consumers.
+    /// Returns the partitions assigned to `member`. Empty unless the group's protocol type is
+    /// `consumer`.
     pub fn partitions_of(&self, member: &DescribedMember) -> Vec<(String, Vec<PartitionIndex>)> {
         let is_consumer = self.protocol_type == CONSUMER_PROTOCOL_TYPE;
         let parsed = is_consumer.then(|| parse_assignment(&member.assignment));
@@ -70,7 +71,7 @@ impl DescribedGroup {
     }
 }
 
-/// An assignment in the version of the member's `subscription`.
+/// Encodes an assignment in the version of the member's `subscription`.
 pub(super) fn assignment(
     subscription: &[u8],
     topics: &[TopicAssignment],
@@ -85,7 +86,7 @@ pub(super) fn assignment(
             writer.i32(index.0);
         }
     }
-    // No user data.
+    // The user data is null.
     writer.i32(-1);
     Ok(writer.finish())
 }
@@ -98,7 +99,7 @@ fn partitions(reader: &mut Reader<'_>) -> Option<NamedPartitions> {
     })
 }
 
-/// A count that the bytes cannot hold ends at the first item that is missing.
+/// Reads an array. A count that is too large for the bytes fails at the first missing item.
 fn list<T>(reader: &mut Reader<'_>, item: impl Fn(&mut Reader<'_>) -> Option<T>) -> Option<Vec<T>> {
     let mut items = Vec::new();
     for _ in 0..u32::try_from(reader.i32().ok()?).ok()? {
@@ -107,7 +108,7 @@ fn list<T>(reader: &mut Reader<'_>, item: impl Fn(&mut Reader<'_>) -> Option<T>)
     Some(items)
 }
 
-/// The topics, or none when the bytes are not a subscription.
+/// Parses only the topics of a subscription. Returns `None` if the bytes are malformed.
 pub(crate) fn topics(metadata: &[u8]) -> Option<BTreeSet<String>> {
     let mut reader = Reader::new(metadata);
     reader.i16().ok().filter(|version| *version >= 0)?;

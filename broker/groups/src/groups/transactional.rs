@@ -1,4 +1,5 @@
-//! TxnOffsetCommit: offsets that are pending until their transaction's marker.
+//! TxnOffsetCommit. Offsets that are committed in a transaction are pending until the transaction's
+//! marker.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,23 +37,23 @@ pub(super) struct Committer {
     pub(super) guard: Option<VerificationGuard>,
 }
 
-/// The names of the groups in which one producer has pending offsets. The lock is held from an append
-/// until it is applied, so that commits and markers are applied in the order of the log.
-type Pending = Arc<tokio::sync::Mutex<BTreeSet<Arc<str>>>>;
+/// The names of the groups in which one producer has pending offsets. The lock is held from an
+/// append until the record is applied, so that commits and markers are applied in log order.
+type PendingGroups = Arc<tokio::sync::Mutex<BTreeSet<Arc<str>>>>;
 
 /// The open transactions in each partition of the group log.
 #[derive(Default)]
-pub(super) struct OpenTransactions(Mutex<BTreeMap<(PartitionIndex, ProducerId), Open>>);
+pub(super) struct OpenTransactions(Mutex<BTreeMap<(PartitionIndex, ProducerId), OpenTransaction>>);
 
-struct Open {
+struct OpenTransaction {
     term: Arc<Term>,
-    groups: Pending,
+    groups: PendingGroups,
 }
 
 // === impl OpenTransactions ===
 
 impl OpenTransactions {
-    /// Waits for the producer's turn in the term's partition.
+    /// Acquires the producer's lock in the term's partition.
     async fn lock(
         &self,
         term: &Arc<Term>,
@@ -61,15 +62,15 @@ impl OpenTransactions {
         Ok(self.entry(term, producer)?.lock_owned().await)
     }
 
-    fn entry(&self, term: &Arc<Term>, producer: ProducerId) -> Result<Pending, ErrorCode> {
+    fn entry(&self, term: &Arc<Term>, producer: ProducerId) -> Result<PendingGroups, ErrorCode> {
         let mut all = self.0.lock();
-        // Read under the lock: the next term may have its own entry here.
+        // The term is checked under the lock, because the next term may have its own entry here.
         if term.is_over() {
             return Err(ErrorCode::NotCoordinator);
         }
-        let new = || Open {
+        let new = || OpenTransaction {
             term: term.clone(),
-            groups: Pending::default(),
+            groups: PendingGroups::default(),
         };
         let open = all.entry((term.index, producer)).or_insert_with(new);
         if !Arc::ptr_eq(&open.term, term) {
@@ -78,10 +79,11 @@ impl OpenTransactions {
         Ok(open.groups.clone())
     }
 
-    /// Forgets the producer if it has no pending offsets, and nobody holds or awaits its turn.
+    /// Removes the producer's entry if there are no pending offsets, and no task holds or awaits
+    /// the entry's lock.
     fn forget_if_idle(&self, term: &Term, producer: ProducerId) {
         let (mut all, key) = (self.0.lock(), (term.index, producer));
-        let is_idle = |open: &Open| {
+        let is_idle = |open: &OpenTransaction| {
             Arc::strong_count(&open.groups) == 1
                 && open.groups.try_lock().is_ok_and(|groups| groups.is_empty())
         };
@@ -90,7 +92,7 @@ impl OpenTransactions {
         }
     }
 
-    /// Installs what replay found, before the term serves requests.
+    /// Installs the open transactions that replay found, before the term serves requests.
     pub(super) fn load(&self, term: &Arc<Term>, open: BTreeMap<ProducerId, BTreeSet<Arc<str>>>) {
         for (producer, names) in open {
             if let Ok(entry) = self.entry(term, producer)
@@ -111,8 +113,8 @@ impl OpenTransactions {
 // === impl Transactions ===
 
 impl Transactions {
-    /// Commits offsets in a transaction. They are durable when they are answered, and take effect
-    /// when the transaction commits.
+    /// Commits offsets in a transaction. The offsets are durable when this method returns, and take
+    /// effect when the transaction commits.
     pub async fn commit_offsets_in(
         &self,
         caller: &Caller,
@@ -183,7 +185,7 @@ impl Groups {
         let request = Arc::new(request);
         let (sender, receiver) = oneshot::channel();
         let (task, work) = (coordinator.clone(), request.clone());
-        // On a task of its own, so that what is appended is also applied.
+        // The commit runs in a separate task, so that an appended record is also applied.
         let run = async move {
             let answer = task.commit_in(&group, committer, &work).await;
             task.open.forget_if_idle(&group.term, committer.producer.id);
@@ -197,8 +199,9 @@ impl Groups {
             .unwrap_or_else(|_| answer_all(&request, ErrorCode::CoordinatorNotAvailable))
     }
 
-    /// Takes the producer's turn in a partition of the group log, and appends its marker. The returned
-    /// future completes when the marker is durable and its offsets are committed or dropped.
+    /// Acquires the producer's lock in a partition of the group log, and appends the marker. The
+    /// returned future completes when the marker is durable and the pending offsets are committed
+    /// or dropped.
     pub(crate) async fn end_transaction(
         &self,
         index: PartitionIndex,
@@ -251,8 +254,8 @@ impl Coordinator {
                     instance,
                 )?,
             }
-            // Unstable from the moment of the check: a member that takes the partitions over during
-            // the append must not read the offsets before these.
+            // The offsets are unstable from the moment of the check. A member that takes the
+            // partitions over during the append must not read the previous offsets.
             let places = request.topics.iter().map(|topic| {
                 let indexes = topic.partitions.iter().map(|partition| partition.index);
                 (topic.name.clone(), indexes.collect())
@@ -268,7 +271,7 @@ impl Coordinator {
     }
 
     fn end_in_group(&self, term: &Arc<Term>, name: &str, marker: TransactionMarker) {
-        // Otherwise the next term reads the marker from the log.
+        // If the term has ended, the next term reads the marker from the log.
         if let Ok(Some(group)) = self.group_unchecked(name)
             && Arc::ptr_eq(&group.term, term)
         {

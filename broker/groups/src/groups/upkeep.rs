@@ -1,4 +1,4 @@
-//! What happens to offsets without anybody asking: retention, and the end of topics.
+//! Background removal of committed offsets whose retention has expired or whose topic was deleted.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,13 +6,14 @@ use mainstem_broker_core::ErrorCode;
 
 use super::{coordinator::Coordinator, group::Group};
 
-/// Metadata changes with every segment; topics that are gone are looked for at most so often.
-/// Until then their commits are hidden: a fetch compares topic ids.
+/// The shortest interval between searches for commits of deleted topics. The metadata changes with
+/// every segment, which is too often. Until a search, such commits are hidden, because a fetch
+/// compares topic ids.
 const TOPIC_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 const MINUTE_MS: i64 = 60_000;
 
-/// Starts both tasks.
+/// Starts the retention task and the task that removes the commits of deleted topics.
 pub(crate) fn start(coordinator: &Arc<Coordinator>) {
     let task = coordinator.clone();
     let retention = async move {
@@ -49,7 +50,7 @@ pub(crate) fn start(coordinator: &Arc<Coordinator>) {
         .spawn("offsets of deleted topics", Box::pin(topics));
 }
 
-/// False when the broker ends.
+/// Sleeps for `duration`. Returns false if the broker stops first.
 async fn sleep(coordinator: &Coordinator, duration: Duration) -> bool {
     tokio::select! {
         biased;
@@ -61,7 +62,7 @@ async fn sleep(coordinator: &Coordinator, duration: Duration) -> bool {
 // === impl Coordinator ===
 
 impl Coordinator {
-    /// Removes a group's offsets whose time is over, and the group with the last of them.
+    /// Removes a group's expired offsets, and the group itself after its last offset.
     pub(super) async fn expire(self: &Arc<Self>, group: &Arc<Group>) {
         let retention_ms = self
             .config
@@ -74,10 +75,11 @@ impl Coordinator {
         };
         if !find().is_empty() {
             let _alone = group.order.write().await;
-            // Again: somebody may have committed or joined in the meantime.
+            // The search is repeated, because a client may have committed or joined in the
+            // meantime.
             let places = find();
             let count = places.len() as u64;
-            if self.bury(group, places, false).await.is_ok() {
+            if self.write_tombstones(group, places, false).await.is_ok() {
                 self.metrics.offsets_expired.inc_by(count);
             }
         }
@@ -86,7 +88,7 @@ impl Coordinator {
             data.is_unused() && data.was_stored()
         };
         if is_over {
-            // A commit or join may still get in first: then there is nothing to delete.
+            // A commit or join may still come first, and then the group is not deleted.
             let result = self.delete_if_unused(group).await;
             if let Err(error) = result {
                 tracing::debug!(
@@ -108,7 +110,7 @@ impl Coordinator {
                 return Ok(());
             }
         }
-        if let Err(error) = self.bury(group, Vec::new(), true).await {
+        if let Err(error) = self.write_tombstones(group, Vec::new(), true).await {
             group.data.lock().machine.revive();
             return Err(error);
         }
@@ -116,7 +118,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Removes the commits of topics that are gone, also where another topic has the name now.
+    /// Removes the commits of deleted topics, even if a new topic has the same name.
     pub(super) async fn drop_orphans(self: &Arc<Self>, group: &Arc<Group>) {
         let find = || {
             let current = |topic: &str| self.world.topic(topic).map(|view| view.id);
@@ -126,7 +128,8 @@ impl Coordinator {
             return;
         }
         let _alone = group.order.write().await;
-        // A failure is logged; the commits stay hidden and go with the next change of metadata.
-        let _ = self.bury(group, find(), false).await;
+        // A failure is logged. The commits stay hidden, and are removed after the next metadata
+        // change.
+        let _ = self.write_tombstones(group, find(), false).await;
     }
 }

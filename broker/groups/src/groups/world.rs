@@ -1,5 +1,5 @@
-//! What the group coordinator needs of the rest of the broker besides its log, as a seam: the tests
-//! of the service run without log and metadata.
+//! The traits through which the group coordinator uses the rest of the broker. Tests implement
+//! these traits to run without a log or metadata.
 
 use std::{ops::Range, sync::Arc};
 
@@ -18,16 +18,16 @@ use crate::{ShareOffset, ShareStates};
 /// The outcome of a call to the coordinator of a share group's state.
 pub(crate) type StateCall<'a, T> = BoxFuture<'a, Result<T, ErrorCode>>;
 
-/// A topic as commits need to know it.
+/// The id and partition count of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TopicView {
     pub(crate) id: TopicId,
     pub(crate) partitions: i32,
 }
 
-/// One version of the metadata, as consumer groups need it.
+/// One version of the metadata, reduced to the parts that groups need.
 pub(crate) trait Catalog: Send + Sync {
-    /// Differs between any two that differ.
+    /// A number that differs between any two different catalogs.
     fn version(&self) -> u64;
     fn topic(&self, name: &str) -> Option<TopicView>;
     fn name(&self, topic: TopicId) -> Option<&str>;
@@ -35,23 +35,24 @@ pub(crate) trait Catalog: Send + Sync {
     fn group_config(&self, group: &str, name: &str) -> Option<&str>;
     /// Whether every node can read the records of consumer groups.
     fn has_consumer_groups(&self) -> bool;
-    /// The same for share groups.
+    /// Whether every node can read the records of share groups.
     fn has_share_groups(&self) -> bool;
-    /// How many offsets of `range` lie neither below the partition's log start nor in a gap.
+    /// Counts the offsets of `range` that lie neither below the partition's log start nor in a gap.
     fn count_offsets(&self, partition: PartitionId, range: Range<Offset>) -> i64;
 }
 
-/// What the group coordinator needs of the rest of the broker.
+/// The group coordinator's access to its log and to the metadata.
 pub(crate) trait World: StateLog {
     /// The newest metadata.
     fn catalog(&self) -> Arc<dyn Catalog>;
-    /// The topic that has this name now.
+    /// The topic that currently has this name.
     fn topic(&self, name: &str) -> Option<TopicView> {
         self.catalog().topic(name)
     }
-    /// Moves when topics may have come or gone.
+    /// Returns a watch that changes whenever topics may have been created or deleted.
     fn topic_changes(&self) -> watch::Receiver<u64>;
-    /// The end of what consumers of a partition may read, where this node knows it.
+    /// The end of the offsets that consumers may read, or `None` if this node does not hold the
+    /// partition.
     fn readable_end(&self, partition: PartitionId) -> Option<Offset>;
 }
 
@@ -110,7 +111,7 @@ impl Catalog for Image {
 
     fn count_offsets(&self, partition: PartitionId, range: Range<Offset>) -> i64 {
         let record = self.partition(partition);
-        let start = record.map_or(range.start, |it| it.log_start.max(range.start));
+        let start = record.map_or(range.start, |record| record.log_start.max(range.start));
         Self::count_offsets(self, partition, start..range.end)
     }
 }

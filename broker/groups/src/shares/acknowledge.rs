@@ -1,4 +1,4 @@
-//! What a member's acknowledgements do to a ledger: all of them, or nothing. No I/O.
+//! Applies a member's acknowledgements to a ledger, either all or none. This module does no I/O.
 
 use std::{ops::Range, time::Duration};
 
@@ -15,7 +15,7 @@ const RELEASE: u8 = 2;
 const REJECT: u8 = 3;
 const RENEW: u8 = 4;
 
-/// Who acknowledges, and under which configs.
+/// The acknowledging member, with the group configs that apply.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Acknowledger {
     pub(super) member: MemberId,
@@ -24,7 +24,8 @@ pub(super) struct Acknowledger {
     pub(super) renewed_until: Option<Duration>,
 }
 
-/// Checks that the ranges ascend without overlap, and that each has its kinds.
+/// Checks that the ranges ascend without overlap, and that each range has one valid kind, or one
+/// for each offset.
 pub(super) fn check_form(all: &[Acknowledgement], is_renewal: bool) -> Result<(), ErrorCode> {
     let kind_max = if is_renewal { RENEW } else { REJECT };
     let mut end = Offset::ZERO;
@@ -58,7 +59,7 @@ fn runs(one: &Acknowledgement) -> impl Iterator<Item = (Range<Offset>, u8)> {
 // === impl Acknowledger ===
 
 impl Acknowledger {
-    /// Applies acknowledgements that have passed [`check_form`]. As in Kafka, those of records below the
+    /// Applies acknowledgements that have passed [`check_form`]. As in Kafka, records below the
     /// start offset are ignored.
     pub(super) fn apply(
         self,
@@ -73,7 +74,8 @@ impl Acknowledger {
                 return Err(ErrorCode::InvalidRequest);
             }
             let may_not_renew = self.renewed_until.is_none() && one.kinds.contains(&RENEW);
-            // A request on another connection has acquired these again, and is about to send them.
+            // A request on another connection has acquired these records again, and has not sent
+            // them yet.
             let unsent = ledger.locks(id, &offsets, |_, deadline| deadline == Duration::MAX);
             if may_not_renew || !unsent.is_empty() || !ledger.holds_range(id, &offsets, self.member)
             {

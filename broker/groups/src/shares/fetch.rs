@@ -1,4 +1,4 @@
-//! The reads of a ShareFetch, and its wait for records.
+//! The log reads of a ShareFetch, and the wait for records.
 
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
@@ -12,26 +12,28 @@ use super::{
     ShareLimits, ShareOutcome,
     partition::{BEGINNING, SharePartition},
     select::{Batches, Selection},
-    turn::Turn,
+    turn::ShareExchange,
 };
 
-/// The reads of one partition in one fetch. It bounds the work on a long run of aborted records.
+/// The most reads of one partition in one fetch. This limit bounds the work on a long run of
+/// aborted records.
 const READS_MAX: u32 = 12;
-/// A read may take so much if the node has no memory for more.
+/// The size of a read when the node has no memory for a larger one.
 const SMALL_READ_BYTES: usize = 64 << 10;
 
-/// The partitions of a fetch. Dropping them passes on the wake-up that the fetch may have taken.
+/// The partitions of a fetch. Dropping the value passes on any wake-up that the fetch has consumed.
 struct Sources {
     all: Vec<(FetchPartition, Arc<SharePartition>)>,
     locks_max: usize,
 }
 
-/// What a fetch may still take.
+/// The records and bytes that a fetch may still take.
 struct Budget {
     limits: ShareLimits,
     records_left: usize,
     bytes_taken: usize,
-    /// It has records, or another reason not to wait. It then reads from no other node.
+    /// True once the fetch has records, or another reason not to wait. The fetch then makes no
+    /// remote read.
     is_answered: bool,
 }
 
@@ -65,10 +67,15 @@ impl Sources {
 
     /// Waits for a change. `awaited` is the number of bytes that the fetch has not found.
     async fn woken(&self, awaited: Option<usize>) {
-        // What is too little for this fetch may do for the next one, so this one leaves the queue.
+        // Too few bytes for this fetch may be enough for the next fetch, so this one leaves the
+        // queue.
         if let Some(bytes_min) = awaited.filter(|_| self.have(1)) {
             let own = Arc::new(Notify::new());
-            let _subscriptions: Vec<_> = self.all.iter().map(|it| it.0.subscribe(&own)).collect();
+            let _subscriptions: Vec<_> = self
+                .all
+                .iter()
+                .map(|entry| entry.0.subscribe(&own))
+                .collect();
             self.pass_on();
             if !self.have(bytes_min) {
                 own.notified().await;
@@ -76,11 +83,11 @@ impl Sources {
             return;
         }
         let all = self.all.iter();
-        let mut all: Vec<_> = all.map(|it| Box::pin(it.1.wake.notified())).collect();
+        let mut all: Vec<_> = all.map(|entry| Box::pin(entry.1.wake.notified())).collect();
         poll_fn(|context| {
             match all
                 .iter_mut()
-                .any(|it| it.as_mut().poll(context).is_ready())
+                .any(|notified| notified.as_mut().poll(context).is_ready())
             {
                 true => Poll::Ready(()),
                 false => Poll::Pending,
@@ -96,9 +103,9 @@ impl Drop for Sources {
     }
 }
 
-// === impl Turn ===
+// === impl ShareExchange ===
 
-impl Turn<'_> {
+impl ShareExchange<'_> {
     /// Acquires records of the `wanted` partitions, and waits if there are none.
     pub(super) async fn fetch(&mut self, mut wanted: Vec<PartitionId>, limits: ShareLimits) {
         let mut sources = Sources {
@@ -108,7 +115,8 @@ impl Turn<'_> {
         let (mut is_last, mut deadline) = (limits.wait_ms <= 0, None);
         let bytes_min = size(limits.bytes_min.min(limits.bytes_max));
         loop {
-            // Again after each wait, which a right or the leadership may not have outlasted.
+            // The lookup is repeated after each wait, because a right or the leadership may have
+            // been lost.
             let count = wanted.len();
             self.look_up(&mut wanted, &mut sources);
             is_last |= wanted.is_empty() || (self.has_waited && wanted.len() < count);
@@ -117,7 +125,7 @@ impl Turn<'_> {
                 true => !is_short && self.acquire(&sources, limits).await,
                 false => sources.have(bytes_min),
             };
-            // A session may outlast its membership, and so a reset of the offsets.
+            // A session may outlast the membership, so the offsets may have been reset meanwhile.
             let now = self.group.core.env.now();
             let idle = sources
                 .all
@@ -141,7 +149,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Finds the partitions. Those that fail are answered, and no longer wanted.
+    /// Looks up the `wanted` partitions. A partition that fails gets its error, and is removed from
+    /// `wanted`.
     fn look_up(&mut self, wanted: &mut Vec<PartitionId>, sources: &mut Sources) {
         let before = std::mem::take(&mut sources.all);
         let image_version = self.group.core.image().version;
@@ -152,7 +161,8 @@ impl Turn<'_> {
         let rights = self.group.core.rights(self.call.caller);
         let may_read = rights.allows(Operation::Read, Resource::Group(&self.group.id));
         wanted.retain(|id| {
-            // Clients know no other denial for a partition. The next request gets that of the group.
+            // Clients know no other authorization error for a partition. The next request gets the
+            // group's error.
             let source = self.source(*id).and_then(|source| {
                 may_read
                     .then_some(source)
@@ -168,14 +178,18 @@ impl Turn<'_> {
             }
             found.is_ok()
         });
-        // Other fetches may wait for a partition that this one leaves behind.
+        // Other fetches may be waiting for a partition that this fetch drops.
         let has_failed = before.len() > sources.all.len();
-        for (_, partition) in before.iter().filter(|it| has_failed || it.1.is_lost()) {
+        for (_, partition) in before
+            .iter()
+            .filter(|entry| has_failed || entry.1.is_lost())
+        {
             partition.wake.notify_one();
         }
     }
 
-    /// Returns whether the fetch is to be answered.
+    /// Acquires the available records of all partitions. Returns whether the fetch is ready to be
+    /// answered.
     async fn acquire(&mut self, sources: &Sources, limits: ShareLimits) -> bool {
         let mut budget = Budget {
             limits,
@@ -187,7 +201,8 @@ impl Turn<'_> {
             if budget.records_left == 0 {
                 break;
             }
-            // If it has just opened under newer configs, its wake-up leads to a look at those.
+            // A partition that has just opened under newer configs is skipped. Its wake-up makes
+            // the fetch reload the configs.
             if partition.available(source, sources.locks_max).is_none()
                 || partition.opened_at() > self.image_version
             {
@@ -206,7 +221,9 @@ impl Turn<'_> {
             self.selections.push((partition.clone(), selection));
             let window = partition.with_ledger(|ledger| ledger.window(partition.id));
             let read = self.acquire_in(source, partition, &mut budget).await;
-            let empty = self.selections.pop_if(|it| it.1.taken.acquired.is_empty());
+            let empty = self
+                .selections
+                .pop_if(|last| last.1.taken.acquired.is_empty());
             if empty.is_none() {
                 continue;
             }
@@ -214,7 +231,7 @@ impl Turn<'_> {
                 self.outcomes.entry(partition.id).or_default().error = Some(code);
                 budget.is_answered = true;
             }
-            // No acknowledgement will store what was only skipped.
+            // Records that were only skipped get no acknowledgement, so the state is written here.
             if window != partition.with_ledger(|ledger| ledger.window(partition.id)) {
                 self.group.write(partition);
             }
@@ -267,7 +284,8 @@ impl Turn<'_> {
         Ok(())
     }
 
-    /// About `bytes` from `from` on. `None` if nothing can be had for this response.
+    /// Reads about `bytes` starting at `from`. Returns `None` if nothing more can be read for this
+    /// response.
     async fn read(
         &mut self,
         source: &FetchPartition,
@@ -288,8 +306,9 @@ impl Turn<'_> {
             Ok(None) if budget.is_answered => return Ok(None),
             Ok(None) => {
                 let chunk = source.read_remote(from, bytes).await;
-                // The store is late. Its download goes on, and the next fetch finds the records.
-                budget.is_answered = chunk.as_ref().is_ok_and(|it| it.next <= from);
+                // The object store is slow. The download continues, and the next fetch finds the
+                // records.
+                budget.is_answered = chunk.as_ref().is_ok_and(|chunk| chunk.next <= from);
                 chunk
             }
             Ok(Some(chunk)) => Ok(chunk),
@@ -300,8 +319,8 @@ impl Turn<'_> {
                 budget.records_left = 0;
                 Ok(None)
             }
-            Ok(chunk) => Ok(Some(chunk).filter(|it| it.next > from)),
-            // Retention has just passed it. The move of the log start wakes a fetch.
+            Ok(chunk) => Ok(Some(chunk).filter(|chunk| chunk.next > from)),
+            // Retention has just deleted the offset. The move of the log start wakes a fetch.
             Err(error) if error.code == ErrorCode::OffsetOutOfRange => Ok(None),
             Err(error) => Err(error.code),
         }

@@ -1,5 +1,6 @@
-//! The share partitions of one group at one leader. One task writes their state, ends their locks, and
-//! drops them with the leadership. It ends when the last session has closed and all is written.
+//! The share partitions of one group at one leader. One task writes the partitions' state, expires
+//! locks, and drops the partitions that this node no longer leads. The task ends when the last
+//! session has closed and all state is written.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -25,11 +26,11 @@ use super::{
     state::Request,
 };
 
-/// The partitions in one write, so that the largest states fit into a call.
+/// The most partitions in one write, so that the largest states fit into a call.
 const WRITE_PARTITIONS_MAX: usize = 128;
 /// The pause after the coordinator could not be reached.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// How long the task sleeps while no lock is due; a new one wakes it.
+/// The task's sleep while no lock is due. A new lock wakes the task earlier.
 const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
 pub(super) struct Group {
@@ -37,24 +38,24 @@ pub(super) struct Group {
     pub(super) core: Arc<Core>,
     pub(super) metrics: Metrics,
     states: ShareStates,
-    state: Mutex<State>,
+    state: Mutex<ShareGroupState>,
     has_writes: Notify,
     is_due_earlier: Notify,
 }
 
-struct State {
+struct ShareGroupState {
     sessions: usize,
     has_ended: bool,
     partitions: BTreeMap<PartitionId, Arc<SharePartition>>,
     writes: VecDeque<Arc<SharePartition>>,
-    /// No lock expires earlier.
+    /// No lock expires before this time.
     due: Duration,
 }
 
 // === impl Group ===
 
 impl Group {
-    /// A group with one session.
+    /// Creates a group with one session, and starts the group's task.
     pub(super) fn start(
         id: Arc<str>,
         core: &Arc<Core>,
@@ -66,7 +67,7 @@ impl Group {
             core: core.clone(),
             metrics,
             states,
-            state: Mutex::new(State {
+            state: Mutex::new(ShareGroupState {
                 sessions: 1,
                 has_ended: false,
                 partitions: BTreeMap::new(),
@@ -80,15 +81,15 @@ impl Group {
         group
     }
 
-    /// Counts another session, unless the group has ended.
+    /// Adds a session. Returns false if the group has ended.
     pub(super) fn enter(&self) -> bool {
         let mut state = self.state.lock();
         state.sessions += usize::from(!state.has_ended);
         !state.has_ended
     }
 
-    /// Ends a member's session, and releases its records. Their delivery does not count if the node has
-    /// `interrupted` the member.
+    /// Ends a member's session and releases the member's records. If the node has `interrupted` the
+    /// member, the deliveries do not count.
     pub(super) fn leave(&self, member: MemberId, interrupted: bool) {
         let counts = self.release(interrupted, |holder, _| holder == member);
         self.metrics.count(counts);
@@ -104,7 +105,8 @@ impl Group {
         self.state.lock().partitions.get(&id).cloned()
     }
 
-    /// The group's state in a partition that this node leads. If it is new, it begins to open.
+    /// Returns the group's state in a partition that this node leads. A new share partition starts
+    /// to open in the background.
     pub(super) fn partition(
         self: &Arc<Self>,
         source: &FetchPartition,
@@ -125,7 +127,8 @@ impl Group {
         Ok(partition)
     }
 
-    /// Has the partition's state written by a write that begins after now. Returns its version.
+    /// Requests a write of the partition's state that starts after this call. Returns the version
+    /// to wait for.
     pub(super) fn write(&self, partition: &Arc<SharePartition>) -> u64 {
         let (version, is_new) = partition.request_write();
         if is_new {
@@ -135,8 +138,9 @@ impl Group {
         version
     }
 
-    /// Reads the stored states in the background, and writes those of the `idle` partitions that differ. That
-    /// write fails if the offsets have been reset, so an idle group learns of a reset without writing.
+    /// Reads the stored states in the background, and writes each `idle` partition whose state
+    /// differs. That write fails if the offsets have been reset, so an idle group detects a reset
+    /// without regular writes.
     pub(super) fn check_for_reset(self: &Arc<Self>, idle: Vec<Arc<SharePartition>>) {
         if idle.is_empty() {
             return;
@@ -158,7 +162,7 @@ impl Group {
         });
     }
 
-    /// Makes sure that the locks are looked at by `deadline`.
+    /// Ensures that the locks are checked for expiry by `deadline`.
     pub(super) fn schedule(&self, deadline: Duration) {
         let mut state = self.state.lock();
         if deadline < state.due {
@@ -167,7 +171,7 @@ impl Group {
         }
     }
 
-    /// Counts what has become of records of a partition.
+    /// Reports the outcomes of a partition's records in the metrics and the log.
     pub(super) fn report(&self, id: PartitionId, counts: Counts) {
         self.metrics.count(counts);
         self.log_exhausted(id, counts.exhausted);
@@ -221,7 +225,8 @@ impl Group {
 
     fn lose(&self, partition: &Arc<SharePartition>) {
         let mut state = self.state.lock();
-        if (state.partitions.get(&partition.id)).is_some_and(|it| Arc::ptr_eq(it, partition)) {
+        if (state.partitions.get(&partition.id)).is_some_and(|known| Arc::ptr_eq(known, partition))
+        {
             state.partitions.remove(&partition.id);
         }
         drop(state);
@@ -236,10 +241,12 @@ impl Group {
             () = self.watch() => {}
         }
         self.state.lock().has_ended = true;
-        self.partitions().iter().for_each(|it| self.lose(it));
+        self.partitions()
+            .iter()
+            .for_each(|partition| self.lose(partition));
     }
 
-    /// Writes whatever has changed during the last write. Returns when the group has ended.
+    /// Writes the queued partitions, one call at a time. Returns when the group has ended.
     async fn write_all(&self) {
         while let Some(queued) = self.take_writes() {
             let (mut written, mut entries) = (Vec::new(), Vec::new());
@@ -258,7 +265,7 @@ impl Group {
             let answer = self.states.call(&self.id, &Request::Write(entries)).await;
             for (partition, version) in written {
                 match &answer {
-                    Ok(fenced) if fenced.iter().any(|it| it.0 == partition.id) => {
+                    Ok(fenced) if fenced.iter().any(|state| state.0 == partition.id) => {
                         self.lose(partition);
                     }
                     Ok(_) => partition.end_write(version),
@@ -273,7 +280,8 @@ impl Group {
         }
     }
 
-    /// `None` ends the group. Its successor reads the stored state, so nothing may be left to write.
+    /// Takes the partitions for the next write. `None` ends the group, which requires an empty
+    /// queue, because a successor reads the stored state.
     fn take_writes(&self) -> Option<Vec<Arc<SharePartition>>> {
         let mut state = self.state.lock();
         state.has_ended = state.sessions == 0 && state.writes.is_empty();
@@ -291,12 +299,12 @@ impl Group {
         self.core.env.sleep(RETRY_PAUSE).await;
     }
 
-    /// Ends the locks that expire, and drops the partitions that this node no longer leads.
+    /// Releases expired locks, and drops the partitions that this node no longer leads.
     async fn watch(&self) {
         let (env, mut changes) = (&self.core.env, self.core.led_changes());
         loop {
             let due = self.state.lock().due;
-            let Some(wait) = due.checked_sub(env.now()).filter(|it| !it.is_zero()) else {
+            let Some(wait) = due.checked_sub(env.now()).filter(|wait| !wait.is_zero()) else {
                 self.expire();
                 continue;
             };
@@ -304,7 +312,7 @@ impl Group {
                 biased;
                 Ok(()) = changes.changed() => {
                     let all = self.partitions();
-                    let moved = all.iter().filter(|it| self.core.partition(it.id).is_err());
+                    let moved = all.iter().filter(|held| self.core.partition(held.id).is_err());
                     moved.for_each(|partition| self.lose(partition));
                 }
                 () = self.is_due_earlier.notified() => {}
@@ -325,7 +333,7 @@ impl Group {
         }
     }
 
-    /// Opens a partition whose log had these `ends` at the first fetch.
+    /// Opens a partition. `ends` is the range of the log at the first fetch.
     async fn open(self: Arc<Self>, partition: Arc<SharePartition>, ends: Range<Offset>) {
         loop {
             let loaded = tokio::select! {
@@ -347,7 +355,7 @@ impl Group {
         }
     }
 
-    /// Becomes the owner of the stored state, and creates it if there is none.
+    /// Becomes the owner of the stored state, and creates the state if there is none.
     async fn load(
         &self,
         partition: &SharePartition,
@@ -362,7 +370,7 @@ impl Group {
         if let Some((_, known)) = self.states.call(&self.id, &opening(None)).await?.pop() {
             return Ok(known);
         }
-        // The start is chosen once, so not by configs that another node has changed already.
+        // The start offset is chosen only once, so the configs must be up to date.
         let current = self.core.metadata.barrier().await;
         current.map_err(|_| ErrorCode::NotController)?;
         let start = match self.settings().offset_reset {
@@ -380,7 +388,7 @@ impl Group {
         Ok(created.ok_or(ErrorCode::UnknownServerError)?.1)
     }
 
-    /// The first record that is at most so old.
+    /// Returns the offset of the first record that is at most `age` old.
     async fn offset_at(&self, id: PartitionId, age: Duration) -> Result<Option<Offset>, ErrorCode> {
         let age_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
         let time = TimestampMs(self.core.env.timeline().cutoff_ms(age_ms).max(0));

@@ -1,4 +1,4 @@
-//! ShareFetch and ShareAcknowledge, as the broker takes and answers them, and the share session.
+//! The requests and responses of ShareFetch and ShareAcknowledge, and the share session.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,68 +10,69 @@ use bytes::Bytes;
 use mainstem_broker_core::ErrorCode;
 use mainstem_record::{Offset, PartitionId};
 
-/// A request of a member.
+/// A member's ShareFetch or ShareAcknowledge request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ShareRequest {
     /// The group id.
     pub group: Arc<str>,
     /// The member id.
     pub member: Arc<str>,
-    /// The epoch of the session: [`ShareSession::OPEN`], one more each time, or [`ShareSession::CLOSE`].
+    /// The session epoch. Starts at [`ShareSession::OPEN`], rises by one with each request, and
+    /// ends with [`ShareSession::CLOSE`].
     pub epoch: i32,
     /// Whether acknowledgements may renew locks.
     pub is_renewal: bool,
-    /// The partitions that it names, with their acknowledgements. A ShareFetch adds them to the session.
+    /// The named partitions, with their acknowledgements. A ShareFetch adds these partitions to the
+    /// session.
     pub partitions: BTreeMap<PartitionId, Vec<Acknowledgement>>,
     /// The partitions that leave the session.
     pub forgotten: Vec<PartitionId>,
-    /// `None` for ShareAcknowledge.
+    /// The limits of a ShareFetch. `None` for ShareAcknowledge.
     pub fetch: Option<ShareLimits>,
 }
 
-/// What bounds a ShareFetch.
+/// The limits of a ShareFetch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShareLimits {
-    /// How long it waits for records.
+    /// The longest wait for records, in milliseconds.
     pub wait_ms: i32,
-    /// It waits for about so many bytes.
+    /// The approximate number of bytes to wait for.
     pub bytes_min: i32,
-    /// Only the first batch may exceed it.
+    /// The most bytes of records. Only the first batch may exceed this limit.
     pub bytes_max: i32,
-    /// With 0 it acquires nothing, and only waits until records are available.
+    /// The most records to acquire. With 0, the fetch only waits until records are available.
     pub records_max: i32,
     /// Whether `records_max` holds exactly. Otherwise the last batch is acquired whole.
     pub is_exact: bool,
 }
 
-/// A member's report of consecutive records.
+/// A member's acknowledgement of consecutive records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Acknowledgement {
-    /// The first offset.
     pub first: Offset,
-    /// The last offset.
+    /// The last offset, inclusive.
     pub last: Offset,
-    /// One for all or one for each: 0 gap, 1 accept, 2 release, 3 reject, 4 renew.
+    /// One kind for all offsets, or one for each: 0 gap, 1 accept, 2 release, 3 reject, 4 renew.
     pub kinds: Bytes,
 }
 
-/// The answer to a request that its session has admitted.
+/// The response to a request that was admitted to its session.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ShareResponse {
-    /// How long acquired records stay locked.
+    /// The time for which acquired records stay locked, in milliseconds.
     pub lock_ms: i32,
-    /// The partitions that the request names, and those with records or an error.
+    /// The partitions that the request names, and any others with records or an error.
     pub partitions: BTreeMap<PartitionId, ShareOutcome>,
 }
 
-/// What a response says of one partition.
+/// The result for one partition of a response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ShareOutcome {
-    /// Why it could not be read.
+    /// The error of reading the partition.
     pub error: Option<ErrorCode>,
-    /// Why its acknowledgements are not confirmed.
+    /// The reason why the partition's acknowledgements are not confirmed.
     pub acknowledge_error: Option<ErrorCode>,
-    /// Runs of whole batches. They may hold records that are not acquired.
+    /// Runs of whole batches, which may include records that are not acquired.
     pub batches: Vec<Bytes>,
     /// The acquired offsets in ascending order, with their delivery counts.
     pub acquired: Vec<(Range<Offset>, i16)>,
@@ -80,31 +81,38 @@ pub struct ShareOutcome {
 /// The epoch and the partitions of a share session.
 #[derive(Debug, Default)]
 pub struct ShareSession {
-    /// That of the next request.
+    /// The epoch expected of the next request.
     epoch: i32,
     partitions: BTreeSet<PartitionId>,
-    /// Counts the fetches, so that the partitions take turns to go first.
+    /// The number of fetches, which rotates the partition that is read first.
     turn: usize,
 }
 
 // === impl ShareRequest ===
 
 impl ShareRequest {
-    /// The limits of its fetch, unless it only acknowledges.
+    /// The limits of the fetch, or `None` if the request only acknowledges.
     pub fn limits(&self) -> Option<ShareLimits> {
         let is_closing = self.epoch == ShareSession::CLOSE;
-        self.fetch.filter(|it| !is_closing && it.bytes_max > 0)
+        self.fetch
+            .filter(|limits| !is_closing && limits.bytes_max > 0)
     }
 
-    /// What its session need not be known for.
+    /// Validates the parts of the request that do not depend on the session.
     pub(super) fn check(&self) -> Result<(), ErrorCode> {
         let opens = self.epoch == ShareSession::OPEN;
-        let fetches =
-            |it: ShareLimits| [it.wait_ms, it.bytes_min, it.bytes_max, it.records_max] != [0; 4];
+        let fetches = |limits: ShareLimits| {
+            [
+                limits.wait_ms,
+                limits.bytes_min,
+                limits.bytes_max,
+                limits.records_max,
+            ] != [0; 4]
+        };
         if opens && self.fetch.is_none() {
             return Err(ErrorCode::InvalidShareSessionEpoch);
         }
-        let is_invalid = (opens && self.partitions.values().any(|it| !it.is_empty()))
+        let is_invalid = (opens && self.partitions.values().any(|acks| !acks.is_empty()))
             || (self.is_renewal && self.fetch.is_some_and(fetches))
             || self.forgotten.len() > ShareSession::FORGOTTEN_MAX
             || self.partitions.len() > ShareSession::PARTITIONS_MAX;
@@ -118,7 +126,7 @@ impl ShareRequest {
 // === impl ShareOutcome ===
 
 impl ShareOutcome {
-    /// The length of its batches.
+    /// The total size of the batches, in bytes.
     pub fn bytes(&self) -> usize {
         self.batches.iter().map(Bytes::len).sum()
     }
@@ -126,7 +134,7 @@ impl ShareOutcome {
     /// The number of acquired offsets.
     pub fn records(&self) -> usize {
         let all = self.acquired.iter();
-        all.map(|it| mainstem_broker_core::share::count(&it.0))
+        all.map(|run| mainstem_broker_core::share::count(&run.0))
             .sum()
     }
 }
@@ -136,13 +144,14 @@ impl ShareOutcome {
 impl ShareSession {
     /// The epoch of the request that opens a session.
     pub const OPEN: i32 = 0;
-    /// The epoch of the request that closes it.
+    /// The epoch of the request that closes a session.
     pub const CLOSE: i32 = -1;
     /// The most partitions in a session.
     pub const PARTITIONS_MAX: usize = 10_000;
     /// The most sessions that a connection opens. Clients open one.
     pub const PER_CONNECTION_MAX: usize = 16;
-    /// The most partitions that a request forgets: those of the session, and those that it names.
+    /// The most partitions that a request may forget: the session's partitions plus the request's
+    /// own.
     pub const FORGOTTEN_MAX: usize = 2 * Self::PARTITIONS_MAX;
 
     /// The epoch that follows `epoch`.
@@ -150,7 +159,8 @@ impl ShareSession {
         epoch.checked_add(1).unwrap_or(1)
     }
 
-    /// Applies a request, or changes nothing. Returns the partitions that it adds.
+    /// Applies a request and returns the partitions that were added. A failed request changes
+    /// nothing.
     pub fn advance(&mut self, request: &ShareRequest) -> Result<Vec<PartitionId>, ErrorCode> {
         if request.epoch == Self::CLOSE {
             return Ok(Vec::new());
@@ -169,11 +179,15 @@ impl ShareSession {
             self.partitions.remove(id);
         }
         self.epoch = Self::next_epoch(self.epoch);
-        self.turn += usize::from(request.limits().is_some_and(|it| it.records_max > 0));
+        self.turn += usize::from(
+            request
+                .limits()
+                .is_some_and(|limits| limits.records_max > 0),
+        );
         Ok(added)
     }
 
-    /// Its partitions, in the order of this fetch.
+    /// The session's partitions, in the order in which the current fetch reads them.
     pub fn wanted(&self) -> Vec<PartitionId> {
         let mut all: Vec<_> = self.partitions.iter().copied().collect();
         all.rotate_left(self.turn % self.partitions.len().max(1));

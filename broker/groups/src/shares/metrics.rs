@@ -1,4 +1,4 @@
-//! What an operator sees of the share partitions that this node leads.
+//! The metrics of the share partitions that this node leads.
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, Opts, Registry};
 
@@ -7,18 +7,18 @@ pub(super) struct Metrics {
     pub(super) sessions: IntGauge,
     pub(super) acquired: IntCounter,
     pub(super) state_failures: IntCounter,
-    /// In the order of the fields of [`Counts`].
+    /// The counters of ended deliveries, in the order of the fields of [`Counts`].
     ended: [IntCounter; 5],
 }
 
-/// How the deliveries of some records have ended.
+/// The number of ended deliveries, by outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Counts {
     pub(super) accepted: usize,
     pub(super) released: usize,
     pub(super) rejected: usize,
     pub(super) expired: usize,
-    /// Those of the released and the expired ones that have reached the delivery limit.
+    /// The released and expired records that have reached the delivery limit.
     pub(super) exhausted: usize,
 }
 
@@ -64,7 +64,7 @@ impl Metrics {
             exhausted,
         } = counts;
         let all = [accepted, released, rejected, expired, exhausted];
-        for (counter, count) in self.ended.iter().zip(all).filter(|it| it.1 > 0) {
+        for (counter, count) in self.ended.iter().zip(all).filter(|pair| pair.1 > 0) {
             counter.inc_by(count as u64);
         }
     }

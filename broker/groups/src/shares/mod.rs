@@ -11,9 +11,11 @@
 //!   state/               the coordinator of `__share_group_state`, on any node
 //! ```
 //!
-//! - I-SHARE-2: an acknowledgement is confirmed only when a state that includes it is durable.
-//! - I-SHARE-3: a fetch returns records only after a write has succeeded that began after its wait. So a
-//!   leader that has been replaced without knowing it delivers nothing that its successor has finished.
+//! - I-SHARE-2: an acknowledgement is confirmed only when a state that includes the acknowledgement
+//!   is durable.
+//! - I-SHARE-3: a fetch returns records only after the success of a write that began after the
+//!   fetch's wait. So a leader that was replaced without noticing delivers no record that the
+//!   successor has finished.
 
 mod acknowledge;
 mod fetch;
@@ -43,7 +45,7 @@ use mainstem_record::{BrokerId, PartitionId};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use self::{group::Group, metrics::Metrics, turn::Turn};
+use self::{group::Group, metrics::Metrics, turn::ShareExchange};
 pub use self::{
     messages::{
         Acknowledgement, ShareLimits, ShareOutcome, ShareRequest, ShareResponse, ShareSession,
@@ -53,43 +55,42 @@ pub use self::{
 
 /// The share sessions of this node. Cheap to clone.
 #[derive(Clone)]
-pub struct Shares(Arc<Shared>);
+pub struct Shares(Arc<ShareService>);
 
-/// A client's connection. Dropping it closes the sessions that it has used last, which releases their
-/// records.
+/// A client's connection. Dropping the connection closes the sessions that were last used on it,
+/// which releases their records.
 #[derive(Default)]
-pub struct ShareConnection(OnceLock<(Weak<Shared>, u64)>);
+pub struct ShareConnection(OnceLock<(Weak<ShareService>, u64)>);
 
-/// Who sends a request, and what its protocol does for it.
+/// The sender of a request, and the services that the protocol layer provides for the request.
 pub struct ShareCall<'a> {
-    /// The client.
     pub caller: &'a Caller,
-    /// Its connection.
     pub connection: &'a ShareConnection,
-    /// The gateway that relays it.
+    /// The gateway that relays the request, or `None` for a direct connection.
     pub gateway: Option<BrokerId>,
-    /// Ends the wait for records.
+    /// Cancelling this token ends the wait for records.
     pub hurry: &'a CancellationToken,
-    /// Sets the memory that the response's records may take, and returns whether there is so much.
+    /// Sets the bytes of memory reserved for the response's records. Returns false if that much is
+    /// not available.
     pub reserve: &'a mut (dyn FnMut(usize) -> bool + Send + Sync),
 }
 
-struct Shared {
+struct ShareService {
     core: Arc<Core>,
     states: ShareStates,
     metrics: Metrics,
-    table: Mutex<Table>,
+    table: Mutex<SessionTable>,
 }
 
-/// The group id, the member id and the gateway. A member has a session at each gateway that it uses, and
-/// several of those may lead to this broker.
+/// The group id, the member id and the gateway. A member has a session at each gateway in use, and
+/// several gateways may relay to this broker.
 type SessionKey = (Arc<str>, Arc<str>, Option<BrokerId>);
 
 #[derive(Default)]
-struct Table {
+struct SessionTable {
     sessions: BTreeMap<SessionKey, Member>,
     groups: BTreeMap<Arc<str>, Weak<Group>>,
-    /// The last number that a member or a connection has got.
+    /// The last number that was assigned to a member or a connection.
     last_number: u64,
 }
 
@@ -100,7 +101,7 @@ struct Member {
     session: ShareSession,
 }
 
-/// A request that its session has admitted.
+/// A request that was admitted to its session.
 struct Admitted {
     member: MemberId,
     group: Arc<Group>,
@@ -111,14 +112,14 @@ struct Admitted {
 // === impl Shares ===
 
 impl Shares {
-    /// The longest id of a share group. It is part of each stored state.
+    /// The longest id of a share group. The id is part of each stored state.
     pub const GROUP_ID_BYTES_MAX: usize = 1024;
     /// The longest member id, as in Kafka.
     pub const MEMBER_ID_BYTES_MAX: usize = 36;
 
-    /// Starts the coordinator of the state as soon as its topic exists.
+    /// Creates the service. The share state coordinator starts as soon as its topic exists.
     pub fn start(core: &Arc<Core>) -> Result<Self, BrokerError> {
-        Ok(Self(Arc::new(Shared {
+        Ok(Self(Arc::new(ShareService {
             core: core.clone(),
             metrics: Metrics::register(&core.registry)?,
             states: ShareStates::start(core),
@@ -131,8 +132,8 @@ impl Shares {
         &self.0.states
     }
 
-    /// Checks a request as far as that needs no session, and the right to its group. Returns the group's
-    /// configs.
+    /// Checks the right to the group, and the parts of the request that need no session. Returns
+    /// the group's configs.
     pub fn check(
         &self,
         caller: &Caller,
@@ -158,7 +159,8 @@ impl Shares {
         ))
     }
 
-    /// ShareFetch and ShareAcknowledge. The acknowledgements take effect when it is first polled.
+    /// Serves a ShareFetch or ShareAcknowledge. The acknowledgements take effect when the future is
+    /// first polled.
     pub async fn serve(
         &self,
         call: ShareCall<'_>,
@@ -167,7 +169,7 @@ impl Shares {
         let image_version = self.0.core.image().version;
         let settings = self.check(call.caller, request)?;
         let admitted = self.admit(&call, request)?;
-        let mut turn = Turn {
+        let mut turn = ShareExchange {
             call,
             group: admitted.group,
             member: admitted.member,
@@ -202,7 +204,7 @@ impl Shares {
             let own = table
                 .sessions
                 .values()
-                .filter(|it| it.connection == connection.1);
+                .filter(|member| member.connection == connection.1);
             if table.sessions.len() >= self.0.core.config.group.share_sessions_max
                 || own.count() >= ShareSession::PER_CONNECTION_MAX
             {
@@ -241,11 +243,11 @@ impl Shares {
     }
 }
 
-// === impl Shared ===
+// === impl ShareService ===
 
-impl Shared {
-    /// The group of a new session.
-    fn enter(&self, table: &mut Table, id: &Arc<str>) -> Arc<Group> {
+impl ShareService {
+    /// Adds a session to its group, and starts the group if none is running.
+    fn enter(&self, table: &mut SessionTable, id: &Arc<str>) -> Arc<Group> {
         let known = table.groups.get(id).and_then(Weak::upgrade);
         known.filter(|group| group.enter()).unwrap_or_else(|| {
             let (states, metrics) = (self.states.clone(), self.metrics.clone());
@@ -257,9 +259,9 @@ impl Shared {
     }
 }
 
-// === impl Table ===
+// === impl SessionTable ===
 
-impl Table {
+impl SessionTable {
     fn number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -269,14 +271,15 @@ impl Table {
 // === impl ShareConnection ===
 
 impl ShareConnection {
-    /// The node is stopping. That is not the fault of the records in flight, so it exhausts none.
+    /// Closes the connection's sessions because the node is stopping. That is not the fault of the
+    /// records in flight, so their deliveries do not count.
     pub fn interrupt(&self) {
         self.close(true);
     }
 
     fn close(&self, interrupted: bool) {
         let used = self.0.get();
-        let Some((shared, number)) = used.and_then(|it| Some((it.0.upgrade()?, it.1))) else {
+        let Some((shared, number)) = used.and_then(|pair| Some((pair.0.upgrade()?, pair.1))) else {
             return;
         };
         let mut closed = Vec::new();

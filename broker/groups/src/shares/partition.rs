@@ -4,7 +4,7 @@
 //!   opening ──> open ──> lost: another node leads, or the stored state has another owner
 //! ```
 //!
-//! Waiting fetches are woken one at a time. Each passes the turn on if records are left.
+//! Waiting fetches are woken one at a time. Each fetch wakes the next if records are left.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,38 +21,40 @@ use super::state::Entry;
 /// The size of a record and of a batch that the first read assumes.
 const FIRST_MEAN_BYTES: (usize, usize) = (128, 16 << 10);
 
-/// How long a partition may be fetched without a look at whether its offsets have been reset. A write shows that too.
+/// The longest time that a partition is fetched without checking whether the offsets have been
+/// reset. A write also detects a reset.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Below every record.
+/// An offset below every record.
 pub(super) const BEGINNING: Offset = Offset(i64::MIN);
 
 pub(super) struct SharePartition {
     pub(super) id: PartitionId,
-    /// What the coordinator knows this opening by; never 0.
+    /// The id by which the coordinator knows this opening of the partition; never 0.
     pub(super) owner: u64,
     pub(super) wake: Arc<Notify>,
     _subscription: FetchSubscription,
-    state: Mutex<State>,
+    state: Mutex<SharePartitionState>,
     stored: watch::Sender<Stored>,
 }
 
-struct State {
-    /// `None` unless it is open.
+struct SharePartitionState {
+    /// `None` unless the partition is open.
     ledger: Option<Ledger>,
-    /// Why it cannot be opened.
+    /// The reason why the partition cannot be opened.
     rejection: Option<ErrorCode>,
-    /// The version of the metadata when it was opened.
+    /// The metadata version at which the partition was opened.
     opened_at: u64,
     /// Rises with each request for a write.
     version: u64,
-    /// Whether it is in its group's queue of writes.
+    /// Whether the partition is in the group's queue of writes.
     is_queued: bool,
-    /// Only one fetch reads at a time, since a second one would read the same records.
+    /// True while a fetch reads. Only one fetch reads at a time, since a second would read the same
+    /// records.
     is_reading: bool,
     /// The mean size of a record and of a batch in the last read.
     mean_bytes: (usize, usize),
-    /// The time of the first fetch since a write was asked for.
+    /// The time of the first fetch since the last write request.
     idle_since: Option<Duration>,
 }
 
@@ -79,7 +81,7 @@ impl SharePartition {
             owner: random | 1,
             _subscription: source.subscribe(&wake),
             wake,
-            state: Mutex::new(State {
+            state: Mutex::new(SharePartitionState {
                 ledger: None,
                 rejection: None,
                 opened_at: 0,
@@ -107,7 +109,7 @@ impl SharePartition {
         self.state.lock().opened_at
     }
 
-    /// Fetches get this error until it is lost.
+    /// Makes fetches fail with `code` until the partition is lost.
     pub(super) fn reject(&self, code: ErrorCode) {
         self.state.lock().rejection = Some(code);
         self.wake.notify_one();
@@ -127,7 +129,7 @@ impl SharePartition {
         self.stored.borrow().is_lost
     }
 
-    /// `None` unless it is open.
+    /// Runs `work` on the ledger. Returns `None` unless the partition is open.
     pub(super) fn with_ledger<T>(&self, work: impl FnOnce(&mut Ledger) -> T) -> Option<T> {
         self.state.lock().ledger.as_mut().map(work)
     }
@@ -140,14 +142,14 @@ impl SharePartition {
             .available(self.id, BEGINNING..end, locks_max)
     }
 
-    /// Wakes the next waiting fetch if it has something to do.
+    /// Wakes the next waiting fetch if records are available or the partition is lost.
     pub(super) fn pass_on(&self, source: &FetchPartition, locks_max: usize) {
         if self.available(source, locks_max).is_some() || self.is_lost() {
             self.wake.notify_one();
         }
     }
 
-    /// Begins a read at the first available record from `from` on, if there is one.
+    /// Begins a read at the first available record at or after `from`, if there is one.
     pub(super) fn begin_read(
         &self,
         source: &FetchPartition,
@@ -176,7 +178,8 @@ impl SharePartition {
         is_due
     }
 
-    /// Asks for a write. Returns its version, and whether the partition is to be queued for it.
+    /// Requests a write. Returns the write's version, and whether the caller must queue the
+    /// partition.
     pub(super) fn request_write(&self) -> (u64, bool) {
         let mut state = self.state.lock();
         state.version += 1;
@@ -187,7 +190,8 @@ impl SharePartition {
         )
     }
 
-    /// What to write, when it leaves the queue.
+    /// Marks the partition as dequeued and returns the entry to write. `None` unless the partition
+    /// is open.
     pub(super) fn begin_write(&self) -> Option<Entry> {
         let mut state = self.state.lock();
         state.is_queued = false;
@@ -203,7 +207,7 @@ impl SharePartition {
         self.stored.send_modify(|stored| stored.version = version);
     }
 
-    /// Waits until that version is durable, or never will be.
+    /// Waits until `version` is durable, or the partition is lost.
     pub(super) async fn settled(&self, version: u64) {
         let mut stored = self.stored.subscribe();
         let is_settled = |stored: &Stored| stored.version >= version || stored.is_lost;
@@ -211,7 +215,7 @@ impl SharePartition {
         let _ = stored.wait_for(is_settled).await;
     }
 
-    /// Why that version is not durable.
+    /// The reason why `version` is not durable, or `None` if it is durable.
     pub(super) fn failure(&self, version: u64) -> Option<ErrorCode> {
         let stored = *self.stored.borrow();
         (stored.version < version).then_some(match stored.is_lost {
@@ -221,9 +225,9 @@ impl SharePartition {
     }
 }
 
-// === impl State ===
+// === impl SharePartitionState ===
 
-impl State {
+impl SharePartitionState {
     fn available(
         &self,
         id: PartitionId,

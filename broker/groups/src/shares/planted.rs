@@ -1,4 +1,5 @@
-//! A bug that the simulation plants, to show that it would be found. It exists only with debug assertions.
+//! A bug that the simulation plants to show that its checks would find such a bug. Compiled only
+//! with debug assertions.
 
 #[cfg(debug_assertions)]
 thread_local! {
@@ -7,7 +8,7 @@ thread_local! {
 
 #[cfg(debug_assertions)]
 impl super::Shares {
-    /// Has every node of this thread confirm acknowledgements before they are durable.
+    /// Makes every node of this thread confirm acknowledgements before they are durable.
     #[doc(hidden)]
     pub fn plant_early_acknowledgement(is_planted: bool) {
         IS_ACK_EARLY.set(is_planted);

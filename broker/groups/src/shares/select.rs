@@ -1,10 +1,12 @@
-//! Which records of a chunk a member acquires, and which batches carry them. No I/O.
+//! Selects the records of a chunk that a member acquires, and the batches that carry those records.
+//! This module does no I/O.
 //!
-//! The ledger knows only offsets. So it does not matter if compaction or repacking has changed the
+//! The ledger knows only offsets, so it does not matter if compaction or repacking has changed the
 //! batches since an earlier delivery.
 //!
-//! As in Kafka, a member finishes the batch that a producer has made. A batch of MQTT publishes is the broker's
-//! own work, so the member gets exactly what it has asked for, and the batch is cut down to those records.
+//! As in Kafka, a member acquires a producer's batch to the end. The broker itself builds the
+//! batches of MQTT publishes, so the member gets exactly the requested number of records, and the
+//! batch is clipped to those records.
 
 use std::ops::Range;
 
@@ -14,10 +16,10 @@ use mainstem_record::{BatchHeader, Offset, PartitionId, clip};
 
 use super::ShareOutcome;
 
-/// To finish a batch, so many records may be in flight beyond the group's limit. It bounds the size of
-/// a stored state.
+/// The most records that may be in flight beyond the group's limit in order to finish a batch. This
+/// limit bounds the size of a stored state.
 const OVERSHOOT_MAX: usize = 10_000;
-/// No batch of MQTT publishes is larger when it is decompressed.
+/// An upper bound on the decompressed size of a batch of MQTT publishes.
 const DECOMPRESSED_BYTES_MAX: usize = 512 << 20;
 
 /// One member's acquisition in one partition, over one chunk or several.
@@ -28,7 +30,7 @@ pub(super) struct Selection {
     pub(super) deliveries_max: i16,
     pub(super) locks_max: usize,
     pub(super) is_exact: bool,
-    /// How many more records it may acquire.
+    /// The number of records that the member may still acquire.
     pub(super) records_left: usize,
     /// The end of the last batch in `taken`.
     pub(super) batches_end: Offset,
@@ -56,8 +58,8 @@ pub(super) struct Batches<'a> {
 // === impl Batches ===
 
 impl<'a> Batches<'a> {
-    /// Indexes what a read at `from` has found. `None` if that is not a sequence of whole batches: no
-    /// record must be taken for a gap.
+    /// Indexes the batches that a read at `from` has found. Returns `None` unless the chunk is a
+    /// sequence of whole batches, because no record may be mistaken for a gap.
     pub(super) fn of(chunk: &'a Chunk, from: Offset) -> Option<Self> {
         let mut all = Vec::with_capacity(chunk.batches.len());
         for (run, bytes) in chunk.batches.iter().enumerate() {
@@ -87,8 +89,8 @@ impl<'a> Batches<'a> {
 
     /// The mean size of a record and of a batch, if there is one.
     pub(super) fn mean_bytes(&self) -> Option<(usize, usize)> {
-        let bytes: usize = self.all.iter().map(|it| it.bytes.len()).sum();
-        let records: usize = self.all.iter().map(|it| count(&it.offsets)).sum();
+        let bytes: usize = self.all.iter().map(|batch| batch.bytes.len()).sum();
+        let records: usize = self.all.iter().map(|batch| count(&batch.offsets)).sum();
         (records > 0).then(|| (bytes.div_ceil(records), bytes.div_ceil(self.all.len())))
     }
 }
@@ -96,8 +98,8 @@ impl<'a> Batches<'a> {
 // === impl Selection ===
 
 impl Selection {
-    /// Acquires in offset order, and passes the offsets without a record to deliver. Returns whether it
-    /// can go on behind the chunk.
+    /// Acquires records in offset order, and skips the offsets that have no record to deliver.
+    /// Returns whether the acquisition can continue after the chunk.
     pub(super) fn take(&mut self, ledger: &mut Ledger, batches: &Batches<'_>) -> bool {
         // Repacking has moved a boundary since the last chunk, and a response must not repeat a record.
         if (batches.all.first()).is_some_and(|first| first.offsets.start < self.batches_end) {
@@ -108,7 +110,7 @@ impl Selection {
             && available.offsets.start < end
         {
             at = available.offsets.start;
-            let rest = &batches.all[batches.all.partition_point(|it| it.offsets.end <= at)..];
+            let rest = &batches.all[batches.all.partition_point(|batch| batch.offsets.end <= at)..];
             let data = rest
                 .first()
                 .map_or(end, |first| first.offsets.start.min(end));
@@ -145,9 +147,10 @@ impl Selection {
         self.records_left > 0
     }
 
-    /// How many of these records may be delivered together, if they are near their delivery limit. As in
-    /// Kafka, the number halves with each delivery from half of the limit on, and the last delivery is
-    /// of one record. So a record that crashes its consumer does not exhaust its neighbours.
+    /// Limits how many of the available records are delivered together near the delivery limit. As
+    /// in Kafka, the number halves with each delivery from half of the limit on, and the last
+    /// delivery is of one record. So a record that crashes its consumer does not exhaust
+    /// neighbouring records.
     fn throttled(&self, available: &Available) -> Option<usize> {
         let threshold = (self.deliveries_max - self.deliveries_max / 2).max(2);
         let halvings = u32::try_from(available.deliveries - threshold).ok()? + 1;
@@ -156,7 +159,8 @@ impl Selection {
         Some(if is_last { 1 } else { share.max(1) })
     }
 
-    /// How many of these records it wants, and how many it may take to finish a batch.
+    /// Returns how many of the available records the member wants, and how many may be taken to
+    /// finish a batch.
     fn bounds(
         &self,
         ledger: &Ledger,
@@ -187,8 +191,9 @@ impl Selection {
         }
     }
 
-    /// Adds slices of the chunk for those of `batches` that the response lacks. A batch of MQTT publishes is cut
-    /// down to the `acquired` offsets, because some clients hand all of a batch to the application.
+    /// Adds slices of the chunk for the `batches` that the response lacks. A batch of MQTT
+    /// publishes is clipped to the `acquired` offsets, because some clients hand a whole batch to
+    /// the application.
     fn attach(&mut self, chunk: &Chunk, batches: &[Batch], acquired: &Range<Offset>) {
         let is_cut = |batch: &Batch| {
             batch.is_mqtt
@@ -200,7 +205,8 @@ impl Selection {
                 && !is_cut(one)
                 && !is_cut(next)
         };
-        let new = &batches[batches.partition_point(|it| it.offsets.end <= self.batches_end)..];
+        let new =
+            &batches[batches.partition_point(|batch| batch.offsets.end <= self.batches_end)..];
         for adjacent in new.chunk_by(joins) {
             let (first, last) = (&adjacent[0], &adjacent[adjacent.len() - 1]);
             let mut slice = chunk.batches[first.run].slice(first.bytes.start..last.bytes.end);

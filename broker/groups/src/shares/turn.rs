@@ -1,4 +1,5 @@
-//! One request of a member: its acknowledgements, its acquisition, and the wait for both to be confirmed.
+//! One request of a member. The request applies acknowledgements, acquires records, and waits until
+//! both are confirmed by a write.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -20,17 +21,17 @@ use super::{
     state::PATIENCE,
 };
 
-/// If it is dropped before [`Turn::confirm`] ends, what it has acquired is available again, and the
-/// delivery does not count.
-pub(super) struct Turn<'a> {
+/// A request that is being served. If the value is dropped before [`ShareExchange::confirm`] ends, the
+/// acquired records become available again, and the delivery does not count.
+pub(super) struct ShareExchange<'a> {
     pub(super) call: ShareCall<'a>,
     pub(super) group: Arc<Group>,
     pub(super) member: MemberId,
     pub(super) settings: ShareSettings,
     /// The version of the metadata that `settings` are from, or an earlier one.
     pub(super) image_version: u64,
-    /// Whether it has waited for records. The write of its acknowledgements is then too old to show that
-    /// this node still owns the state.
+    /// Whether the request has waited for records. The write of the acknowledgements is then too
+    /// old to prove that this node still owns the state.
     pub(super) has_waited: bool,
     pub(super) outcomes: BTreeMap<PartitionId, ShareOutcome>,
     /// The version that holds the acknowledgements of each partition.
@@ -38,7 +39,8 @@ pub(super) struct Turn<'a> {
     pub(super) selections: Vec<(Arc<SharePartition>, Selection)>,
 }
 
-/// Settles what a request has acquired and not sent. Its member may have other requests, on other connections.
+/// Settles the records that a request has acquired and not sent. The member may have other
+/// requests, on other connections, whose records are not touched.
 fn settle_unsent(ledger: &mut Ledger, selection: &Selection, settlement: Settlement) {
     let is_unsent = |holder: MemberId, deadline: Duration| {
         holder == selection.member && deadline == Duration::MAX
@@ -55,10 +57,11 @@ fn undo(partition: &SharePartition, selection: &Selection) {
     partition.wake.notify_one();
 }
 
-// === impl Turn ===
+// === impl ShareExchange ===
 
-impl Turn<'_> {
-    /// A partition that the caller may read, and that this node leads.
+impl ShareExchange<'_> {
+    /// Looks up a partition. Fails unless the caller may read the topic and this node leads the
+    /// partition.
     pub(super) fn source(&self, id: PartitionId) -> Result<FetchPartition, ErrorCode> {
         let core = &self.group.core;
         let rights = core.rights(self.call.caller);
@@ -73,7 +76,7 @@ impl Turn<'_> {
         core.fetch_partition(topic, id.index, LeaderEpoch::NONE, isolation)
     }
 
-    /// Applies the acknowledgements of a request, and has them written.
+    /// Applies the acknowledgements of a request, and requests a write of the state.
     pub(super) fn acknowledge(&mut self, request: &ShareRequest) {
         for (id, all) in &request.partitions {
             let applied = match all.is_empty() {
@@ -117,16 +120,22 @@ impl Turn<'_> {
         self.group.core.env.now().saturating_add(lock)
     }
 
-    /// Waits for a write of each partition that has begun during this request: I-SHARE-2 and I-SHARE-3.
+    /// Waits, in each partition, for a write that began during this request (I-SHARE-2 and
+    /// I-SHARE-3). Then builds the response.
     pub(super) async fn confirm(mut self) -> ShareResponse {
-        self.selections.retain(|it| !it.1.taken.acquired.is_empty());
+        self.selections
+            .retain(|pair| !pair.1.taken.acquired.is_empty());
         let version = |partition: &Arc<SharePartition>| match self.acknowledged.get(&partition.id) {
             Some((same, version)) if Arc::ptr_eq(same, partition) && !self.has_waited => *version,
             _ => self.group.write(partition),
         };
-        let versions: Vec<u64> = self.selections.iter().map(|it| version(&it.0)).collect();
+        let versions: Vec<u64> = self
+            .selections
+            .iter()
+            .map(|pair| version(&pair.0))
+            .collect();
         let mut awaited: Vec<_> = self.acknowledged.values().cloned().collect();
-        let acquired = self.selections.iter().map(|it| it.0.clone());
+        let acquired = self.selections.iter().map(|pair| pair.0.clone());
         awaited.extend(acquired.zip(versions.iter().copied()));
         awaited.retain(|(partition, version)| partition.failure(*version).is_some());
         if !awaited.is_empty() {
@@ -135,7 +144,7 @@ impl Turn<'_> {
                     partition.settled(*version).await;
                 }
             };
-            // Each partition says below how far it has got.
+            // After a timeout, each partition's own result is checked below.
             let _ = self.group.core.env.timeout(PATIENCE, all).await;
         }
         for (id, (partition, version)) in &self.acknowledged {
@@ -154,7 +163,8 @@ impl Turn<'_> {
         }
     }
 
-    /// Starts the locks. They do not run while the coordinator is awaited.
+    /// Starts the lock timeouts and adds the records to the response. The timeouts do not run
+    /// during the wait for the coordinator.
     fn deliver(&mut self, partition: &SharePartition, selection: Selection) {
         let deadline = self.lock_deadline();
         let locked = Settlement::LockedUntil(deadline);
@@ -169,7 +179,7 @@ impl Turn<'_> {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for ShareExchange<'_> {
     fn drop(&mut self) {
         for (partition, selection) in &self.selections {
             undo(partition, selection);

@@ -1,4 +1,5 @@
-//! What operators ask: the state of transactions and producers, and the abort of a hanging one.
+//! Requests from operators: the state of transactions and producers, and the abort of a hanging
+//! transaction.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -8,7 +9,7 @@ use mainstem_broker_core::{
 use mainstem_log::ProducerSnapshot;
 use mainstem_record::{PartitionId, PartitionIndex, ProducerId};
 
-use super::{Transactions, check_id, machine::State};
+use super::{Transactions, check_id, machine::TransactionState};
 
 /// Kafka's names of the states of a transactional id. The last two are never reported.
 pub const TRANSACTION_STATES: [&str; 8] = [
@@ -27,33 +28,31 @@ pub const TRANSACTION_STATES: [&str; 8] = [
 pub struct DescribedTransaction {
     /// The transactional id.
     pub id: Arc<str>,
-    /// Its producer.
     pub producer: Producer,
     /// One of [`TRANSACTION_STATES`].
     pub state: &'static str,
     /// The producer's `transaction.timeout.ms`.
     pub timeout_ms: i32,
-    /// When the transaction began, in milliseconds since the Unix epoch, or -1.
+    /// The start of the transaction, in milliseconds since the Unix epoch, or -1.
     pub started_ms: i64,
     /// The partitions of an open transaction, by topic name.
     pub topics: Vec<(Arc<str>, Vec<PartitionIndex>)>,
 }
 
-/// Which transactional ids to list. What is empty accepts all.
+/// A filter for listing transactional ids. An empty field accepts all ids.
 #[derive(Clone, Debug, Default)]
 pub struct TransactionFilter {
     /// Names of states; see [`TRANSACTION_STATES`].
     pub states: BTreeSet<String>,
-    /// Producer ids.
     pub producers: BTreeSet<ProducerId>,
-    /// Only transactions that began more than so many milliseconds ago (KIP-994).
+    /// Accepts only transactions that began more than this many milliseconds ago (KIP-994).
     pub older_than_ms: Option<i64>,
 }
 
 // === impl TransactionFilter ===
 
 impl TransactionFilter {
-    fn accepts(&self, state: &State, now_ms: i64) -> bool {
+    fn accepts(&self, state: &TransactionState, now_ms: i64) -> bool {
         let age_ms = now_ms.saturating_sub(state.started_ms);
         (self.states.is_empty() || self.states.contains(state.status.name()))
             && (self.producers.is_empty() || self.producers.contains(&state.producer.id))
@@ -61,9 +60,9 @@ impl TransactionFilter {
     }
 }
 
-fn described(id: Arc<str>, state: &State) -> DescribedTransaction {
+fn described(id: Arc<str>, state: &TransactionState) -> DescribedTransaction {
     let topics = state.partitions.0.values();
-    let topics = topics.map(|it| (it.name.clone(), it.indexes.iter().copied().collect()));
+    let topics = topics.map(|topic| (topic.name.clone(), topic.indexes.iter().copied().collect()));
     let mut topics: Vec<_> = topics.collect();
     topics.sort();
     DescribedTransaction {
@@ -92,7 +91,8 @@ impl Transactions {
         }
     }
 
-    /// The ids that this node coordinates, in order. Fails while some are not loaded.
+    /// Lists, in order, the ids that this node coordinates and that `filter` accepts. Fails while
+    /// any ids are not loaded.
     pub fn list(&self, filter: &TransactionFilter) -> Result<Vec<DescribedTransaction>, ErrorCode> {
         let now_ms = self.shared.core.env.wall_ms();
         let Ok(coordinator) = self.shared.coordinator() else {
@@ -125,8 +125,8 @@ impl Transactions {
         Ok(producers)
     }
 
-    /// Writes an abort marker to partitions that this node leads, without the coordinator: for a
-    /// transaction that hangs there. Returns a code for each partition.
+    /// Aborts a hanging transaction by writing markers to partitions that this node leads, without
+    /// the coordinator. Returns a code for each partition.
     pub async fn abort_hanging(
         &self,
         caller: &Caller,
@@ -168,7 +168,7 @@ impl Transactions {
         codes
     }
 
-    /// As [`Transactions::partition`], for a producer: it may not name an internal topic.
+    /// As [`Transactions::partition`], but rejects internal topics, which a producer may not name.
     pub fn data_partition(
         &self,
         topic: &str,
@@ -181,7 +181,7 @@ impl Transactions {
         }
     }
 
-    /// The partition that has this name now.
+    /// Resolves a topic name and index to the current partition id.
     pub fn partition(&self, topic: &str, index: PartitionIndex) -> Result<PartitionId, ErrorCode> {
         let core = &self.shared.core;
         let image = core.image();

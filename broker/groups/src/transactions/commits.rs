@@ -1,4 +1,5 @@
-//! Following `__transaction_state` from outside, to learn where the records of recent commits are.
+//! A backup needs to know where the records of recent commits are. This module learns that by
+//! following the records of `__transaction_state`, outside the coordinator.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,33 +9,36 @@ use std::{
 use mainstem_record::{Offset, PartitionId};
 
 use super::{
-    machine::{Outcome, State, Status},
+    machine::{Outcome, Status, TransactionState},
     store,
 };
 
-/// For each partition, the offsets within which a transaction's records lie. The first is one of them.
+/// For each partition, the offset range that holds a transaction's records. The range starts with
+/// such a record.
 pub type CommitSpans = Vec<(PartitionId, Range<Offset>)>;
 
-/// The commits that complete during a window. It does no I/O.
+/// Collects the commits that complete during a window, without I/O.
 #[derive(Default)]
 pub struct Commits {
     /// The commits whose markers are being written, by transactional id.
-    prepared: BTreeMap<String, State>,
-    /// Those of them that the window waits for.
+    prepared: BTreeMap<String, TransactionState>,
+    /// The ids in `prepared` that the window waits for.
     awaited: BTreeSet<String>,
-    /// `None` outside a window, and once the state of a commit has lacked a partition.
+    /// The completed commits. `None` outside a window, and once the state of a commit has lacked a
+    /// partition.
     spans: Option<Vec<(String, CommitSpans)>>,
 }
 
 impl Commits {
-    /// Takes the next record of any partition of the topic.
+    /// Applies the next record of any partition of the topic.
     pub fn apply(&mut self, key: &[u8], value: Option<&[u8]>) {
         let Ok((id, state)) = store::decode(key, value) else {
             self.spans = None;
             return;
         };
         let before = self.prepared.remove(&id);
-        // A busy producer's completion is not stored by itself: the state of its next transaction has it.
+        // A busy producer's completion has no record of its own. The state of the next transaction
+        // includes the completion.
         let next = match state {
             Some(state) if state.status == Status::Prepare(Outcome::Commit) => {
                 self.prepared.insert(id, state);
@@ -43,7 +47,8 @@ impl Commits {
             state => state,
         };
         self.awaited.remove(&id);
-        let is_commit = |it: &State| it.status == Status::Complete(Outcome::Commit);
+        let is_commit =
+            |state: &TransactionState| state.status == Status::Complete(Outcome::Commit);
         if before.is_none() && !next.as_ref().is_some_and(is_commit) {
             return;
         }
@@ -67,20 +72,21 @@ impl Commits {
         self.awaited = self.prepared.keys().cloned().collect();
     }
 
-    /// Whether one of those has not.
+    /// Whether a commit that [`Commits::await_decided`] found is still incomplete.
     pub fn is_waiting(&self) -> bool {
         !self.awaited.is_empty()
     }
 
-    /// Closes the window, and returns its commits with their transactional ids, each id's in order. `None`
-    /// if it is not known of every commit where its records are.
+    /// Closes the window, and returns the commits with their transactional ids, in order for each
+    /// id. Returns `None` if the offsets of any commit are unknown.
     pub fn finish(&mut self) -> Option<Vec<(String, CommitSpans)>> {
         self.spans.take()
     }
 }
 
-/// `None` if `complete` has no span for a partition, or only that of an earlier transaction.
-fn spans(prepared: &State, complete: &State) -> Option<CommitSpans> {
+/// Returns the spans of a completed commit. `None` if `complete` has no span for a partition, or
+/// only the span of an earlier transaction.
+fn spans(prepared: &TransactionState, complete: &TransactionState) -> Option<CommitSpans> {
     let span_of = |id: PartitionId| {
         let ended = complete.ended.0.get(&id);
         let (span, outcome) = ended.filter(|_| ended != prepared.ended.0.get(&id))?;

@@ -1,4 +1,6 @@
-//! Carries out the steps of the state machine: stores each state, then answers, then writes markers.
+//! The transaction coordinator carries out the steps of the state machine: it stores each state,
+//! then answers, then writes markers. Requests for one transactional id take turns, under the
+//! entry's `turn` lock.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,28 +14,29 @@ use tokio::sync::{OwnedMutexGuard, oneshot};
 
 use super::{
     gaps,
-    machine::{self, Inputs, Outcome, Request, State, Status, Step},
+    machine::{self, Inputs, Outcome, Request, Status, Step, TransactionState},
     markers::Markers,
     metrics::{Limit, Metrics},
     store,
-    table::{Entry, Table},
+    table::{Entry, TransactionTable},
 };
 
-/// Transactional ids on one node, so that made-up ids cannot fill the memory.
+/// The most transactional ids on one node, so that arbitrary ids cannot fill the memory.
 pub(super) const IDS_MAX: i64 = 1_000_000;
 
-/// Open transactions on one node.
+/// The most open transactions on one node.
 pub(super) const OPEN_MAX: i64 = 100_000;
 
-/// How long a request waits for the previous transaction's markers, or for another request of the
-/// same id. A client that is answered CONCURRENT_TRANSACTIONS backs off for longer than they take.
+/// The longest wait of a request for the previous transaction's markers, or for another request of
+/// the same id. A client that gets CONCURRENT_TRANSACTIONS backs off for longer than either takes.
 pub(super) const TURN_WAIT: Duration = Duration::from_secs(1);
 
-/// How long the metadata leader may take to confirm a term.
+/// The longest wait for the metadata leader to confirm a term.
 const CONFIRM_WAIT: Duration = Duration::from_secs(2);
 
-/// How long the record of a completed transaction is held back. If the next transaction begins
-/// meanwhile, its first record says the same. Without either, a new coordinator repeats the markers.
+/// The delay before the record of a completed transaction is stored. If the next transaction begins
+/// meanwhile, its first record implies the completion. Without either record, a new coordinator
+/// repeats the markers.
 const COMPLETE_DELAY: Duration = Duration::from_millis(100);
 
 /// The transactional ids that this node coordinates.
@@ -41,20 +44,20 @@ pub(super) struct Coordinator {
     pub(super) core: Arc<Core>,
     pub(super) log: Arc<InternalTopic>,
     pub(super) runtime: Runtime,
-    pub(super) table: Table,
+    pub(super) table: TransactionTable,
     pub(super) timers: Timers<Arc<Entry>>,
     pub(super) markers: Arc<Markers>,
     pub(super) metrics: Metrics,
 }
 
-/// The right to change an entry.
-pub(super) type Turn = OwnedMutexGuard<()>;
+/// The guard of an entry's `turn` lock, which is the exclusive right to change the entry.
+pub(super) type TurnGuard = OwnedMutexGuard<()>;
 
-/// What became of a request in one turn.
+/// The result of a request in one turn.
 pub(super) enum Served {
-    /// It is done, and the producer continues as this.
+    /// The request is done, and the producer continues with this id and epoch.
     Done(Producer),
-    /// It has to be repeated.
+    /// The request has to be repeated.
     Again,
 }
 
@@ -67,14 +70,14 @@ impl Coordinator {
             core: log.core.clone(),
             runtime: Runtime::new(STATE_TOPIC, log.clone()),
             log,
-            table: Table::new(metrics.clone()),
+            table: TransactionTable::new(metrics.clone()),
             timers: Timers::default(),
             markers,
             metrics,
         }
     }
 
-    /// Serves a request, and returns what the producer continues with.
+    /// Serves a request, and returns the id and epoch with which the producer continues.
     pub(super) async fn serve(
         self: &Arc<Self>,
         id: &str,
@@ -88,8 +91,8 @@ impl Coordinator {
         served
     }
 
-    /// Checks for each partition that it is in the producer's transaction. `epoch_min` is the highest
-    /// coordinator epoch among the producer's last markers in them.
+    /// Checks that each partition is in the producer's transaction. `epoch_min` is the highest
+    /// coordinator epoch among the producer's last markers in those partitions.
     pub(super) async fn verify(
         &self,
         id: &str,
@@ -98,8 +101,8 @@ impl Coordinator {
         epoch_min: i32,
     ) -> Result<Vec<ErrorCode>, ErrorCode> {
         let term = self.runtime.serving(id)?;
-        // A successor has ended a transaction that this node may still take for open. A late batch
-        // would open it again in the partition, and no marker would follow.
+        // A successor has ended a transaction that this node may still consider open. A late batch
+        // would reopen the transaction in the partition, and no marker would follow.
         if term.since.0 < epoch_min {
             return Err(ErrorCode::NotCoordinator);
         }
@@ -116,14 +119,17 @@ impl Coordinator {
             None => ErrorCode::InvalidProducerIdMapping,
         };
         let codes: Vec<_> = partitions.iter().map(code).collect();
-        if codes.iter().any(|it| !it.is_ok() && !it.is_retriable()) {
+        if codes
+            .iter()
+            .any(|code| !code.is_ok() && !code.is_retriable())
+        {
             self.confirm(&term).await?;
         }
         Ok(codes)
     }
 
-    async fn turn(&self, entry: &Entry) -> Result<Turn, ErrorCode> {
-        // A free turn needs no timer.
+    async fn turn(&self, entry: &Entry) -> Result<TurnGuard, ErrorCode> {
+        // An uncontended lock needs no timer.
         if let Ok(turn) = entry.turn.clone().try_lock_owned() {
             return Ok(turn);
         }
@@ -132,9 +138,9 @@ impl Coordinator {
         turn.map_err(|_| ErrorCode::ConcurrentTransactions)
     }
 
-    /// Checks with the metadata leader that the term still holds. A coordinator that is cut off does
-    /// not know at once that it has a successor. From its memory alone it could fence a valid
-    /// producer, or take the commit of a later transaction for a retry.
+    /// Checks with the metadata leader that the term still holds. An isolated coordinator does not
+    /// learn at once of a successor. From memory alone, the coordinator could fence a valid
+    /// producer, or mistake the commit of a later transaction for a retry.
     pub(super) async fn confirm(&self, term: &Term) -> Result<(), ErrorCode> {
         if self.core.replica_count(self.log.partition_id(term.index)) <= 1 {
             return Ok(());
@@ -185,12 +191,12 @@ impl Coordinator {
         tracing::warn!(transactional_id = %id, reason, "rejected a transaction request at a limit");
     }
 
-    /// On a task of its own: a client that disconnects must not leave a state that is in the log but
-    /// not in memory.
+    /// Applies a request in a separate task. Otherwise a client that disconnects could leave a
+    /// state in the log but not in memory.
     pub(super) async fn take_turn(
         self: &Arc<Self>,
         entry: Arc<Entry>,
-        turn: Turn,
+        turn: TurnGuard,
         request: Arc<Request>,
     ) -> Result<Served, ErrorCode> {
         let (sender, receiver) = oneshot::channel();
@@ -224,7 +230,7 @@ impl Coordinator {
                     if matches!(request, Request::End { .. }) {
                         self.confirm(&entry.term).await?;
                     }
-                    return Ok(state.map_or(Served::Again, |it| Served::Done(it.successor())));
+                    return Ok(state.map_or(Served::Again, |state| Served::Done(state.successor())));
                 }
                 Ok(Step::Store(next)) => {
                     let producer = next.successor();
@@ -257,7 +263,7 @@ impl Coordinator {
         Ok(served)
     }
 
-    /// Counts the transaction that `request` has ended, if it has.
+    /// Updates the metrics if `request` has ended a transaction.
     fn count_end(&self, entry: &Entry, request: &Request) {
         let counter = match request {
             Request::Add(..) => return,
@@ -278,11 +284,11 @@ impl Coordinator {
         counter.inc();
     }
 
-    /// Appends a state, or a tombstone, and waits until it is durable.
+    /// Appends a state, or a tombstone for `None`, and waits until the record is durable.
     pub(super) async fn store(
         &self,
         entry: &Entry,
-        state: Option<&State>,
+        state: Option<&TransactionState>,
     ) -> Result<(), ErrorCode> {
         let (key, value) = (store::key(&entry.id), state.map(store::value).transpose());
         let (Ok(key), Ok(value)) = (key, value) else {
@@ -309,8 +315,8 @@ impl Coordinator {
         })
     }
 
-    /// Makes `state` the entry's, and starts or stops the transaction's timeout.
-    pub(super) fn install(&self, entry: &Arc<Entry>, state: Arc<State>) {
+    /// Sets the entry's state, and starts or stops the transaction's timeout.
+    pub(super) fn install(&self, entry: &Arc<Entry>, state: Arc<TransactionState>) {
         let env = &self.core.env;
         let deadline = (state.status == Status::Ongoing).then(|| {
             let now_ms = env.timeline().now_for(state.started_ms);
@@ -318,13 +324,14 @@ impl Coordinator {
         });
         self.table.set(entry, state);
         let mut slot = entry.slot();
-        // A further partition does not move the deadline, whatever the wall clock has done.
+        // Adding a partition does not move the deadline, even if the wall clock has jumped.
         slot.deadline = deadline.map(|at| slot.deadline.unwrap_or(at));
         self.schedule(entry, &mut slot);
     }
 
-    /// Writes the markers of a transaction whose outcome is stored, if there is one, and ends the turn.
-    pub(super) async fn finish(&self, entry: Arc<Entry>, turn: Turn) {
+    /// Writes the markers if the entry has a transaction with a stored outcome, and releases
+    /// `turn`.
+    pub(super) async fn finish(&self, entry: Arc<Entry>, turn: TurnGuard) {
         let Some(state) = entry.state() else { return };
         let Status::Prepare(outcome) = state.status else {
             return;
@@ -356,9 +363,10 @@ impl Coordinator {
         }
     }
 
-    /// Names the partitions that got a gap after the commit was decided. The image shows each gap before
-    /// a marker, because a leader rejects a marker with a leader epoch from before its gap.
-    fn report_cuts(&self, entry: &Entry, state: &State) {
+    /// Reports the partitions that got a gap after the commit was decided. The image shows each gap
+    /// that precedes a marker, because a leader rejects a marker with a leader epoch from before
+    /// the gap.
+    fn report_cuts(&self, entry: &Entry, state: &TransactionState) {
         let producer_id = state.producer.id.0;
         for (id, base) in gaps::cut_partitions(&self.core, state) {
             let partition = self.core.partition_name(id).to_string();
@@ -372,10 +380,11 @@ impl Coordinator {
         }
     }
 
-    /// Stores the record of a completed transaction that no other has followed. One task per id does
-    /// that, so a busy producer costs a timer per [`COMPLETE_DELAY`] and not per transaction.
+    /// Stores the record of a completed transaction if no other transaction follows. One task runs
+    /// per id, so a busy producer costs one timer per [`COMPLETE_DELAY`], not one per transaction.
     async fn store_when_idle(&self, entry: &Entry) {
-        let is_complete = |state: &Arc<State>| matches!(state.status, Status::Complete(_));
+        let is_complete =
+            |state: &Arc<TransactionState>| matches!(state.status, Status::Complete(_));
         let mut seen = entry.state();
         loop {
             self.core.env.sleep(COMPLETE_DELAY).await;
@@ -394,7 +403,7 @@ impl Coordinator {
         }
     }
 
-    /// `None` if the node stops first.
+    /// Awaits `future`. Returns `None` if the node stops first.
     pub(super) async fn until_stop<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;

@@ -1,7 +1,8 @@
 //! Transactions that are open when an unclean recovery leaves a gap in one of their partitions.
 //!
-//! Nobody knows what the gap has taken. So the coordinator notes where each partition stood when it was
-//! added, and commits no transaction with a gap above that.
+//! The records that a gap has removed are unknown. So the coordinator notes the position of each
+//! partition when the partition is added, and commits no transaction with a gap above that
+//! position.
 
 use mainstem_broker_core::{Core, ErrorCode};
 use mainstem_metadata::{FeatureLevel, PartitionRecord, SegmentState};
@@ -9,31 +10,33 @@ use mainstem_record::{Offset, PartitionId, UNCLEAN_GAP};
 
 use super::{
     coordinator::Coordinator,
-    machine::{Outcome, State, Status},
+    machine::{Outcome, Status, TransactionState},
     table::Entry,
 };
 
 impl Coordinator {
-    /// Prepares the step from `before` to `next` for being stored. Returns whether it has turned a
-    /// commit into an abort.
+    /// Prepares the step from `before` to `next` for storage. Notes the bases of new partitions,
+    /// and turns a commit into an abort if there is a gap. Returns true in that case.
     pub(super) fn check_gaps(
         &self,
         entry: &Entry,
-        before: Option<&State>,
-        next: &mut State,
+        before: Option<&TransactionState>,
+        next: &mut TransactionState,
     ) -> Result<bool, ErrorCode> {
         let image = self.core.image();
-        // An error that clients retry: the partition is about to show whether it has a gap.
+        // Clients retry this error. The recovery will soon show whether the partition has a gap.
         let record = |id: PartitionId| match image.partition(id) {
             Some(record) if is_recovering(record) => Err(ErrorCode::ConcurrentTransactions),
             record => Ok(record),
         };
         if next.status == Status::Ongoing && image.feature_level >= FeatureLevel::V3 {
-            let is_new = |id: &PartitionId| before.is_none_or(|it| !it.partitions.contains(*id));
-            // A gap in the coordinator's own log may have taken the record that added a partition.
+            let is_new =
+                |id: &PartitionId| before.is_none_or(|state| !state.partitions.contains(*id));
+            // A gap in the coordinator's own log may have removed the record that added a
+            // partition.
             let own = self.log.partition_id(entry.term.index);
             for id in next.partitions.ids().filter(is_new).chain([own]) {
-                if let Some(open) = record(id)?.and_then(|it| it.segments.last()) {
+                if let Some(open) = record(id)?.and_then(|partition| partition.segments.last()) {
                     next.bases.entry(id).or_insert(open.base);
                 }
             }
@@ -42,7 +45,7 @@ impl Coordinator {
             return Ok(false);
         }
         for (&id, &base) in &next.bases {
-            if record(id)?.is_some_and(|it| precedes_gap(it, base)) {
+            if record(id)?.is_some_and(|partition| precedes_gap(partition, base)) {
                 tracing::warn!(
                     transactional_id = %entry.id,
                     partition = %self.core.partition_name(id),
@@ -57,21 +60,22 @@ impl Coordinator {
     }
 }
 
-/// The partitions of a transaction that have got a gap since they were added, with their bases.
-pub(super) fn cut_partitions(core: &Core, state: &State) -> Vec<(PartitionId, Offset)> {
+/// Returns a transaction's partitions that have a gap since they were added, each with its base.
+pub(super) fn cut_partitions(core: &Core, state: &TransactionState) -> Vec<(PartitionId, Offset)> {
     let image = core.image();
     let bases = state.bases.iter().map(|(&id, &base)| (id, base));
     let cut = bases.filter(|&(id, base)| {
         let record = image.partition(id);
-        state.partitions.contains(id) && record.is_some_and(|it| precedes_gap(it, base))
+        state.partitions.contains(id) && record.is_some_and(|record| precedes_gap(record, base))
     });
     cut.collect()
 }
 
-/// Whether it waits for a seal, and a replica that it relied on has returned without its data.
+/// Whether the partition waits for a seal, and a replica of the open segment has returned without
+/// its data.
 fn is_recovering(record: &PartitionRecord) -> bool {
     let open = record.active();
-    open.is_some_and(|it| it.state == SegmentState::Sealing && !it.lost.is_empty())
+    open.is_some_and(|segment| segment.state == SegmentState::Sealing && !segment.lost.is_empty())
 }
 
 /// Whether there is a gap or a lost segment above `offset`.
@@ -86,6 +90,6 @@ pub(super) fn precedes_gap(record: &PartitionRecord, offset: Offset) -> bool {
         }
         next = Some(segment.base);
     }
-    // Among segments that have left the chain, only its size tells a gap.
+    // Before the first segment of the chain, only the distance in offsets reveals a gap.
     next.is_some_and(|front| front >= offset.plus(UNCLEAN_GAP / 2))
 }

@@ -1,7 +1,7 @@
-//! Committed transactions whose last records an unclean recovery has taken from a partition.
+//! An unclean recovery can remove the last records of a committed transaction from a partition.
 //!
-//! The partition may have no trace of such a transaction, so only its coordinator can tell: it
-//! compares the offsets that it has kept with the gaps in the metadata.
+//! The partition may have no trace of such a transaction, so only the coordinator can detect the
+//! loss. The coordinator compares the offsets in its state with the gaps in the metadata.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use mainstem_record::PartitionId;
 use super::{
     coordinator::Coordinator,
     gaps::precedes_gap,
-    machine::{Outcome, Span, State},
+    machine::{Outcome, Span, TransactionState},
     table::Entry,
 };
 
@@ -26,7 +26,9 @@ impl Coordinator {
                 let Ok(_turn) = entry.turn.try_lock() else {
                     continue;
                 };
-                let Some(next) = entry.state().and_then(|it| self.report_losses(&entry, &it))
+                let Some(next) = entry
+                    .state()
+                    .and_then(|state| self.report_losses(&entry, &state))
                 else {
                     continue;
                 };
@@ -52,10 +54,15 @@ impl Coordinator {
         })
     }
 
-    /// Names the id's commits that have lost records, and returns the state in which they count as
-    /// aborted in those partitions. A leader aborts what is left of them either way, and no later
-    /// coordinator reports them again. `None` if there are none.
-    pub(super) fn report_losses(&self, entry: &Entry, state: &State) -> Option<Arc<State>> {
+    /// Reports the id's commits that have lost records, and returns a state in which those commits
+    /// count as aborted in the affected partitions. A leader aborts the remaining records either
+    /// way, and no later coordinator reports the commits again. Returns `None` if no commit has
+    /// lost records.
+    pub(super) fn report_losses(
+        &self,
+        entry: &Entry,
+        state: &TransactionState,
+    ) -> Option<Arc<TransactionState>> {
         let lost = lost_commits(&self.core.image(), state);
         if lost.is_empty() {
             return None;
@@ -77,8 +84,9 @@ impl Coordinator {
     }
 }
 
-/// The commits whose last offset lies in a gap. One that retention has deleted does not.
-fn lost_commits(image: &Image, state: &State) -> Vec<(PartitionId, Span)> {
+/// Returns the commits whose last offset lies in a gap. An offset that retention has deleted is not
+/// in a gap.
+fn lost_commits(image: &Image, state: &TransactionState) -> Vec<(PartitionId, Span)> {
     let lost = state.ended.0.iter().filter_map(|(&id, &(span, outcome))| {
         let last = span.last..span.last.next();
         (outcome == Outcome::Commit && image.count_offsets(id, last) == 0).then_some((id, span))

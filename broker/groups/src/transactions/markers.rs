@@ -1,10 +1,10 @@
-//! Markers: the coordinator sends them to the leaders of a transaction's partitions, which append
-//! them.
+//! Transaction markers. The coordinator sends markers to the leaders of a transaction's partitions,
+//! and the leaders append them.
 //!
 //! Without an epoch bump, a marker that arrives late would end the producer's next transaction. The
-//! log rejects those of an earlier coordinator. Those of the same coordinator are rejected here: a
-//! node raises its **generation** whenever it gives up on a call, and a leader rejects calls from an
-//! earlier generation than it has seen.
+//! log rejects late markers of an earlier coordinator, and this module rejects late markers of the
+//! same coordinator. A node raises its **generation** whenever it gives up on a call, and a leader
+//! rejects a call whose generation is below the highest seen.
 
 use std::{
     collections::BTreeMap,
@@ -28,17 +28,17 @@ use mainstem_record::{BrokerId, LeaderEpoch, Member, PartitionId, ProducerId};
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 
-use super::{Shared, machine::Span, rpc};
+use super::{TransactionService, machine::Span, rpc};
 use crate::{Groups, groups::OFFSETS_TOPIC};
 
-/// How long a leader waits for the markers of one call to be committed.
+/// The longest time that a leader waits for the markers of one call to be committed.
 pub(super) const WRITE_LIMIT: Duration = Duration::from_secs(5);
 
 /// The first and the longest pause before markers are sent again.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// How long markers may fail before that is logged as a warning.
+/// The time for which markers may fail before a warning is logged.
 const WARN_AFTER: Duration = Duration::from_secs(30);
 
 /// One transaction's markers for one leader.
@@ -47,23 +47,23 @@ pub(super) struct MarkerCall {
     pub(super) sender: Member,
     pub(super) generation: u64,
     pub(super) marker: TransactionMarker,
-    /// Each with the leader epoch that the sender knows.
+    /// The partitions, each with the leader epoch that the sender knows.
     pub(super) partitions: Vec<(PartitionId, LeaderEpoch)>,
 }
 
 /// A leader's answer to a [`MarkerCall`].
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Marked {
-    /// One for each partition.
+    /// One code for each partition of the call.
     pub(super) codes: Vec<ErrorCode>,
-    /// Of those in which the transaction was open; from feature level 3.
+    /// The spans in the partitions where the transaction was open. From feature level 3.
     pub(super) spans: Vec<(PartitionId, Span)>,
 }
 
 /// Sends and appends markers.
 pub(super) struct Markers {
     core: Arc<Core>,
-    shared: Weak<Shared>,
+    shared: Weak<TransactionService>,
     pub(super) groups: Groups,
     retries: IntCounter,
     generation: AtomicU64,
@@ -79,7 +79,7 @@ type Written = BoxFuture<'static, Result<(), ErrorCode>>;
 impl Markers {
     pub(super) fn new(
         core: Arc<Core>,
-        shared: Weak<Shared>,
+        shared: Weak<TransactionService>,
         groups: Groups,
         retries: IntCounter,
     ) -> Self {
@@ -93,13 +93,14 @@ impl Markers {
         }
     }
 
-    /// Makes the calls that are in flight fail once a later one has reached their leader.
+    /// Raises the generation, so that a call in flight fails once a later call has reached the same
+    /// leader.
     pub(super) fn fence_calls(&self) {
         self.generation.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Sends the marker until every partition has committed it or is deleted, and returns where the
-    /// transaction's records are. `None` if the term ends first.
+    /// Sends the marker until every partition has committed it or is deleted. Returns the spans of
+    /// the transaction's records, or `None` if the term ends first.
     pub(super) async fn deliver(
         self: &Arc<Self>,
         term: &Term,
@@ -109,7 +110,8 @@ impl Markers {
         let (env, mut spans) = (&self.core.env, Vec::new());
         let (mut pause, mut warn_at) = (RETRY_PAUSE_MIN, env.now() + WARN_AFTER);
         loop {
-            // Read first: if the term is not over afterwards, the next one has a later generation.
+            // The generation is read first. If the term is not over afterwards, the next term has a
+            // later generation.
             let generation = self.generation.load(Ordering::SeqCst);
             if term.is_over() {
                 return None;
@@ -146,7 +148,8 @@ impl Markers {
         let mut failed = Vec::new();
         let mut by_leader: BTreeMap<BrokerId, Vec<_>> = BTreeMap::new();
         for &id in partitions {
-            // The image is at least as new as the one with which it was added, so it is deleted.
+            // The image is at least as new as when the partition was added, so a missing partition
+            // is deleted.
             let Some(record) = image.partition(id) else {
                 continue;
             };
@@ -169,7 +172,7 @@ impl Markers {
                 partitions,
             };
             let call = self.clone().call(leader, call);
-            // Another task would wake another thread.
+            // A single call runs inline, because another task would wake another thread.
             let call: BoxFuture<'_, _> = match is_alone {
                 true => Box::pin(call),
                 false => {
@@ -196,13 +199,14 @@ impl Markers {
         failed
     }
 
-    /// `None` if the outcome is unknown.
+    /// Makes one call to a leader. Returns `None` if the outcome is unknown.
     async fn call(self: Arc<Self>, leader: BrokerId, call: MarkerCall) -> Option<Marked> {
         let marked = match leader == self.core.node_id() {
             true => Some(self.serve(&call).await),
             false => rpc::send_markers(&self.core, leader, &call).await,
         };
-        if (marked.as_ref()).is_none_or(|it| it.codes.contains(&ErrorCode::RequestTimedOut)) {
+        if (marked.as_ref()).is_none_or(|marked| marked.codes.contains(&ErrorCode::RequestTimedOut))
+        {
             self.fence_calls();
         }
         marked
@@ -226,7 +230,7 @@ impl Markers {
             let epoch = ready?;
             let image = self.core.image();
             let record = image.partition(id);
-            // If another node has led since, it may have received the retry.
+            // If another node has led since that epoch, that node may have received the retry.
             if !record.is_some_and(|record| leads_since(record, self.core.me(), epoch)) {
                 return Err(ErrorCode::NotLeaderOrFollower);
             }
@@ -240,7 +244,7 @@ impl Markers {
             }
         };
         let codes = self.write(call.marker, &partitions, check).await;
-        // A marker that was rejected has ended nothing. One that timed out is committed later.
+        // A rejected marker has ended nothing. A marker that timed out is committed later.
         let is_written = |code| matches!(code, ErrorCode::None | ErrorCode::RequestTimedOut);
         let spans = spans.into_iter().zip(&codes);
         let spans = spans.filter_map(|(span, code)| span.filter(|_| is_written(*code)));
@@ -248,7 +252,7 @@ impl Markers {
         Marked { codes, spans }
     }
 
-    /// Where the records of the producer's open transaction are.
+    /// Returns the span of the producer's open transaction in a partition.
     fn span(&self, id: PartitionId, producer: ProducerId) -> Option<Span> {
         let partition = self.core.partition(id).ok()?;
         let producer = partition.producer(producer)?;
@@ -261,8 +265,8 @@ impl Markers {
         (self.core.image().feature_level >= FeatureLevel::V3).then_some(Span { first, last })
     }
 
-    /// Appends the marker to partitions that this node leads, each right after its `check`, and waits
-    /// until they have committed it. Returns a code for each.
+    /// Appends the marker to partitions that this node leads, each right after its `check`, and
+    /// waits until the markers are committed. Returns a code for each partition.
     pub(super) async fn write<T: Copy + Sync>(
         &self,
         marker: TransactionMarker,

@@ -1,11 +1,11 @@
-//! What an operator sees of the transaction coordinator.
+//! The metrics of the transaction coordinator.
 
 use std::{collections::VecDeque, sync::Arc};
 
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 
-/// The most torn transactions that a node names: each is a time series.
+/// The most torn transactions that a node reports. Each one is a time series.
 const TORN_MAX: usize = 100;
 
 /// A limit of the coordinator.
@@ -96,7 +96,8 @@ impl Metrics {
         Ok(metrics)
     }
 
-    /// Names a torn transaction by its transactional id, producer id and partition.
+    /// Reports a torn transaction. The labels are the transactional id, the producer id and the
+    /// partition.
     pub(super) fn note_torn(&self, labels: [String; 3], now_ms: i64) {
         let mut all = self.torn_labels.lock();
         all.retain(|other| *other != labels);

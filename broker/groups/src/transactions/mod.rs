@@ -1,4 +1,4 @@
-//! Transactions: the coordinator, and what partition leaders do for it.
+//! Transactions: the coordinator, and the work that partition leaders do for the coordinator.
 //!
 //! ```text
 //!   Transactions (this file) ── admin.rs   describe, list, abort a hanging transaction
@@ -15,7 +15,7 @@
 //!   commits.rs         where recent commits have their records, for a backup
 //! ```
 //!
-//! Rules that hold everywhere here:
+//! These rules hold throughout the module:
 //! - A partition is in the durable state before it accepts a record of the transaction.
 //! - The outcome is durable before EndTxn is answered and before the first marker is sent.
 //! - A final error, or the answer to a repeated EndTxn, is given only by a confirmed leader.
@@ -61,26 +61,26 @@ use self::{
 };
 use crate::{Groups, groups::OFFSETS_TOPIC};
 
-/// What a client gets below feature level 2. Clients treat it as fatal, so the application does not
+/// The error below feature level 2. Clients treat this error as fatal, so the application does not
 /// wait for a coordinator that never comes.
 const NOT_ENABLED: ErrorCode = ErrorCode::TransactionalIdAuthorizationFailed;
 
 /// The transactions that this node coordinates. Cheap to clone.
 #[derive(Clone)]
 pub struct Transactions {
-    shared: Arc<Shared>,
+    shared: Arc<TransactionService>,
 }
 
-/// What a partition leader asks before it accepts the first records of a transaction.
+/// The request that a partition leader makes before accepting the first records of a transaction.
 #[derive(Debug, PartialEq, Eq)]
 struct Verification<'a> {
     transaction: TransactionRef<'a>,
     partitions: Vec<PartitionId>,
-    /// The highest coordinator epoch among the producer's last markers in them, or -1.
+    /// The highest coordinator epoch among the producer's last markers in `partitions`, or -1.
     coordinator_epoch: i32,
 }
 
-struct Shared {
+struct TransactionService {
     core: Arc<Core>,
     markers: Arc<Markers>,
     metrics: Metrics,
@@ -100,14 +100,15 @@ fn check_id(id: &str) -> Result<(), ErrorCode> {
 // === impl Transactions ===
 
 impl Transactions {
-    /// The longest transactional id. With the limit on their number, it bounds a coordinator's memory.
+    /// The longest transactional id. Together with the limit on the number of ids, this bounds a
+    /// coordinator's memory.
     pub const ID_BYTES_MAX: usize = 1024;
 
     /// Serves other nodes, and starts the coordinator as soon as its topic exists.
     pub fn start(core: &Arc<Core>, groups: Groups) -> Result<Self, BrokerError> {
         let metrics = Metrics::register(&core.registry)?;
         let retries = metrics.marker_retries.clone();
-        let shared = Arc::new_cyclic(|shared| Shared {
+        let shared = Arc::new_cyclic(|shared| TransactionService {
             core: core.clone(),
             markers: Arc::new(Markers::new(core.clone(), shared.clone(), groups, retries)),
             metrics,
@@ -120,17 +121,18 @@ impl Transactions {
         Ok(Self { shared })
     }
 
-    /// Rejects all later requests: their clients look for the coordinator again.
+    /// Rejects all later requests, so that clients look up the coordinator again.
     pub fn close(&self) {
         if let Some(coordinator) = self.shared.coordinator.get() {
             coordinator.runtime.close();
         }
     }
 
-    /// Checks that these partitions are in the transaction, or adds them. The coordinator is asked
-    /// once, and only for partitions that have no record of the transaction yet.
+    /// Checks that the target partitions are in the transaction, or adds them. The coordinator is
+    /// asked once, and only about partitions that have no record of the transaction yet.
     ///
-    /// To keep a connection's batches in order, append them before its next request is served.
+    /// To keep a connection's batches in order, append the batches before serving the connection's
+    /// next request.
     pub async fn verify_transaction(
         &self,
         transaction: TransactionRef<'_>,
@@ -159,7 +161,7 @@ impl Transactions {
         verified
     }
 
-    /// See [`Shared::settle`].
+    /// See [`TransactionService::settle`].
     pub(crate) async fn settle(&self, id: PartitionId, of: Producer) -> Result<bool, ErrorCode> {
         self.shared.settle(id, of.id).await
     }
@@ -177,8 +179,8 @@ impl Transactions {
         self.shared.is_enabled()
     }
 
-    /// The broker that coordinates `id`: what FindCoordinator asks, on any node. The first call in a
-    /// cluster creates `__transaction_state`.
+    /// Returns the broker that coordinates `id`. Any node can answer FindCoordinator this way. The
+    /// first call in a cluster creates `__transaction_state`.
     pub fn coordinator_of<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<BrokerId, ErrorCode>> {
         Box::pin(async move {
             let coordinator = match self.shared.coordinator() {
@@ -190,14 +192,15 @@ impl Transactions {
         })
     }
 
-    /// As [`Transactions::coordinator_of`], but it creates nothing.
+    /// As [`Transactions::coordinator_of`], but never creates the topic.
     pub fn known_coordinator(&self, id: &str) -> Option<BrokerId> {
         let coordinator = self.shared.coordinator().ok()?;
         coordinator.runtime.coordinator_of(id).ok()
     }
 
-    /// InitProducerId: fences earlier producers of `id` and aborts their transaction. `current` is
-    /// what a running producer has, if it asks for a new epoch (KIP-360).
+    /// Serves InitProducerId, which fences earlier producers of `id` and aborts any open
+    /// transaction. `current` is the id and epoch of a running producer that asks for a new epoch
+    /// (KIP-360).
     pub fn init_producer<'a>(
         &'a self,
         id: &'a str,
@@ -230,7 +233,7 @@ impl Transactions {
         })
     }
 
-    /// Checks for each partition that it is in the producer's transaction, and changes nothing.
+    /// Checks that each partition is in the producer's transaction, and changes nothing.
     pub fn verify_partitions<'a>(
         &'a self,
         id: &'a str,
@@ -248,8 +251,9 @@ impl Transactions {
         })
     }
 
-    /// Commits or aborts the producer's transaction. Returns when the outcome is durable, with what
-    /// the producer continues as: with `bump` (transaction version 2), a new epoch.
+    /// Commits or aborts the producer's transaction, and waits until the outcome is durable.
+    /// Returns the id and epoch with which the producer continues. With `bump` (transaction version
+    /// 2), the epoch is new.
     pub fn end<'a>(
         &'a self,
         id: &'a str,
@@ -283,16 +287,18 @@ impl Transactions {
         })
     }
 
-    /// Asks the coordinator, on whichever node, whether these partitions are in the transaction, or
-    /// has it add them. Returns a code for each. A retriable error is the coordinator's, not the
-    /// partitions'.
+    /// Asks the coordinator, on any node, to verify that the partitions are in the transaction, or
+    /// to add them. Returns a code for each partition. A retriable error concerns the coordinator,
+    /// not the partitions.
     pub(crate) async fn verify_all(
         &self,
         transaction: TransactionRef<'_>,
         partitions: &[(PartitionId, VerificationGuard)],
     ) -> Vec<ErrorCode> {
         let (shared, core) = (&self.shared, &self.shared.core);
-        let epochs = partitions.iter().filter_map(|it| it.1.coordinator_epoch());
+        let epochs = partitions
+            .iter()
+            .filter_map(|pair| pair.1.coordinator_epoch());
         let verification = Verification {
             transaction,
             partitions: partitions.iter().map(|(id, _)| *id).collect(),
@@ -321,18 +327,22 @@ impl Transactions {
         partition: (PartitionId, VerificationGuard),
     ) -> Result<(), ErrorCode> {
         let codes = self.verify_all(transaction, &[partition]).await;
-        codes.into_iter().find(|it| !it.is_ok()).map_or(Ok(()), Err)
+        codes
+            .into_iter()
+            .find(|code| !code.is_ok())
+            .map_or(Ok(()), Err)
     }
 }
 
-// === impl Shared ===
+// === impl TransactionService ===
 
-impl Shared {
+impl TransactionService {
     fn is_enabled(&self) -> bool {
         self.core.image().feature_level >= FeatureLevel::V2
     }
 
-    /// Fails with NOT_COORDINATOR while this node does not know the topic.
+    /// Returns the coordinator, which starts on first use. Fails with NOT_COORDINATOR while this
+    /// node does not know the topic.
     fn coordinator(&self) -> Result<&Arc<Coordinator>, ErrorCode> {
         if let Some(coordinator) = self.coordinator.get() {
             return Ok(coordinator);
@@ -366,7 +376,7 @@ impl Shared {
         let create = InternalTopic::create(&self.core, STATE_TOPIC, partitions);
         match Box::pin(create).await {
             Ok(topic) if topic.internal => {}
-            // The first release let clients create it.
+            // The first release allows clients to create a topic of this name.
             Ok(_) => tracing::error!(
                 topic = STATE_TOPIC,
                 reason = "topic_exists",
@@ -388,7 +398,8 @@ impl Shared {
         self.coordinator()?.serve(id, request).await
     }
 
-    /// A code for each partition. They are added all or none.
+    /// Verifies or adds partitions at this node's coordinator, and returns a code for each. Either
+    /// all partitions are added or none.
     async fn verify_here(&self, asked: &Verification<'_>) -> Vec<ErrorCode> {
         let TransactionRef { id, producer, adds } = asked.transaction;
         let (partitions, epoch) = (&asked.partitions, asked.coordinator_epoch);
@@ -405,7 +416,7 @@ impl Shared {
         codes.await.unwrap_or_else(all)
     }
 
-    /// The partitions with their topics' names. Fails for one that can take no marker.
+    /// Adds the topic names to partition ids. Fails for a partition that cannot take a marker.
     fn named(&self, ids: &[PartitionId]) -> Result<Partitions, ErrorCode> {
         let image = self.core.image();
         let mut partitions = Partitions::default();

@@ -1,6 +1,7 @@
-//! Transactions whose marker an unclean recovery has lost. Their coordinator has finished them, so
-//! they would hold the last stable offset back for ever, or share the outcome of their producer's
-//! next transaction. The partition's leader asks the coordinators, and writes the marker again.
+//! An orphan is a transaction whose marker was lost in an unclean recovery. The coordinator has
+//! finished the transaction, so the orphan would hold back the last stable offset forever, or share
+//! the outcome of the producer's next transaction. The partition's leader asks the coordinators for
+//! the outcome, and writes the marker again.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -14,7 +15,7 @@ use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId, ProducerId};
 
 use super::{
-    Shared,
+    TransactionService,
     gaps::precedes_gap,
     machine::{Fate, Orphan},
     rpc,
@@ -22,11 +23,12 @@ use super::{
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A transactional id, and what it knows of an orphan.
+/// A transactional id, with the fate that its state gives for an orphan.
 pub(super) type Found = (Arc<str>, Fate);
 
-impl Shared {
-    /// Ends them in the partitions that this node leads. A failure is retried at the next check.
+impl TransactionService {
+    /// Periodically ends the orphans in the partitions that this node leads. A failure is retried
+    /// at the next check.
     pub(super) async fn end_orphans(self: Arc<Self>) {
         while wait(&self.core, CHECK_INTERVAL).await {
             for partition in self.core.replication.all_held() {
@@ -41,8 +43,9 @@ impl Shared {
         }
     }
 
-    /// Ends the producer's transaction in a partition if its marker was lost; whether it was. Precedes
-    /// each batch and marker of that producer, which would otherwise join that transaction or end it.
+    /// Ends the producer's transaction in a partition if the marker was lost, and returns true in
+    /// that case. Must precede each batch and marker of the producer, which would otherwise join or
+    /// end the orphan.
     pub(super) async fn settle(&self, id: PartitionId, of: ProducerId) -> Result<bool, ErrorCode> {
         let Ok(partition) = self.core.partition(id) else {
             return Ok(false);
@@ -54,7 +57,8 @@ impl Shared {
         settled.map_err(|_| ErrorCode::CoordinatorNotAvailable)
     }
 
-    /// Whether it has been silent for longer than a coordinator leaves a transaction open.
+    /// Whether the producer has been silent for longer than a coordinator leaves a transaction
+    /// open.
     fn is_silent(&self, producer: &ProducerSnapshot) -> bool {
         let timeout_ms = i64::from(self.core.config.transaction.timeout_ms_max);
         self.core.env.timeline().age_ms(producer.last_seen_ms) > timeout_ms
@@ -63,7 +67,7 @@ impl Shared {
     fn orphan(&self, partition: &Partition, id: ProducerId) -> Option<(Orphan, ProducerSnapshot)> {
         let producer = partition.producer(id)?;
         let first = producer.transaction_start?;
-        // A batch after the gap was taken because the transaction was still open.
+        // A batch after the gap was accepted only because the transaction was still open.
         let since = match self.is_silent(&producer) {
             true => first,
             false => first.max(producer.last_offset),
@@ -105,7 +109,7 @@ impl Shared {
         // A second marker could end the producer's next transaction.
         let _alone = self.settling.lock().await;
         let now = partition.producer(producer.id);
-        if now.and_then(|it| it.transaction_start) != Some(orphan.first) {
+        if now.and_then(|state| state.transaction_start) != Some(orphan.first) {
             return Ok(true);
         }
         let marker = TransactionMarker {
@@ -116,7 +120,7 @@ impl Shared {
         };
         let targets = [(orphan.partition, ())];
         let codes = self.markers.write(marker, &targets, |_, ()| Ok(())).await;
-        // One that is not committed in time may still be, and nobody would report it then.
+        // A marker that timed out may still be committed, and would then never be reported.
         let failure = codes.into_iter().find(|code| !code.is_ok());
         if failure.is_none_or(|code| code == ErrorCode::RequestTimedOut) {
             self.report(orphan, &name, commit, doubt);
@@ -141,15 +145,19 @@ impl Shared {
         self.metrics.note_torn(labels, self.core.env.wall_ms());
     }
 
-    /// A partition does not know the transactional id, so every coordinator is asked. `None` if none
-    /// knows the producer, or the cluster cannot ask yet.
+    /// Asks every coordinator about an orphan, because a partition does not know the transactional
+    /// id. Returns `None` if no coordinator knows the producer, or the feature level is too low to
+    /// ask.
     async fn ask_coordinators(&self, orphan: Orphan) -> Result<Option<Found>, ErrorCode> {
         let image = self.core.image();
         let topic = image.topic(STATE_TOPIC).filter(|topic| topic.internal);
         let Some(topic) = topic.filter(|_| image.feature_level >= FeatureLevel::V3) else {
             return Ok(None);
         };
-        let leaders = topic.partitions.iter().map(|it| leader_of(&image, it));
+        let leaders = topic
+            .partitions
+            .iter()
+            .map(|record| leader_of(&image, record));
         let leaders: BTreeSet<_> = leaders.collect();
         let mut nothing = Ok(None);
         for leader in leaders {
@@ -167,13 +175,16 @@ impl Shared {
         nothing
     }
 
-    /// What the ids that this node coordinates know. It takes no turn: the coordinator may hold that
-    /// for a marker which waits for this answer.
+    /// Looks up an orphan among the ids that this node coordinates. Does not take an entry's `turn`
+    /// lock, because the coordinator may hold that lock for a marker which waits for this answer.
     pub(super) async fn fate_here(&self, orphan: Orphan) -> Result<Option<Found>, ErrorCode> {
         let coordinator = self.coordinator()?;
         let loaded = coordinator.runtime.serving_all();
         let knowing = (coordinator.table).select(|entry| {
-            !entry.term.is_over() && entry.state().is_some_and(|it| it.fate(orphan).is_some())
+            !entry.term.is_over()
+                && entry
+                    .state()
+                    .is_some_and(|state| state.fate(orphan).is_some())
         });
         let Some(entry) = knowing.first() else {
             return loaded.map(|_| None);

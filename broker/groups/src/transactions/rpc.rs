@@ -26,7 +26,7 @@ use mainstem_peers::Service;
 use mainstem_record::{BrokerId, Incarnation, LeaderEpoch, Member, ProducerEpoch, ProducerId};
 
 use super::{
-    Shared, Verification,
+    TransactionService, Verification,
     coordinator::TURN_WAIT,
     machine::{Fate, Orphan, Span},
     markers::{Marked, MarkerCall, WRITE_LIMIT},
@@ -39,7 +39,7 @@ const KIND_VERIFY: u8 = 1;
 const KIND_MARKERS: u8 = 2;
 const KIND_FATE: u8 = 3;
 
-/// How long a call may take: a wait for a turn, and one write.
+/// The timeout of a call, which covers one wait for an entry's `turn` lock and one write.
 const CALL_LIMIT: Duration = WRITE_LIMIT.saturating_add(TURN_WAIT);
 
 #[derive(Debug, PartialEq, Eq)]
@@ -49,7 +49,8 @@ enum Call<'a> {
     Fate(Orphan),
 }
 
-/// Asks a coordinator to verify or add partitions. Returns a code for each; `None` if it does not answer.
+/// Asks a coordinator to verify or add partitions. Returns a code for each partition, or `None` if
+/// there is no answer.
 pub(super) async fn verify(
     core: &Core,
     coordinator: BrokerId,
@@ -60,7 +61,7 @@ pub(super) async fn verify(
     (codes.len() == verification.partitions.len()).then_some(codes)
 }
 
-/// Asks a leader to write markers. `None` if it does not answer.
+/// Asks a leader to write markers. Returns `None` if there is no answer.
 pub(super) async fn send_markers(
     core: &Core,
     leader: BrokerId,
@@ -70,7 +71,7 @@ pub(super) async fn send_markers(
     (marked.codes.len() == markers.partitions.len()).then_some(marked)
 }
 
-/// Asks a coordinator what has become of a transaction.
+/// Asks a coordinator for the fate of an orphan.
 pub(super) async fn ask_fate(
     core: &Core,
     coordinator: BrokerId,
@@ -246,11 +247,11 @@ fn decode(body: &[u8]) -> Option<Call<'_>> {
 }
 
 /// Serves [`Service::TRANSACTIONS`].
-pub(super) fn serve(core: &Core, shared: &Arc<Shared>) {
+pub(super) fn serve(core: &Core, shared: &Arc<TransactionService>) {
     Endpoint::calls(Arc::downgrade(shared), reply).serve(core, Service::TRANSACTIONS);
 }
 
-async fn reply(shared: Weak<Shared>, call: Incoming) -> Reply {
+async fn reply(shared: Weak<TransactionService>, call: Incoming) -> Reply {
     let call = decode(&call.body).ok_or_else(malformed)?;
     let shared = shared.upgrade().ok_or_else(stopping)?;
     Ok(match call {

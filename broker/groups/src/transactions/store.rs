@@ -10,7 +10,8 @@
 //! tag 10,003  empty; tag 10,001 lacks a transaction of this epoch
 //! ```
 //!
-//! Tags from 10,000 on are Mainstem's own; Kafka skips them. A key without value is a tombstone.
+//! Tags from 10,000 on are Mainstem's own, and Kafka skips unknown tags. A key without a value is a
+//! tombstone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +26,7 @@ use mainstem_broker_core::{
 use mainstem_record::{Offset, PartitionId, PartitionIndex, ProducerEpoch, ProducerId, TopicId};
 use uuid::Uuid;
 
-use super::machine::{Ended, Outcome, Partitions, Span, State, Status, TopicPartitions};
+use super::machine::{Ended, Outcome, Partitions, Span, Status, TopicPartitions, TransactionState};
 
 const KEY_VERSION: i16 = 0;
 const VALUE_VERSION: i16 = 1;
@@ -37,7 +38,7 @@ const TAG_PREVIOUS_EPOCH: u32 = 10_000;
 const TAG_ENDED: u32 = 10_001;
 const TAG_BASES: u32 = 10_002;
 const TAG_UNKNOWN_ENDS: u32 = 10_003;
-/// A tag of each topic.
+/// The tag of a topic's id, within each topic of the value.
 const TAG_TOPIC_ID: u32 = 10_000;
 
 /// The transaction version in which markers carry a bumped epoch.
@@ -60,13 +61,15 @@ pub(super) fn key(id: &str) -> Result<Bytes, FormatError> {
     Ok(out.finish())
 }
 
-pub(super) fn value(state: &State) -> Result<Bytes, FormatError> {
+pub(super) fn value(state: &TransactionState) -> Result<Bytes, FormatError> {
     let mut out = Writer::default();
     out.i16(VALUE_VERSION);
     out.i64(state.producer.id.0);
     out.i16(state.producer.epoch.0);
     out.i32(state.timeout_ms);
-    let status = (0..).zip(STATUSES).find(|(_, it)| *it == state.status);
+    let status = (0..)
+        .zip(STATUSES)
+        .find(|(_, status)| *status == state.status);
     out.i8(status.map_or(0, |(number, _)| number));
     out.compact_count(state.partitions.0.len())?;
     for (id, topic) in &state.partitions.0 {
@@ -82,19 +85,21 @@ pub(super) fn value(state: &State) -> Result<Bytes, FormatError> {
     let id = |id: ProducerId| id.0.to_be_bytes().to_vec();
     let short = |number: i16| number.to_be_bytes().to_vec();
     let tags = [
-        state.previous.map(|it| (TAG_PREVIOUS_ID, id(it.id))),
-        state.next_id.map(|it| (TAG_NEXT_ID, id(it))),
+        state
+            .previous
+            .map(|previous| (TAG_PREVIOUS_ID, id(previous.id))),
+        state.next_id.map(|next_id| (TAG_NEXT_ID, id(next_id))),
         (state.is_bumped).then(|| (TAG_TRANSACTION_VERSION, short(BUMPING_VERSION))),
-        (state.previous).map(|it| (TAG_PREVIOUS_EPOCH, short(it.epoch.0))),
-        encode_ended(&state.ended)?.map(|it| (TAG_ENDED, it)),
-        encode_bases(&state.bases)?.map(|it| (TAG_BASES, it)),
+        (state.previous).map(|previous| (TAG_PREVIOUS_EPOCH, short(previous.epoch.0))),
+        encode_ended(&state.ended)?.map(|bytes| (TAG_ENDED, bytes)),
+        encode_bases(&state.bases)?.map(|bytes| (TAG_BASES, bytes)),
         (state.has_unknown_ends).then(|| (TAG_UNKNOWN_ENDS, Vec::new())),
     ];
     out.tags(&tags.into_iter().flatten().collect::<Vec<_>>())?;
     Ok(out.finish())
 }
 
-/// `None` if it is empty, as it is below feature level 3.
+/// Encodes the ended transactions. Returns `None` if there are none, as below feature level 3.
 fn encode_ended(ended: &Ended) -> Result<Option<Vec<u8>>, FormatError> {
     if ended.0.is_empty() {
         return Ok(None);
@@ -124,7 +129,7 @@ fn decode_ended(reader: &mut Reader<'_>) -> Result<Ended, FormatError> {
     Ok(Ended(Arc::new(ended)))
 }
 
-/// `None` if there are none, as below feature level 3.
+/// Encodes the base offsets. Returns `None` if there are none, as below feature level 3.
 fn encode_bases(bases: &BTreeMap<PartitionId, Offset>) -> Result<Option<Vec<u8>>, FormatError> {
     if bases.is_empty() {
         return Ok(None);
@@ -158,11 +163,11 @@ fn read_partition(reader: &mut Reader<'_>) -> Result<PartitionId, FormatError> {
     })
 }
 
-/// A record's transactional id, and its state unless it is a tombstone.
+/// Decodes a record into the transactional id and the state. The state is `None` for a tombstone.
 pub(super) fn decode(
     key: &[u8],
     value: Option<&[u8]>,
-) -> Result<(String, Option<State>), FormatError> {
+) -> Result<(String, Option<TransactionState>), FormatError> {
     let mut reader = Reader::new(key);
     check_version(&mut reader, "transaction key", KEY_VERSION)?;
     let id = reader.string()?;
@@ -181,10 +186,10 @@ fn check_version(
     }
 }
 
-fn decode_state(value: &[u8]) -> Result<State, FormatError> {
+fn decode_state(value: &[u8]) -> Result<TransactionState, FormatError> {
     let mut reader = Reader::new(value);
     check_version(&mut reader, "transaction value", VALUE_VERSION)?;
-    let mut state = State {
+    let mut state = TransactionState {
         producer: Producer {
             id: ProducerId(reader.i64()?),
             epoch: ProducerEpoch(reader.i16()?),

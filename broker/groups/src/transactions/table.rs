@@ -6,34 +6,35 @@ use dashmap::DashMap;
 use mainstem_broker_core::{ErrorCode, coordinator::Term};
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{machine::State, metrics::Metrics};
+use super::{machine::TransactionState, metrics::Metrics};
 
 /// One transactional id.
 pub(super) struct Entry {
     pub(super) id: Arc<str>,
     pub(super) term: Arc<Term>,
-    /// Held from a decision until its record is durable, and while markers are written.
+    /// Serializes changes of the id. Held from a decision until the decision's record is durable,
+    /// and while markers are written.
     pub(super) turn: Arc<tokio::sync::Mutex<()>>,
     slot: Mutex<Slot>,
 }
 
-/// What changes of an [`Entry`].
+/// The mutable part of an [`Entry`].
 #[derive(Default)]
 pub(super) struct Slot {
     /// `None` until the first InitProducerId is durable.
-    state: Option<Arc<State>>,
+    state: Option<Arc<TransactionState>>,
     /// Whether the table has dropped the entry.
     is_removed: bool,
-    /// When the ongoing transaction times out, by the monotonic clock.
+    /// The time at which the ongoing transaction times out, by the monotonic clock.
     pub(super) deadline: Option<Duration>,
     /// The earliest entry of this id in the timers' heap.
     pub(super) scheduled: Option<Duration>,
-    /// Whether a task waits to store the completed transaction. Changed only with the turn.
+    /// Whether a task waits to store the completed transaction. Changed only under the `turn` lock.
     pub(super) is_watched: bool,
 }
 
-/// All entries. It keeps the gauges of ids and open transactions.
-pub(super) struct Table {
+/// The entries of all ids. The table also maintains the gauges of ids and open transactions.
+pub(super) struct TransactionTable {
     entries: DashMap<Arc<str>, Arc<Entry>>,
     metrics: Metrics,
 }
@@ -41,7 +42,7 @@ pub(super) struct Table {
 // === impl Entry ===
 
 impl Entry {
-    pub(super) fn state(&self) -> Option<Arc<State>> {
+    pub(super) fn state(&self) -> Option<Arc<TransactionState>> {
         self.slot.lock().state.clone()
     }
 
@@ -54,9 +55,9 @@ impl Entry {
     }
 }
 
-// === impl Table ===
+// === impl TransactionTable ===
 
-impl Table {
+impl TransactionTable {
     pub(super) fn new(metrics: Metrics) -> Self {
         let entries = DashMap::new();
         Self { entries, metrics }
@@ -66,17 +67,18 @@ impl Table {
     pub(super) fn get(&self, term: &Arc<Term>, id: &str) -> Result<Option<Arc<Entry>>, ErrorCode> {
         let found = self.entries.get(id).map(|entry| entry.clone());
         match found.filter(|entry| Arc::ptr_eq(&entry.term, term)) {
-            // It may have gone with the term.
+            // The entry may have been removed when the term ended.
             None if term.is_over() => Err(ErrorCode::NotCoordinator),
             found => Ok(found),
         }
     }
 
-    /// As [`Table::get`], but creates an entry without state if there is none.
+    /// As [`TransactionTable::get`], but creates an entry without state if there is none.
     pub(super) fn get_or_new(&self, term: &Arc<Term>, id: &str) -> Result<Arc<Entry>, ErrorCode> {
         let id: Arc<str> = id.into();
         let place = self.entries.entry(id.clone());
-        // Read under the map's lock: the next term may have its own entry here.
+        // The term is checked under the map's lock, because the next term may have its own entry
+        // here.
         if term.is_over() {
             return Err(ErrorCode::NotCoordinator);
         }
@@ -96,8 +98,8 @@ impl Table {
         Ok(entry)
     }
 
-    /// Replaces the state of an entry, unless that was removed.
-    pub(super) fn set(&self, entry: &Entry, state: Arc<State>) {
+    /// Replaces the state of an entry, unless the entry was removed.
+    pub(super) fn set(&self, entry: &Entry, state: Arc<TransactionState>) {
         let mut slot = entry.slot.lock();
         if !slot.is_removed {
             self.replace(&mut slot, Some(state));
@@ -117,8 +119,9 @@ impl Table {
         self.replace(&mut slot, None);
     }
 
-    fn replace(&self, slot: &mut Slot, state: Option<Arc<State>>) {
-        let is_open = |state: Option<&State>| state.is_some_and(|state| state.status.is_open());
+    fn replace(&self, slot: &mut Slot, state: Option<Arc<TransactionState>>) {
+        let is_open =
+            |state: Option<&TransactionState>| state.is_some_and(|state| state.status.is_open());
         let (old, new) = (slot.state.as_deref(), state.as_deref());
         let ids = i64::from(new.is_some()) - i64::from(old.is_some());
         let open = i64::from(is_open(new)) - i64::from(is_open(old));
@@ -127,7 +130,7 @@ impl Table {
         slot.state = state;
     }
 
-    /// The entries that `wanted` accepts, by id. No lock is held afterwards.
+    /// Returns the entries that `wanted` accepts, ordered by id. No lock is held afterwards.
     pub(super) fn select(&self, wanted: impl Fn(&Entry) -> bool) -> Vec<Arc<Entry>> {
         let entries = self.entries.iter().filter(|entry| wanted(entry.value()));
         let mut all: Vec<_> = entries.map(|entry| entry.value().clone()).collect();

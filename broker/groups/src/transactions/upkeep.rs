@@ -1,4 +1,4 @@
-//! What happens to transactional ids without a request: loading, timeouts and expiry.
+//! The background work on transactional ids: loading, timeouts and expiry.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use mainstem_broker_core::coordinator::{
 
 use super::{
     coordinator::Coordinator,
-    machine::{Request, State, Status},
+    machine::{Request, Status, TransactionState},
     store,
     table::{Entry, Slot},
 };
@@ -16,11 +16,11 @@ use super::{
 /// The pause before an abort that could not be stored is tried again.
 const ABORT_RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// What one partition of the log holds.
+/// The states replayed from one partition of the log.
 #[derive(Default)]
 pub(super) struct Replayed {
-    states: BTreeMap<String, State>,
-    /// Records that were not understood.
+    states: BTreeMap<String, TransactionState>,
+    /// The number of records that could not be decoded.
     unreadable: u64,
 }
 
@@ -50,7 +50,7 @@ impl Coordinator {
         });
     }
 
-    /// Makes sure that the timers wake the entry by its deadline.
+    /// Ensures that the timers wake the entry by its deadline.
     pub(super) fn schedule(&self, entry: &Arc<Entry>, slot: &mut Slot) {
         if let Some(at) = slot.deadline
             && slot.scheduled.is_none_or(|scheduled| at < scheduled)
@@ -74,7 +74,7 @@ impl Coordinator {
         self.core.spawn("transaction timeout", abort);
     }
 
-    /// Aborts the entry's transaction, unless it has ended meanwhile.
+    /// Aborts the entry's transaction, unless the transaction has ended meanwhile.
     async fn time_out(self: Arc<Self>, entry: Arc<Entry>) {
         let (env, request) = (&self.core.env, Arc::new(Request::TimeOut));
         while let Some(turn) = self.until_stop(entry.turn.clone().lock_owned()).await {
@@ -144,7 +144,7 @@ impl Coordinated for Coordinator {
             };
             let lacks_markers = matches!(state.status, Status::Prepare(_));
             self.install(&entry, Arc::new(state));
-            // No request is served before the term is loaded, so the turn is free.
+            // No request is served before the term is loaded, so the `turn` lock is free.
             if lacks_markers && let Ok(turn) = entry.turn.clone().try_lock_owned() {
                 let this = self.clone();
                 let finish = async move { this.finish(entry, turn).await };

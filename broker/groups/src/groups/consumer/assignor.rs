@@ -14,26 +14,25 @@ use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 
 use super::state::sorted;
 
-/// What an assignor knows.
+/// The input of an assignor.
 #[derive(Debug, Default)]
 pub(super) struct Input<'a> {
     /// The distinct subscriptions: existing topics with their partition counts, in ascending order.
     pub(super) subscriptions: Vec<Vec<(TopicId, i32)>>,
-    /// In the order of their member ids.
+    /// The members, ordered by member id.
     pub(super) members: Vec<Subscriber<'a>>,
 }
 
-/// One member.
 #[derive(Debug)]
 pub(super) struct Subscriber<'a> {
     /// An index into [`Input::subscriptions`].
     pub(super) subscription: usize,
     pub(super) instance_id: Option<&'a str>,
-    /// Its last target.
+    /// The member's previous target assignment.
     pub(super) previous: &'a [PartitionId],
 }
 
-/// The partitions of each member, in ascending order.
+/// Returns the target partitions of each member, in ascending order.
 pub(super) fn assign(assignor: Assignor, input: &Input<'_>) -> Vec<Vec<PartitionId>> {
     let targets = match assignor {
         Assignor::Uniform => uniform(input),
@@ -42,7 +41,8 @@ pub(super) fn assign(assignor: Assignor, input: &Input<'_>) -> Vec<Vec<Partition
     targets.into_iter().map(sorted).collect()
 }
 
-/// Each topic with its partition count, and the subscriptions that have it, in ascending order.
+/// Maps each topic and partition count to the ascending indexes of the subscriptions that include
+/// the topic.
 pub(super) fn topics(input: &Input<'_>) -> BTreeMap<(TopicId, i32), Vec<usize>> {
     let mut topics = BTreeMap::<_, Vec<usize>>::new();
     for (subscription, subscribed) in input.subscriptions.iter().enumerate() {
@@ -76,9 +76,10 @@ fn range(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
     targets
 }
 
-/// Keeps what members had, gives the rest to the least loaded subscribers, and then moves partitions
-/// until none has a subscriber with at least two fewer than its holder. With equal subscriptions, no
-/// balanced assignment moves fewer partitions.
+/// Keeps the previous assignments and gives the remaining partitions to the least loaded
+/// subscribers. Then moves partitions until no partition has a subscriber with at least two fewer
+/// partitions than the holder. With equal subscriptions, no balanced assignment moves fewer
+/// partitions.
 fn uniform(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
     let mut balance = Balance::new(input);
     let mut pools = BTreeMap::<Vec<usize>, usize>::new();
@@ -101,9 +102,13 @@ fn uniform(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
             }
         }
     }
-    // Topics with the least choice go first.
+    // Topics with the fewest subscribers are assigned first.
     let sizes: Vec<usize> = (balance.pools.iter())
-        .map(|pool| pool.iter().map(|it| balance.by_load[*it].len()).sum())
+        .map(|pool| {
+            pool.iter()
+                .map(|subscription| balance.by_load[*subscription].len())
+                .sum()
+        })
         .collect();
     let mut free: Vec<_> = free.into_iter().collect();
     free.sort_by_key(|(_, (pool, _))| sizes[*pool]);
@@ -114,7 +119,7 @@ fn uniform(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
             }
         }
     }
-    // Every move lowers the sum of the squared loads, so this ends.
+    // Every move lowers the sum of the squared loads, so the loop ends.
     while balance.level() {}
     let members = balance.members.into_iter();
     members
@@ -127,10 +132,10 @@ fn partition(topic: TopicId, index: i32) -> PartitionId {
     PartitionId { topic, index }
 }
 
-/// A uniform assignment in the making. Topics with the same subscribers form a **pool**, so the work
-/// grows with the number of distinct subscriptions, not with members times topics.
+/// A uniform assignment under construction. Topics with the same subscribers form a **pool**, so
+/// the work grows with the number of distinct subscriptions, not with members times topics.
 struct Balance {
-    /// The subscriptions that have each pool.
+    /// For each pool, the subscriptions that include the pool's topics.
     pools: Vec<Vec<usize>>,
     /// The load and index of the members of each subscription.
     by_load: Vec<BTreeSet<(usize, usize)>>,
@@ -140,7 +145,7 @@ struct Balance {
 struct Holder {
     subscription: usize,
     load: usize,
-    /// Its partitions by pool, the newest last.
+    /// The member's partitions by pool, the newest last.
     held: BTreeMap<usize, Vec<PartitionId>>,
 }
 
@@ -168,7 +173,7 @@ impl Balance {
     fn least_loaded(&self, pool: usize) -> Option<(usize, usize)> {
         let subscriptions = self.pools[pool].iter();
         subscriptions
-            .filter_map(|it| self.by_load[*it].first().copied())
+            .filter_map(|subscription| self.by_load[*subscription].first().copied())
             .min()
     }
 
@@ -196,10 +201,12 @@ impl Balance {
         member.load = load;
     }
 
-    /// Lets the most loaded members give partitions away. Returns whether any moved.
+    /// Moves partitions away from the most loaded members. Returns whether any partition moved.
     fn level(&mut self) -> bool {
         let members = self.members.iter().enumerate();
-        let mut givers: BinaryHeap<_> = members.map(|(at, it)| (it.load, Reverse(at))).collect();
+        let mut givers: BinaryHeap<_> = members
+            .map(|(at, member)| (member.load, Reverse(at)))
+            .collect();
         let mut has_moved = false;
         while let Some((_, Reverse(from))) = givers.pop() {
             let Holder { load, held, .. } = &self.members[from];

@@ -1,8 +1,9 @@
 //! JoinGroup, SyncGroup, Heartbeat and LeaveGroup in a consumer group, during a migration.
 //!
-//! A classic member's generation is its member epoch. Its JoinGroup reports what it owns and
-//! reconciles it, its SyncGroup returns the assignment, and its Heartbeat asks it to join again when
-//! it can make progress. No member is a leader, and no request waits for another member.
+//! A classic member's generation is the member epoch. JoinGroup reports the partitions that the
+//! member owns and reconciles the member. SyncGroup returns the assignment. Heartbeat asks the
+//! member to rejoin when the member can make progress. No member is a leader, and no request waits
+//! for another member.
 
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ use crate::groups::{
 // === impl ConsumerGroup ===
 
 impl ConsumerGroup {
-    /// `new_member_id` is used if the request has none.
+    /// Handles a JoinGroup. `new_member_id` is used if the request has no member id.
     pub(crate) fn classic_join(
         &mut self,
         context: &Context,
@@ -86,7 +87,8 @@ impl ConsumerGroup {
         })
     }
 
-    /// The classic members must keep a protocol in common, for the group's conversion back.
+    /// Validates the protocols of a JoinGroup and returns the subscription. The classic members
+    /// must keep a protocol in common, so that the group can be downgraded.
     fn check_protocols(&self, request: &JoinRequest) -> Result<Subscription, ErrorCode> {
         let protocols = &request.protocols;
         let bytes: usize = protocols.iter().map(|(_, metadata)| metadata.len()).sum();
@@ -123,7 +125,7 @@ impl ConsumerGroup {
         {
             return Err(ErrorCode::InconsistentGroupProtocol);
         }
-        // A member learns from this response what it must revoke, even if its target is outdated.
+        // This response tells a member which partitions to revoke, even if the target is outdated.
         let current = &member.current;
         if current.epoch < self.state.assignment_epoch && current.progress != Progress::Unrevoked {
             return Err(ErrorCode::RebalanceInProgress);
@@ -165,7 +167,8 @@ impl ConsumerGroup {
         Ok(())
     }
 
-    /// One result for each member. Administrators remove members of either protocol this way.
+    /// Handles a LeaveGroup, and returns one error code for each member. Administrators remove
+    /// members of either protocol this way.
     pub(crate) fn classic_leave(
         &mut self,
         context: &Context,
@@ -178,7 +181,7 @@ impl ConsumerGroup {
         }
         let codes = results.into_iter();
         codes
-            .map(|it| it.err().unwrap_or(ErrorCode::None))
+            .map(|result| result.err().unwrap_or(ErrorCode::None))
             .collect()
     }
 
@@ -213,7 +216,7 @@ impl ConsumerGroup {
     }
 }
 
-/// The partitions of the topics that exist, in ascending order.
+/// Resolves named partitions to ids, in ascending order. Unknown topics are left out.
 pub(super) fn partition_ids(named: &NamedPartitions, catalog: &dyn Catalog) -> Vec<PartitionId> {
     let mut partitions = Vec::new();
     for (name, indexes) in named {

@@ -23,12 +23,12 @@ const STATIC_LEAVE_EPOCH: i32 = -2;
 
 /// The most topics that a member may name.
 const TOPICS_MAX: usize = 20_000;
-/// The most bytes of the names of those topics, and of a classic member's subscriptions.
+/// The most bytes of a member's topic names, and of a classic member's subscriptions.
 pub(super) const SUBSCRIPTION_BYTES_MAX: usize = 1 << 20;
 /// The most distinct regular expressions in a group.
 const REGEXES_MAX: usize = 1000;
-/// The most topics, named or matched, summed over a group's distinct subscriptions. It bounds the work
-/// of an assignment.
+/// The most topics, named or matched, summed over a group's distinct subscriptions. This limit
+/// bounds the work of an assignment.
 const GROUP_TOPICS_MAX: usize = 200_000;
 
 /// The longest id of a member of a share group, as in Kafka: the text of a UUID.
@@ -37,7 +37,8 @@ const SHARE_MEMBER_ID_BYTES_MAX: usize = 36;
 // === impl ShareHeartbeat ===
 
 impl ShareHeartbeat {
-    /// The checked heartbeat of a member that owns nothing, and so never revokes anything.
+    /// Validates the request and converts it to the heartbeat of a consumer that owns no
+    /// partitions, and so never revokes any.
     pub(crate) fn checked(self) -> Result<ConsumerHeartbeat, GroupError> {
         let invalid = |message: String| Err(GroupError::new(ErrorCode::InvalidRequest, message));
         if !(1..=SHARE_MEMBER_ID_BYTES_MAX).contains(&self.member_id.len()) {
@@ -71,7 +72,8 @@ impl ShareHeartbeat {
 // === impl ConsumerHeartbeat ===
 
 impl ConsumerHeartbeat {
-    /// Checks what does not depend on the group. `assignors` are those that the broker offers.
+    /// Validates the fields that do not depend on the group. `assignors` lists the assignors that
+    /// the broker offers.
     pub fn check(&self, assignors: &[Assignor]) -> Result<(), GroupError> {
         let invalid = |message: String| Err(GroupError::new(ErrorCode::InvalidRequest, message));
         let has_id = !self.member_id.is_empty() || self.epoch != JOIN_EPOCH;
@@ -113,7 +115,7 @@ impl ConsumerHeartbeat {
         }
     }
 
-    /// What a request with this epoch lacks.
+    /// Names a field that the request's epoch requires and that is missing.
     fn missing(&self) -> Option<&'static str> {
         match self.epoch {
             JOIN_EPOCH if self.rebalance_timeout_ms.is_none() => Some("a rebalance timeout"),
@@ -128,7 +130,8 @@ impl ConsumerHeartbeat {
         }
     }
 
-    /// Sorts the lists, which is too slow for the time in which the group is locked.
+    /// Sorts the request's lists in advance, because sorting is too slow to do under the group's
+    /// lock.
     pub(crate) fn sort(&mut self) {
         self.topics = self.topics.take().map(sorted);
         self.owned = self.owned.take().map(sorted);
@@ -142,7 +145,7 @@ impl ConsumerHeartbeat {
         self.epoch == JOIN_EPOCH
     }
 
-    /// Whether the member has sent its whole state, as it does after any error.
+    /// Whether the request has the member's whole state, as after any error.
     fn is_full(&self) -> bool {
         self.rebalance_timeout_ms.is_some()
             && (self.topics.is_some() || self.regex.is_some())
@@ -231,7 +234,7 @@ impl ConsumerGroup {
             self.remove(id);
             self.refresh(context, true);
         } else {
-            // Its successor starts at epoch 0, and owns nothing that it could revoke.
+            // The successor starts at epoch 0, and owns no partition to revoke.
             let assigned = member.current.assigned.iter();
             let current = MemberAssignment {
                 epoch: STATIC_LEAVE_EPOCH,
@@ -251,8 +254,9 @@ impl ConsumerGroup {
         })
     }
 
-    /// Makes `id` a member, unless it is one. A static member takes over from its predecessor, which
-    /// must have left unless one of the two is classic: those do not announce that they leave.
+    /// Adds `id` to the group, unless `id` is a member already. A static member takes over from its
+    /// predecessor. The predecessor must have left, unless either member is classic: a classic
+    /// static member does not announce that it leaves.
     pub(super) fn admit(
         &mut self,
         context: &Context,
@@ -309,7 +313,8 @@ impl ConsumerGroup {
         member.or_else(|| self.state.static_member(instance_id?))
     }
 
-    /// Whether the group has room for this subscription, in place of that of the member `known`.
+    /// Checks that the group stays within [`GROUP_TOPICS_MAX`] if `subscription` replaces the
+    /// subscription of the member `known`.
     pub(super) fn check_topic_count(
         &self,
         known: Option<&str>,
@@ -318,16 +323,23 @@ impl ConsumerGroup {
     ) -> Result<(), GroupError> {
         let members = &self.state.members;
         let before = known.and_then(|id| members.get(id));
-        if resolved.is_none() && before.is_some_and(|it| it.profile.subscription() == subscription)
+        if resolved.is_none()
+            && before.is_some_and(|member| member.profile.subscription() == subscription)
         {
             return Ok(());
         }
         let others = members.iter().filter(|(id, _)| Some(&***id) != known);
-        let mut distinct: BTreeSet<_> = others.map(|(_, it)| it.profile.subscription()).collect();
+        let mut distinct: BTreeSet<_> = others
+            .map(|(_, member)| member.profile.subscription())
+            .collect();
         distinct.insert(subscription);
         let matched = |regex: &str| match resolved {
             Some(resolved) if resolved.regex == regex => resolved.topics.len(),
-            _ => self.state.regexes.get(regex).map_or(0, |it| it.len()),
+            _ => self
+                .state
+                .regexes
+                .get(regex)
+                .map_or(0, |topics| topics.len()),
         };
         let counts = distinct
             .iter()
@@ -351,7 +363,8 @@ impl ConsumerGroup {
         Ok(())
     }
 
-    /// Returns whether the target assignment is out of date because of the change.
+    /// Replaces a member's profile. Returns whether the change makes the target assignment out of
+    /// date.
     pub(super) fn set_profile(&mut self, context: &Context, id: &str, profile: Profile) -> bool {
         let before = match self.state.members.get(id) {
             Some(member) if *member.profile != profile => member.profile.clone(),
@@ -365,8 +378,8 @@ impl ConsumerGroup {
         has_resubscribed || assignor != self.assignor(context)
     }
 
-    /// The regular expression of a member that sends `requested`, unless its topics are known at
-    /// this stamp.
+    /// Returns the regular expression to resolve: `requested`, or else the member's. Returns `None`
+    /// if there is no expression, or the matching topics are known at the current stamp.
     pub(crate) fn unresolved_regex(
         &self,
         id: &str,
@@ -378,7 +391,8 @@ impl ConsumerGroup {
         is_due.then(|| regex.to_owned())
     }
 
-    /// Returns whether the regular expression matches other topics than before.
+    /// Stores the topics that a member's regular expression matches. Returns whether the topics
+    /// changed.
     fn set_regex(&mut self, id: &str, resolved: &ResolvedRegex) -> bool {
         let regex = match self.state.members.get(id) {
             Some(member) if *member.profile.regex == resolved.regex => member.profile.regex.clone(),
@@ -394,8 +408,8 @@ impl ConsumerGroup {
     }
 }
 
-/// The previous epoch is accepted from a member that owns nothing beyond its assignment: the
-/// response with the current one may have been lost.
+/// Checks the member epoch of a heartbeat. The previous epoch is accepted from a member that owns
+/// nothing beyond its assignment, because the response with the current epoch may have been lost.
 fn check_epoch(member: &Member, request: &ConsumerHeartbeat) -> Result<(), GroupError> {
     let current = &member.current;
     let owns_only_assigned = || {

@@ -1,24 +1,26 @@
-//! ConsumerGroupHeartbeat and ConsumerGroupDescribe, as the protocol layer sees them.
+//! The requests and responses of consumer groups and share groups, as exchanged with the protocol
+//! layer.
 
 use mainstem_broker_core::ErrorCode;
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 
 use crate::groups::world::Catalog;
 
-/// ConsumerGroupHeartbeat. A field that is `None` has not changed since the last heartbeat.
+/// A ConsumerGroupHeartbeat request. A field that is `None` has not changed since the last
+/// heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConsumerHeartbeat {
-    /// The group.
     pub group: String,
-    /// Empty only when a member joins and lets the coordinator choose its id (version 0).
+    /// The member id. Empty only when a member joins and lets the coordinator choose the id
+    /// (version 0).
     pub member_id: String,
     /// The member epoch; 0 joins, -1 leaves, and -2 leaves until a static member returns.
     pub epoch: i32,
-    /// `group.instance.id`.
+    /// The client's `group.instance.id`.
     pub instance_id: Option<String>,
-    /// `client.rack`.
+    /// The client's `client.rack`.
     pub rack_id: Option<String>,
-    /// How long the member may take to revoke partitions, in milliseconds.
+    /// The time that the member may take to revoke partitions, in milliseconds.
     pub rebalance_timeout_ms: Option<i32>,
     /// The subscribed topics.
     pub topics: Option<Vec<String>>,
@@ -28,39 +30,37 @@ pub struct ConsumerHeartbeat {
     pub assignor: Option<String>,
     /// The partitions that the member owns.
     pub owned: Option<Vec<PartitionId>>,
-    /// The topics that the member's regular expression matches, if the group's are out of date.
+    /// The topics that the member's regular expression matches. Set if the group's stored matches
+    /// are out of date.
     pub resolved: Option<ResolvedRegex>,
     /// The client's name, from the request header.
     pub client_id: String,
-    /// The client's address, as people are shown it.
+    /// The client's address, formatted for display.
     pub client_host: String,
 }
 
-/// ShareGroupHeartbeat. A field that is `None` has not changed since the last heartbeat.
+/// A ShareGroupHeartbeat request. A field that is `None` has not changed since the last heartbeat.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ShareHeartbeat {
-    /// The group.
     pub group: String,
     /// The id that the member has chosen.
     pub member_id: String,
     /// The member epoch; 0 joins and -1 leaves.
     pub epoch: i32,
-    /// `client.rack`.
+    /// The client's `client.rack`.
     pub rack_id: Option<String>,
     /// The subscribed topics.
     pub topics: Option<Vec<String>>,
     /// The client's name, from the request header.
     pub client_id: String,
-    /// The client's address, as people are shown it.
+    /// The client's address, formatted for display.
     pub client_host: String,
 }
 
-/// The topics that a regular expression matches and that its member may describe.
+/// The topics that a regular expression matches and that the subscribing member may describe.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ResolvedRegex {
-    /// The expression.
     pub regex: String,
-    /// The topics.
     pub topics: Vec<String>,
     /// Identifies the topics and ACLs that the result depends on.
     pub stamp: u64,
@@ -69,20 +69,18 @@ pub struct ResolvedRegex {
 /// The answer to a [`ConsumerHeartbeat`] or a [`ShareHeartbeat`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsumerHeartbeatAnswer {
-    /// The member's id.
     pub member_id: String,
-    /// The member's epoch.
     pub epoch: i32,
-    /// When to send the next heartbeat, in milliseconds.
+    /// The delay until the next heartbeat, in milliseconds.
     pub heartbeat_interval_ms: i32,
-    /// The partitions that the member may own, in ascending order; `None` if it knows them.
+    /// The partitions that the member may own, in ascending order. `None` if the member already
+    /// knows the assignment.
     pub assignment: Option<Vec<PartitionId>>,
 }
 
-/// Why a request for a consumer group failed.
+/// The error of a request for a consumer group or a share group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupError {
-    /// Kafka's code.
     pub code: ErrorCode,
     /// The cause, for the client's log.
     pub message: String,
@@ -99,45 +97,38 @@ pub struct DescribedConsumerGroup {
     pub assignment_epoch: i32,
     /// The assignor in use.
     pub assignor: &'static str,
-    /// The members.
     pub members: Vec<DescribedConsumer>,
 }
 
 /// One member of a [`DescribedConsumerGroup`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DescribedConsumer {
-    /// Its member id.
     pub member_id: String,
-    /// Its `group.instance.id`.
+    /// The client's `group.instance.id`.
     pub instance_id: Option<String>,
-    /// Its `client.rack`.
+    /// The client's `client.rack`.
     pub rack_id: Option<String>,
-    /// Its member epoch.
+    /// The member epoch.
     pub epoch: i32,
-    /// Its client's name.
     pub client_id: String,
-    /// Its client's address.
     pub client_host: String,
-    /// The topics that it subscribes to by name.
+    /// The topics that the member subscribes to by name.
     pub topics: Vec<String>,
-    /// Its regular expression; empty for none.
+    /// The subscribed regular expression; empty for none.
     pub regex: String,
-    /// What it may own.
+    /// The partitions that the member may own.
     pub assignment: Vec<TopicAssignment>,
-    /// What it will own when the group is stable.
+    /// The partitions that the member will own when the group is stable.
     pub target: Vec<TopicAssignment>,
-    /// Whether it uses the classic protocol.
+    /// Whether the member uses the classic protocol.
     pub is_classic: bool,
 }
 
 /// The partitions of one topic in an assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicAssignment {
-    /// The topic's id.
     pub id: TopicId,
-    /// Its name.
     pub name: String,
-    /// The partitions.
     pub partitions: Vec<PartitionIndex>,
 }
 
@@ -149,7 +140,7 @@ pub(super) fn by_topic(partitions: &[PartitionId], catalog: &dyn Catalog) -> Vec
         Some(TopicAssignment {
             id,
             name: catalog.name(id)?.to_owned(),
-            partitions: partitions.iter().map(|it| it.index).collect(),
+            partitions: partitions.iter().map(|partition| partition.index).collect(),
         })
     });
     named.collect()
@@ -158,7 +149,7 @@ pub(super) fn by_topic(partitions: &[PartitionId], catalog: &dyn Catalog) -> Vec
 // === impl GroupError ===
 
 impl GroupError {
-    /// An error with a cause of its own.
+    /// Creates an error with a specific message instead of the code's standard text.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         let message = message.into();
         Self { code, message }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use mainstem_broker_core::ErrorCode;
 
 use super::{
-    ConsumerGroup, Context, FIRST_EPOCH, GroupError, State,
+    ConsumerGroup, ConsumerGroupState, Context, FIRST_EPOCH, GroupError,
     classic::partition_ids,
     messages::by_topic,
     state::{Classic, Member, MemberAssignment, Profile, Progress, sorted},
@@ -18,8 +18,8 @@ use crate::groups::{
 // === impl ConsumerGroup ===
 
 impl ConsumerGroup {
-    /// The consumer group that continues a classic one. Its epoch is the generation, and its members
-    /// hold what they were last assigned.
+    /// Converts a classic group to a consumer group. The generation becomes the group epoch, and
+    /// each member keeps its last assignment.
     pub(crate) fn upgraded(context: &Context, classic: &Machine) -> Result<Self, GroupError> {
         let rejected = |reason: &str| {
             let message = format!("cannot convert the classic group to a consumer group: {reason}");
@@ -33,10 +33,10 @@ impl ConsumerGroup {
             return Err(rejected("it has too many members"));
         }
         let epoch = classic.generation().max(FIRST_EPOCH);
-        let mut state = State {
+        let mut state = ConsumerGroupState {
             epoch,
             assignment_epoch: epoch,
-            ..State::default()
+            ..ConsumerGroupState::default()
         };
         for (stored, protocols) in members {
             let id = stored.member_id.as_str().into();
@@ -52,8 +52,8 @@ impl ConsumerGroup {
         !self.is_empty() && self.state.members.values().all(Member::is_classic)
     }
 
-    /// The classic group that continues this one, if all members are classic. It has no leader, so it
-    /// starts with a rebalance.
+    /// Converts the group to a classic group, if all members are classic. The classic group has no
+    /// leader, so it starts with a rebalance.
     pub(crate) fn downgraded(&self, context: &Context, wall_ms: i64) -> Option<Snapshot> {
         let members = &self.state.members;
         let first = members.values().next()?.profile.classic.as_ref()?;
@@ -76,7 +76,7 @@ impl ConsumerGroup {
         });
         Some(Snapshot {
             protocol_type: CONSUMER_PROTOCOL_TYPE.to_owned(),
-            // The generation of the reconciled members, which can commit before they join again.
+            // This is the generation of the reconciled members, which can commit before rejoining.
             generation: self.state.assignment_epoch,
             protocol: Some(protocol.clone()),
             leader: None,
@@ -102,7 +102,7 @@ fn upgraded_member(
         return Err("it uses a custom assignor that sends data to the members");
     }
     let assigned = partition_ids(&assigned, &*context.catalog);
-    // A cooperative member may still be revoking what it owned when it last joined.
+    // A cooperative member may still be revoking the partitions that it owned at its last join.
     let mut revoking = partition_ids(&subscription.owned, &*context.catalog);
     revoking.retain(|partition| assigned.binary_search(partition).is_err());
     Ok(Member {
@@ -130,10 +130,13 @@ fn upgraded_member(
     })
 }
 
-/// A partition that is assigned to one member has been revoked by the others, whatever they reported.
-fn drop_false_claims(state: &mut State) {
+/// Removes assigned partitions from every list of pending revocations. A partition that is assigned
+/// to one member has been revoked by the others, whatever their subscriptions report.
+fn drop_false_claims(state: &mut ConsumerGroupState) {
     let members = state.members.values();
-    let assigned: BTreeSet<_> = members.flat_map(|it| it.target.iter().copied()).collect();
+    let assigned: BTreeSet<_> = members
+        .flat_map(|member| member.target.iter().copied())
+        .collect();
     for member in state.members.values_mut() {
         let current = Arc::make_mut(&mut member.current);
         current.revoking.retain(|(id, _)| !assigned.contains(id));

@@ -11,12 +11,14 @@
 //!                 old epoch
 //! ```
 //!
-//! A partition is assigned only while no other member holds it, assigned or pending revocation.
-//! Everything durable is in one immutable [`State`]. The shell writes the difference between two
-//! states, and holds every response back until the state that produced it is durable.
+//! A partition is assigned only while no other member holds the partition, assigned or pending
+//! revocation. Everything durable is in one immutable [`ConsumerGroupState`]. The coordinator writes the
+//! difference between two states, and holds every response back until the state behind the response
+//! is durable.
 //!
-//! A **share group** (KIP-932) is the same machine with the [`simple`] assignor. Its members own no
-//! partition, so each enters its target at once, even if others have those partitions.
+//! A **share group** (KIP-932) is the same machine with the [`simple`] assignor. A share group's
+//! members own no partition, so each member gets its target at once, even if other members have the
+//! same partitions.
 
 mod assignor;
 mod classic;
@@ -44,7 +46,7 @@ pub use self::messages::{
 };
 #[cfg(test)]
 pub(super) use self::reconcile::IGNORES_REVOCATIONS;
-pub(super) use self::state::State;
+pub(super) use self::state::ConsumerGroupState;
 use self::state::{Member, Progress};
 use super::{
     machine::{Expired, Outbox},
@@ -61,7 +63,7 @@ const FIRST_EPOCH: i32 = 1;
 /// The pause before a removal that could not be stored is tried again.
 const REMOVAL_RETRY: Duration = Duration::from_secs(1);
 
-/// What a group needs to know to handle one event.
+/// The time, topics and settings with which a group handles one event.
 pub(crate) struct Context {
     pub(crate) now: Duration,
     pub(crate) catalog: Arc<dyn Catalog>,
@@ -72,18 +74,19 @@ pub(crate) struct Context {
     pub(crate) assignor: Assignor,
 }
 
-/// When a member is removed. Deadlines are not stored: they restart when a group is loaded.
+/// The times at which a member is removed. Deadlines are not stored, and restart when a group is
+/// loaded.
 #[derive(Clone, Copy, Debug)]
 struct Deadlines {
     session: Duration,
-    /// For a revocation, or a classic member's JoinGroup or SyncGroup.
+    /// The deadline for a revocation, or for a classic member's JoinGroup or SyncGroup.
     rebalance: Option<Duration>,
 }
 
-/// One group. See the module's documentation.
+/// The state machine of one consumer group or share group. See the module's documentation.
 #[derive(Debug)]
 pub(crate) struct ConsumerGroup {
-    state: Arc<State>,
+    state: Arc<ConsumerGroupState>,
     deadlines: BTreeMap<Arc<str>, Deadlines>,
     /// The deadlines of members whose removal is not stored yet.
     removed: BTreeMap<Arc<str>, Deadlines>,
@@ -97,25 +100,25 @@ pub(crate) struct ConsumerGroup {
 // === impl ConsumerGroup ===
 
 impl ConsumerGroup {
-    /// A group without members.
+    /// Creates a consumer group without members.
     pub(crate) fn new(context: &Context) -> Self {
-        let state = State {
+        let state = ConsumerGroupState {
             epoch: FIRST_EPOCH,
             assignment_epoch: FIRST_EPOCH,
-            ..State::default()
+            ..ConsumerGroupState::default()
         };
         Self::restore(context, Arc::new(state))
     }
 
-    /// A share group without members.
+    /// Creates a share group without members.
     pub(crate) fn new_share(context: &Context) -> Self {
         let mut group = Self::new(context);
         group.edit().is_share = true;
         group
     }
 
-    /// A group as it was stored.
-    pub(crate) fn restore(context: &Context, state: Arc<State>) -> Self {
+    /// Restores a group from a stored state, and restarts the members' timeouts.
+    pub(crate) fn restore(context: &Context, state: Arc<ConsumerGroupState>) -> Self {
         let mut group = Self {
             state: state.clone(),
             deadlines: BTreeMap::new(),
@@ -133,9 +136,9 @@ impl ConsumerGroup {
         group
     }
 
-    /// Returns to a stored state after a failed write. Timeouts go on, so that repeated failures do
-    /// not keep a dead member alive.
-    pub(crate) fn revert(&mut self, context: &Context, state: Arc<State>) {
+    /// Reverts to a stored state after a failed write. Timeouts keep running, so that repeated
+    /// failures do not keep a dead member alive.
+    pub(crate) fn revert(&mut self, context: &Context, state: Arc<ConsumerGroupState>) {
         let before = std::mem::replace(self, Self::restore(context, state));
         let earliest = context.now.saturating_add(REMOVAL_RETRY);
         for (id, deadlines) in &mut self.deadlines {
@@ -150,21 +153,22 @@ impl ConsumerGroup {
         }
     }
 
-    /// This state of the group is durable, so it will not return to an earlier one.
-    pub(crate) fn stored(&mut self, state: &State) {
+    /// Notes that `state` is durable, so the group will not revert to an earlier state.
+    pub(crate) fn stored(&mut self, state: &ConsumerGroupState) {
         self.removed.retain(|id, _| state.members.contains_key(id));
     }
 
-    /// What must be durable. It is another allocation after every change.
-    pub(crate) fn state(&self) -> &Arc<State> {
+    /// Returns the state that must be durable. After every change the state is a different
+    /// allocation.
+    pub(crate) fn state(&self) -> &Arc<ConsumerGroupState> {
         &self.state
     }
 
-    fn edit(&mut self) -> &mut State {
+    fn edit(&mut self) -> &mut ConsumerGroupState {
         Arc::make_mut(&mut self.state)
     }
 
-    /// What is to be done since the last call. There are never effects.
+    /// Takes the output since the last call. A consumer group never outputs effects.
     pub(crate) fn take_output(&mut self) -> Outbox {
         std::mem::take(&mut self.out)
     }
@@ -173,7 +177,7 @@ impl ConsumerGroup {
         self.state.is_share
     }
 
-    /// The partitions in the target assignment. Some may occur twice.
+    /// The partitions in the target assignment, possibly with duplicates.
     pub(crate) fn targets(&self) -> impl Iterator<Item = PartitionId> {
         let members = self.state.members.values();
         members.flat_map(|member| member.target.iter().copied())
@@ -185,7 +189,7 @@ impl ConsumerGroup {
 
     /// Kafka's name of the group's state.
     pub(crate) fn state_name(&self) -> &'static str {
-        let State {
+        let ConsumerGroupState {
             epoch,
             assignment_epoch,
             members,
@@ -213,7 +217,7 @@ impl ConsumerGroup {
         names.map(str::to_owned).collect()
     }
 
-    /// Whether this is a member that uses the consumer protocol.
+    /// Whether `member_id` is a member that uses the consumer protocol.
     pub(crate) fn has_consumer(&self, member_id: &str) -> bool {
         let member = self.state.members.get(member_id);
         !self.is_share() && member.is_some_and(|member| !member.is_classic())
@@ -250,8 +254,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Whether these offsets may be committed. At an older epoch a member may commit the partitions
-    /// that it has held since then (KIP-1251).
+    /// Checks that the request's offsets may be committed. With an older epoch, a member may commit
+    /// the partitions held since that epoch (KIP-1251).
     pub(crate) fn check_commit(
         &self,
         catalog: &dyn Catalog,
@@ -266,7 +270,8 @@ impl ConsumerGroup {
         let member = self.state.member(&request.member_id)?;
         let current = &member.current;
         let is_held = |topic: &str, index: PartitionIndex| {
-            // A partition that does not exist is rejected as such.
+            // A partition that does not exist is rejected later, with the error for an unknown
+            // partition.
             let view = catalog.topic(topic);
             let Some(view) = view.filter(|view| (0..view.partitions).contains(&index.0)) else {
                 return true;
@@ -290,7 +295,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Whether this member may fetch offsets.
+    /// Checks that the member may fetch offsets at `epoch`.
     pub(crate) fn check_fetch(&self, member_id: &str, epoch: i32) -> Result<(), ErrorCode> {
         let member = self.state.member(member_id)?;
         match (member.current.epoch == epoch, member.is_classic()) {
@@ -304,7 +309,7 @@ impl ConsumerGroup {
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
         let deadlines = self.deadlines.values();
         deadlines
-            .flat_map(|it| [Some(it.session), it.rebalance])
+            .flat_map(|deadlines| [Some(deadlines.session), deadlines.rebalance])
             .flatten()
             .min()
     }
@@ -347,14 +352,19 @@ impl ConsumerGroup {
             return;
         };
         let classic = member.profile.classic.as_ref();
-        let timeout = classic.map_or(context.session_timeout, |it| millis(it.session_timeout_ms));
+        let timeout = classic.map_or(context.session_timeout, |classic| {
+            millis(classic.session_timeout_ms)
+        });
         let session = context.now.saturating_add(timeout);
-        let rebalance = self.deadlines.get(id).and_then(|it| it.rebalance);
+        let rebalance = self
+            .deadlines
+            .get(id)
+            .and_then(|deadlines| deadlines.rebalance);
         (self.deadlines).insert(id.clone(), Deadlines { session, rebalance });
         self.out.wake_at(session);
     }
 
-    /// Starts a member's rebalance timeout, unless it is running.
+    /// Starts a member's rebalance timeout, unless the timeout is already running.
     fn await_rebalance(&mut self, context: &Context, id: &str) {
         if let (Some(member), Some(deadlines)) =
             (self.state.members.get(id), self.deadlines.get_mut(id))

@@ -1,5 +1,5 @@
-//! From subscriptions to the group epoch, from there to the target assignment, and from there to what
-//! each member may own.
+//! Reconciliation. A change of subscriptions raises the group epoch, a new group epoch yields a new
+//! target assignment, and each member then moves towards its target.
 
 use std::{
     cmp::Reverse,
@@ -22,7 +22,7 @@ const FNV_PRIME: u64 = 0x0100_0000_01b3;
 
 #[cfg(test)]
 thread_local! {
-    /// A planted bug: partitions count as released as soon as their owner is told to revoke them.
+    /// A planted bug: partitions count as released as soon as the owner is told to revoke them.
     pub(crate) static IGNORES_REVOCATIONS: std::cell::Cell<bool> =
         const { std::cell::Cell::new(false) };
 }
@@ -51,7 +51,8 @@ impl ConsumerGroup {
         self.out.rebalances += 1;
     }
 
-    /// 0 if no subscribed topic exists.
+    /// Hashes the ids and partition counts of the subscribed topics. Returns 0 if no subscribed
+    /// topic exists.
     fn topics_hash(&self, context: &Context) -> i64 {
         let names = self.state.subscribed_topics().into_iter();
         let hashes = names.filter_map(|name| {
@@ -107,8 +108,9 @@ impl ConsumerGroup {
         }
     }
 
-    /// Moves a member towards its target. `owned` is what it reports, in ascending order; without a
-    /// report it may own all that it holds.
+    /// Moves a member towards its target. `owned` lists the partitions that the member reports, in
+    /// ascending order. Without a report, the member may still own every partition that is assigned
+    /// or pending revocation.
     pub(super) fn reconcile(&mut self, context: &Context, id: &str, owned: Option<&[PartitionId]>) {
         if self.state.epoch > self.state.assignment_epoch {
             self.compute_target(context);
@@ -146,7 +148,8 @@ impl ConsumerGroup {
         self.set_current(id, next);
     }
 
-    /// A member that is still revoking gives up the topics that it has unsubscribed from at once.
+    /// Returns the assignment of a member that is still revoking, with the partitions of
+    /// unsubscribed topics added to the revocation.
     fn without_unsubscribed(&self, context: &Context, member: &Member) -> MemberAssignment {
         let names = self.state.topics_of(&member.profile);
         let views = names.filter_map(|name| context.catalog.topic(name));
@@ -158,7 +161,8 @@ impl ConsumerGroup {
         next
     }
 
-    /// A member that has nothing to revoke enters the target's epoch, and gains what is free.
+    /// Returns the assignment of a member that has nothing to revoke. The member enters the
+    /// target's epoch and gains the free partitions.
     fn advanced(
         &self,
         id: &str,
@@ -183,8 +187,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// The partitions that a member lacks and that no other member holds, and whether those are all
-    /// that it lacks.
+    /// Returns the target partitions that a member lacks and that no other member holds, and
+    /// whether these complete the member's target.
     pub(super) fn free_partitions(&self, id: &str, member: &Member) -> (Vec<PartitionId>, bool) {
         let target = member.target.iter().copied();
         let mut lacking: BTreeSet<PartitionId> = target

@@ -33,7 +33,8 @@ use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 use uuid::Uuid;
 
 use super::state::{
-    Classic, Member, MemberAssignment, OwnedPartitions, Profile, Progress, State, sorted,
+    Classic, ConsumerGroupState, Member, MemberAssignment, OwnedPartitions, Profile, Progress,
+    sorted,
 };
 
 const GROUP: i16 = 3;
@@ -43,7 +44,7 @@ const TARGET: i16 = 7;
 const CURRENT: i16 = 8;
 const REGEX: i16 = 16;
 
-/// Each type of a consumer group, with the type that takes its place in a share group.
+/// Pairs each record type of a consumer group with the corresponding record type of a share group.
 const SHARE_KINDS: [(i16, i16); 5] = [
     (PROFILE, 10),
     (GROUP, 11),
@@ -60,7 +61,7 @@ type Tags = Vec<(u32, Vec<u8>)>;
 /// One decoded record.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Record {
-    /// The type of a consumer group, also for a share group.
+    /// The record type. A share group's record has the corresponding type of a consumer group here.
     kind: i16,
     is_share: bool,
     /// The member id or regular expression.
@@ -81,21 +82,25 @@ enum Value {
 
 /// Whether a key of this type is decoded by [`decode`].
 pub(crate) fn is_kind(kind: i16) -> bool {
-    kind == REGEX || SHARE_KINDS.iter().any(|it| it.0 == kind || it.1 == kind)
+    kind == REGEX
+        || SHARE_KINDS
+            .iter()
+            .any(|pair| pair.0 == kind || pair.1 == kind)
 }
 
-/// Whether this is the key of a share group itself, which exists as long as that has a value.
+/// Whether `key` is the key of a share group's own record. The group exists as long as that key has
+/// a value.
 pub fn is_share_group_key(key: &[u8]) -> bool {
     Reader::new(key)
         .i16()
         .is_ok_and(|kind| SHARE_KINDS.contains(&(GROUP, kind)))
 }
 
-/// The records that turn `before` into `after`. `None` is no group.
+/// Returns the records that turn `before` into `after`. `None` means that the group does not exist.
 pub(crate) fn changes(
     group: &str,
-    before: Option<&State>,
-    after: Option<&State>,
+    before: Option<&ConsumerGroupState>,
+    after: Option<&ConsumerGroupState>,
 ) -> Result<Vec<KeyValue>, FormatError> {
     let is_share = after.or(before).is_some_and(|state| state.is_share);
     let (mut before, after) = (values(before), values(after));
@@ -108,7 +113,7 @@ pub(crate) fn changes(
             });
         }
     }
-    // As in Kafka, the tombstones of the parts precede that of the whole.
+    // As in Kafka, the group's own tombstone comes after the tombstones of the other records.
     for key in before.into_keys().rev() {
         let key = encode_key(group, key, is_share)?;
         records.push(KeyValue { key, value: None });
@@ -117,7 +122,7 @@ pub(crate) fn changes(
 }
 
 /// Every record of a state, by type and name.
-fn values(state: Option<&State>) -> BTreeMap<(i16, &str), Value> {
+fn values(state: Option<&ConsumerGroupState>) -> BTreeMap<(i16, &str), Value> {
     let Some(state) = state else {
         return BTreeMap::new();
     };
@@ -145,8 +150,8 @@ fn encode_key(
     is_share: bool,
 ) -> Result<Bytes, FormatError> {
     let mut writer = Writer::default();
-    let share = SHARE_KINDS.iter().find(|it| is_share && it.0 == kind);
-    writer.i16(share.map_or(kind, |it| it.1));
+    let share = SHARE_KINDS.iter().find(|pair| is_share && pair.0 == kind);
+    writer.i16(share.map_or(kind, |pair| pair.1));
     writer.string(group)?;
     if !matches!(kind, GROUP | ASSIGNMENT_EPOCH) {
         writer.string(name)?;
@@ -191,7 +196,7 @@ fn encode_value(value: &Value, is_share: bool) -> Result<Bytes, FormatError> {
     Ok(writer.finish())
 }
 
-/// What both types of groups store of a member.
+/// Writes the member fields that consumer groups and share groups have in common.
 fn write_member(writer: &mut Writer, profile: &Profile) -> Result<(), FormatError> {
     writer.compact_nullable_string(profile.rack_id.as_deref())?;
     writer.compact_string(&profile.client_id)?;
@@ -257,8 +262,8 @@ pub(crate) fn decode(
     key: &mut Reader<'_>,
     value: Option<&[u8]>,
 ) -> Result<Record, FormatError> {
-    let share = SHARE_KINDS.iter().find(|it| it.1 == kind);
-    let (kind, is_share) = share.map_or((kind, false), |it| (it.0, true));
+    let share = SHARE_KINDS.iter().find(|pair| pair.1 == kind);
+    let (kind, is_share) = share.map_or((kind, false), |pair| (pair.0, true));
     let name = match kind {
         GROUP | ASSIGNMENT_EPOCH => Arc::default(),
         _ => key.string()?.into(),
@@ -360,7 +365,7 @@ fn read_current(reader: &mut Reader<'_>, is_share: bool) -> Result<MemberAssignm
         progress: match reader.i8()? {
             0 => Progress::Stable,
             2 => Progress::Unreleased,
-            // Any other state is reconciled afresh once the member has revoked what it must.
+            // Any other state is reconciled again once the member has finished revoking.
             _ => Progress::Unrevoked,
         },
         assigned: read_partitions(reader, epoch)?,
@@ -376,7 +381,7 @@ fn read_names(reader: &mut Reader<'_>) -> Result<Arc<Vec<String>>, FormatError> 
     Ok(Arc::new(sorted(names)))
 }
 
-/// `epoch` is that of partitions which are stored without one.
+/// Reads a list of partitions. A partition that is stored without an epoch gets `epoch`.
 fn read_partitions(reader: &mut Reader<'_>, epoch: i32) -> Result<OwnedPartitions, FormatError> {
     let mut held = OwnedPartitions::new();
     for _ in 0..reader.compact_count()? {
@@ -397,7 +402,7 @@ fn read_partitions(reader: &mut Reader<'_>, epoch: i32) -> Result<OwnedPartition
     Ok(sorted(held))
 }
 
-/// A compact array. Nothing is reserved by its count, which is only as true as the bytes that follow.
+/// Reads a compact array. The count may be corrupt, so no memory is reserved for it.
 fn list<T>(
     reader: &mut Reader<'_>,
     item: impl Fn(&mut Reader<'_>) -> Result<T, FormatError>,
@@ -409,9 +414,9 @@ fn list<T>(
     Ok(items)
 }
 
-// === impl State ===
+// === impl ConsumerGroupState ===
 
-impl State {
+impl ConsumerGroupState {
     /// Applies the next record of the log. After compaction, a member's records come in any order.
     pub(crate) fn replay(&mut self, record: Record) {
         let Record {
@@ -433,7 +438,7 @@ impl State {
             (None, GROUP) => *self = Self::default(),
             (None, PROFILE) => drop(self.members.remove(&name)),
             (None, REGEX) => drop(self.regexes.remove(&name)),
-            // These come with one of the tombstones above.
+            // The other tombstones always accompany one of the tombstones above.
             (None, _) => {}
         }
     }

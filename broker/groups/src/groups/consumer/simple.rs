@@ -1,5 +1,6 @@
-//! The assignor of share groups. Topics that have the same subscribers are assigned together: each
-//! partition goes to as few members as leave none of them idle, and the members get about equally many.
+//! The assignor of share groups. Topics that have the same subscribers are assigned together. Each
+//! partition goes to the fewest members that leave no member idle, and the members get about
+//! equally many partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,10 +14,10 @@ use super::{
 /// Kafka's name of the assignor.
 pub(super) const NAME: &str = "simple";
 
-/// For each partition, members by their place in [`Input::members`].
+/// The members of each partition, as indexes into [`Input::members`].
 type Holders = BTreeMap<PartitionId, Vec<usize>>;
 
-/// The partitions of each member, in ascending order.
+/// Returns the target partitions of each member, in ascending order.
 pub(super) fn assign(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
     let mut previous = Holders::new();
     let mut subscribers = vec![Vec::new(); input.subscriptions.len()];
@@ -35,7 +36,9 @@ pub(super) fn assign(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
     }
     let mut targets = vec![Vec::new(); input.members.len()];
     for (subscriptions, partitions) in classes {
-        let members = subscriptions.iter().flat_map(|it| &subscribers[*it]);
+        let members = subscriptions
+            .iter()
+            .flat_map(|subscription| &subscribers[*subscription]);
         let loads = members.map(|member| (*member, 0)).collect();
         for (partition, holders) in spread(&partitions, loads, &previous) {
             for member in holders {
@@ -46,8 +49,8 @@ pub(super) fn assign(input: &Input<'_>) -> Vec<Vec<PartitionId>> {
     targets.into_iter().map(sorted).collect()
 }
 
-/// Members keep what they had up to an even share, and the least loaded ones get the rest. `loads`
-/// has each member, with 0.
+/// Spreads `partitions` over the members. Members keep previous partitions up to an even share, and
+/// the least loaded members get the rest. `loads` must map each member to 0.
 fn spread(
     partitions: &[PartitionId],
     mut loads: BTreeMap<usize, usize>,

@@ -1,5 +1,5 @@
-//! What is durable of a consumer group. The parts are shared, so a copy is cheap and an unchanged
-//! part compares by address.
+//! The durable state of a consumer group. The parts are shared through `Arc`, so a copy is cheap
+//! and an unchanged part compares by address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,14 +14,14 @@ use mainstem_record::PartitionId;
 /// Partitions in ascending order, each with the member epoch at which it was assigned.
 pub(super) type OwnedPartitions = Vec<(PartitionId, i32)>;
 
-/// A consumer group or a share group.
+/// The durable state of a consumer group or a share group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct State {
-    /// Whether it is a share group. That never changes.
+pub(crate) struct ConsumerGroupState {
+    /// Whether the group is a share group. Never changes.
     pub(crate) is_share: bool,
-    /// Raised whenever the target assignment is out of date.
+    /// The group epoch, raised whenever the target assignment is out of date.
     pub(super) epoch: i32,
-    /// A hash of the ids and partition counts of the subscribed topics at that epoch.
+    /// A hash of the ids and partition counts of the subscribed topics at the group epoch.
     pub(super) topics_hash: i64,
     /// The group epoch for which the members' targets were computed.
     pub(super) assignment_epoch: i32,
@@ -34,21 +34,21 @@ pub(crate) struct State {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Member {
     pub(super) profile: Arc<Profile>,
-    /// What the assignor has given it, in ascending order.
+    /// The partitions that the assignor has given the member, in ascending order.
     pub(super) target: Arc<Vec<PartitionId>>,
     pub(super) current: Arc<MemberAssignment>,
 }
 
-/// What a member has reported about itself.
+/// The settings and subscription that a member has reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Profile {
     pub(super) instance_id: Option<String>,
     pub(super) rack_id: Option<String>,
     pub(super) client_id: String,
     pub(super) client_host: String,
-    /// In ascending order.
+    /// The topics subscribed by name, in ascending order.
     pub(super) topics: Arc<Vec<String>>,
-    /// Empty for none.
+    /// The subscribed regular expression; empty for none.
     pub(super) regex: Arc<str>,
     pub(super) rebalance_timeout_ms: i32,
     pub(super) assignor: Option<Assignor>,
@@ -56,41 +56,41 @@ pub(super) struct Profile {
     pub(super) classic: Option<Classic>,
 }
 
-/// What only a classic member has.
+/// The part of a profile that only a classic member has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Classic {
     pub(super) session_timeout_ms: i32,
-    /// Its client-side assignors in order of preference, each with a subscription.
+    /// The client-side assignors in order of preference, each with a subscription.
     pub(super) protocols: Vec<(String, Bytes)>,
 }
 
-/// What a member holds.
+/// A member's current assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct MemberAssignment {
     pub(super) epoch: i32,
-    /// The epoch with which the member returns if the last response was lost.
+    /// The epoch that the member sends if the last response was lost.
     pub(super) previous_epoch: i32,
     pub(super) progress: Progress,
     pub(super) assigned: OwnedPartitions,
-    /// What it was told to revoke and may still own.
+    /// The partitions that the member was told to revoke and may still own.
     pub(super) revoking: OwnedPartitions,
 }
 
-/// How far a member is on the way to its target, with Kafka's stored numbers.
+/// A member's progress towards its target. The discriminants are the numbers that Kafka stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Progress {
-    /// It has the target of its epoch.
+    /// The member has the whole target of the member epoch.
     #[default]
     Stable = 0,
-    /// It must revoke partitions before its epoch rises.
+    /// The member must revoke partitions before the member epoch rises.
     Unrevoked = 1,
-    /// Other members still hold partitions of its target.
+    /// Other members still hold partitions of the target.
     Unreleased = 2,
 }
 
-// === impl State ===
+// === impl ConsumerGroupState ===
 
-impl State {
+impl ConsumerGroupState {
     pub(super) fn member(&self, id: &str) -> Result<&Member, ErrorCode> {
         self.members.get(id).ok_or(ErrorCode::UnknownMemberId)
     }
@@ -101,7 +101,7 @@ impl State {
         members.find(|(_, member)| member.profile.instance_id.as_deref() == Some(instance_id))
     }
 
-    /// The member with this id, which must be the one that has the instance id, if that is given.
+    /// Returns the member `id`. If `instance_id` is given, the member must have that instance id.
     pub(super) fn identify(
         &self,
         id: &str,
@@ -118,7 +118,7 @@ impl State {
         }
     }
 
-    /// The topics that a member names or matches. Some may occur twice.
+    /// The topics that a member names or matches, possibly with duplicates.
     pub(super) fn topics_of<'a>(&'a self, profile: &'a Profile) -> impl Iterator<Item = &'a str> {
         let matched = self.regexes.get(&profile.regex).into_iter();
         let matched = matched.flat_map(|topics| topics.iter());
@@ -168,19 +168,20 @@ impl MemberAssignment {
         self.assigned.iter().map(|(id, _)| *id).collect()
     }
 
-    /// The epoch at which the partition was assigned, if the member still holds it.
+    /// The epoch at which the partition was assigned, or `None` if the member does not hold the
+    /// partition.
     pub(super) fn held_since(&self, partition: PartitionId) -> Option<i32> {
         since(&self.assigned, partition).or_else(|| since(&self.revoking, partition))
     }
 }
 
-/// The epoch of a partition, if it is among `held`.
+/// The assignment epoch of `partition`, or `None` if the partition is not in `held`.
 pub(super) fn since(held: &OwnedPartitions, partition: PartitionId) -> Option<i32> {
     let at = held.binary_search_by_key(&partition, |(id, _)| *id).ok()?;
     Some(held[at].1)
 }
 
-/// The items in ascending order, each once.
+/// Sorts the items and removes duplicates.
 pub(super) fn sorted<T: Ord>(mut items: Vec<T>) -> Vec<T> {
     items.sort_unstable();
     items.dedup();

@@ -11,14 +11,14 @@ use crate::groups::{
     subscription,
 };
 
-/// A join that failed at once: the error, and the member id that the answer shows.
+/// A join that failed immediately, with the error and the member id for the answer.
 struct Rejected(ErrorCode, String);
 
 // === impl Machine ===
 
 impl Machine {
-    /// A member wants to join, or to join again. `new_member_id` is taken where the coordinator has
-    /// to make an id. `token` is answered now or when the rebalance is over.
+    /// Handles a JoinGroup. `new_member_id` is used if the coordinator has to create an id. `token`
+    /// is answered immediately or when the rebalance completes.
     pub(crate) fn join(
         &mut self,
         now: Clocks,
@@ -31,7 +31,7 @@ impl Machine {
         }
     }
 
-    /// Ok: the token was answered or waits.
+    /// On `Ok`, the token has been answered or is waiting.
     fn try_join(
         &mut self,
         now: Clocks,
@@ -49,7 +49,7 @@ impl Machine {
         if self.state == GroupState::Dead {
             return Err(rejected(ErrorCode::CoordinatorNotAvailable));
         }
-        // Who is not a member may not change anything, not even by being one too many.
+        // A non-member must not change the group, not even by exceeding the size limit.
         let is_pending = self.pending.contains_key(&request.member_id);
         if !request.member_id.is_empty() && !is_pending {
             self.check_member(&request.member_id, request.instance_id.as_deref())
@@ -81,8 +81,8 @@ impl Machine {
         }
     }
 
-    /// `group.max.size`. While members gather, those count who have gathered: whoever comes too
-    /// late then has to go.
+    /// Applies `group.max.size`. While a rebalance is being prepared, only the members that have
+    /// rejoined count, so a member that rejoins too late is removed.
     fn has_room_for(&self, request: &JoinRequest) -> bool {
         let replaces = request.member_id.is_empty()
             && request
@@ -103,7 +103,7 @@ impl Machine {
         }
     }
 
-    /// Whether the newcomer speaks what all others speak.
+    /// Whether the request has the group's protocol type, and a protocol that all members support.
     fn is_compatible(&self, request: &JoinRequest) -> bool {
         if request.protocol_type.is_empty() || request.protocols.is_empty() {
             return false;
@@ -170,7 +170,7 @@ impl Machine {
         self.rebalance(now);
     }
 
-    /// A known member joins.
+    /// Handles a JoinGroup from a known member.
     fn join_again(&mut self, now: Clocks, token: Token, request: &JoinRequest) {
         let id = &request.member_id;
         let same = self
@@ -178,10 +178,10 @@ impl Machine {
             .get(id)
             .is_some_and(|member| member.has_protocols(&request.protocols));
         let only_repeats = match self.state {
-            // It may not have got the answer to its last join.
+            // The member may have missed the answer to its last join.
             GroupState::CompletingRebalance => same,
-            // The leader joins again when what it watches has changed, topics for instance, though
-            // its own metadata has not.
+            // The leader rejoins with unchanged metadata when something else has changed, such as
+            // the subscribed topics.
             GroupState::Stable => same && !self.is_leader(id),
             _ => false,
         };
@@ -193,7 +193,7 @@ impl Machine {
         if let Some(member) = self.members.get_mut(id) {
             member.update(request);
             if let Some(older) = member.awaiting_join.replace(token) {
-                // The client gave up on that request; it must still be answered.
+                // The client gave up on the older request, which must still be answered.
                 let error = ErrorCode::RebalanceInProgress;
                 self.out
                     .join(older, JoinAnswer::rejected(error, id.clone()));
@@ -203,8 +203,9 @@ impl Machine {
         self.rebalance(now);
     }
 
-    /// A static member joins without a member id: whoever held the instance id until now, already
-    /// taken out of the members, is fenced and replaced by the second part of `replacement`.
+    /// Handles a static member that joins without a member id. The previous holder of the instance
+    /// id is fenced, and replaced under the new member id. The caller has already removed the
+    /// holder from `members`.
     fn replace_static(
         &mut self,
         now: Clocks,
@@ -232,13 +233,14 @@ impl Machine {
         member.id.clone_from(&new_id);
         member.update(request);
         member.awaiting_join = Some(token);
-        let subscribes_otherwise = self.subscribes_otherwise(&before, &member);
+        let has_changed_topics = self.has_changed_topics(&before, &member);
         self.members.insert(new_id.clone(), member);
         self.touch(now, &new_id);
 
-        // In the other states the leader may have been sent the old id already, or members gather.
+        // In the other states, the leader may already have the old id, or a rebalance is being
+        // prepared.
         let stays = self.state == GroupState::Stable
-            && !subscribes_otherwise
+            && !has_changed_topics
             && self.select_protocol() == self.protocol;
         if !stays {
             self.rebalance(now);
@@ -255,9 +257,10 @@ impl Machine {
         self.store(purpose, |member| member.assignment.clone());
     }
 
-    /// Whether a consumer came back with other topics, so that the group's assignment is no longer
-    /// right. Bytes are not compared: they also hold what the consumer owned before it went.
-    fn subscribes_otherwise(&self, before: &Member, after: &Member) -> bool {
+    /// Whether a consumer returned with other topics, which invalidates the group's assignment. The
+    /// raw metadata is not compared, because it also lists the partitions that the consumer owned
+    /// before.
+    fn has_changed_topics(&self, before: &Member, after: &Member) -> bool {
         if self.protocol_type.as_deref() != Some(CONSUMER_PROTOCOL_TYPE) {
             return false;
         }

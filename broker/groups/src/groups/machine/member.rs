@@ -1,4 +1,4 @@
-//! One member of a group.
+//! The members of a classic group.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{SnapshotMember, Token};
 use crate::groups::requests::JoinRequest;
 
-/// One member of a group.
+/// One member of a classic group.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Member {
     pub(crate) id: String,
@@ -16,25 +16,25 @@ pub(crate) struct Member {
     pub(crate) client_host: String,
     pub(crate) session_timeout: Duration,
     pub(crate) rebalance_timeout: Duration,
-    /// In order of preference; no name occurs twice.
+    /// The protocols and their metadata, in order of preference. No name occurs twice.
     pub(crate) protocols: Vec<(String, Bytes)>,
     pub(crate) assignment: Bytes,
-    /// The order in which members came; the eldest is preferred as leader.
+    /// The member's position in the order of joining. The oldest member is preferred as leader.
     pub(crate) arrival: u64,
-    /// It has not been part of a generation yet, and so cannot send heartbeats.
+    /// True until the member is part of a generation. A new member cannot send heartbeats.
     pub(crate) is_new: bool,
-    /// It has not asked for its assignment in the current generation.
+    /// True if the member has not sent SyncGroup in the current generation.
     pub(crate) owes_sync: bool,
     pub(crate) awaiting_join: Option<Token>,
     pub(crate) awaiting_sync: Option<Token>,
-    /// When its session ends.
+    /// The time at which the session expires.
     pub(crate) deadline: Duration,
 }
 
 // === impl Member ===
 
 impl Member {
-    /// A member that joins for the first time.
+    /// Creates a member at its first join.
     pub(super) fn new(id: String, request: &JoinRequest, arrival: u64) -> Self {
         let mut member = Self {
             id,
@@ -56,7 +56,7 @@ impl Member {
         member
     }
 
-    /// A member as it was stored. Only its metadata for the selected protocol was.
+    /// Restores a stored member. Only the metadata for the selected protocol was stored.
     pub(super) fn restored(stored: SnapshotMember, protocol: &str, arrival: u64) -> Self {
         Self {
             id: stored.member_id,
@@ -76,7 +76,7 @@ impl Member {
         }
     }
 
-    /// Takes over what a later join says.
+    /// Copies the client's texts, the timeouts and the protocols from a join.
     pub(super) fn update(&mut self, request: &JoinRequest) {
         self.client_id.clone_from(&request.client_id);
         self.client_host.clone_from(&request.client_host);
@@ -89,7 +89,7 @@ impl Member {
         self.protocols = distinct(&request.protocols);
     }
 
-    /// Whether it joined with just these protocols and metadata before.
+    /// Whether the member's last join had exactly these protocols and metadata.
     pub(super) fn has_protocols(&self, protocols: &[(String, Bytes)]) -> bool {
         self.protocols == distinct(protocols)
     }
@@ -105,8 +105,8 @@ impl Member {
             .map(|(_, metadata)| metadata.clone())
     }
 
-    /// When the session ends. Never while it waits for an answer of ours, unless it is new: then
-    /// the deadline is that of the first join.
+    /// The time at which the session expires. `None` while the member waits for an answer, unless
+    /// the member is new: then the deadline of the first join applies.
     pub(super) fn session_deadline(&self) -> Option<Duration> {
         let waits = self.awaiting_join.is_some() || self.awaiting_sync.is_some();
         (self.is_new || !waits).then_some(self.deadline)
@@ -126,7 +126,7 @@ impl Member {
     }
 }
 
-/// The protocols without those whose name came before.
+/// Returns the protocols, keeping only the first of each name.
 fn distinct(protocols: &[(String, Bytes)]) -> Vec<(String, Bytes)> {
     let mut kept: Vec<(String, Bytes)> = Vec::with_capacity(protocols.len());
     for (name, metadata) in protocols {

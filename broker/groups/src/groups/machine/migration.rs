@@ -1,4 +1,4 @@
-//! Handing the members over to a consumer group, and taking them back.
+//! The classic machine's side of a conversion to or from a consumer group.
 
 use bytes::Bytes;
 use mainstem_broker_core::ErrorCode;
@@ -8,7 +8,7 @@ use super::{Clocks, Machine, Snapshot, SnapshotMember};
 // === impl Machine ===
 
 impl Machine {
-    /// Each member with its last assignment, and all its protocols.
+    /// Returns each member with its last assignment and all supported protocols.
     pub(crate) fn export(&self) -> Vec<(SnapshotMember, Vec<(String, Bytes)>)> {
         let members = self.members.values().map(|member| {
             let first = member.protocols.first().map_or("", |(name, _)| name);
@@ -18,8 +18,8 @@ impl Machine {
         members.collect()
     }
 
-    /// Becomes the group of `snapshot`, or a new one. Waiting requests fail with `error`, and the
-    /// results of stores in flight are ignored.
+    /// Replaces the machine with the group of `snapshot`, or with a new group. Waiting requests
+    /// fail with `error`, and the results of stores in flight are ignored.
     pub(crate) fn replace(&mut self, now: Clocks, snapshot: Option<Snapshot>, error: ErrorCode) {
         self.abandon(error);
         let mut next = match snapshot {

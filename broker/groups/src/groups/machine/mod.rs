@@ -12,11 +12,12 @@
 //!   Empty ──▶ Dead: deleted; the entry is about to go
 //! ```
 //!
-//! A request that has to wait is known by its [`Token`]; each token is answered exactly once, by an
-//! [`Effect`]. What must be durable leaves as [`Effect::Store`] and comes back as
-//! [`Machine::stored`]. Time is passed in; [`Machine::tick`] must be called when a deadline passes.
-//! The rules are those of Kafka's group coordinator with KIP-134 (initial delay), KIP-345 (static
-//! members), KIP-394 (member id required), KIP-814 (skip assignment) and `group.max.size`.
+//! A request that has to wait is identified by a [`Token`], and each token is answered exactly
+//! once, by an [`Effect`]. State that must be durable is output as [`Effect::Store`], and the
+//! result is passed to [`Machine::stored`]. Time is passed in, and [`Machine::tick`] must be called
+//! when a deadline passes. The rules follow Kafka's group coordinator with KIP-134 (initial delay),
+//! KIP-345 (static members), KIP-394 (member id required), KIP-814 (skip assignment) and
+//! `group.max.size`.
 
 mod join;
 mod member;
@@ -51,43 +52,44 @@ use super::{
     subscription,
 };
 
-/// A first join waits no longer for its group: the client has no member id yet and cannot send
-/// heartbeats, so that nothing else would end the wait of one that is gone.
+/// The longest time that a first join waits for the group. The client has no member id yet and
+/// cannot send heartbeats, so nothing else would end the wait of a client that is gone.
 const NEW_MEMBER_JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A rebalance that nobody has joined is looked at again after at least so long, whatever rebalance
-/// timeout its members asked for.
+/// The shortest delay before a rebalance that no member has joined is checked again, whatever
+/// rebalance timeout the members requested.
 const REARM_MIN: Duration = Duration::from_millis(100);
 
-/// Member ids given out by KIP-394 and not yet used, at most, in one group.
+/// The most member ids in one group that were issued under KIP-394 and are not used yet.
 const PENDING_MEMBERS_MAX: usize = 10_000;
 
-/// Protocols that one member may name. Clients name one to four.
+/// The most protocols that one member may name. Real clients name one to four.
 pub(super) const MEMBER_PROTOCOLS_MAX: usize = 100;
 
-/// The protocol type whose metadata we look into, for the topics that a group subscribes to.
+/// The protocol type whose metadata is parsed to find the topics that a group subscribes to.
 pub(super) const CONSUMER_PROTOCOL_TYPE: &str = "consumer";
 
-/// A request that waits for its answer.
+/// Identifies a request that waits for an answer.
 pub(crate) type Token = u64;
 
-/// The number of a store that was asked for by [`Effect::Store`].
+/// Identifies a store that was requested by [`Effect::Store`].
 pub(crate) type StoreId = u64;
 
 /// The wait for members in `PreparingRebalance`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct JoinPhase {
     deadline: Duration,
-    /// Set in an initial phase, which nothing but time ends: how much longer it may become.
+    /// The time by which an initial phase may still be extended. Only time ends an initial phase.
+    /// `None` in other phases.
     extension: Option<Duration>,
-    /// Somebody new joined during this part of an initial phase.
+    /// True if a new member joined during this part of an initial phase.
     new_member_added: bool,
 }
 
-/// What a store was for.
+/// The reason for a store, which decides what happens when the store completes.
 #[derive(Clone, Debug, PartialEq)]
 enum StorePurpose {
-    /// The group became empty. Nobody waits.
+    /// The group became empty. No request waits.
     Emptied,
     /// The leader's assignment for a generation, by member id.
     Assignment {
@@ -105,7 +107,7 @@ enum StorePurpose {
     },
 }
 
-/// One group. See the module's documentation.
+/// The state machine of one classic group. See the module's documentation.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Machine {
     settings: Settings,
@@ -121,7 +123,7 @@ pub(crate) struct Machine {
     /// Member ids given out by KIP-394 and not yet used, with their deadlines.
     pending: BTreeMap<String, Duration>,
     join_phase: Option<JoinPhase>,
-    /// Until when every member of the generation must have asked for its assignment.
+    /// The time by which every member of the generation must have sent SyncGroup.
     sync_deadline: Option<Duration>,
     stores: BTreeMap<StoreId, StorePurpose>,
     next_store: StoreId,
@@ -132,7 +134,7 @@ pub(crate) struct Machine {
 // === impl Machine ===
 
 impl Machine {
-    /// A group without members.
+    /// Creates a group without members.
     pub(crate) fn new(settings: Settings, wall_ms: i64) -> Self {
         Self {
             settings,
@@ -154,8 +156,9 @@ impl Machine {
         }
     }
 
-    /// A group as it was stored. Its members' sessions begin anew: they could not reach us while
-    /// we were away. One without a leader was converted from a consumer group, and rebalances.
+    /// Restores a stored group. The members' sessions restart, because the members could not reach
+    /// a coordinator in the meantime. A snapshot without a leader was converted from a consumer
+    /// group, and starts a rebalance.
     pub(crate) fn restore(settings: Settings, now: Clocks, snapshot: Snapshot) -> Self {
         let mut machine = Self::new(settings, snapshot.state_since_ms);
         machine.generation = snapshot.generation.max(0);
@@ -184,7 +187,7 @@ impl Machine {
             .as_ref()
             .is_some_and(|leader| machine.members.contains_key(leader))
         {
-            machine.leader = machine.eldest(|_| true);
+            machine.leader = machine.oldest_member(|_| true);
         }
         let ids: Vec<String> = machine.members.keys().cloned().collect();
         for id in ids {
@@ -196,37 +199,38 @@ impl Machine {
         machine
     }
 
-    /// What is to be done since the last look.
+    /// Takes the output since the last call.
     pub(crate) fn take_output(&mut self) -> Outbox {
         std::mem::take(&mut self.out)
     }
 
-    /// The state.
     pub(crate) fn state(&self) -> GroupState {
         self.state
     }
 
-    /// The generation; it only grows.
+    /// The generation, which never decreases.
     pub(crate) fn generation(&self) -> i32 {
         self.generation
     }
 
-    /// Since when the group is in its state, in milliseconds since the Unix epoch; -1 = unknown.
+    /// The time at which the group entered its state, in milliseconds since the Unix epoch; -1 if
+    /// unknown.
     pub(crate) fn state_since_ms(&self) -> i64 {
         self.state_since_ms
     }
 
-    /// The protocol type; none for a group that only ever held offsets.
+    /// The protocol type. `None` for a group that only ever held offsets.
     pub(crate) fn protocol_type(&self) -> Option<&str> {
         self.protocol_type.as_deref()
     }
 
-    /// Whether nothing would be lost with this machine: no member, no pending one, no history.
+    /// Whether the machine can be dropped without loss: it has no member, no pending member and no
+    /// stored record.
     pub(crate) fn is_vacant(&self) -> bool {
         self.can_be_forgotten() && !self.was_stored()
     }
 
-    /// Whether the group is empty and nobody is about to come in.
+    /// Whether the group is empty, with no pending member and no store in flight.
     pub(crate) fn can_be_forgotten(&self) -> bool {
         self.state == GroupState::Empty && self.pending.is_empty() && self.stores.is_empty()
     }
@@ -236,7 +240,8 @@ impl Machine {
         self.generation > 0
     }
 
-    /// Marks an empty group as deleted. False, and no change, when it is not empty.
+    /// Marks an empty group as deleted. Returns false, and changes nothing, if the group is not
+    /// empty.
     pub(crate) fn kill(&mut self) -> bool {
         if self.state != GroupState::Empty {
             return false;
@@ -245,15 +250,15 @@ impl Machine {
         true
     }
 
-    /// Takes [`Machine::kill`] back: the deletion could not be stored.
+    /// Undoes [`Machine::kill`] after the deletion could not be stored.
     pub(crate) fn revive(&mut self) {
         if self.state == GroupState::Dead {
             self.state = GroupState::Empty;
         }
     }
 
-    /// The topics that a stable or rebalancing group of type `consumer` subscribes to; none where
-    /// that cannot be told, either for the type or because a member's metadata is not understood.
+    /// The topics that a stable or rebalancing group subscribes to. `None` if the protocol type is
+    /// not `consumer`, or a member's metadata cannot be parsed.
     pub(crate) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
         if self.protocol_type.as_deref() != Some(CONSUMER_PROTOCOL_TYPE) {
             return None;
@@ -269,8 +274,8 @@ impl Machine {
         Some(topics)
     }
 
-    /// The selected protocol and the members, as DescribeGroups shows them: without details unless
-    /// the group is stable.
+    /// Returns the selected protocol and the members, for DescribeGroups. The protocol and the
+    /// members' metadata are empty unless the group is stable.
     pub(crate) fn describe(&self) -> (String, Vec<DescribedMember>) {
         let stable = self.state == GroupState::Stable;
         let protocol = if stable {
@@ -297,7 +302,7 @@ impl Machine {
         (protocol, members)
     }
 
-    /// The earliest deadline, if anything waits for time to pass.
+    /// The earliest deadline, if there is any.
     pub(crate) fn next_deadline(&self) -> Option<Duration> {
         let sessions = self.members.values().filter_map(Member::session_deadline);
         let pending = self.pending.values().copied();
@@ -309,7 +314,7 @@ impl Machine {
             .min()
     }
 
-    /// Answers everybody who waits with `error`: the coordinator goes away.
+    /// Answers every waiting request with `error`, because the coordinator is going away.
     pub(crate) fn abandon(&mut self, error: ErrorCode) {
         for member in self.members.values_mut() {
             if let Some(token) = member.awaiting_join.take() {
@@ -338,7 +343,7 @@ impl Machine {
         }
     }
 
-    /// A sign of life: the member's session begins anew.
+    /// Restarts the member's session timeout.
     fn touch(&mut self, now: Clocks, member_id: &str) {
         if let Some(member) = self.members.get_mut(member_id) {
             let timeout = if member.is_new {
@@ -360,8 +365,8 @@ impl Machine {
         self.leader.as_deref() == Some(member_id)
     }
 
-    /// The member that was in the group first among those that `wanted` picks.
-    fn eldest(&self, wanted: impl Fn(&Member) -> bool) -> Option<String> {
+    /// Returns the id of the oldest member that satisfies `wanted`.
+    fn oldest_member(&self, wanted: impl Fn(&Member) -> bool) -> Option<String> {
         self.members
             .values()
             .filter(|member| wanted(member))
@@ -369,7 +374,7 @@ impl Machine {
             .map(|member| member.id.clone())
     }
 
-    /// The current generation as `member_id` is told it.
+    /// Builds the JoinGroup answer of the current generation for `member_id`.
     fn join_answer(&self, member_id: &str) -> JoinAnswer {
         JoinAnswer {
             error: ErrorCode::None,
@@ -408,7 +413,7 @@ impl Machine {
         }
     }
 
-    /// Asks the shell to store the group with `assignment_of` each member.
+    /// Asks the coordinator to store the group. `assignment_of` gives each member's assignment.
     fn store(&mut self, purpose: StorePurpose, assignment_of: impl Fn(&Member) -> Bytes) {
         let protocol = self.protocol.clone().unwrap_or_default();
         let members = self.members.values();

@@ -1,10 +1,10 @@
-//! Random clients against the machine. Whatever they do, in whatever order:
+//! A property test that runs random clients against the machine. For any requests in any order:
 //!
-//! - each request is answered exactly once, and none for ever not;
-//! - who gets an assignment gets exactly what the leader of that generation gave;
-//! - generations only grow, and each has at most one leader that assigns;
-//! - who is unknown, fenced or of another generation changes nothing;
-//! - who is silent for its session timeout is gone;
+//! - every request is answered exactly once;
+//! - a member gets exactly the assignment that the leader of that generation gave;
+//! - generations only grow, and each generation has at most one leader that assigns;
+//! - a request that is unknown, fenced or of another generation changes nothing;
+//! - a member that is silent for its session timeout is removed;
 //! - afterwards the group still works.
 
 use std::{
@@ -46,7 +46,7 @@ enum Op {
     Leave {
         client: usize,
     },
-    /// Somebody who is not a member, or not any more, tries something.
+    /// A client that is not a member, or no longer a member, sends a request.
     Intrude {
         action: usize,
         ghost: usize,
@@ -60,12 +60,12 @@ enum Op {
     },
 }
 
-/// One client: even ones demand a member id first, the last two are static.
+/// One client. Even-numbered clients require a member id first, and the last two are static.
 #[derive(Clone, Debug, Default)]
 struct Client {
     member_id: String,
     generation: i32,
-    /// The members that it must assign to.
+    /// The members to which this client, as leader, must assign.
     assigns: Vec<String>,
     waits_join: Option<Token>,
     waits_sync: Option<Token>,
@@ -74,13 +74,13 @@ struct Client {
 struct World {
     bench: Bench,
     clients: Vec<Client>,
-    /// Whose request a token is, the member id in it, and the generation of a sync.
+    /// The client behind each token. `syncs` also has the request's member id and generation.
     joins: BTreeMap<Token, usize>,
     syncs: BTreeMap<Token, (usize, String, i32)>,
-    /// What the leader of a generation gave.
+    /// The assignments that the leader of each generation gave.
     given: HashMap<i32, HashMap<String, Bytes>>,
     leaders: HashMap<i32, String>,
-    /// The id that a static member had before this one.
+    /// Maps a static member's id to its previous id.
     replaced: HashMap<String, String>,
     ghosts: Vec<String>,
     contacts: HashMap<String, Duration>,
@@ -148,7 +148,7 @@ impl World {
         match op {
             Op::Join { client, topics } => self.join(*client, *topics),
             Op::Restart { client } => {
-                // A static member forgets its id and joins anew; another is just gone.
+                // A static member forgets its id and rejoins. Any other member is simply gone.
                 let old = std::mem::take(&mut self.clients[*client]);
                 self.ghosts.push(old.member_id);
                 self.clients[*client].generation = -1;
@@ -204,7 +204,8 @@ impl World {
                 };
                 let before = self.bench.machine.members.clone();
                 self.bench.store_done(result);
-                // Whoever gets its place back from a replacement that was not stored begins anew.
+                // A member that is restored because its replacement was not stored starts a new
+                // session.
                 for id in self.bench.machine.members.keys() {
                     if !before.contains_key(id) {
                         self.contacts.insert(id.clone(), self.bench.now);
@@ -217,7 +218,8 @@ impl World {
         self.check();
     }
 
-    /// A refused request left no trace; an accepted one was a sign of life.
+    /// Checks that a rejected request changed nothing, and records an accepted request as a
+    /// contact.
     fn after(&mut self, before: Machine, member_id: &str, error: ErrorCode) {
         self.bench.drain();
         self.machine_took_output();
@@ -438,7 +440,7 @@ impl World {
         }
     }
 
-    /// What the leader gave to this member, or to the one whose place it took.
+    /// The assignment that the leader gave to this member, or to the member that it replaced.
     fn expected_part(&self, generation: i32, id: &str) -> Bytes {
         let given = self.given.get(&generation).expect("somebody has assigned");
         let mut id = id;
@@ -496,7 +498,7 @@ impl World {
         }
     }
 
-    /// Everybody falls silent: in the end nobody waits and the group is empty.
+    /// All clients fall silent. In the end no request may wait, and the group must be empty.
     fn wind_down(&mut self) {
         for _ in 0..100 {
             self.apply(&Op::Stored { succeeds: true });
@@ -511,7 +513,7 @@ impl World {
         assert_eq!(self.bench.machine.next_deadline(), None);
     }
 
-    /// Clients that do as they should come together again.
+    /// Checks that well-behaved clients can form a stable group again.
     fn work_again(&mut self) {
         for client in 0..3 {
             self.clients[client] = Client {

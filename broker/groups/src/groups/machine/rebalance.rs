@@ -1,4 +1,4 @@
-//! From the wish to rebalance to the next generation, and all that time brings about.
+//! The rebalance of a classic group, from its start to the next generation, and all timeouts.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,11 +23,12 @@ impl Machine {
             .map(|member| member.id.clone())
             .collect();
         for id in &dead {
-            // A client whose first join timed out is told to join anew, if it is still there.
+            // A client whose first join timed out is told to rejoin, if the client is still
+            // connected.
             self.expire(id, "session_timeout");
         }
         if dead.is_empty() {
-            // Perhaps the rebalance waited only for a pending member.
+            // The rebalance may have waited only for a pending member.
             self.try_complete(now);
         } else {
             self.settle(now);
@@ -42,7 +43,7 @@ impl Machine {
         }
     }
 
-    /// Begins a rebalance, or looks whether the one that goes on can end.
+    /// Starts a rebalance, or checks whether the current rebalance can complete.
     pub(super) fn rebalance(&mut self, now: Clocks) {
         match self.state {
             GroupState::Empty | GroupState::CompletingRebalance | GroupState::Stable => {
@@ -53,7 +54,7 @@ impl Machine {
         }
     }
 
-    /// After the removal of members: those who stay must share out anew.
+    /// Rebalances the remaining members after members were removed.
     pub(super) fn settle(&mut self, now: Clocks) {
         match self.state {
             GroupState::CompletingRebalance | GroupState::Stable => self.prepare(now),
@@ -90,7 +91,8 @@ impl Machine {
         }
     }
 
-    /// Those who wait for an assignment of the old generation must join again.
+    /// Fails every SyncGroup that waits for an assignment of the old generation, so that the
+    /// members rejoin.
     pub(super) fn reject_syncs(&mut self, now: Clocks, error: ErrorCode) {
         let mut waiting = Vec::new();
         for member in self.members.values_mut() {
@@ -105,8 +107,8 @@ impl Machine {
         }
     }
 
-    /// Ends the wait for members when nobody is missing. An initial phase is only ended by time:
-    /// the others of a starting fleet are not known yet.
+    /// Completes the join phase if no member is missing. Only time ends an initial phase, because
+    /// other members that start at the same time are not known yet.
     pub(super) fn try_complete(&mut self, now: Clocks) {
         let initial = self
             .join_phase
@@ -136,8 +138,8 @@ impl Machine {
         }
     }
 
-    /// The next generation, with those who have joined. Static members keep their place for as long
-    /// as their session lasts.
+    /// Starts the next generation with the members that have joined. An absent static member stays
+    /// until its session expires.
     fn complete(&mut self, now: Clocks) {
         let absent: Vec<String> = self
             .members
@@ -153,7 +155,8 @@ impl Machine {
             return;
         }
         if !self.elect_leader_among_joined() {
-            // Only absent static members: wait until their sessions end or somebody joins.
+            // Only absent static members are left. The group waits until their sessions expire or a
+            // member joins.
             let phase = JoinPhase {
                 deadline: now
                     .mono
@@ -182,7 +185,7 @@ impl Machine {
         let Some(member) = self.members.get_mut(id) else {
             return;
         };
-        // Who keeps its place while it is away, being static, cannot ask for its assignment either.
+        // An absent static member stays in the group, but cannot be expected to send SyncGroup.
         member.owes_sync = member.awaiting_join.is_some();
         if let Some(token) = member.awaiting_join.take() {
             member.is_new = false;
@@ -202,7 +205,8 @@ impl Machine {
         self.store(StorePurpose::Emptied, |_| Bytes::new());
     }
 
-    /// False when nobody has joined.
+    /// Keeps or elects a leader among the members that have joined. Returns false if none has
+    /// joined.
     fn elect_leader_among_joined(&mut self) -> bool {
         let standing = self
             .leader
@@ -211,7 +215,7 @@ impl Machine {
         if standing.is_some_and(|member| member.awaiting_join.is_some()) {
             return true;
         }
-        let elected = self.eldest(|member| member.awaiting_join.is_some());
+        let elected = self.oldest_member(|member| member.awaiting_join.is_some());
         let found = elected.is_some();
         if found {
             self.leader = elected;
@@ -219,8 +223,8 @@ impl Machine {
         found
     }
 
-    /// Each member votes for the first of its protocols that all support; the most votes win, then
-    /// the leader's preference.
+    /// Selects the group's protocol. Each member votes for its first protocol that all members
+    /// support. The most votes win, and the leader's preference breaks ties.
     pub(super) fn select_protocol(&self) -> Option<String> {
         let supported = |name: &str| self.members.values().all(|member| member.supports(name));
         let mut votes: BTreeMap<&str, usize> = BTreeMap::new();
@@ -276,7 +280,8 @@ impl Machine {
         self.remove_member(id, ErrorCode::UnknownMemberId);
     }
 
-    /// Takes a member out and answers what it waits for. The caller then [settles](Self::settle).
+    /// Removes a member and fails its waiting requests with `error`. The caller then
+    /// [settles](Self::settle).
     pub(super) fn remove_member(&mut self, id: &str, error: ErrorCode) {
         let Some(member) = self.members.remove(id) else {
             return;
@@ -291,7 +296,7 @@ impl Machine {
             self.static_members.remove(instance);
         }
         if self.is_leader(id) {
-            self.leader = self.eldest(|_| true);
+            self.leader = self.oldest_member(|_| true);
         }
     }
 
@@ -300,7 +305,7 @@ impl Machine {
         self.members.values().filter(joined).count()
     }
 
-    /// The longest that any member asked to be waited for.
+    /// The longest rebalance timeout of any member.
     fn rebalance_timeout(&self) -> Duration {
         self.members
             .values()

@@ -1,4 +1,4 @@
-//! SyncGroup, what comes back from the log, Heartbeat, LeaveGroup and the check of commits.
+//! SyncGroup, the results of stores, Heartbeat, LeaveGroup and the validation of commits.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ use crate::groups::requests::{JoinAnswer, LeaveMember, SyncAnswer, SyncRequest};
 // === impl Machine ===
 
 impl Machine {
-    /// A member wants its assignment; the leader brings everybody's. `token` is answered now or
-    /// when the leader's assignment is durable.
+    /// Handles a SyncGroup, in which a member asks for its assignment and the leader supplies all
+    /// assignments. `token` is answered immediately or when the leader's assignment is durable.
     pub(crate) fn sync(&mut self, now: Clocks, token: Token, request: &SyncRequest) {
         let answer = match self.try_sync(now, token, request) {
             Ok(None) => return,
@@ -22,7 +22,7 @@ impl Machine {
         self.out.sync(token, answer);
     }
 
-    /// The assignment, or none when it waits.
+    /// Returns the assignment, or `None` if the request has to wait.
     fn try_sync(
         &mut self,
         now: Clocks,
@@ -46,7 +46,7 @@ impl Machine {
             GroupState::PreparingRebalance => Err(ErrorCode::RebalanceInProgress),
             GroupState::CompletingRebalance => {
                 self.await_assignment(token, id);
-                if self.is_leader(id) && !self.assignment_is_on_its_way() {
+                if self.is_leader(id) && !self.is_storing_assignment() {
                     self.store_assignment(request);
                 }
                 Ok(None)
@@ -66,14 +66,15 @@ impl Machine {
         };
         member.owes_sync = false;
         if let Some(older) = member.awaiting_sync.replace(token) {
-            // The client gave up on that request; it must still be answered.
+            // The client gave up on the older request, which must still be answered.
             let error = ErrorCode::RebalanceInProgress;
             self.out.sync(older, SyncAnswer::rejected(error));
         }
     }
 
-    /// The first assignment of a generation is the one: the leader may only repeat itself.
-    fn assignment_is_on_its_way(&self) -> bool {
+    /// Whether this generation's assignment is being stored. The first assignment of a generation
+    /// is final, so a later one is ignored.
+    fn is_storing_assignment(&self) -> bool {
         self.stores.values().any(|purpose| {
             matches!(purpose, StorePurpose::Assignment { generation, .. }
                 if *generation == self.generation)
@@ -97,7 +98,7 @@ impl Machine {
         });
     }
 
-    /// What became of a store.
+    /// Handles the result of a store.
     pub(crate) fn stored(&mut self, now: Clocks, id: StoreId, result: Result<(), ErrorCode>) {
         match self.stores.remove(&id) {
             None | Some(StorePurpose::Emptied) => {}
@@ -105,7 +106,7 @@ impl Machine {
                 generation,
                 assignments,
             }) => {
-                // Somebody may have joined or left in the meantime: then it is worth nothing.
+                // The assignment is void if a member has joined or left in the meantime.
                 if self.state == GroupState::CompletingRebalance && generation == self.generation {
                     match result {
                         Ok(()) => self.become_stable(now, &assignments),
@@ -151,7 +152,7 @@ impl Machine {
         else {
             return;
         };
-        // When a rebalance has begun, the join waits for its end, like everybody's.
+        // If a rebalance has started, this join waits for the rebalance like any other join.
         if self.state != GroupState::Stable || generation != self.generation {
             return;
         }
@@ -185,8 +186,8 @@ impl Machine {
         if supports_skip_assignment {
             answer.skip_assignment = self.is_leader(&member_id);
         } else {
-            // A client below version 9 that takes itself for the leader would assign, and nobody
-            // would get to know: it is told of the leader that was.
+            // A client below version 9 that sees itself as leader would compute an assignment that
+            // no member receives. The answer therefore names the previous leader.
             answer.leader = leader_before.unwrap_or_default();
             answer.members = Vec::new();
         }
@@ -194,7 +195,7 @@ impl Machine {
         self.out.join(token, answer);
     }
 
-    /// A sign of life. The answer tells of a rebalance.
+    /// Handles a Heartbeat. REBALANCE_IN_PROGRESS tells the member to rejoin.
     pub(crate) fn heartbeat(
         &mut self,
         now: Clocks,
@@ -218,7 +219,8 @@ impl Machine {
         }
     }
 
-    /// Members leave, or are made to. One result for each, in order.
+    /// Handles a LeaveGroup from members or an administrator. Returns one error code for each
+    /// member, in order.
     pub(crate) fn leave(
         &mut self,
         now: Clocks,
@@ -259,9 +261,9 @@ impl Machine {
         Ok(())
     }
 
-    /// Whether these may commit offsets now; a member's commit is a sign of life. A commit without
-    /// generation is for groups that share out partitions by themselves, or for administrators, and
-    /// only while nobody is a member.
+    /// Checks that the requester may commit offsets. A member's commit also counts as a heartbeat.
+    /// Administrators, and consumers that assign partitions manually, commit without a generation,
+    /// which is allowed only while the group has no members.
     pub(crate) fn check_commit(
         &mut self,
         now: Clocks,
@@ -280,15 +282,15 @@ impl Machine {
         }
         self.check_generation(member_id, instance_id, generation)?;
         if self.state == GroupState::CompletingRebalance {
-            // It knows of the generation, but nobody's assignment counts yet.
+            // The member knows the generation, but no assignment is valid yet.
             return Err(ErrorCode::RebalanceInProgress);
         }
         self.touch(now, member_id);
         Ok(())
     }
 
-    /// Whether these may commit offsets in a transaction (KIP-447). A producer that names no member
-    /// is fenced by its transactional id alone.
+    /// Checks that the requester may commit offsets in a transaction (KIP-447). A producer that
+    /// names no member is fenced by its transactional id alone.
     pub(crate) fn check_transactional_commit(
         &self,
         generation: i32,

@@ -1,4 +1,4 @@
-//! What goes into a machine and what comes out of it.
+//! The inputs and outputs of the classic state machine.
 
 use std::time::Duration;
 
@@ -8,16 +8,16 @@ use mainstem_broker_core::ErrorCode;
 use super::{StoreId, Token};
 use crate::groups::requests::{JoinAnswer, SyncAnswer};
 
-/// The two clocks.
+/// A reading of the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Clocks {
-    /// For deadlines.
+    /// Monotonic time, for deadlines.
     pub(crate) mono: Duration,
-    /// For what people see and for the expiry of offsets. Milliseconds since the Unix epoch.
+    /// Milliseconds since the Unix epoch, for display and for the expiry of offsets.
     pub(crate) wall_ms: i64,
 }
 
-/// What the configuration says of groups.
+/// The configuration of classic groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Settings {
     /// `group.initial.rebalance.delay.ms`.
@@ -30,22 +30,22 @@ pub(crate) struct Settings {
     pub(crate) size_max: usize,
 }
 
-/// Where a group is in its lifecycle.
+/// The lifecycle state of a classic group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GroupState {
-    /// No members; perhaps offsets.
+    /// The group has no members, but may have offsets.
     Empty,
-    /// Waits for its members to join.
+    /// The group waits for members to join.
     PreparingRebalance,
-    /// Waits for the leader's assignment to arrive and to be durable.
+    /// The group waits for the leader's assignment to arrive and become durable.
     CompletingRebalance,
     /// Every member may have its assignment.
     Stable,
-    /// Deleted; about to be forgotten.
+    /// The group is deleted and about to be removed from memory.
     Dead,
 }
 
-/// What the shell must do.
+/// An action that the machine asks of the coordinator.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Effect {
     /// Answer a join.
@@ -56,20 +56,19 @@ pub(crate) enum Effect {
     Store(StoreId, Snapshot),
 }
 
-/// What is durable of a group, apart from its offsets.
+/// The durable state of a classic group, apart from the offsets.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Snapshot {
     /// The protocol type; empty for a group that only ever held offsets.
     pub(crate) protocol_type: String,
-    /// The generation.
     pub(crate) generation: i32,
     /// The selected protocol.
     pub(crate) protocol: Option<String>,
     /// The leader's member id.
     pub(crate) leader: Option<String>,
-    /// Since when the group is in its state; -1 = unknown. Milliseconds since the Unix epoch.
+    /// The time at which the group entered its state, in milliseconds since the Unix epoch; -1 if
+    /// unknown.
     pub(crate) state_since_ms: i64,
-    /// The members; none = the group is empty.
     pub(crate) members: Vec<SnapshotMember>,
 }
 
@@ -82,20 +81,20 @@ pub(crate) struct SnapshotMember {
     pub(crate) client_host: String,
     pub(crate) rebalance_timeout_ms: i32,
     pub(crate) session_timeout_ms: i32,
-    /// Its metadata for the selected protocol.
+    /// The member's metadata for the selected protocol.
     pub(crate) subscription: Bytes,
     pub(crate) assignment: Bytes,
 }
 
-/// What the machine gives out: taken by the shell after each call.
+/// The output of a machine, which the coordinator takes after each call.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Outbox {
     pub(crate) effects: Vec<Effect>,
-    /// The earliest deadline set since the last look, if any.
+    /// The earliest deadline that was set since the output was last taken.
     pub(crate) wake: Option<Duration>,
-    /// Rebalances begun since the last look.
+    /// The number of rebalances started since the output was last taken.
     pub(crate) rebalances: u64,
-    /// Members that were removed for a timeout since the last look.
+    /// The members that timed out since the output was last taken.
     pub(crate) expired: Vec<Expired>,
 }
 
@@ -104,7 +103,7 @@ pub(crate) struct Outbox {
 pub(crate) struct Expired {
     pub(crate) member_id: String,
     pub(crate) client_id: String,
-    /// Which timeout it was, for the log.
+    /// The name of the timeout, for the log.
     pub(crate) reason: &'static str,
 }
 
@@ -122,7 +121,7 @@ impl Settings {
 // === impl GroupState ===
 
 impl GroupState {
-    /// Kafka's word for it.
+    /// Kafka's name of the state.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Empty => "Empty",

@@ -1,5 +1,5 @@
-//! The coordinator of `__share_group_state`. One task for each term owns the table. It takes all
-//! waiting requests, appends their changes together, and then answers them.
+//! The coordinator of `__share_group_state`. In each term one task owns the table. The task takes
+//! all waiting requests, appends their changes together, and then answers the requests.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -17,14 +17,14 @@ use tokio::sync::{mpsc, oneshot};
 use super::{
     rpc::{Answer, Request},
     store,
-    table::Table,
+    table::ShareStateTable,
 };
 
-/// The requests that wait for one partition, and the most that share an append.
+/// The most requests that wait for one partition, and the most that share an append.
 const QUEUE_MAX: usize = 1024;
 /// A batch is closed at this size.
 const BATCH_BYTES: usize = 256 << 10;
-/// How often the states of deleted topics are looked for.
+/// The interval between searches for the states of deleted topics.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(300);
 
 pub(super) struct Coordinator {
@@ -44,28 +44,33 @@ struct Job {
     answer: oneshot::Sender<Answer>,
 }
 
-/// What one partition of the log holds.
+/// The states replayed from one partition of the log.
 #[derive(Default)]
 pub(super) struct Replayed {
-    table: Table,
-    /// Records that were not understood.
+    table: ShareStateTable,
+    /// The number of records that could not be decoded.
     unreadable: u64,
 }
 
-/// Only the leader may open a partition. And a state is created only for a partition that this node
-/// knows, so that [`Table::sweep`] does not take it for that of a deleted topic.
+/// Checks a request against the metadata. Only the leader may open a partition. A state is created
+/// only for a partition that this node knows, so that [`ShareStateTable::sweep`] does not mistake the state
+/// for a deleted topic's.
 fn check(image: &Image, request: &Request) -> Result<(), ErrorCode> {
     match request {
         Request::Open {
             leader, partition, ..
         } if image
             .partition(*partition)
-            .and_then(|it| leader_of(image, it))
+            .and_then(|record| leader_of(image, record))
             != Some(*leader) =>
         {
             Err(ErrorCode::NotLeaderOrFollower)
         }
-        Request::Alter(_, starts) if starts.iter().any(|it| image.partition(it.0).is_none()) => {
+        Request::Alter(_, starts)
+            if starts
+                .iter()
+                .any(|start| image.partition(start.0).is_none()) =>
+        {
             Err(ErrorCode::UnknownTopicOrPartition)
         }
         _ => Ok(()),
@@ -86,7 +91,11 @@ impl Coordinator {
 
     pub(super) async fn serve(&self, group: Arc<str>, request: Request) -> Answer {
         let index = self.runtime.serving(&group)?.index;
-        let jobs = self.queues.lock().get(&index).map(|it| it.jobs.clone());
+        let jobs = self
+            .queues
+            .lock()
+            .get(&index)
+            .map(|queue| queue.jobs.clone());
         let (answer, answered) = oneshot::channel();
         let job = Job {
             group,
@@ -102,7 +111,7 @@ impl Coordinator {
     async fn run(
         self: Arc<Self>,
         term: Arc<Term>,
-        mut table: Table,
+        mut table: ShareStateTable,
         mut queue: mpsc::Receiver<Job>,
     ) {
         let core = &self.log.core;
@@ -150,8 +159,9 @@ impl Coordinator {
         }
     }
 
-    /// Appends what is staged, and commits each batch that is durable. Nothing stays staged.
-    async fn store(&self, term: &Term, table: &mut Table) -> Result<(), ErrorCode> {
+    /// Appends the staged changes, and commits each batch to the table once it is durable. Nothing
+    /// stays staged.
+    async fn store(&self, term: &Term, table: &mut ShareStateTable) -> Result<(), ErrorCode> {
         let mut staged = std::mem::take(&mut table.staged).into_iter().peekable();
         while staged.peek().is_some() {
             let (mut changes, mut records, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -194,7 +204,7 @@ impl Coordinated for Coordinator {
             tracing::error!(records, %partition, "skipped records with an unknown format");
         }
         let mut queues = self.queues.lock();
-        // Its successor may have a queue already.
+        // The next term may have a queue already.
         if term.is_over() {
             return;
         }

@@ -1,6 +1,8 @@
-//! The durable state of share groups: the way to its coordinator, from any node.
+//! The durable state of share groups. Any node can reach the coordinator of that state through
+//! [`ShareStates`].
 //!
-//! All states of a group lie in one partition of `__share_group_state`, so one call writes them.
+//! All states of a group lie in one partition of `__share_group_state`, so one call can write them
+//! all.
 
 mod coordinator;
 mod rpc;
@@ -27,9 +29,10 @@ use mainstem_record::{Offset, PartitionId, TopicId};
 use self::{coordinator::Coordinator, rpc::Answer};
 pub(super) use self::{rpc::Request, store::Entry};
 
-/// How long one call to another node may take: a little longer than its append.
+/// The timeout of one call to another node, which is a little longer than the timeout of the
+/// append.
 const CALL_LIMIT: Duration = Duration::from_secs(6);
-/// How long a client waits for the coordinator. It outlasts a failover.
+/// The longest time that a client waits for the coordinator. Long enough for a failover.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 /// The first and the longest pause before a call is repeated.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -37,9 +40,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// The stored positions of share groups. No method checks rights. Cheap to clone.
 #[derive(Clone)]
-pub struct ShareStates(Arc<Shared>);
+pub struct ShareStates(Arc<ShareStateService>);
 
-struct Shared {
+struct ShareStateService {
     core: Arc<Core>,
     /// Empty until the topic exists.
     coordinator: OnceLock<Arc<Coordinator>>,
@@ -50,17 +53,17 @@ struct Shared {
 /// The position of a share group in a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareOffset {
-    /// The partition.
     pub partition: PartitionId,
     /// The lowest offset that is not done.
     pub start: Offset,
-    /// No record at or above it is done, and none there is deleted.
+    /// The offset from which all records are unfinished. No record at or above this offset is
+    /// deleted.
     pub next: Offset,
-    /// How many records below `next` are not done, and still in the partition.
+    /// The number of records below `next` that are not done and are still in the partition.
     pub pending: u64,
 }
 
-async fn reply(shared: Weak<Shared>, call: Incoming) -> Reply {
+async fn reply(shared: Weak<ShareStateService>, call: Incoming) -> Reply {
     let (group, request) = rpc::decode_call(&call.body).ok_or_else(malformed)?;
     let shared = shared.upgrade().ok_or_else(stopping)?;
     let answer = match shared.coordinator() {
@@ -75,7 +78,7 @@ async fn reply(shared: Weak<Shared>, call: Incoming) -> Reply {
 impl ShareStates {
     /// Serves other nodes, and starts the coordinator as soon as its topic exists.
     pub(super) fn start(core: &Arc<Core>) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ShareStateService {
             core: core.clone(),
             coordinator: OnceLock::new(),
             creating: tokio::sync::Mutex::default(),
@@ -85,7 +88,7 @@ impl ShareStates {
         Self(shared)
     }
 
-    /// The group's position in each partition that it has one in.
+    /// Returns the group's position in each partition that has a stored state.
     pub async fn read(&self, group: &str) -> Result<Vec<ShareOffset>, ErrorCode> {
         let states = self.call_if_any(group, Request::Read).await?;
         let image = self.0.core.image();
@@ -95,7 +98,7 @@ impl ShareStates {
             let kept = state
                 .pending
                 .iter()
-                .map(|it| it.offsets.start.max(log_start)..it.offsets.end);
+                .map(|run| run.offsets.start.max(log_start)..run.offsets.end);
             let counts = kept.map(|offsets| image.count_offsets(partition, offsets));
             Some(ShareOffset {
                 partition,
@@ -107,8 +110,8 @@ impl ShareStates {
         Ok(states.into_iter().filter_map(offset).collect())
     }
 
-    /// Begins a change. The change fails with `NonEmptyGroup` if the mark is gone by then, as it is once
-    /// a leader has used the group's state.
+    /// Begins a change of start offsets, and returns the mark for that change. A leader that uses
+    /// the group's state removes the mark, and the change then fails with `NonEmptyGroup`.
     pub async fn mark(&self, group: &str) -> Result<u64, ErrorCode> {
         let core = &self.0.core;
         // Another node may have just created the topic.
@@ -124,7 +127,7 @@ impl ShareStates {
             return Ok(core.env.random_u64());
         }
         let group: &Arc<str> = &Arc::from(group);
-        // Each attempt has its own, so that a late one cannot bring back a mark that is in use.
+        // Each attempt has a new mark, so that a late attempt cannot restore a mark that is in use.
         let attempt = move || async move {
             let mark = self.0.core.env.random_u64();
             self.0.call_once(group, &Request::Mark(mark)).await?;
@@ -133,7 +136,7 @@ impl ShareStates {
         self.repeat(attempt).await
     }
 
-    /// Sets start offsets, and forgets what was in flight. The leaders read the state again.
+    /// Sets start offsets, and discards the records in flight. The leaders read the state again.
     pub async fn alter(
         &self,
         group: &str,
@@ -144,7 +147,8 @@ impl ShareStates {
         self.call(&Arc::from(group), &request).await.map(drop)
     }
 
-    /// Deletes the group's state in these topics, or in all. Returns the topics that had one.
+    /// Deletes the group's state in `topics`, or in all topics for `None`. Returns the topics that
+    /// had state.
     pub async fn delete(
         &self,
         group: &str,
@@ -158,7 +162,7 @@ impl ShareStates {
         Ok(topics)
     }
 
-    /// As [`ShareStates::call`], but it does not create the topic.
+    /// As [`ShareStates::call`], but does not create the topic.
     async fn call_if_any(&self, group: &str, request: Request) -> Answer {
         match self.0.coordinator() {
             Some(_) => self.call(&Arc::from(group), &request).await,
@@ -166,7 +170,7 @@ impl ShareStates {
         }
     }
 
-    /// Asks the group's coordinator, and repeats that for up to [`PATIENCE`].
+    /// Calls the group's coordinator, and retries for up to [`PATIENCE`].
     pub(super) async fn call(&self, group: &Arc<str>, request: &Request) -> Answer {
         self.repeat(move || self.0.call_once(group, request)).await
     }
@@ -191,10 +195,11 @@ impl ShareStates {
     }
 }
 
-// === impl Shared ===
+// === impl ShareStateService ===
 
-impl Shared {
-    /// `None` while this node does not know the topic.
+impl ShareStateService {
+    /// Returns the coordinator, which starts on first use. `None` while this node does not know the
+    /// topic.
     fn coordinator(&self) -> Option<&Arc<Coordinator>> {
         if let Some(coordinator) = self.coordinator.get() {
             return Some(coordinator);
@@ -226,7 +231,7 @@ impl Shared {
         let partitions = self.core.config.group.share_state_partitions;
         match InternalTopic::create(&self.core, STATE_TOPIC, partitions).await {
             Ok(topic) if topic.internal => {}
-            // Earlier releases let clients create it.
+            // Older releases allow clients to create a topic of this name.
             Ok(_) => {
                 tracing::error!(
                     topic = STATE_TOPIC,

@@ -26,12 +26,12 @@ use super::store::{Entry, read_entry, read_snapshot, write_entry, write_snapshot
 /// The version of all bodies.
 const VERSION: u8 = 1;
 
-/// What is asked about one group.
+/// A request about the state of one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::shares) enum Request {
-    /// Makes `owner` the only writer, and answers with the state. If there is none, it is created at
-    /// `start`, or at 0 in a partition that was added after the group began to read its topic. Without a
-    /// `start`, the answer is then empty.
+    /// Makes `owner` the only writer, and answers with the state. A missing state is created at
+    /// `start`, or at 0 in a partition that was added after the group began to read the topic. If
+    /// the state is missing and `start` is `None`, the answer is empty.
     Open {
         leader: BrokerId,
         partition: PartitionId,
@@ -44,14 +44,14 @@ pub(in crate::shares) enum Request {
     Read,
     /// Gives the group a mark, which lasts until the next opening, write, mark or coordinator.
     Mark(u64),
-    /// Replaces states and their owners, if the group has this mark.
+    /// Replaces states and clears their owners, if the group has this mark.
     Alter(u64, Vec<(PartitionId, Offset)>),
-    /// Deletes the states in these topics, or all, if the group has this mark. Answers with their
-    /// partitions.
+    /// Deletes the states in the given topics, or in all topics, if the group has this mark.
+    /// Answers with the affected partitions.
     Delete(u64, Option<Vec<TopicId>>),
 }
 
-/// Partitions, with their states where the [`Request`] says so.
+/// A list of partitions. The snapshots are meaningful only if the [`Request`] answers with states.
 pub(in crate::shares) type Answer = Result<Vec<(PartitionId, Snapshot)>, ErrorCode>;
 
 fn list<T>(out: &mut Writer, items: &[T], write: impl Fn(&mut Writer, &T)) {
@@ -113,13 +113,13 @@ pub(super) fn decode_call(body: &[u8]) -> Option<(Arc<str>, Request)> {
             owner: reader.u64()?,
             start: reader.optional(Reader::offset)?,
         },
-        1 => Request::Write(reader.list(|it| Some((it.partition()?, read_entry(it)?)))?),
+        1 => Request::Write(reader.list(|item| Some((item.partition()?, read_entry(item)?)))?),
         2 => Request::Read,
         3 => Request::Alter(
             reader.u64()?,
-            reader.list(|it| Some((it.partition()?, it.offset()?)))?,
+            reader.list(|item| Some((item.partition()?, item.offset()?)))?,
         ),
-        4 => Request::Delete(reader.u64()?, reader.optional(|it| it.list(topic))?),
+        4 => Request::Delete(reader.u64()?, reader.optional(|topics| topics.list(topic))?),
         5 => Request::Mark(reader.u64()?),
         _ => return None,
     };
@@ -140,6 +140,6 @@ pub(super) fn encode_answer(answer: &Answer) -> Bytes {
 pub(super) fn decode_answer(body: &[u8]) -> Option<Answer> {
     let mut reader = Reader::versioned(body, VERSION)?;
     let code = ErrorCode::from_code(reader.u16()?.cast_signed())?;
-    let states = reader.list(|it| Some((it.partition()?, read_snapshot(it)?)))?;
+    let states = reader.list(|item| Some((item.partition()?, read_snapshot(item)?)))?;
     Some(if code.is_ok() { Ok(states) } else { Err(code) })
 }

@@ -27,12 +27,12 @@ pub(super) type Key = (Arc<str>, PartitionId);
 /// The stored state of a share partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::shares) struct Entry {
-    /// The random number of the last opening. Only its writes count.
+    /// The random id of the last opening. Only that owner's writes are accepted.
     pub(in crate::shares) owner: u64,
-    /// Orders the owner's writes, since one that has timed out may arrive after the next.
+    /// Orders the owner's writes, since a write that has timed out may arrive after the next write.
     pub(in crate::shares) version: u64,
     pub(in crate::shares) snapshot: Snapshot,
-    /// How many partitions the topic had when the group began to read it. The coordinator sets it.
+    /// The topic's partition count when the group began to read the topic. Set by the coordinator.
     pub(in crate::shares) partitions: u32,
 }
 

@@ -1,4 +1,5 @@
-//! The states in one partition of `__share_group_state`, and what requests do to them. No I/O.
+//! The states in one partition of `__share_group_state`, and the effect of each request. This
+//! module does no I/O.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,32 +12,34 @@ use super::{
     store::{Entry, Key},
 };
 
-/// The states in one partition of the topic, so that made-up group ids cannot fill the memory.
+/// The most states in one partition of the topic, so that arbitrary group ids cannot fill the
+/// memory.
 const STATES_MAX: usize = 100_000;
-/// The marks that are kept. A change whose mark is dropped begins again.
+/// The most marks that are kept. A change whose mark is dropped starts again.
 const MARKS_MAX: usize = 1024;
 
 #[derive(Default)]
-pub(super) struct Table {
-    /// What is in the log.
+pub(super) struct ShareStateTable {
+    /// The states in the log.
     stored: BTreeMap<Key, Entry>,
-    /// What the requests of this round have changed; `None` deletes.
+    /// The changes of this round's requests. `None` deletes a state.
     pub(super) staged: BTreeMap<Key, Option<Entry>>,
-    /// Whether no other node can have become the coordinator. If one can, even a write that changes
-    /// nothing is appended, because its success is the proof that its owner is still the owner.
+    /// True if no other node can have become the coordinator. Otherwise even a write that changes
+    /// nothing is appended, because only a successful append proves that the writer is still the
+    /// owner.
     pub(super) is_only_replica: bool,
-    /// See [`Request::Mark`]. They are not stored.
+    /// The mark of each group; see [`Request::Mark`]. Marks are not stored.
     marks: BTreeMap<Arc<str>, u64>,
 }
 
-/// A partition in an answer that needs no state.
+/// Builds an answer item that only names a partition, with a placeholder state.
 fn named(id: PartitionId) -> (PartitionId, Snapshot) {
     (id, Snapshot::at(Offset::ZERO))
 }
 
-// === impl Table ===
+// === impl ShareStateTable ===
 
-impl Table {
+impl ShareStateTable {
     /// Applies a record of the log.
     pub(super) fn commit(&mut self, key: Key, entry: Option<Entry>) {
         match entry {
@@ -45,8 +48,8 @@ impl Table {
         };
     }
 
-    /// Stages the changes of a request. The answer holds once all that is staged is committed.
-    /// `partitions_of` is the present partition count of a topic.
+    /// Stages the changes of a request. The answer is valid once all staged changes are committed.
+    /// `partitions_of` gives the current partition count of a topic.
     pub(super) fn stage(
         &mut self,
         group: &Arc<str>,
@@ -67,14 +70,15 @@ impl Table {
                 self.check_room(usize::from(known.is_none()))?;
                 let new = || {
                     let first = self.first_partitions(group, partition.topic);
-                    let is_added = first.is_some_and(|it| partition.index.0.unsigned_abs() >= it);
+                    let is_added =
+                        first.is_some_and(|count| partition.index.0.unsigned_abs() >= count);
                     let start = start.map(|start| if is_added { Offset::ZERO } else { start })?;
                     let count = first.unwrap_or_else(|| partitions_of(partition.topic));
                     Some(Entry::unowned(start, count))
                 };
                 if let Some(mut entry) = known.or_else(new) {
                     states.push((partition, entry.snapshot.clone()));
-                    // A repeated opening may arrive behind its owner's writes.
+                    // A repeated opening may arrive after the owner's writes.
                     if entry.owner != owner {
                         (entry.owner, entry.version) = (owner, 0);
                     }
@@ -135,8 +139,8 @@ impl Table {
         self.staged.extend(gone.map(|key| (key.clone(), None)));
     }
 
-    /// Rejects a change that a leader has overtaken. A leader writes before each delivery, so this also
-    /// covers a partition that was open before the mark.
+    /// Rejects a change that a leader has overtaken. A leader writes before each delivery, so this
+    /// check also covers a partition that was open before the mark.
     fn check_mark(&mut self, group: &str, request: &Request) -> Result<(), ErrorCode> {
         match request {
             Request::Alter(mark, _) | Request::Delete(mark, _)
@@ -152,7 +156,8 @@ impl Table {
         Ok(())
     }
 
-    /// Returns whether the writer is the owner.
+    /// Applies one entry of a write. Returns false, and changes nothing, if the writer is not the
+    /// owner.
     fn write(&mut self, key: Key, entry: Entry) -> bool {
         let Some(known) = self.get(&key).filter(|known| known.owner == entry.owner) else {
             return false;
@@ -178,7 +183,7 @@ impl Table {
         staged.map_or_else(|| self.stored.get(key), Option::as_ref)
     }
 
-    /// [`Entry::partitions`], which is the same in all states of a group in a topic.
+    /// Returns [`Entry::partitions`], which is the same in all states of a group in a topic.
     fn first_partitions(&self, group: &Arc<str>, topic: TopicId) -> Option<u32> {
         let (_, entry) = self.between(group, topic.0, topic.0).next()?;
         Some(entry.partitions)
@@ -188,7 +193,7 @@ impl Table {
         self.between(group, Uuid::nil(), Uuid::max()).collect()
     }
 
-    /// The states in a range of topics. One that is staged may come twice.
+    /// Iterates over the group's states in a range of topics. A staged state may occur twice.
     fn between(
         &self,
         group: &Arc<str>,

@@ -1,7 +1,7 @@
 use mainstem_broker_core::share::Pending;
 use mainstem_record::{BrokerId, PartitionIndex};
 
-use super::{table::Table, *};
+use super::{table::ShareStateTable, *};
 
 const P: PartitionId = PartitionId {
     topic: TopicId(uuid::Uuid::from_u128(1)),
@@ -32,7 +32,7 @@ fn at(next: i64) -> Snapshot {
 }
 
 /// Serves a request of the group `g`. Returns the answer's states, and how many records it appends.
-fn serve(table: &mut Table, request: Request) -> (Vec<Snapshot>, usize) {
+fn serve(table: &mut ShareStateTable, request: Request) -> (Vec<Snapshot>, usize) {
     let states = table.stage(&Arc::from("g"), request, |_| 2).unwrap();
     let staged = std::mem::take(&mut table.staged);
     let appended = staged.len();
@@ -46,7 +46,7 @@ fn serve(table: &mut Table, request: Request) -> (Vec<Snapshot>, usize) {
 
 #[test]
 fn a_partition_that_is_added_later_starts_at_its_beginning() {
-    let table = &mut Table::default();
+    let table = &mut ShareStateTable::default();
     serve(table, open(7, Some(3)));
     serve(table, write(7, 1, at(9)));
     for (index, start) in [(1, 5), (2, 0)] {
@@ -65,7 +65,7 @@ fn a_partition_that_is_added_later_starts_at_its_beginning() {
 
 #[test]
 fn only_the_newest_write_of_the_last_owner_counts() {
-    let table = &mut Table::default();
+    let table = &mut ShareStateTable::default();
     assert_eq!(serve(table, open(7, None)), (vec![], 0));
     assert_eq!(serve(table, open(7, Some(3))), (vec![at(3)], 1));
     assert_eq!(serve(table, write(7, 2, at(9))), (vec![], 1));
@@ -87,7 +87,7 @@ fn only_the_newest_write_of_the_last_owner_counts() {
 fn a_change_that_was_overtaken_is_rejected() {
     // The write changes nothing, like the one before a delivery from a partition that is still open.
     for overtaking in [open(8, None), write(7, 1, at(3)), Request::Mark(6)] {
-        let table = &mut Table::default();
+        let table = &mut ShareStateTable::default();
         table.is_only_replica = true;
         serve(table, open(7, Some(3)));
         serve(table, Request::Mark(5));
@@ -106,7 +106,7 @@ fn a_change_that_was_overtaken_is_rejected() {
 
 #[test]
 fn an_unchanged_state_is_appended_only_where_another_node_could_coordinate() {
-    let table = &mut Table::default();
+    let table = &mut ShareStateTable::default();
     serve(table, open(7, Some(3)));
     assert_eq!(serve(table, write(7, 1, at(3))).1, 1);
     table.is_only_replica = true;

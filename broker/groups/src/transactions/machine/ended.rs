@@ -1,4 +1,5 @@
-//! Where an id's transactions ended, from which a leader that has lost a marker learns the outcome.
+//! A leader that has lost a marker must learn the transaction's outcome. So the state of each id
+//! records the offsets and outcome of the last ended transaction in each partition.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,22 +9,23 @@ use std::{
 use mainstem_broker_core::Producer;
 use mainstem_record::{Offset, PartitionId};
 
-use super::{Outcome, State, Status};
+use super::{Outcome, Status, TransactionState};
 
-/// The most partitions of one transaction that are kept. Every record of the id lists them.
+/// The most partitions of one transaction that are kept. Every record of the id lists the kept
+/// partitions.
 const PARTITIONS_MAX: usize = 256;
-/// Those of earlier transactions stay while there are no more than so many in all.
+/// The partitions of earlier transactions are kept while the total does not exceed this number.
 const MERGED_MAX: usize = 64;
 
-/// The offsets within which a transaction's records lie in a partition. No offset is used twice, so
-/// the first one identifies the transaction.
+/// The first and last offset of a transaction's records in a partition. No offset is used twice, so
+/// the first offset identifies the transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) first: Offset,
     pub(crate) last: Offset,
 }
 
-/// The newest transaction whose marker a partition has committed.
+/// For each partition, the newest transaction whose marker the partition has committed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ended(pub(crate) Arc<BTreeMap<PartitionId, (Span, Outcome)>>);
 
@@ -35,22 +37,22 @@ pub(crate) struct Orphan {
     pub(crate) first: Offset,
 }
 
-/// What its coordinator knows of an [`Orphan`].
+/// The coordinator's knowledge of an [`Orphan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// Its marker is yet to come.
+    /// The marker is yet to come.
     Open,
-    /// It was committed, with records up to this offset.
+    /// The transaction was committed, with records up to this offset.
     Committed(Offset),
     Aborted,
-    /// It has ended or may have, and its outcome is no longer known.
+    /// The transaction has ended or may have ended, and the outcome is no longer known.
     Forgotten,
 }
 
 // === impl Ended ===
 
 impl Ended {
-    /// After one more transaction.
+    /// Returns a copy that includes one more ended transaction.
     pub(crate) fn with(&self, outcome: Outcome, spans: &[(PartitionId, Span)]) -> Self {
         let newest = spans.iter().take(PARTITIONS_MAX);
         let newest = newest.map(|&(id, span)| (id, (span, outcome)));
@@ -63,19 +65,24 @@ impl Ended {
     }
 }
 
-// === impl State ===
+// === impl TransactionState ===
 
-impl State {
-    /// Whether `ended`, which follows from markers behind `spans`, lacks a partition of this transaction
-    /// or of an earlier one. Not for one that began below feature level 3, where it could not be stored.
+impl TransactionState {
+    /// Whether `ended`, the result of markers after `spans`, lacks a partition of this transaction
+    /// or of an earlier one. A transaction that began below feature level 3 does not count, because
+    /// `ended` could not be stored there.
     pub(super) fn forgets(&self, ended: &Ended, spans: &[(PartitionId, Span)]) -> bool {
-        let kept: BTreeSet<_> = spans.iter().take(PARTITIONS_MAX).map(|it| it.0).collect();
+        let kept: BTreeSet<_> = spans
+            .iter()
+            .take(PARTITIONS_MAX)
+            .map(|pair| pair.0)
+            .collect();
         let has_all = self.partitions.ids().all(|id| kept.contains(&id))
             && self.ended.0.keys().all(|id| ended.0.contains_key(id));
         self.has_unknown_ends || !(has_all || self.bases.is_empty())
     }
 
-    /// `None` if the transaction is another id's.
+    /// Returns the fate of `orphan`, or `None` if the transaction belongs to another id.
     pub(crate) fn fate(&self, orphan: Orphan) -> Option<Fate> {
         let ended = self.ended.0.get(&orphan.partition);
         if let Some((span, outcome)) = ended.filter(|(span, _)| span.first == orphan.first) {

@@ -1,5 +1,5 @@
-//! The state machine of one transactional id. It does no I/O: each request yields a [`Step`], and
-//! the next state counts only once it is durable.
+//! The state machine of one transactional id, without I/O. Each request yields a [`Step`], and the
+//! next state takes effect only once it is durable.
 //!
 //! ```text
 //!  init ──> Empty ──add──> Ongoing ──end, init, timeout──> Prepare ──markers──> Complete
@@ -26,20 +26,21 @@ mod ended;
 #[cfg(test)]
 mod tests;
 
-/// The most partitions in one transaction. Each of its records lists all of them.
+/// The most partitions in one transaction. Every state record of the transaction lists all
+/// partitions.
 pub const TRANSACTION_PARTITIONS_MAX: usize = 10_000;
 
-/// How a transaction ends.
+/// The outcome of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Commit,
     Abort,
 }
 
-/// Where the latest transaction of an id stands.
+/// The status of an id's latest transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Status {
-    /// None has begun since InitProducerId.
+    /// No transaction has begun since InitProducerId.
     Empty,
     Ongoing,
     /// The outcome is final, and the markers are being written.
@@ -58,36 +59,38 @@ pub(crate) struct TopicPartitions {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Partitions(pub(crate) BTreeMap<TopicId, TopicPartitions>);
 
-/// All that is stored of a transactional id.
+/// The stored state of a transactional id.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct State {
-    /// In [`Status::Prepare`], what the markers carry.
+pub(crate) struct TransactionState {
+    /// The current producer id and epoch. In [`Status::Prepare`], the markers carry these values.
     pub(crate) producer: Producer,
-    /// Who may not know of the latest bump, and may ask for its result (KIP-360). `None` if the bump
-    /// fenced it, or once a transaction has begun.
+    /// The id and epoch before the latest bump. That producer may have missed the bump, and may ask
+    /// for the result (KIP-360). `None` if the bump fenced the producer, or once a transaction has
+    /// begun.
     pub(crate) previous: Option<Producer>,
-    /// The producer id after the markers, if they exhaust the epochs.
+    /// The producer id to use after the markers, if the markers exhaust the epochs.
     pub(crate) next_id: Option<ProducerId>,
     pub(crate) timeout_ms: i32,
     pub(crate) status: Status,
     pub(crate) partitions: Partitions,
-    /// The base of each partition's open segment when it was added, and of the coordinator's own when
-    /// the transaction began. From feature level 3.
+    /// The base offset of each partition's open segment when the partition was added. Includes the
+    /// coordinator's own partition, as of the start of the transaction. From feature level 3.
     pub(crate) bases: BTreeMap<PartitionId, Offset>,
     /// Whether the end of the latest transaction bumped the epoch.
     pub(crate) is_bumped: bool,
-    /// Milliseconds since the Unix epoch.
+    /// The time of the last change, in milliseconds since the Unix epoch.
     pub(crate) updated_ms: i64,
-    /// When the latest transaction began, or -1.
+    /// The start of the latest transaction, in milliseconds since the Unix epoch, or -1.
     pub(crate) started_ms: i64,
-    /// It outlasts InitProducerId, since an application restarts after a power cut too.
+    /// The ended transactions. Kept across InitProducerId, because a power cut restarts the
+    /// application too.
     pub(crate) ended: Ended,
-    /// Whether `ended` lacks a partition of an earlier transaction of this very epoch. An orphan of the
-    /// producer then need not be its open transaction.
+    /// Whether `ended` lacks a partition of an earlier transaction of the current epoch. An orphan
+    /// of the producer then need not be the open transaction.
     pub(crate) has_unknown_ends: bool,
 }
 
-/// What a request may use besides the state.
+/// The inputs of a step besides the state and the request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Inputs {
     /// Milliseconds since the Unix epoch.
@@ -99,14 +102,14 @@ pub(crate) struct Inputs {
 /// A request to the coordinator.
 #[derive(Clone, Debug)]
 pub(crate) enum Request {
-    /// InitProducerId. `current` is what a running producer has, if it asks for a bump.
+    /// InitProducerId. `current` is the id and epoch of a running producer that asks for a bump.
     Init {
         timeout_ms: i32,
         current: Option<Producer>,
     },
     /// Adds partitions, and begins a transaction if none is open.
     Add(Producer, Partitions),
-    /// EndTxn. `bumps` in transaction version 2.
+    /// EndTxn. `bumps` is true in transaction version 2.
     End {
         producer: Producer,
         outcome: Outcome,
@@ -116,29 +119,29 @@ pub(crate) enum Request {
     TimeOut,
 }
 
-/// What follows from a request that is not rejected.
+/// The result of a request that is not rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Nothing changes: answer with the present state.
     Done,
     /// Store this state, then answer with it.
-    Store(State),
+    Store(TransactionState),
     /// Store this state, which aborts a transaction. Repeat the request after the markers.
-    Fence(State),
+    Fence(TransactionState),
     /// Repeat the request with [`Inputs::new_id`].
     NeedsId,
 }
 
 /// Decides a request. `state` is `None` for an unknown transactional id.
 pub(crate) fn step(
-    state: Option<&State>,
+    state: Option<&TransactionState>,
     request: &Request,
     inputs: Inputs,
 ) -> Result<Step, ErrorCode> {
     let Some(state) = state else {
         return match (request, inputs.new_id) {
             (Request::Init { timeout_ms, .. }, Some(id)) => {
-                let state = State::empty(Producer::first(id), *timeout_ms, inputs);
+                let state = TransactionState::empty(Producer::first(id), *timeout_ms, inputs);
                 Ok(Step::Store(state))
             }
             (Request::Init { .. }, None) => Ok(Step::NeedsId),
@@ -167,7 +170,7 @@ pub(crate) fn step(
 // === impl Status ===
 
 impl Status {
-    /// Kafka's name.
+    /// Kafka's name of the status.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Empty => "Empty",
@@ -221,9 +224,9 @@ impl Partitions {
     }
 }
 
-// === impl State ===
+// === impl TransactionState ===
 
-impl State {
+impl TransactionState {
     fn empty(producer: Producer, timeout_ms: i32, inputs: Inputs) -> Self {
         Self {
             producer,
@@ -241,13 +244,13 @@ impl State {
         }
     }
 
-    /// What the producer continues with.
+    /// The id and epoch with which the producer continues.
     pub(crate) fn successor(&self) -> Producer {
         self.next_id.map_or(self.producer, Producer::first)
     }
 
-    /// The state after all markers are committed, behind records in `spans`. `None` unless they are being
-    /// written.
+    /// Returns the state after all markers are committed. `spans` locates the transaction's
+    /// records. Returns `None` unless the status is [`Status::Prepare`].
     pub(crate) fn completed(&self, spans: &[(PartitionId, Span)], now_ms: i64) -> Option<Self> {
         let Status::Prepare(outcome) = self.status else {
             return None;
@@ -266,8 +269,8 @@ impl State {
         })
     }
 
-    /// Milliseconds until the open transaction times out. A clock that is behind the one that began it
-    /// adds nothing to its timeout.
+    /// The milliseconds until the open transaction times out. A clock that is behind the
+    /// transaction's start does not extend the timeout.
     pub(crate) fn remaining_ms(&self, now_ms: i64) -> u64 {
         let elapsed_ms = now_ms.saturating_sub(self.started_ms).max(0);
         u64::try_from(i64::from(self.timeout_ms).saturating_sub(elapsed_ms)).unwrap_or(0)
@@ -408,7 +411,8 @@ impl State {
         next
     }
 
-    /// `None` if a new producer id is needed first.
+    /// Prepares the outcome with a bumped epoch. Returns `None` if a new producer id is needed
+    /// first.
     fn prepare_bumped(
         &self,
         outcome: Outcome,

@@ -15,7 +15,7 @@ const TIMEOUT_MS: i32 = 1000;
 /// A coordinator of one id. Each state goes through its stored form, as in a fail-over.
 #[derive(Default)]
 struct Bench {
-    state: Option<State>,
+    state: Option<TransactionState>,
     now_ms: i64,
     issued: i64,
     /// Whether markers stay outstanding until [`Bench::complete`].
@@ -48,11 +48,11 @@ impl Bench {
         (bench, producer(1, epoch))
     }
 
-    fn state(&self) -> &State {
+    fn state(&self) -> &TransactionState {
         self.state.as_ref().expect("initialized")
     }
 
-    fn store(&mut self, state: &State) {
+    fn store(&mut self, state: &TransactionState) {
         let (key, value) = (store::key("id"), store::value(state));
         let (key, value) = (key.expect("a key"), value.expect("a value"));
         let (id, read) = store::decode(&key, Some(&value)).expect("readable");
