@@ -1,4 +1,4 @@
-//! The calls of [`KafkaBroker`] that its parts carry out.
+//! The methods of [`KafkaBroker`] that delegate to the core or to a coordinator.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,7 +9,7 @@ use mainstem_record::{
 
 use crate::*;
 
-/// Methods that call the method of [`Core`] with the same name.
+/// Defines methods that call the method of [`Core`] with the same name.
 macro_rules! delegate {
     ($(fn $name:ident($($arg:ident: $type:ty),*) -> $out:ty;)+) => {$(
         #[doc = concat!("See [`Core::", stringify!($name), "`].")]
@@ -66,18 +66,18 @@ impl KafkaBroker {
         async fn init_producer_id() -> Result<(ProducerId, ProducerEpoch), ErrorCode>;
     }
 
-    /// Returns a gateway's links to the brokers, which are opened when they are first needed.
+    /// Returns a gateway's tunnels to the brokers. Each tunnel is opened on first use.
     pub fn tunnels(&self) -> Tunnels {
         Tunnels::new(self.core.clone(), self.security.is_some())
     }
 
-    /// Accepts the channels of gateways from now on.
+    /// Starts accepting the channels of gateways.
     pub fn serve_tunnels(&self, accept: Acceptor) {
         self.core.serve_tunnels(self.security.is_some(), accept);
     }
 
-    /// The topic that a produce names by id. An unknown one is looked up again in the newest metadata,
-    /// so that a later batch cannot overtake a rejected first one.
+    /// Resolves the topic that a Produce names by id. An unknown id is looked up again in the
+    /// newest metadata, so that a later batch cannot overtake a rejected first batch.
     pub async fn topic_to_produce(&self, id: TopicId) -> Result<Arc<Topic>, ErrorCode> {
         let topic = TopicRef::Id(id);
         self.core.topic_to_produce(&topic, PartitionIndex(0)).await
@@ -289,7 +289,10 @@ impl KafkaBroker {
         quota: &dyn MutationQuota,
     ) -> Vec<Result<Arc<Topic>, TopicError>> {
         let check = |topic| Ok(self.core.rights(caller).topic(op::DeleteTopic, topic)?);
-        let topics = topics.into_iter().map(|it| it.and_then(check)).collect();
+        let topics = topics
+            .into_iter()
+            .map(|topic| topic.and_then(check))
+            .collect();
         self.core.delete_topics(topics, quota).await
     }
 

@@ -1,10 +1,12 @@
 //! The broker without its MQTT side, which is all that the Kafka protocol calls.
 //!
 //! The facade `mainstem-broker` depends on the MQTT engine. A protocol that depended on the facade
-//! would wait for that engine in every build, and be compiled again after each change to it. So
-//! [`KafkaBroker`] holds the layers that Kafka's requests need, and the facade delegates to it.
+//! would wait for that engine in every build, and be recompiled after each change to the engine. So
+//! [`KafkaBroker`] holds the layers that Kafka's requests need, and the facade delegates to
+//! [`KafkaBroker`].
 //!
-//! A method that takes a [`Caller`] checks its [`Rights`], and denies with Kafka's code.
+//! A method that takes a [`Caller`] checks the caller's [`Rights`], and reports a denial with
+//! Kafka's error code.
 
 mod calls;
 
@@ -80,7 +82,7 @@ impl KafkaBroker {
         })
     }
 
-    /// Ends the coordinators. The owner of the [`Core`] closes it afterwards.
+    /// Closes the coordinators. The owner of the [`Core`] closes the core afterwards.
     pub async fn close(&self) {
         self.transactions.close();
         self.groups.close().await;
@@ -102,7 +104,7 @@ impl KafkaBroker {
         &self.transactions
     }
 
-    /// The share sessions of this node, and the way to the state of share groups.
+    /// The share sessions of this node, and the access to the state of share groups.
     pub fn shares(&self) -> &Shares {
         &self.shares
     }
