@@ -1,5 +1,5 @@
-//! What a stream and a call cost between two nodes of one process, over the loopback network:
-//! `cargo run --release -p mainstem-peers --example throughput [-- --tls]`.
+//! Measures stream throughput and call latency between two nodes of one process, over the loopback
+//! network: `cargo run --release -p mainstem-peers --example throughput [-- --tls]`.
 
 use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
@@ -12,11 +12,11 @@ use mainstem_record::BrokerId;
 use prometheus::Registry;
 use uuid::Uuid;
 
-/// Bytes that are streamed.
+/// The total bytes to stream.
 const BYTES: usize = 4 << 30;
-/// Bytes of a message of a stream.
+/// The size of each stream message.
 const MESSAGE_BYTES: usize = 256 << 10;
-/// Calls, one after the other.
+/// The number of sequential calls.
 const CALLS: u32 = 50_000;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -39,7 +39,7 @@ impl Handler for Sink {
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             while stream.recv().await.is_some() {}
-            // The opener sees the end when all was taken.
+            // The opener sees the end of the stream once all messages were received.
         })
     }
 }

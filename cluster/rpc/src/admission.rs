@@ -1,4 +1,5 @@
-//! Who is connected: one data directory per node id, one cluster, and not too many connections.
+//! Admission of connections after the handshake. A node id may have only one data directory, all
+//! nodes must belong to one cluster, and the number of connections is limited.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,20 +10,21 @@ use uuid::Uuid;
 
 use crate::{HandshakeError, connection::Side, handshake::Identity};
 
-/// Connections that one node may have made here. A node needs two and one for questions; what is
-/// beyond is left over from before it was last cut off, so the oldest goes.
+/// The most connections accepted from one node. A node needs one for each of the two lanes, and a
+/// temporary one for a call by address. Any more are left over from before a network partition, so
+/// the oldest is closed.
 pub const ACCEPTED_PER_NODE_MAX: usize = 8;
-/// Connections of all nodes together.
+/// The most connections with all nodes together.
 pub const CONNECTIONS_MAX: usize = 1024;
 
-/// All connections that passed their handshake, and this node's cluster.
+/// All connections that passed the handshake, and this node's cluster id.
 #[derive(Debug, Default)]
 pub(crate) struct Admissions {
-    inner: Mutex<Inner>,
+    inner: Mutex<AdmissionTable>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct AdmissionTable {
     cluster_id: String,
     nodes: BTreeMap<BrokerId, Node>,
     count: usize,
@@ -31,7 +33,7 @@ struct Inner {
 #[derive(Debug)]
 struct Node {
     directory_id: Uuid,
-    /// By the ids of connections, which grow.
+    /// The node's connections by id. Ids increase, so the first is the oldest.
     connections: BTreeMap<u64, Entry>,
 }
 
@@ -42,7 +44,7 @@ struct Entry {
     closing: CancellationToken,
 }
 
-/// The place of one connection; free again when dropped.
+/// The slot of one admitted connection, which is freed on drop.
 #[derive(Debug)]
 pub(crate) struct Admission {
     admissions: Arc<Admissions>,
@@ -59,7 +61,7 @@ impl Admissions {
         self.inner.lock().cluster_id.clone()
     }
 
-    /// Sets the cluster and closes connections with nodes of others.
+    /// Sets the cluster id, and closes the connections with nodes of other clusters.
     pub(crate) fn set_cluster_id(&self, cluster_id: &str) {
         let mut inner = self.inner.lock();
         cluster_id.clone_into(&mut inner.cluster_id);
@@ -74,7 +76,8 @@ impl Admissions {
         }
     }
 
-    /// Lets a connection in.
+    /// Admits a connection. Fails for another cluster, a duplicate node id, or too many
+    /// connections.
     pub(crate) fn admit(
         self: &Arc<Self>,
         identity: &Identity,
@@ -82,7 +85,7 @@ impl Admissions {
         id: u64,
     ) -> Result<Admission, HandshakeError> {
         let mut inner = self.inner.lock();
-        // It may have become known since the handshake began.
+        // The cluster id may have become known since the handshake began.
         if is_other(&identity.cluster_id, &inner.cluster_id) {
             return Err(HandshakeError::Cluster {
                 ours: inner.cluster_id.clone(),
@@ -127,7 +130,7 @@ impl Admissions {
         })
     }
 
-    /// Closes all.
+    /// Closes all connections.
     pub(crate) fn close(&self) {
         let inner = self.inner.lock();
         for entry in inner
@@ -140,7 +143,7 @@ impl Admissions {
     }
 }
 
-/// Whether both know their cluster, and it is not the same.
+/// Whether both cluster ids are known and differ.
 fn is_other(one: &str, other: &str) -> bool {
     !one.is_empty() && !other.is_empty() && one != other
 }

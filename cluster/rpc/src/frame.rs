@@ -1,4 +1,4 @@
-//! Frames: what passes on a connection after its handshake.
+//! The frames that a connection carries after the handshake.
 //!
 //! ```text
 //!  0  u32  bytes of the payload              16  u32  bytes of the payload that are covered by
@@ -7,10 +7,10 @@
 //!  6  u16  service (Call and Open; else 0)   28  payload
 //!  8  u64  id of the call, stream or ping
 //! ```
-//! Integers are little-endian. The header has its own checksum, so that no length is believed that
-//! was damaged. A message of a stream may end with parts that its receiver checks by itself, as the log
-//! does with batches: they are not covered, and so read once less at both ends. What each kind means is
-//! told in `docs/internals/rpc.md`.
+//! Integers are little-endian. The header has its own checksum, so that a corrupt length is never
+//! trusted. A stream message may end with parts that the receiver verifies itself, as the log does
+//! with batches. The frame's checksum does not cover those parts, which saves one pass over the
+//! bytes at each end. `docs/internals/rpc.md` describes each kind of frame.
 
 use bytes::Bytes;
 
@@ -20,105 +20,105 @@ use crate::{
 
 /// The length of a header.
 pub const HEADER_BYTES: usize = 28;
-/// What of it has the checksum that is its end.
+/// The length of the header without its trailing checksum.
 const CHECKED_HEADER_BYTES: usize = HEADER_BYTES - 4;
 
-/// What a frame is.
+/// The type of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
-    /// Asks a service; the id is new and higher than those before.
+    /// Calls a service. The id is new and higher than all earlier ids.
     Call = 1,
     /// Answers a call.
     Answer = 2,
-    /// A handler's no to a call, or the last frame of its stream: code, then text.
+    /// A handler's rejection of a call, or the last frame of a rejected stream. Carries a code,
+    /// then a text.
     Reject = 3,
-    /// A call or a stream that reached no handler: a [`Failure`].
+    /// Reports a call or a stream that reached no handler. Carries a [`Failure`].
     Fail = 4,
-    /// Opens a stream; the id is new and higher than those before.
+    /// Opens a stream. The id is new and higher than all earlier ids.
     Open = 5,
     /// The stream has a handler.
     Opened = 6,
     /// A message of a stream.
     Data = 7,
-    /// The sender of this sends no more messages on the stream.
+    /// The frame's sender sends no more messages on the stream.
     End = 8,
-    /// The sender of this takes no more messages on the stream.
+    /// The frame's sender accepts no more messages on the stream.
     Stop = 9,
-    /// Bytes of messages that were taken and may be sent anew.
+    /// Returns flow-control credit: the bytes of messages that the receiver has consumed.
     Credit = 10,
     /// Asks for a pong.
     Ping = 11,
     /// Answers a ping.
     Pong = 12,
-    /// The last frame: the sender closes the connection; code 0, or why, then text.
+    /// The last frame before the sender closes the connection. Carries a code (0 for a normal
+    /// close), then a text.
     Close = 13,
 }
 
-/// Why a call or a stream reached no handler.
+/// The reason why a call or a stream reached no handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u16)]
 pub enum Failure {
-    /// Nothing serves it.
+    /// No handler serves the service.
     NoService = 1,
-    /// Too many calls, bytes of calls or streams at a time.
+    /// Too many calls, bytes of calls or streams are in flight.
     Busy = 2,
 }
 
 /// The header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// The version of the protocol that the connection speaks.
+    /// The protocol version of the connection.
     pub version: u8,
-    /// What it is.
     pub kind: Kind,
-    /// Whom it asks.
+    /// The target service of a Call or Open frame; 0 in other frames.
     pub service: Service,
-    /// Which call, stream or ping.
+    /// The id of the call, stream or ping.
     pub id: u64,
     /// The length of the payload.
     pub payload_bytes: usize,
-    /// How many of its first bytes the checksum covers: all, but in a [`Kind::Data`].
+    /// The number of leading payload bytes that the checksum covers. Only a [`Kind::Data`] may
+    /// cover less than the whole payload.
     pub covered_bytes: usize,
-    /// Their checksum.
+    /// The CRC-32C of the covered bytes.
     pub covered_crc: u32,
 }
 
-/// Why bytes are no frame.
+/// The reason why bytes are not a valid frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The header is damaged, or no header.
+    /// The header is corrupt, or the bytes are not a header.
     #[error("frame header checksum mismatch")]
     HeaderChecksum,
-    /// The payload is damaged.
+    /// The payload is corrupt.
     #[error("frame payload checksum mismatch")]
     PayloadChecksum,
-    /// Another version than was agreed upon.
+    /// The version differs from the negotiated one.
     #[error("unexpected frame version {0}")]
     Version(u8),
-    /// No kind of this version.
+    /// The frame type is unknown in this version.
     #[error("unknown frame type {0}")]
     Kind(u8),
-    /// Longer or shorter than its kind may be.
+    /// The payload is too long or too short for the frame type.
     #[error("invalid payload length for a {kind:?} frame: {bytes} bytes")]
     Length {
-        /// The kind.
         kind: Kind,
-        /// The length of its payload.
+        /// The length of the payload.
         bytes: usize,
     },
-    /// Its checksum covers more or less than that of its kind may.
+    /// The checksum covers more or fewer bytes than the frame type allows.
     #[error("invalid checksum coverage for a {kind:?} frame: {bytes} bytes")]
     Covered {
-        /// The kind.
         kind: Kind,
-        /// What is covered.
+        /// The number of covered bytes.
         bytes: usize,
     },
-    /// A service where none belongs.
+    /// A frame other than Call or Open names a service.
     #[error("unexpected service id in a {0:?} frame")]
     Service(Kind),
-    /// The payload is none of its kind.
+    /// The payload is malformed for the frame type.
     #[error("malformed payload in a {0:?} frame")]
     Payload(Kind),
 }
@@ -146,7 +146,7 @@ impl Kind {
         Self::ALL.into_iter().find(|kind| *kind as u8 == byte)
     }
 
-    /// How long its payload may be.
+    /// The valid payload lengths for this frame type.
     fn bytes(self) -> std::ops::RangeInclusive<usize> {
         match self {
             Self::Call | Self::Answer | Self::Data => 0..=BODY_BYTES_MAX,
@@ -162,7 +162,7 @@ impl Kind {
 // === impl Header ===
 
 impl Header {
-    /// The header of a payload.
+    /// Builds the header for `payload`, including the payload's checksum.
     pub fn of(version: u8, kind: Kind, service: Service, id: u64, payload: &Message) -> Self {
         Self {
             version,
@@ -175,7 +175,7 @@ impl Header {
         }
     }
 
-    /// Its bytes.
+    /// Encodes the header and appends the header's checksum.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let length = |bytes| {
             u32::to_le_bytes(
@@ -195,10 +195,11 @@ impl Header {
         out
     }
 
-    /// Reads a header on a connection of `version`.
+    /// Decodes a header on a connection of `version`.
     ///
     /// # Errors
-    /// It is damaged, unknown, or announces more or less than its kind may have.
+    /// The header is corrupt, has an unknown version or type, or announces a length that the type
+    /// does not allow.
     pub fn decode(bytes: &[u8; HEADER_BYTES], version: u8) -> Result<Self, FrameError> {
         let [
             l0,
@@ -261,10 +262,10 @@ impl Header {
         })
     }
 
-    /// Checks that `payload` is what the header announced, as far as that is covered.
+    /// Checks the length of `payload`, and the checksum of the covered bytes.
     ///
     /// # Errors
-    /// It is not.
+    /// The length or the checksum differs from the header.
     pub fn check(&self, payload: &[u8]) -> Result<(), FrameError> {
         let covered = payload.get(..self.covered_bytes);
         let is_right = covered.is_some_and(|covered| crc32c::crc32c(covered) == self.covered_crc);
@@ -278,15 +279,15 @@ impl Header {
 // === impl Failure ===
 
 impl Failure {
-    /// Its payload.
+    /// Encodes the payload of a [`Kind::Fail`].
     pub fn encode(self) -> Bytes {
         Bytes::copy_from_slice(&(self as u16).to_le_bytes())
     }
 
-    /// Reads the payload of a [`Kind::Fail`].
+    /// Decodes the payload of a [`Kind::Fail`].
     ///
     /// # Errors
-    /// It is none of this version.
+    /// The payload is not a failure that this version knows.
     pub fn decode(payload: &[u8]) -> Result<Self, FrameError> {
         match payload {
             [1, 0] => Ok(Self::NoService),
@@ -296,7 +297,8 @@ impl Failure {
     }
 }
 
-/// The payload of a [`Kind::Reject`] or [`Kind::Close`]; the text is cut where it is too long.
+/// Encodes the payload of a [`Kind::Reject`] or [`Kind::Close`]. A text that is too long is
+/// truncated.
 pub fn encode_rejection(rejection: &Rejection) -> Bytes {
     let mut end = rejection.text.len().min(REJECTION_TEXT_BYTES_MAX);
     while !rejection.text.is_char_boundary(end) {
@@ -308,10 +310,10 @@ pub fn encode_rejection(rejection: &Rejection) -> Bytes {
     out.into()
 }
 
-/// Reads the payload of a [`Kind::Reject`] or [`Kind::Close`].
+/// Decodes the payload of a [`Kind::Reject`] or [`Kind::Close`].
 ///
 /// # Errors
-/// It is none.
+/// The code is missing, or the text is not UTF-8.
 pub fn decode_rejection(kind: Kind, payload: &[u8]) -> Result<Rejection, FrameError> {
     let (code, text) = payload
         .split_first_chunk()
@@ -323,10 +325,10 @@ pub fn decode_rejection(kind: Kind, payload: &[u8]) -> Result<Rejection, FrameEr
     })
 }
 
-/// Reads the payload of a [`Kind::Credit`].
+/// Decodes the payload of a [`Kind::Credit`].
 ///
 /// # Errors
-/// It is none.
+/// The payload is not four bytes long.
 pub fn decode_credit(payload: &[u8]) -> Result<u32, FrameError> {
     let bytes = payload
         .try_into()

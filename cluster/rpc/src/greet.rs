@@ -1,4 +1,4 @@
-//! The handshake on a stream of bytes, inside TLS where that is used.
+//! Runs the handshake over a byte stream, inside TLS if TLS is used.
 
 use mainstem_env::Stream;
 use mainstem_record::BrokerId;
@@ -9,16 +9,17 @@ use crate::{
     admission::Admission,
     connection::Side,
     handshake::{self, Dialler, Listener, Local, PREFIX_BYTES, Remote, rest_bytes},
-    shared::Shared,
+    shared::PeersState,
     tls::{Tls, begins_tls},
 };
 
-/// The other node, its place, and the stream that carries frames from here on.
+/// The result of a handshake: the peer, the connection's slot, and the stream that carries the
+/// frames.
 pub(crate) type Greeted = (Remote, Admission, Box<dyn Stream>);
 
 type Prefix = [u8; PREFIX_BYTES];
 
-/// One message, and no byte more.
+/// Reads exactly one handshake message, and no byte more.
 async fn read(stream: &mut dyn Stream) -> Result<Vec<u8>, HandshakeError> {
     let prefix = read_prefix(stream).await?;
     read_rest(stream, prefix).await
@@ -31,7 +32,7 @@ async fn read_prefix(stream: &mut dyn Stream) -> Result<Prefix, HandshakeError> 
     Ok(prefix)
 }
 
-/// The message that begins with `prefix`.
+/// Reads the rest of the message that begins with `prefix`, and returns the whole message.
 async fn read_rest(stream: &mut dyn Stream, prefix: Prefix) -> Result<Vec<u8>, HandshakeError> {
     let mut message = vec![0; PREFIX_BYTES + rest_bytes(&prefix)?];
     let (head, tail) = message.split_at_mut(PREFIX_BYTES);
@@ -47,9 +48,9 @@ async fn write(stream: &mut dyn Stream, message: &[u8]) -> Result<(), HandshakeE
     stream.flush().await.map_err(ended)
 }
 
-/// The dialler's side; in plain text without `tls`.
+/// Runs the dialler's side of the handshake, in plain text if `tls` is `None`.
 pub(crate) async fn dialled(
-    shared: &Shared,
+    shared: &PeersState,
     mut stream: Box<dyn Stream>,
     tls: Option<&Tls>,
     lane: Lane,
@@ -75,9 +76,10 @@ pub(crate) async fn dialled(
     Ok((remote, admission, stream))
 }
 
-/// The listener's side; the first bytes show whether TLS is used. A dialler that is not wanted is told why.
+/// Runs the listener's side of the handshake. The first bytes show whether TLS is used. A rejected
+/// dialler is told the reason.
 pub(crate) async fn accepted(
-    shared: &Shared,
+    shared: &PeersState,
     mut stream: Box<dyn Stream>,
     id: u64,
 ) -> Result<Greeted, HandshakeError> {
@@ -93,7 +95,7 @@ pub(crate) async fn accepted(
         Ok((remote, admission)) => Ok((remote, admission, stream)),
         Err(HandshakeError::Ended) => Err(HandshakeError::Ended),
         Err(error) => {
-            // It may be gone.
+            // The dialler may be gone, so errors are ignored.
             let _ = write(&mut *stream, &handshake::reject(&error)).await;
             let _ = stream.shutdown().await;
             Err(error)
@@ -102,7 +104,7 @@ pub(crate) async fn accepted(
 }
 
 async fn accept(
-    shared: &Shared,
+    shared: &PeersState,
     stream: &mut dyn Stream,
     local: Local,
     prefix: Prefix,

@@ -1,4 +1,4 @@
-//! Who is who: addresses, identities and the secret.
+//! The addresses and identities of nodes, and the cluster's secret.
 
 use std::{fmt, net::SocketAddr, sync::Arc};
 
@@ -7,45 +7,46 @@ use uuid::Uuid;
 
 use crate::PeersError;
 
-/// The longest address: the longest name of DNS (RFC 1035, 2.3.4), a colon and a port.
+/// The longest address: the longest DNS name (RFC 1035, 2.3.4), a colon and a port.
 pub const ADDRESS_BYTES_MAX: usize = 255 + 1 + 5;
 /// The longest cluster id.
 pub const CLUSTER_ID_BYTES_MAX: usize = 64;
-/// The shortest secret. Whoever records one handshake may try secrets against it at leisure.
+/// The shortest secret. An attacker who records one handshake can try secrets against the recording
+/// offline.
 pub const SECRET_BYTES_MIN: usize = 16;
 /// The longest secret.
 pub const SECRET_BYTES_MAX: usize = 1024;
 
-/// Where a node listens for its peers: `host:port`, the host a name or an IP address (IPv6 in
-/// brackets). Resolved each time that a connection is made.
+/// The `host:port` at which a node listens for peers. The host is a name or an IP address (IPv6 in
+/// brackets), and is resolved for each new connection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PeerAddress(Arc<str>);
 
-/// The other end of a connection, as the handshake proved it.
+/// The other end of a connection, as authenticated by the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerIdentity {
-    /// Its node id.
     pub node: BrokerId,
-    /// The id of its data directory: another one under the same node id is another node.
+    /// The id of the peer's data directory. The same node id with another directory is a different
+    /// node.
     pub directory_id: Uuid,
-    /// The id of its cluster; empty while it does not know one.
+    /// The peer's cluster id; empty while the peer does not know it.
     pub cluster_id: String,
-    /// Where its bytes come from or go to.
+    /// The remote address of the socket.
     pub address: SocketAddr,
 }
 
-/// What all nodes of a cluster know and nobody else: [`SECRET_BYTES_MIN`] to [`SECRET_BYTES_MAX`]
-/// bytes. Never shown.
+/// The secret that all nodes of a cluster share, of [`SECRET_BYTES_MIN`] to [`SECRET_BYTES_MAX`]
+/// bytes. `Debug` never shows the bytes.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Arc<[u8]>);
 
 // === impl PeerAddress ===
 
 impl PeerAddress {
-    /// Reads `host:port`.
+    /// Parses `host:port`.
     ///
     /// # Errors
-    /// It is no such text, or longer than [`ADDRESS_BYTES_MAX`].
+    /// The text has another form, or is longer than [`ADDRESS_BYTES_MAX`].
     pub fn parse(text: &str) -> Result<Self, PeersError> {
         let wrong = || PeersError::Address {
             text: text.chars().take(ADDRESS_BYTES_MAX).collect(),
@@ -70,7 +71,7 @@ impl PeerAddress {
         Ok(Self(text.into()))
     }
 
-    /// `host:port`.
+    /// Returns the address as `host:port`.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -103,10 +104,10 @@ impl fmt::Display for PeerIdentity {
 // === impl Secret ===
 
 impl Secret {
-    /// Takes the bytes of a secret.
+    /// Creates a secret from its bytes.
     ///
     /// # Errors
-    /// It is too short or too long.
+    /// The secret is too short or too long.
     pub fn new(bytes: &[u8]) -> Result<Self, PeersError> {
         if !(SECRET_BYTES_MIN..=SECRET_BYTES_MAX).contains(&bytes.len()) {
             return Err(PeersError::SecretLength { bytes: bytes.len() });

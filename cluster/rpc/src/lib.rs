@@ -6,34 +6,35 @@
 //! ```
 //!
 //! # Concepts
-//! - A **service** is a number that a [`Handler`] stands behind; what its bodies mean, and their
-//!   version, is its own matter. Each belongs to a **lane**: a pair of nodes has one connection
-//!   for control and one for data in each direction that is needed, so that a heartbeat never waits
-//!   behind a segment.
-//! - A connection begins with a **handshake** ([`handshake`]): both sides prove that they know the
-//!   cluster's secret before anything else of them is read, then agree that they are two different
-//!   nodes of one cluster. After it there are **frames** ([`frame`]) and nothing else.
+//! - A **service** is a number that identifies a [`Handler`]. Each service defines the meaning and
+//!   the version of its bodies, and belongs to a **lane**. A pair of nodes has one control
+//!   connection and one data connection in each direction that is needed, so that a heartbeat never
+//!   waits behind a segment.
+//! - A connection begins with a **handshake** ([`handshake`]). Both sides prove that they know the
+//!   cluster's secret before anything else is read, and then agree that they are two different
+//!   nodes of one cluster. After the handshake, a connection carries only **frames** ([`frame`]).
 //! - With **TLS** ([`TlsMode`]) the handshake and the frames are encrypted, and the proofs of the
 //!   secret are bound to the TLS session.
-//! - A **call** has one answer, at most one execution, and a time limit. Its error says whether it
-//!   may have been executed ([`CallError::is_outcome_unknown`]).
-//! - A **stream** carries messages both ways, in order, with credit in bytes.
-//! - A **link** is the way to one node on one lane. It is dialled when it is first needed, and from
-//!   then on again whenever it is lost, with bounded back-off; meanwhile calls fail at once. So a
-//!   process that is gone is known by its refused connections ([`Peers::refused`]), and one that
-//!   stands still by its silence ([`SILENCE_MAX`]).
+//! - A **call** has one answer, at most one execution, and a timeout. A call's error says whether
+//!   the call may have been executed ([`CallError::is_outcome_unknown`]).
+//! - A **stream** carries messages both ways, in order, with flow-control credit in bytes.
+//! - A **link** maintains the connection to one node on one lane. A link dials on first use, and
+//!   redials with bounded backoff whenever the connection is lost. Meanwhile calls fail at once. So
+//!   a process that is gone is detected by refused connections ([`Peers::refused`]), and a paused
+//!   process by silence ([`SILENCE_MAX`]).
 //!
 //! # Invariants
-//! - What a frame announces makes room for 1 MiB at most, what has arrived for the rest; before the
-//!   handshake is through it is 1 KiB, and for a message of TLS 64 KiB. Every kind of frame has a bound.
-//!   All queues are bounded in bytes; who is asked more than it may do says so
-//!   ([`CallError::Busy`]), and does not read from who does not read.
-//! - Time, network, tasks and randomness come from the injected environment, maps have an order,
-//!   and nothing races for the sake of speed: the same world gives the same bytes, TLS apart.
+//! - A frame's announced length allocates at most 1 MiB, and any more memory is allocated only as
+//!   bytes arrive. Before the handshake completes the limit is 1 KiB, and for a TLS message 64 KiB.
+//!   Every frame type has a maximum length. All queues are bounded in bytes. A node that gets too
+//!   many requests answers [`CallError::Busy`], and stops reading from a peer that does not read.
+//! - Time, network, tasks and randomness come from the injected environment, maps are ordered, and
+//!   nothing races for the sake of speed. So the same simulated world gives the same bytes, except
+//!   with TLS.
 //!
-//! The protocol is written down byte by byte in `docs/internals/rpc.md`; why it is our own, in
-//! `docs/decisions/0024-own-framing-between-nodes.md`. Nothing of metadata, Raft, segments or
-//! placement may live here.
+//! `docs/internals/rpc.md` specifies the protocol byte by byte, and
+//! `docs/decisions/0024-own-framing-between-nodes.md` explains why Mainstem has its own. This crate
+//! must not know about metadata, Raft, segments or placement.
 
 mod admission;
 mod connection;
@@ -75,9 +76,9 @@ pub use tls::TlsMode;
 
 /// The longest body of a call, an answer or a message of a stream.
 pub const BODY_BYTES_MAX: usize = 16 << 20;
-/// The longest first words of a stream.
+/// The longest payload with which a stream is opened.
 pub const HELLO_BYTES_MAX: usize = 64 << 10;
-/// The longest text of a refusal.
+/// The longest text of a rejection.
 pub const REJECTION_TEXT_BYTES_MAX: usize = 1024;
-/// How long opening a stream may take.
+/// The timeout for opening a stream.
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(3);

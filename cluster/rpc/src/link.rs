@@ -1,5 +1,5 @@
-//! The way to one node on one lane: dialled when it is first needed, and from then on again each
-//! time that it is lost, so that it is known at once whether the node is still there.
+//! A link maintains the connection to one node on one lane. The link dials on first use and redials
+//! whenever the connection is lost, so that callers know at once whether the node is reachable.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -14,41 +14,41 @@ use crate::{
     connection::{Connection, Side},
     greet,
     listener::HANDSHAKE_TIMEOUT,
-    shared::{Admitted, Shared},
+    shared::{Admitted, PeersState},
     tls::Tls,
 };
 
-/// How long connecting may take, names included.
+/// The timeout for connecting, including name resolution.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause after the first dial that fails; it doubles up to [`BACKOFF_MAX`]. A random part of up
-/// to a quarter is added, so that nodes do not dial in step.
+/// The pause after the first failed dial. The pause doubles up to [`BACKOFF_MAX`]. A random jitter
+/// of up to a quarter is added, so that nodes do not dial in step.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// The longest pause between two dials, without its random part.
+/// The longest pause between two dials, without the jitter.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// A connection that lasted so long was good: the next dial follows its end at once.
+/// After a connection that lasted this long, the next dial starts without a pause.
 const GOOD_AFTER: Duration = Duration::from_secs(1);
-/// Addresses of a name that are tried.
+/// The most resolved addresses of a name that are tried.
 const ADDRESSES_MAX: usize = 4;
 
-/// The way to one node on one lane.
+/// The redialled connection to one node on one lane.
 #[derive(Debug)]
 pub(crate) struct Link {
     node: BrokerId,
     lane: Lane,
-    state: Mutex<State>,
-    /// The state changed.
+    state: Mutex<LinkState>,
+    /// Notified when the state changes.
     changed: Notify,
-    /// The next dial should not be waited for.
+    /// Notified to skip the pause before the next dial.
     hurry: Notify,
-    /// Cancelled when the node is no longer one of the cluster, or this node stops.
+    /// Cancelled when the peer leaves the cluster, or this node stops.
     pub(crate) stop: CancellationToken,
 }
 
 #[derive(Debug)]
-enum State {
+enum LinkState {
     Dialling,
     Up(Arc<Connection>),
-    /// It failed and will be dialled again; nobody waits for that.
+    /// The last dial failed. The link will redial, but callers do not wait for that.
     Down(Unreachable),
     Over,
 }
@@ -60,57 +60,58 @@ impl Link {
         Arc::new(Self {
             node,
             lane,
-            state: Mutex::new(State::Dialling),
+            state: Mutex::new(LinkState::Dialling),
             changed: Notify::new(),
             hurry: Notify::new(),
             stop,
         })
     }
 
-    /// The connection, waited for while it is dialled.
+    /// Returns the connection, and waits while the link is dialling. Fails at once while the link
+    /// is down.
     pub(crate) async fn connection(&self) -> Result<Arc<Connection>, CallError> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             match &*self.state.lock() {
-                State::Up(connection) => return Ok(Arc::clone(connection)),
-                State::Down(why) => return Err(CallError::Unreachable(why.clone())),
-                State::Over => return Err(CallError::Closed),
-                State::Dialling => {}
+                LinkState::Up(connection) => return Ok(Arc::clone(connection)),
+                LinkState::Down(why) => return Err(CallError::Unreachable(why.clone())),
+                LinkState::Over => return Err(CallError::Closed),
+                LinkState::Dialling => {}
             }
             changed.await;
         }
     }
 
-    /// Whether it has a connection, which a node that is silent for 3 s loses.
+    /// Whether the link has a connection. A node that is silent for 3 s loses the connection.
     pub(crate) fn is_up(&self) -> bool {
-        matches!(*self.state.lock(), State::Up(_))
+        matches!(*self.state.lock(), LinkState::Up(_))
     }
 
-    /// The node is there, as far as is known: dials without a pause.
+    /// Redials without a pause if the link is down, because the node is likely reachable.
     pub(crate) fn hurry(&self) {
-        if matches!(*self.state.lock(), State::Down(_)) {
+        if matches!(*self.state.lock(), LinkState::Down(_)) {
             self.hurry.notify_one();
         }
     }
 
-    fn set(&self, state: State) {
+    fn set(&self, state: LinkState) {
         *self.state.lock() = state;
         self.changed.notify_waiters();
     }
 
-    /// Dials and dials again until stopped.
-    pub(crate) async fn run(self: Arc<Self>, shared: Arc<Shared>) {
+    /// Dials and redials until the link is stopped.
+    pub(crate) async fn run(self: Arc<Self>, shared: Arc<PeersState>) {
         let stop = self.stop.clone();
         stop.run_until_cancelled(self.dial_for_ever(&shared)).await;
-        let last = std::mem::replace(&mut *self.state.lock(), State::Over);
+        let last = std::mem::replace(&mut *self.state.lock(), LinkState::Over);
         self.changed.notify_waiters();
-        if let State::Up(connection) = last {
+        if let LinkState::Up(connection) = last {
             connection.close();
         }
     }
 
-    async fn dial_for_ever(&self, shared: &Arc<Shared>) {
+    async fn dial_for_ever(&self, shared: &Arc<PeersState>) {
         let mut backoff = BACKOFF_MIN;
         let mut last_failure = None;
         loop {
@@ -121,15 +122,16 @@ impl Link {
                     self.serve(shared, made, stream).await;
                     if shared.env.now().saturating_sub(made_at) >= GOOD_AFTER {
                         backoff = BACKOFF_MIN;
-                        self.set(State::Dialling);
+                        self.set(LinkState::Dialling);
                         continue;
                     }
                     let why = "the previous connection closed immediately".to_owned();
-                    self.set(State::Down(Unreachable::Failed(why)));
+                    self.set(LinkState::Down(Unreachable::Failed(why)));
                 }
                 Err(why) => {
-                    // Who is told of the change finds it.
-                    self.set(State::Down(why.clone()));
+                    // The state is set first, so that a task that is notified of the change sees
+                    // the new state.
+                    self.set(LinkState::Down(why.clone()));
                     self.failed(shared, why, &mut last_failure);
                 }
             }
@@ -140,26 +142,28 @@ impl Link {
                 () = pause => {}
             }
             backoff = (backoff * 2).min(BACKOFF_MAX);
-            // Callers go on being told why, rather than wait for a dial that likely fails too.
+            // The state stays `Down`, so callers get the reason instead of waiting for a dial that
+            // likely fails too.
         }
     }
 
-    /// Uses a connection until it ends.
-    async fn serve(&self, shared: &Arc<Shared>, made: Admitted, stream: Box<dyn Stream>) {
-        self.set(State::Up(Arc::clone(&made.0)));
+    /// Runs a connection until it ends.
+    async fn serve(&self, shared: &Arc<PeersState>, made: Admitted, stream: Box<dyn Stream>) {
+        self.set(LinkState::Up(Arc::clone(&made.0)));
         shared.reached(self.node);
-        // A task of its own: when this link is stopped the connection still says farewell.
+        // The connection has its own task, so that it still sends a Close frame when this link is
+        // stopped.
         let shared_ = Arc::clone(shared);
         let (end, ended) = tokio::sync::oneshot::channel::<()>();
         shared.spawn("peer-dialled", async move {
             shared_.run_connection(made, stream).await;
             drop(end);
         });
-        // An error is all that ever comes: the sender is dropped.
+        // The sender is only ever dropped, so the result is always an error.
         let _ = ended.await;
     }
 
-    fn failed(&self, shared: &Shared, why: Unreachable, last: &mut Option<Unreachable>) {
+    fn failed(&self, shared: &PeersState, why: Unreachable, last: &mut Option<Unreachable>) {
         shared.metrics.dial_failed(&why);
         shared.not_reached(self.node, &why);
         let (node, lane) = (self.node, self.lane.name());
@@ -171,16 +175,16 @@ impl Link {
         *last = Some(why);
     }
 
-    async fn dial(&self, shared: &Shared) -> Result<(Admitted, Box<dyn Stream>), Unreachable> {
+    async fn dial(&self, shared: &PeersState) -> Result<(Admitted, Box<dyn Stream>), Unreachable> {
         let address = shared.address(self.node).ok_or(Unreachable::NoAddress)?;
         dial(shared, &address, self.lane, Some(self.node)).await
     }
 }
 
-/// Connects and shakes hands. Under [`TlsMode::Prefer`] every dial tries TLS first, so it is used as soon
-/// as the other node has restarted with it.
+/// Connects and runs the handshake. Under [`TlsMode::Prefer`] every dial tries TLS first, so TLS is
+/// used as soon as the peer has restarted with TLS.
 pub(crate) async fn dial(
-    shared: &Shared,
+    shared: &PeersState,
     address: &PeerAddress,
     lane: Lane,
     expected: Option<BrokerId>,
@@ -199,7 +203,7 @@ pub(crate) async fn dial(
 }
 
 async fn dial_with(
-    shared: &Shared,
+    shared: &PeersState,
     address: &PeerAddress,
     tls: Option<&Tls>,
     lane: Lane,
@@ -217,7 +221,7 @@ async fn dial_with(
 }
 
 async fn connect(
-    shared: &Shared,
+    shared: &PeersState,
     address: &PeerAddress,
 ) -> Result<(Box<dyn Stream>, SocketAddr), Unreachable> {
     let resolved = shared.env.net.resolve(address.as_str()).await;

@@ -1,4 +1,5 @@
-//! The listener: whoever connects has little time and little room until it has proven itself.
+//! The listener for peer connections. Until a connection has authenticated, it gets little time and
+//! little memory.
 
 use std::{collections::BTreeMap, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -6,31 +7,32 @@ use mainstem_env::{Listener, Stream};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::{HandshakeError, connection::Side, greet, shared::Shared};
+use crate::{HandshakeError, connection::Side, greet, shared::PeersState};
 
-/// Connections that have not proven themselves yet. A newer one takes the place of the oldest, so
-/// that whoever connects and says nothing keeps nobody out.
+/// The most connections that have not completed the handshake. A new connection evicts the oldest,
+/// so that silent connections cannot lock out real peers.
 pub const HANDSHAKES_MAX: usize = 64;
-/// How long a handshake may take on both sides, that of TLS included.
+/// The timeout of a handshake on either side, including the TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause after an accept that failed for want of something.
+/// The pause after an accept that failed for lack of a resource.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// At most one warning of refused handshakes in this time; metrics count them all.
+/// The shortest interval between warnings about rejected handshakes. The metrics count every
+/// rejection.
 const WARN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Handshakes under way, by the ids of connections, which grow.
+/// The handshakes in flight, by connection id. Ids increase, so the first is the oldest.
 #[derive(Debug, Default)]
-struct Greeting {
+struct PendingHandshakes {
     tokens: Mutex<BTreeMap<u64, CancellationToken>>,
 }
 
-/// Ends with the listener's task.
-struct Listening(Arc<Shared>);
+/// A guard that is dropped when the listener's task ends.
+struct Listening(Arc<PeersState>);
 
-/// Accepts until the peers are closed.
-pub(crate) async fn run(shared: Arc<Shared>, listener: Box<dyn Listener>) {
+/// Accepts connections until the peers are closed.
+pub(crate) async fn run(shared: Arc<PeersState>, listener: Box<dyn Listener>) {
     let _listening = Listening(Arc::clone(&shared));
-    let greeting = Arc::new(Greeting::default());
+    let greeting = Arc::new(PendingHandshakes::default());
     let stop = shared.stop.clone();
     while let Some(result) = stop.run_until_cancelled(listener.accept()).await {
         match result {
@@ -48,8 +50,8 @@ pub(crate) async fn run(shared: Arc<Shared>, listener: Box<dyn Listener>) {
 }
 
 impl Drop for Listening {
-    /// Peers that close answer what they were asked before. Those of a simulated process that is killed
-    /// close never.
+    /// Drops the handlers if the task ends without a close, as when a simulated process is killed.
+    /// Peers that close normally first answer the calls in flight.
     fn drop(&mut self) {
         if !self.0.stop.is_cancelled() {
             self.0.server.forget();
@@ -57,7 +59,8 @@ impl Drop for Listening {
     }
 }
 
-/// Whether only the connection is gone already: who connects and resets must not slow down others.
+/// Whether the error concerns only one connection. A client that connects and resets must not slow
+/// down others.
 fn concerns_one_connection(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionReset, Interrupted, NotConnected};
     let kind = error.kind();
@@ -68,8 +71,8 @@ fn concerns_one_connection(error: &io::Error) -> bool {
 }
 
 fn accepted(
-    shared: &Arc<Shared>,
-    greeting: &Arc<Greeting>,
+    shared: &Arc<PeersState>,
+    greeting: &Arc<PendingHandshakes>,
     stream: Box<dyn Stream>,
     address: SocketAddr,
 ) {
@@ -93,11 +96,11 @@ fn accepted(
     });
 }
 
-/// What a greeted connection goes on as.
+/// An admitted connection with its byte stream.
 type Greeted = (crate::shared::Admitted, Box<dyn Stream>);
 
 async fn greet(
-    shared: &Shared,
+    shared: &PeersState,
     stream: Box<dyn Stream>,
     address: SocketAddr,
     id: u64,
@@ -121,10 +124,11 @@ async fn greet(
     }
 }
 
-// === impl Greeting ===
+// === impl PendingHandshakes ===
 
-impl Greeting {
-    /// Takes a place; gives the one that must go for it.
+impl PendingHandshakes {
+    /// Registers a handshake. Returns the token of the oldest handshake if that one must be
+    /// evicted.
     fn enter(&self, id: u64, token: CancellationToken) -> Option<CancellationToken> {
         let mut tokens = self.tokens.lock();
         let oldest = match tokens.len() >= HANDSHAKES_MAX {

@@ -1,5 +1,5 @@
-//! What is sent: bytes that need not lie together, so that batches go from the log to a socket without a copy
-//! and, since they have checksums of their own, without being read.
+//! An outgoing payload that need not be contiguous. Batches go from the log to a socket without a
+//! copy, and without being read, since batches have their own checksums.
 
 use bytes::{Bytes, BytesMut};
 use mainstem_env::FilePosition;
@@ -7,46 +7,48 @@ use mainstem_env::FilePosition;
 /// The payload of a frame, in parts.
 #[derive(Debug, Clone, Default)]
 pub struct Message {
-    /// What the checksum of the frame covers.
+    /// The bytes that the frame's checksum covers.
     covered: Bytes,
-    /// What comes after it, and is checked by its receiver.
+    /// The parts after `covered`, which the receiver verifies itself.
     checked: Vec<(Bytes, Option<FilePosition>)>,
     bytes: usize,
 }
 
 impl Message {
-    /// Adds a part at the end whose receiver checks it by itself: the checksum of the frame leaves it out.
+    /// Appends a part that the receiver verifies itself, so the frame's checksum leaves the part
+    /// out.
     ///
-    /// `stored` says where the page cache has the same bytes: a long part is then sent from there. If the file is
-    /// cut meanwhile, zeros may arrive in place of some.
+    /// `stored` gives the file position at which the page cache has the same bytes. A long part is
+    /// then sent from there. If the file is truncated meanwhile, zeros may arrive in place of some
+    /// bytes.
     pub fn push_checked(&mut self, part: Bytes, stored: Option<FilePosition>) {
         self.bytes += part.len();
         self.checked.push((part, stored));
     }
 
-    /// Bytes of all parts.
+    /// The total length of all parts, in bytes.
     pub fn len(&self) -> usize {
         self.bytes
     }
 
-    /// Whether it has no bytes.
+    /// Whether the message has no bytes.
     pub fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
-    /// The part that the checksum of the frame covers: the first.
+    /// The first part, which the frame's checksum covers.
     pub fn covered(&self) -> &[u8] {
         &self.covered
     }
 
-    /// Its parts in order, and where each is stored.
+    /// Iterates over the parts in order, each with its file position, if any.
     pub(crate) fn parts(&self) -> impl Iterator<Item = (&Bytes, Option<&FilePosition>)> {
         let checked = self.checked.iter();
         std::iter::once((&self.covered, None))
             .chain(checked.map(|(part, stored)| (part, stored.as_ref())))
     }
 
-    /// All of it as its receiver gets it: a copy, if there are several parts.
+    /// Returns the message as the receiver gets it. Copies the bytes if there are several parts.
     pub fn into_bytes(self) -> Bytes {
         if self.checked.is_empty() {
             return self.covered;

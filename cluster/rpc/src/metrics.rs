@@ -1,4 +1,5 @@
-//! What is counted. Labels are lanes, sides and reasons of this code: bounded.
+//! The metrics of peer connections. All label values are constants of this crate, so their number
+//! is bounded.
 
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 

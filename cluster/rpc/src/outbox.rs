@@ -1,5 +1,5 @@
-//! What waits to be written to a connection: bounded in bytes, so that whoever sends waits for a
-//! peer that does not read.
+//! The queue of frames to be written to a connection. The queue is bounded in bytes, so senders
+//! wait when the peer does not read.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -11,25 +11,25 @@ use crate::{
     frame::{HEADER_BYTES, Header, Kind},
 };
 
-/// Bytes that wait in one connection, beyond what the operating system holds. A frame that is
-/// longer takes it all.
+/// The most bytes queued for one connection, beyond the operating system's buffers. A longer frame
+/// takes all of the room.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
-/// Bytes of what the reader itself answers. They wait for no bodies, so that a peer that reads is
-/// never taken for a silent one.
+/// The room for the replies that the reader itself sends. These replies never wait for room behind
+/// bodies, so a peer that reads is never mistaken for a silent one.
 const REPLIES_BYTES_MAX: usize = 64 << 10;
-/// Bytes that are written at once.
+/// The approximate number of bytes in one write.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// A frame that waits.
+/// A queued frame.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     pub(crate) header: Header,
     pub(crate) payload: Message,
-    /// Room that is free again when the frame is written.
+    /// The frame's room, which is freed when the frame is written.
     room: Option<Room>,
 }
 
-/// Room for a frame.
+/// Reserved room in the outbox for one frame.
 #[derive(Debug)]
 pub(crate) struct Room(#[expect(dead_code, reason = "held for its drop")] OwnedSemaphorePermit);
 
@@ -45,7 +45,8 @@ pub(crate) struct Outbox {
 
 #[derive(Debug, Default)]
 struct Queue {
-    /// Pongs, pings and credit: they pass what waits. One pong and one ping at most.
+    /// Pongs, pings and credit, which overtake the ordered frames. Holds at most one pong and one
+    /// ping.
     urgent: VecDeque<Outgoing>,
     ordered: VecDeque<Outgoing>,
     is_closed: bool,
@@ -64,7 +65,7 @@ impl Outbox {
         }
     }
 
-    /// A frame of this connection, with its checksum.
+    /// Builds a frame for this connection, with the checksum.
     pub(crate) fn frame(&self, kind: Kind, id: u64, payload: impl Into<Message>) -> Outgoing {
         let payload = payload.into();
         Outgoing {
@@ -81,7 +82,8 @@ impl Outbox {
         room.ok().map(Room)
     }
 
-    /// The same for the reader, which waits only for replies of its own.
+    /// As [`Outbox::reserve`], but from the reader's separate room, so that the reader waits only
+    /// for its own replies.
     pub(crate) async fn reserve_reply(&self, bytes: usize) -> Option<Room> {
         let room = Arc::clone(&self.replies).acquire_many_owned(bytes as u32);
         room.await.ok().map(Room)
@@ -93,7 +95,7 @@ impl Outbox {
         self.push_small(frame);
     }
 
-    /// Queues a frame of which there can be only few, by its kind: it needs no room.
+    /// Queues a frame without room. Only for frame types of which there can be only a few.
     pub(crate) fn push_small(&self, frame: Outgoing) {
         let mut queue = self.queue.lock();
         if queue.is_closed {
@@ -111,7 +113,8 @@ impl Outbox {
         self.ready.notify_one();
     }
 
-    /// What to write next; empty when the last frame was taken and none will follow. Cancel safe.
+    /// Waits for the next frames to write. Returns no frames once the outbox is closed and drained.
+    /// Cancel safe.
     pub(crate) async fn next(&self) -> Vec<Outgoing> {
         loop {
             {
@@ -125,7 +128,7 @@ impl Outbox {
         }
     }
 
-    /// Takes no more frames; what waits may still be written.
+    /// Stops accepting frames. The queued frames may still be written.
     pub(crate) fn close(&self) {
         self.queue.lock().is_closed = true;
         self.room.close();

@@ -1,4 +1,4 @@
-//! The peers of a node.
+//! [`Peers`], the handle through which a node calls and serves the other nodes.
 
 use std::{
     collections::BTreeMap,
@@ -20,50 +20,50 @@ use uuid::Uuid;
 use crate::{
     BODY_BYTES_MAX, CallError, HELLO_BYTES_MAX, Handler, OPEN_TIMEOUT, PeerAddress, PeerIdentity,
     PeerStream, PeersError, Secret, Service, TlsMode, Unreachable, connection::Connection, link,
-    listener, metrics::Metrics, shared::Shared, tls::Tls,
+    listener, metrics::Metrics, shared::PeersState, tls::Tls,
 };
 
-/// How long [`Peers::close`] waits for handlers and connections to end.
+/// The longest time that [`Peers::close`] waits for handlers and connections to end.
 pub const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Who this node is, for its peers.
+/// This node's identity and settings for peer connections.
 #[derive(Debug, Clone)]
 pub struct PeersOptions {
-    /// Its node id.
     pub node: BrokerId,
-    /// The id of its data directory.
+    /// The id of this node's data directory.
     pub directory_id: Uuid,
-    /// Where to listen; port 0 takes a free one. Without, this node only dials.
+    /// The address to listen on; port 0 picks a free port. With `None`, this node only dials.
     pub listen: Option<SocketAddr>,
-    /// The cluster's secret; needed where any address is none of loopback.
+    /// The cluster's secret. Required for any address other than loopback.
     pub secret: Option<Secret>,
     /// Whether connections use TLS.
     pub tls: TlsMode,
 }
 
-/// A node that refuses connections: its machine answers, but nobody listens.
+/// The record of a node that refuses TCP connections: the host answers, but nothing listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RefusedConnections {
-    /// When the first refusal since the last connection came ([`Env::now`]).
+    /// The time of the first refused attempt since the last connection, by [`Env::now`].
     pub since: Duration,
-    /// How many came since.
+    /// The number of refused attempts since the last connection.
     pub attempts: u64,
 }
 
 /// The connections to and from the other nodes. Cheap to clone; ends with [`Self::close`].
 #[derive(Clone)]
 pub struct Peers {
-    shared: Arc<Shared>,
+    shared: Arc<PeersState>,
     local_addr: Option<SocketAddr>,
 }
 
 // === impl Peers ===
 
 impl Peers {
-    /// Listens, if asked to, and dials when there is something to say.
+    /// Starts listening if `options` has an address. Other nodes are dialled on first use.
     ///
     /// # Errors
-    /// The address cannot be bound, or needs a secret; TLS cannot be set up; the metrics are registered already.
+    /// The address cannot be bound or needs a secret, TLS cannot be set up, or the metrics are
+    /// registered already.
     pub fn start<'a>(
         env: &'a Env,
         options: PeersOptions,
@@ -83,7 +83,7 @@ impl Peers {
                 None => None,
             };
             let tls = (options.tls != TlsMode::Off).then(Tls::new).transpose()?;
-            let shared = Shared::new(env, options, tls, Metrics::register(registry)?);
+            let shared = PeersState::new(env, options, tls, Metrics::register(registry)?);
             let local_addr = listener.map(|(listener, local_addr)| {
                 shared.spawn("peers", listener::run(Arc::clone(&shared), listener));
                 tracing::info!(address = %local_addr, "listening for peers");
@@ -93,38 +93,40 @@ impl Peers {
         })
     }
 
-    /// This node.
+    /// This node's id.
     pub fn node(&self) -> BrokerId {
         self.shared.options.node
     }
 
-    /// The bound address; tells the port where 0 was asked for.
+    /// The bound address, with the actual port if port 0 was requested. `None` without a listener.
     pub fn local_addr(&self) -> Option<SocketAddr> {
         self.local_addr
     }
 
-    /// Tells which cluster this node belongs to, once it knows. Peers of other clusters are
-    /// refused from then on, and connections with them closed.
+    /// Sets this node's cluster id, once the id is known. From then on, peers of other clusters are
+    /// rejected and their connections closed.
     pub fn set_cluster_id(&self, cluster_id: &str) {
         self.shared.admissions.set_cluster_id(cluster_id);
     }
 
-    /// Tells where the nodes of the cluster listen: all of them; connections to others are closed.
-    /// What is said of this node itself does not matter.
+    /// Sets the addresses of all nodes of the cluster, and closes the links to nodes that are not
+    /// listed. An entry for this node is ignored.
     pub fn set_addresses(&self, addresses: BTreeMap<BrokerId, PeerAddress>) {
         self.shared.set_addresses(addresses);
     }
 
-    /// Serves a service from now on, instead of whoever did.
+    /// Registers the handler of a service, replacing any previous handler.
     pub fn serve(&self, service: Service, handler: Arc<dyn Handler>) {
         self.shared.server.serve(service, handler);
     }
 
-    /// Asks `to` and waits for its answer, at most `timeout`, dialling included. While a node
-    /// cannot be reached calls fail at once; it is dialled again meanwhile.
+    /// Calls a service of `to`, and waits at most `timeout` for the answer, including the time to
+    /// dial. While a node is unreachable, calls fail at once and the node is redialled in the
+    /// background.
     ///
     /// # Errors
-    /// See [`CallError`]; [`CallError::is_outcome_unknown`] tells whether it may be executed.
+    /// See [`CallError`]. [`CallError::is_outcome_unknown`] tells whether the call may have been
+    /// executed.
     pub fn call(
         &self,
         to: BrokerId,
@@ -145,8 +147,8 @@ impl Peers {
         })
     }
 
-    /// As [`Peers::call`], but while `to` is busy the call waits and is sent again, within `timeout`.
-    /// Later calls may overtake it.
+    /// As [`Peers::call`], but retries within `timeout` while `to` is busy. Later calls may
+    /// overtake this call.
     ///
     /// # Errors
     /// As [`Peers::call`].
@@ -171,10 +173,12 @@ impl Peers {
         })
     }
 
-    /// Asks whoever listens at `address` over a connection of its own, and tells who it was.
+    /// Calls the node at `address` over a temporary connection. Returns that node's identity with
+    /// the answer.
     ///
     /// # Errors
-    /// See [`CallError`]. [`crate::HandshakeError::Itself`] when it is this very node.
+    /// See [`CallError`]. The cause is [`crate::HandshakeError::Itself`] if the address is this
+    /// node's own.
     pub fn ask_address<'a>(
         &'a self,
         address: &'a PeerAddress,
@@ -207,8 +211,8 @@ impl Peers {
         })
     }
 
-    /// Opens a stream to a service of `to`; waits until it was accepted, at most
-    /// [`OPEN_TIMEOUT`].
+    /// Opens a stream to a service of `to`, and waits at most [`OPEN_TIMEOUT`] until the stream is
+    /// accepted.
     ///
     /// # Errors
     /// See [`CallError`]; `hello` has at most [`HELLO_BYTES_MAX`] bytes.
@@ -231,26 +235,27 @@ impl Peers {
         })
     }
 
-    /// Whether `node` refuses connections since the last one with it ended: its process is likely
-    /// gone, or is not listening any more. A hint, never a proof. Only a node that was called or
-    /// streamed to is dialled, and so known.
+    /// Reports whether `node` has refused TCP connections since the last connection ended, which
+    /// suggests that the process is gone or no longer listens. This is a hint, never a proof. Only
+    /// a node that was called or streamed to is dialled, so other nodes are never reported.
     pub fn refused(&self, node: BrokerId) -> Option<RefusedConnections> {
         self.shared.refused.lock().get(&node).copied()
     }
 
-    /// Whether this node has a working connection to `node`, which it dials once it has called it.
+    /// Whether this node has a working connection to `node`. A node is dialled only after the first
+    /// call.
     pub fn is_connected(&self, node: BrokerId) -> bool {
         self.shared.is_connected(node)
     }
 
-    /// Changes whenever a node was reached, lost or not reached, so that [`Self::refused`] is worth
-    /// asking again.
+    /// Returns a watch that changes whenever a dial succeeds or fails or a connection ends. The
+    /// result of [`Self::refused`] may then have changed.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.shared.changes.subscribe()
     }
 
-    /// Closes the listener and all connections, after what waits was written; waits for that, and
-    /// for handlers, at most [`CLOSE_TIMEOUT`].
+    /// Closes the listener and all connections, after writing the queued frames. Waits at most
+    /// [`CLOSE_TIMEOUT`] for the connections and handlers to end.
     pub async fn close(&self) {
         let shared = &self.shared;
         shared.stop.cancel();
@@ -310,7 +315,7 @@ impl std::fmt::Debug for Peers {
     }
 }
 
-/// Closes the connection of one question, also when nobody waits for the answer any more.
+/// A guard that closes the temporary connection of one call, even if the caller stops waiting.
 struct CloseOnDrop<'a>(&'a Connection);
 
 impl Drop for CloseOnDrop<'_> {

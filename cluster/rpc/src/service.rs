@@ -1,4 +1,4 @@
-//! What peers ask of each other: services, and what serves them.
+//! The services that nodes offer each other, and the trait of their handlers.
 
 use bytes::Bytes;
 use mainstem_env::BoxFuture;
@@ -8,12 +8,13 @@ use crate::{PeerIdentity, PeerStream};
 /// The first number of the services of the data lane.
 const DATA_FIRST: u16 = 0x8000;
 
-/// What a call or a stream is for. Its bodies are opaque here and carry their own version. A number
-/// is never given twice.
+/// The number that identifies the target of a call or a stream. Bodies are opaque here and carry
+/// their own version. A number is never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Service(pub u16);
 
-/// Which of the two connections to a node: what must never wait behind data has its own.
+/// One of the two connections to a node. Traffic that must never wait behind data has its own
+/// connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Lane {
     /// Consensus, heartbeats, fences, forwarded administration: small and urgent.
@@ -22,29 +23,29 @@ pub enum Lane {
     Data,
 }
 
-/// A handler's no.
+/// A handler's rejection of a call or a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rejection {
-    /// What it means is a matter of the service.
+    /// A code that the service defines.
     pub code: u16,
-    /// For people; cut at [`crate::REJECTION_TEXT_BYTES_MAX`] bytes.
+    /// A human-readable reason, truncated to [`crate::REJECTION_TEXT_BYTES_MAX`] bytes.
     pub text: String,
 }
 
-/// Serves one service. Calls and streams run as tasks of their own, also those of one peer, so
-/// their order is not that in which they were sent.
+/// Serves one service. Each call and stream runs in its own task, so even the calls of one peer may
+/// run in a different order than they were sent.
 pub trait Handler: Send + Sync + 'static {
-    /// Answers a call. Runs to its end also when the caller has given up or is gone.
+    /// Answers a call. The future runs to completion even if the caller has given up or is gone.
     fn call<'a>(
         &'a self,
         from: &'a PeerIdentity,
         body: Bytes,
     ) -> BoxFuture<'a, Result<Bytes, Rejection>>;
 
-    /// Serves a stream until it ends; dropping `stream` closes it, [`PeerStream::reject`] also tells
-    /// why. It should return when the stream ends from the other side.
+    /// Serves a stream, and should return when the peer ends the stream. Dropping `stream` closes
+    /// the stream, and [`PeerStream::reject`] also reports a reason.
     ///
-    /// A service without streams keeps this default, which refuses.
+    /// A service without streams keeps this default, which rejects the stream.
     fn stream<'a>(
         &'a self,
         from: &'a PeerIdentity,
@@ -64,15 +65,15 @@ impl Service {
     pub const RAFT_VOTE: Self = Self(1);
     /// Raft: log entries and heartbeats.
     pub const RAFT_APPEND: Self = Self(2);
-    /// Who is in the cluster; asked of a seed.
+    /// Asks a seed node for the members of the cluster.
     pub const JOIN: Self = Self(3);
     /// Proposals that are forwarded to the leader of the metadata quorum.
     pub const PROPOSE: Self = Self(4);
     /// A broker's registration and heartbeats.
     pub const LIVENESS: Self = Self(5);
-    /// Fences and the questions of a seal.
+    /// Fences, and the other requests of a seal.
     pub const SEAL: Self = Self(6);
-    /// Administration and whatever else is small and forwarded.
+    /// Administration, and other small forwarded requests.
     pub const ADMIN: Self = Self(7);
     /// Reads a node's clocks.
     pub const CLOCK: Self = Self(8);
@@ -102,7 +103,7 @@ impl Service {
     pub const MQTT_ROUTES: Self = Self(DATA_FIRST + 12);
     /// Streams that carry the Kafka requests of a gateway's clients to a broker.
     pub const KAFKA_TUNNEL: Self = Self(DATA_FIRST + 14);
-    /// Has a node check the object store, and look for an object in it.
+    /// Asks a node to check the object store, and to look for an object there.
     pub const TIER_CHECK: Self = Self(DATA_FIRST + 19);
     /// Notices to the leader of a tiered partition: a corrupt object, a disk that is low on space.
     pub const TIER_UPLOAD: Self = Self(DATA_FIRST + 20);
@@ -112,10 +113,10 @@ impl Service {
     pub const DEBUG: Self = Self(DATA_FIRST + 25);
     /// Requests of operators to the node that runs a link.
     pub const LINKS: Self = Self(DATA_FIRST + 32);
-    /// Reads and writes of the state of Kafka's share groups, sent to its coordinator.
+    /// Reads and writes of the state of Kafka's share groups, sent to the state's coordinator.
     pub const SHARE_STATE: Self = Self(DATA_FIRST + 40);
 
-    /// The lane that carries it.
+    /// The lane that carries this service.
     pub const fn lane(self) -> Lane {
         if self.0 < DATA_FIRST {
             Lane::Control
@@ -128,10 +129,10 @@ impl Service {
 // === impl Lane ===
 
 impl Lane {
-    /// Both.
+    /// Both lanes.
     pub const ALL: [Self; 2] = [Self::Control, Self::Data];
 
-    /// Its name in metrics and logs.
+    /// The lane's name in metrics and logs.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Control => "control",

@@ -1,4 +1,5 @@
-//! What all tasks of the peers share: who is where, the ways there, and the connections.
+//! The state that all tasks of the peers share: the addresses of nodes, the links and the
+//! connections.
 
 use std::{
     collections::BTreeMap,
@@ -19,18 +20,18 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     CallError, Lane, PeerAddress, PeersOptions, RefusedConnections, Unreachable,
     admission::{Admission, Admissions},
-    connection::{Connection, Ended, Made, Server, Side},
+    connection::{Connection, ConnectionParts, Ended, Server, Side},
     handshake::{Identity, Local, Remote},
     link::Link,
     metrics::Metrics,
     tls::Tls,
 };
 
-/// A connection and its place.
+/// A connection with its admission slot.
 pub(crate) struct Admitted(pub(crate) Arc<Connection>, Admission);
 
-/// What all tasks of the peers have.
-pub(crate) struct Shared {
+/// The state behind a [`Peers`](crate::Peers) handle.
+pub(crate) struct PeersState {
     pub(crate) env: Env,
     pub(crate) options: PeersOptions,
     /// `None` under [`TlsMode::Off`](crate::TlsMode::Off).
@@ -49,9 +50,9 @@ pub(crate) struct Shared {
     warned_at: Mutex<Option<Duration>>,
 }
 
-// === impl Shared ===
+// === impl PeersState ===
 
-impl Shared {
+impl PeersState {
     pub(crate) fn new(
         env: &Env,
         options: PeersOptions,
@@ -84,24 +85,24 @@ impl Shared {
         self.env.spawn(name, self.tasks.track_future(work));
     }
 
-    /// An id for a connection, higher than all before.
+    /// Returns a connection id that is higher than all earlier ones.
     pub(crate) fn next_id(&self) -> u64 {
         self.last_id.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Fresh randomness.
+    /// Returns a fresh random nonce.
     pub(crate) fn nonce(&self) -> [u8; 32] {
         let mut nonce = [0; 32];
         self.env.random.fill(&mut nonce);
         nonce
     }
 
-    /// `pause` and up to a quarter.
+    /// Adds a random jitter of up to a quarter to `pause`.
     pub(crate) fn with_jitter(&self, pause: Duration) -> Duration {
         pause + pause.mul_f64((self.env.random_u64() % 256) as f64 / 1024.0)
     }
 
-    /// Whether the last warning is long enough ago.
+    /// Rate-limits warnings. Returns true at most once per `interval`.
     pub(crate) fn may_warn(&self, interval: Duration) -> bool {
         let now = self.env.now();
         let mut warned_at = self.warned_at.lock();
@@ -112,7 +113,7 @@ impl Shared {
         may
     }
 
-    /// This side of a handshake.
+    /// Returns this node's inputs to a handshake.
     pub(crate) fn local(&self) -> Local {
         let identity = Identity {
             node: self.options.node,
@@ -130,7 +131,7 @@ impl Shared {
         side: Side,
     ) -> Admitted {
         let metrics = self.metrics.connection(remote.lane, side.name());
-        let connection = Connection::new(Made {
+        let connection = Connection::new(ConnectionParts {
             id: admission.id(),
             env: self.env.clone(),
             remote,
@@ -142,7 +143,7 @@ impl Shared {
         Admitted(connection, admission)
     }
 
-    /// Runs a connection to its end.
+    /// Runs a connection until it ends, and logs the reason.
     pub(crate) async fn run_connection(&self, made: Admitted, stream: Box<dyn Stream>) {
         let Admitted(connection, admission) = made;
         let (lane, side) = (connection.lane.name(), connection.side.name());
@@ -153,7 +154,7 @@ impl Shared {
         }
         let server = Arc::clone(&self.server);
         let ended = Arc::clone(&connection).run(stream, server).await;
-        // Before anybody dials again.
+        // The slot is freed before any link redials.
         drop(admission);
         self.metrics.closed(ended.name());
         let peer = &connection.identity;
@@ -211,7 +212,7 @@ impl Shared {
         self.addresses.lock().get(&node).cloned()
     }
 
-    /// The way to a node, made when it is first asked for.
+    /// Returns the link to a node, which is created on first use.
     pub(crate) fn link(
         self: &Arc<Self>,
         node: BrokerId,
@@ -237,7 +238,7 @@ impl Shared {
         Ok(link)
     }
 
-    /// A node connected to this one: it is worth dialling.
+    /// Redials `node` without a pause, because that node has just connected to this one.
     pub(crate) fn is_back(&self, node: BrokerId) {
         let links = self.links.lock();
         for lane in Lane::ALL {
@@ -247,13 +248,13 @@ impl Shared {
         }
     }
 
-    /// A dial succeeded.
+    /// Records a successful dial.
     pub(crate) fn reached(&self, node: BrokerId) {
         self.refused.lock().remove(&node);
         self.changes.send_modify(|count| *count += 1);
     }
 
-    /// A dial failed.
+    /// Records a failed dial.
     pub(crate) fn not_reached(&self, node: BrokerId, why: &Unreachable) {
         {
             let mut refused = self.refused.lock();

@@ -1,8 +1,9 @@
 //! Streams of messages within a connection.
 //!
-//! Each side may have sent [`WINDOW_BYTES`] that the other did not take yet, and begin one message
-//! as long as it is below that: so a message of any length passes, and what waits is bounded by the
-//! window and one message. Credit is given back a quarter of a window at a time.
+//! Each side may have up to [`WINDOW_BYTES`] in flight that the peer has not consumed, and may
+//! start a message whenever it is below that limit. So a message of any length can pass, and the
+//! buffered bytes are bounded by the window plus one message. Credit is returned a quarter of a
+//! window at a time.
 
 use std::{collections::VecDeque, pin::pin, sync::Arc};
 
@@ -16,83 +17,84 @@ use crate::{
     frame::{HEADER_BYTES, Kind, encode_rejection},
 };
 
-/// Bytes of a stream that may be under way in one direction.
+/// The flow-control window: the bytes of a stream that may be in flight in one direction.
 pub const WINDOW_BYTES: u32 = 4 << 20;
-/// What was taken is told in parts of this.
+/// The consumed bytes at which the receiver returns credit.
 const CREDIT_BYTES: u32 = WINDOW_BYTES / 4;
 
-/// Messages both ways until either side has enough. Dropping it closes both directions.
+/// A bidirectional stream of messages. Dropping the stream closes both directions.
 #[derive(Debug)]
 pub struct PeerStream {
     sender: StreamSender,
     receiver: StreamReceiver,
 }
 
-/// The way out of a stream. Dropping it tells the other side that nothing more comes.
+/// The sending half of a stream. Dropping the sender tells the peer that no more messages follow.
 #[derive(Debug)]
 pub struct StreamSender {
     shared: Arc<StreamShared>,
 }
 
-/// The way in of a stream. Dropping it tells the other side that nothing more is wanted.
+/// The receiving half of a stream. Dropping the receiver tells the peer to stop sending.
 #[derive(Debug)]
 pub struct StreamReceiver {
     shared: Arc<StreamShared>,
 }
 
-/// How a stream ended.
+/// The reason why a stream ended, or why a message was not sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StreamEnd {
-    /// The other side has nothing more to say, or wants nothing more.
+    /// The peer sends no more messages, or accepts no more.
     #[error("stream closed")]
     Finished,
-    /// The handler gave up.
+    /// The handler rejected the stream.
     #[error("stream rejected with code {}: {}", .0.code, .0.text)]
     Rejected(Rejection),
     /// The connection ended.
     #[error("stream connection lost")]
     Lost,
-    /// The message is longer than [`BODY_BYTES_MAX`]; it was not sent, and the stream goes on.
+    /// The message was not sent, because it is longer than [`BODY_BYTES_MAX`]. The stream stays
+    /// open.
     #[error("message of {0} bytes exceeds the maximum frame size")]
     TooLarge(usize),
 }
 
-/// Both halves, as the connection sees them.
+/// The state that a stream's two halves share with the connection.
 #[derive(Debug)]
 pub(crate) struct StreamShared {
     id: u64,
     connection: Arc<Connection>,
-    state: Mutex<State>,
+    state: Mutex<StreamState>,
     readable: Notify,
     writable: Notify,
 }
 
 #[derive(Debug)]
-struct State {
-    /// Bytes that may still be sent; below zero after a long message.
+struct StreamState {
+    /// The bytes that may still be sent; negative after a long message.
     credit: i64,
-    /// Why nothing more may be sent.
+    /// The reason why nothing more may be sent. `None` while sending is open.
     out_end: Option<StreamEnd>,
-    /// Whether the other side was told that nothing more comes.
+    /// Whether the peer was told that no more messages follow.
     is_end_sent: bool,
     inbox: VecDeque<Bytes>,
-    /// Bytes that the other side may still send.
+    /// The bytes that the peer may still send.
     window: i64,
-    /// Bytes that were taken and not told yet.
+    /// The consumed bytes that have not been returned as credit yet.
     taken: u32,
-    /// Why nothing more comes.
+    /// The reason why no more messages arrive. `None` while receiving is open.
     in_end: Option<StreamEnd>,
-    /// The receiver is gone.
+    /// True once the receiver is gone.
     is_stopped: bool,
 }
 
-/// Credit that goes back if the message is not sent.
+/// Spent credit, which is returned on drop unless the message is sent.
 struct Credit<'a> {
     shared: &'a StreamShared,
     bytes: i64,
 }
 
-/// What a message counts: empty ones are not free.
+/// The credit that a message costs. The header counts, so empty messages are not free.
 fn cost(bytes: usize) -> i64 {
     (bytes + HEADER_BYTES) as i64
 }
@@ -109,31 +111,32 @@ impl PeerStream {
         }
     }
 
-    /// Sends a message; waits while the other side has too many bytes that it did not take yet.
-    /// Cancel safe: the message is then not sent.
+    /// Sends a message, and waits while the flow-control window is full. Cancel safe: a cancelled
+    /// send sends nothing.
     ///
     /// # Errors
-    /// The other side wants nothing more, the connection ended, or the message is too long.
+    /// The peer accepts no more messages, the connection ended, or the message is too long.
     pub async fn send(&self, message: impl Into<Message>) -> Result<(), StreamEnd> {
         self.sender.send(message).await
     }
 
-    /// The next message; `None` when there will be no more. Cancel safe.
+    /// Waits for the next message. Returns `None` at the end of the stream. Cancel safe.
     pub async fn recv(&mut self) -> Option<Bytes> {
         self.receiver.recv().await
     }
 
-    /// Why [`Self::recv`] gave `None`; `None` before that.
+    /// The reason why [`Self::recv`] returned `None`, or `None` until then.
     pub fn end(&self) -> Option<StreamEnd> {
         self.receiver.end()
     }
 
-    /// A handler's no: closes the stream and tells why. Whoever opened a stream only closes it.
+    /// Closes the stream and reports `rejection` to the opener. On the opener's side, this only
+    /// closes the stream.
     pub fn reject(self, rejection: Rejection) {
         self.sender.shared.reject(&rejection);
     }
 
-    /// Both directions, for two tasks.
+    /// Splits the stream into its two directions, for use in two tasks.
     pub fn split(self) -> (StreamSender, StreamReceiver) {
         (self.sender, self.receiver)
     }
@@ -142,11 +145,11 @@ impl PeerStream {
 // === impl StreamSender ===
 
 impl StreamSender {
-    /// Sends a message; waits while the other side has too many bytes that it did not take yet.
-    /// Cancel safe: the message is then not sent.
+    /// Sends a message, and waits while the flow-control window is full. Cancel safe: a cancelled
+    /// send sends nothing.
     ///
     /// # Errors
-    /// The other side wants nothing more, the connection ended, or the message is too long.
+    /// The peer accepts no more messages, the connection ended, or the message is too long.
     pub async fn send(&self, message: impl Into<Message>) -> Result<(), StreamEnd> {
         let message = message.into();
         if message.len() > BODY_BYTES_MAX {
@@ -167,7 +170,7 @@ impl StreamSender {
         Ok(())
     }
 
-    /// Completes when the other side wants nothing more, or the connection ended.
+    /// Completes when the peer accepts no more messages, or the connection ends.
     pub async fn closed(&self) -> StreamEnd {
         let shared = &self.shared;
         loop {
@@ -190,7 +193,7 @@ impl Drop for StreamSender {
 // === impl StreamReceiver ===
 
 impl StreamReceiver {
-    /// The next message; `None` when there will be no more. Cancel safe.
+    /// Waits for the next message. Returns `None` at the end of the stream. Cancel safe.
     pub async fn recv(&mut self) -> Option<Bytes> {
         loop {
             if let Some(next) = self.shared.take() {
@@ -200,7 +203,7 @@ impl StreamReceiver {
         }
     }
 
-    /// Why [`Self::recv`] gave `None`; `None` before that.
+    /// The reason why [`Self::recv`] returned `None`, or `None` until then.
     pub fn end(&self) -> Option<StreamEnd> {
         let state = self.shared.state.lock();
         state.in_end.clone().filter(|_| state.inbox.is_empty())
@@ -220,7 +223,7 @@ impl StreamShared {
         Self {
             id,
             connection,
-            state: Mutex::new(State {
+            state: Mutex::new(StreamState {
                 credit: i64::from(WINDOW_BYTES),
                 out_end: None,
                 is_end_sent: false,
@@ -235,7 +238,7 @@ impl StreamShared {
         }
     }
 
-    // What this side does.
+    // The following methods handle this side's actions.
 
     async fn spend(&self, bytes: i64) -> Result<Credit<'_>, StreamEnd> {
         loop {
@@ -258,7 +261,8 @@ impl StreamShared {
         }
     }
 
-    /// The next message, `Some(None)` after the last, `None` if none is there yet.
+    /// Takes the next message. Returns `Some(None)` after the last message, and `None` if no
+    /// message has arrived yet.
     fn take(&self) -> Option<Option<Bytes>> {
         let mut state = self.state.lock();
         let Some(message) = state.inbox.pop_front() else {
@@ -269,7 +273,7 @@ impl StreamShared {
             let taken = std::mem::take(&mut state.taken);
             state.window += i64::from(taken);
             let payload = Bytes::copy_from_slice(&taken.to_le_bytes());
-            self.say(Kind::Credit, payload);
+            self.send_control(Kind::Credit, payload);
         }
         Some(Some(message))
     }
@@ -278,7 +282,7 @@ impl StreamShared {
         let mut state = self.state.lock();
         if !state.is_end_sent {
             state.is_end_sent = true;
-            self.say(Kind::End, Bytes::new());
+            self.send_control(Kind::End, Bytes::new());
         }
         self.forget_if_over(&state);
     }
@@ -289,7 +293,7 @@ impl StreamShared {
         if !state.is_stopped {
             state.is_stopped = true;
             if state.in_end.is_none() {
-                self.say(Kind::Stop, Bytes::new());
+                self.send_control(Kind::Stop, Bytes::new());
             }
         }
     }
@@ -299,17 +303,17 @@ impl StreamShared {
         if self.connection.side == Side::Accepted && !state.is_end_sent {
             state.is_end_sent = true;
             state.is_stopped = true;
-            self.say(Kind::Reject, encode_rejection(rejection));
+            self.send_control(Kind::Reject, encode_rejection(rejection));
         }
         self.forget_if_over(&state);
     }
 
-    fn say(&self, kind: Kind, payload: Bytes) {
+    fn send_control(&self, kind: Kind, payload: Bytes) {
         let outbox = self.connection.outbox();
         outbox.push_small(outbox.frame(kind, self.id, payload));
     }
 
-    // What the other side does.
+    // The following methods handle the peer's frames.
 
     pub(crate) fn received(&self, message: Bytes) -> Result<(), &'static str> {
         let mut state = self.state.lock();
@@ -337,14 +341,14 @@ impl StreamShared {
         Ok(())
     }
 
-    /// The other side takes no more.
+    /// Handles a Stop frame: the peer accepts no more messages.
     pub(crate) fn stopped(&self) {
         let mut state = self.state.lock();
         state.out_end.get_or_insert(StreamEnd::Finished);
         self.writable.notify_waiters();
     }
 
-    /// The other side sends no more.
+    /// Handles an End frame: the peer sends no more messages.
     pub(crate) fn ended(&self) {
         let mut state = self.state.lock();
         state.in_end.get_or_insert(StreamEnd::Finished);
@@ -352,7 +356,7 @@ impl StreamShared {
         self.forget_if_over(&state);
     }
 
-    /// Neither direction goes on.
+    /// Ends both directions.
     pub(crate) fn finish(&self, end: &StreamEnd) {
         let mut state = self.state.lock();
         state.in_end.get_or_insert_with(|| end.clone());
@@ -362,7 +366,7 @@ impl StreamShared {
         self.forget_if_over(&state);
     }
 
-    /// The other side does not know it: nothing must be said of it.
+    /// Ends a stream that the peer does not know, so no frame may be sent for the stream.
     pub(crate) fn never_opened(&self) {
         let mut state = self.state.lock();
         state.is_end_sent = true;
@@ -372,8 +376,8 @@ impl StreamShared {
         self.forget_if_over(&state);
     }
 
-    /// The connection forgets a stream when both sides have said that they send no more.
-    fn forget_if_over(&self, state: &State) {
+    /// Removes the stream from the connection once both sides have ended their sending.
+    fn forget_if_over(&self, state: &StreamState) {
         if state.is_end_sent && state.in_end.is_some() {
             self.connection.forget(self.id);
         }

@@ -1,11 +1,11 @@
 //! TLS 1.3 between nodes.
 //!
-//! TLS only encrypts here. The server's certificate is created at the start and trusted by nobody, and
-//! the client has none. Nodes authenticate in the [handshake](crate::handshake) that follows, whose proofs
-//! cover the session's exporter value (RFC 9266). A relay that terminates TLS has two sessions with
-//! different values, so it cannot pass a proof on.
+//! TLS only encrypts here. The server's certificate is created at startup and is not trusted, and
+//! the client has no certificate. Nodes authenticate in the [handshake](crate::handshake) that
+//! follows, whose proofs cover the session's exporter value (RFC 9266). A relay that terminates TLS
+//! has two sessions with different values, so the relay cannot forward a proof.
 //!
-//! rustls takes its randomness from the operating system, so these bytes differ between two runs of one
+//! rustls takes randomness from the operating system, so TLS bytes differ between two runs of one
 //! simulated world.
 
 use std::{
@@ -35,34 +35,34 @@ use crate::{
     handshake::{ChannelBinding, PREFIX_BYTES},
 };
 
-/// The name in every certificate. It is not sent by the client, and not checked.
+/// The name in every certificate. The client neither sends nor checks the name.
 const NAME: &str = "mainstem-node";
 /// The label of the `tls-exporter` channel binding (RFC 9266, section 2).
 const EXPORTER_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
-/// How much is read from the socket at a time; rustls alone reads 4 KiB per system call.
+/// The size of each read from the socket. rustls alone reads 4 KiB per system call.
 const READ_BYTES: usize = 64 << 10;
 
 /// Whether connections between nodes use TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TlsMode {
-    /// Never.
+    /// Connections never use TLS.
     Off,
     /// Accepts both. Connects with TLS, and without it if the other node responds in plain text.
     Prefer,
-    /// Always.
+    /// Connections always use TLS.
     Require,
 }
 
-/// Both sides of this node's TLS.
+/// This node's TLS server and client.
 pub(crate) struct Tls {
     acceptor: TlsAcceptor,
     connector: TlsConnector,
 }
 
-/// A stream after its TLS handshake, and what the proofs on it must cover.
+/// A stream after the TLS handshake, with the channel binding that the proofs must cover.
 pub(crate) type Session = (Box<dyn Stream>, ChannelBinding);
 
-/// A TLS stream. It has no [`Stream::file_sender`], and holds written bytes back until it is flushed.
+/// A TLS stream, which has no [`Stream::file_sender`] and buffers written bytes until a flush.
 struct Encrypted(TlsStream<BufReader<Box<dyn Stream>>>);
 
 /// Accepts every certificate whose key the server holds.
@@ -89,7 +89,8 @@ fn handshake_failed(error: &io::Error) -> HandshakeError {
 impl Tls {
     /// Creates a key and a self-signed certificate, which live as long as the process.
     pub(crate) fn new() -> Result<Self, PeersError> {
-        // Every ClientHello costs a signature, and those of rcgen's default, P-384, are much slower.
+        // Every ClientHello costs a signature, and signatures with rcgen's default, P-384, are much
+        // slower.
         let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = rcgen::CertificateParams::new([NAME.to_owned()])?.self_signed(&key)?;
         let key = PrivatePkcs8KeyDer::from(key.serialize_der());
@@ -104,7 +105,8 @@ impl Tls {
             .with_protocol_versions(&[&TLS13])?
             .with_no_client_auth()
             .with_single_cert(vec![certificate.der().clone()], key.into())?;
-        // Connections are few and long-lived, and nothing is stored for a stranger.
+        // Connections are few and long-lived, and no session is stored for an unauthenticated
+        // client.
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
 
@@ -122,7 +124,7 @@ impl Tls {
         })
     }
 
-    /// The client's side of the TLS handshake.
+    /// Runs the client's side of the TLS handshake.
     pub(crate) async fn connect(&self, stream: Box<dyn Stream>) -> Result<Session, HandshakeError> {
         let name = ServerName::try_from(NAME).expect("NAME is a DNS name");
         let stream = BufReader::with_capacity(READ_BYTES, stream);
@@ -131,7 +133,7 @@ impl Tls {
         Encrypted(stream.into()).into_session()
     }
 
-    /// The server's side of the TLS handshake, of which `prefix` has been read.
+    /// Runs the server's side of the TLS handshake. `prefix` has the bytes that were already read.
     pub(crate) async fn accept(
         &self,
         stream: Box<dyn Stream>,

@@ -1,4 +1,4 @@
-//! The side that asks.
+//! The client side of a connection, which makes calls and opens streams.
 
 use std::sync::{
     Arc,
@@ -15,7 +15,7 @@ use crate::{
     outbox::{Outgoing, Room},
 };
 
-/// Forgets a call whose caller went away.
+/// A guard that removes a call from the table when the caller stops waiting.
 struct Waiting<'a> {
     connection: &'a Connection,
     id: u64,
@@ -24,7 +24,8 @@ struct Waiting<'a> {
 // === impl Connection ===
 
 impl Connection {
-    /// Asks and waits. `is_sent` becomes true when the call may reach the other side.
+    /// Makes a call and waits for the answer. `is_sent` becomes true once the call may reach the
+    /// peer.
     pub(crate) async fn call(
         &self,
         service: Service,
@@ -47,7 +48,7 @@ impl Connection {
         answered.await.unwrap_or(Err(CallError::Lost))
     }
 
-    /// Opens a stream and waits until it has a handler.
+    /// Opens a stream and waits until the peer has a handler for the stream.
     pub(crate) async fn open(
         self: &Arc<Self>,
         service: Service,
@@ -71,13 +72,15 @@ impl Connection {
             connection: self,
             id,
         };
-        // Dropped when this call is given up: the other side then learns that it is over.
+        // If this future is cancelled, the stream is dropped, which tells the peer that the stream
+        // is over.
         let stream = stream.ok_or(CallError::Lost)?;
         answered.await.unwrap_or(Err(CallError::Lost))?;
         Ok(stream)
     }
 
-    /// Gives the frame its id and queues it, so that ids are written in their order.
+    /// Assigns the frame's id and queues the frame under one lock, so that ids are written in
+    /// order.
     fn begin(
         &self,
         mut frame: Outgoing,
@@ -97,7 +100,7 @@ impl Connection {
     }
 }
 
-/// The connection ended before anything was sent.
+/// The error for a connection that ended before anything was sent.
 fn over() -> CallError {
     CallError::Unreachable(Unreachable::Failed("connection closed".to_owned()))
 }

@@ -1,14 +1,15 @@
-//! One connection after its handshake: calls and streams of who dialled, answered by who listens.
+//! One connection after the handshake. The dialler makes calls and opens streams, and the listener
+//! serves them.
 //!
 //! ```text
 //! callers, handlers, streams ──> Outbox ──> writer task ──> socket
 //! callers, streams <── Table <── reader ──┐
 //! handlers (tasks) <── Server <───────────┴── socket
 //! ```
-//! The reader never waits for a caller, a stream or a handler; where the other side asks more than
-//! it may, it is told so, and where it does not even read that, it is not read from. Only the side
-//! that listens ever does not read, so the two never wait for each other. A keeper pings
-//! and ends the connection when nothing was heard for [`SILENCE_MAX`].
+//! The reader never waits for a caller, a stream or a handler. A peer that exceeds its limits gets
+//! a failure, and a peer that does not read those failures is not read from. Only the listener ever
+//! stops reading, so the two sides never wait for each other. A keepalive loop pings, and ends the
+//! connection when nothing was received for [`SILENCE_MAX`].
 
 mod client;
 mod reader;
@@ -32,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use server::Server;
 pub use server::{CALL_BYTES_PER_NODE_MAX, CALLS_PER_NODE_MAX};
-use writer::Output;
+use writer::FrameWriter;
 
 use crate::{
     CallError, Lane, PeerIdentity, PeerStream, Rejection, StreamEnd,
@@ -43,53 +44,54 @@ use crate::{
     stream::StreamShared,
 };
 
-/// How often the side that dialled pings.
+/// The interval between the dialler's pings.
 pub const PING_INTERVAL: Duration = Duration::from_millis(500);
-/// A connection on which nothing came for so long is over: its other side, or the way to it, is
-/// gone or stopped. Twelve pings and pongs fit in.
+/// The time without received bytes after which a connection is closed, because the peer or the
+/// network is gone or paused. Twelve pings and pongs fit in this time.
 pub const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// Calls of one connection that are answered at a time; more are told [`CallError::Busy`].
+/// The most calls of one connection that are served at a time. Further calls get
+/// [`CallError::Busy`].
 pub const CALLS_PER_CONNECTION_MAX: usize = 256;
-/// Streams of one connection at a time; more are told [`CallError::Busy`].
+/// The most open streams of one connection. Further streams get [`CallError::Busy`].
 pub const STREAMS_PER_CONNECTION_MAX: usize = 64;
-/// How long the last frames of a connection may take to be written.
+/// The longest wait for the last frames of a connection to be written.
 const CLOSE_GRACE: Duration = Duration::from_millis(500);
 
-/// Who made a connection.
+/// This node's side of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Dialled,
     Accepted,
 }
 
-/// Why a connection ended.
+/// The reason why a connection ended.
 #[derive(Debug)]
 pub(crate) enum Ended {
-    /// This node wanted it: it stops, or the other is no node of the cluster.
+    /// This node closed the connection, because this node stops or the peer is not in the cluster.
     Here,
-    /// The other side said so.
+    /// The peer sent a Close frame.
     There(Rejection),
-    /// The bytes ended.
+    /// The byte stream ended.
     Eof,
     Io(std::io::Error),
     Silent,
-    /// The other side does not keep to the protocol.
+    /// The peer violated the protocol.
     Violation(String),
 }
 
-/// What a new connection is made of.
-pub(crate) struct Made {
+/// The parts from which a new connection is built.
+pub(crate) struct ConnectionParts {
     pub(crate) id: u64,
     pub(crate) env: Env,
     pub(crate) remote: Remote,
     pub(crate) address: std::net::SocketAddr,
     pub(crate) side: Side,
     pub(crate) metrics: ConnectionMetrics,
-    /// Cancelled to close it in order.
+    /// Cancelled to close the connection gracefully.
     pub(crate) closing: CancellationToken,
 }
 
-/// One connection.
+/// An authenticated connection to another node.
 pub(crate) struct Connection {
     pub(crate) id: u64,
     pub(crate) identity: PeerIdentity,
@@ -99,31 +101,32 @@ pub(crate) struct Connection {
     version: u8,
     outbox: Outbox,
     table: Mutex<Table>,
-    /// Permits of calls that are being answered.
+    /// One permit for each call that is being served.
     serving: Arc<Semaphore>,
-    /// When something was last heard, in ms of the environment's clock.
+    /// The time at which bytes were last received, in milliseconds of the environment's clock.
     heard_ms: AtomicU64,
     closing: CancellationToken,
-    /// Stops reader and writer where they are.
+    /// Stops the reader and the writer immediately.
     abort: CancellationToken,
     metrics: ConnectionMetrics,
 }
 
-/// What a caller waits for.
+/// The channel that delivers a call's result to the caller.
 type Answer = oneshot::Sender<Result<Bytes, CallError>>;
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The next id to give, or that the other side may give.
+    /// The next id that the dialler assigns. At the listener, the lowest id that the dialler may
+    /// use.
     next_id: u64,
-    /// Calls, and streams that are not open yet.
+    /// The unanswered calls, and the streams that are not open yet.
     waiting: BTreeMap<u64, Answer>,
     streams: BTreeMap<u64, Arc<StreamShared>>,
     is_over: bool,
 }
 
-/// Tells all who wait when the connection's task ends, however it does: streams hold the connection, so
-/// neither would ever be dropped.
+/// A guard that fails all calls and streams when the connection's task ends in any way. Streams and
+/// the connection hold each other, so neither would be dropped otherwise.
 struct Running<'a>(&'a Connection);
 
 // === impl Side ===
@@ -172,7 +175,7 @@ impl std::fmt::Debug for Connection {
 }
 
 impl Connection {
-    pub(crate) fn new(made: Made) -> Arc<Self> {
+    pub(crate) fn new(made: ConnectionParts) -> Arc<Self> {
         let version = u8::try_from(made.remote.version).expect("protocol versions are below 256");
         let identity = made.remote.identity;
         let this = Self {
@@ -199,7 +202,7 @@ impl Connection {
         Arc::new(this)
     }
 
-    /// Closes it in order; [`Self::run`] then ends.
+    /// Closes the connection gracefully, which ends [`Self::run`].
     pub(crate) fn close(&self) {
         self.closing.cancel();
     }
@@ -208,7 +211,8 @@ impl Connection {
         &self.outbox
     }
 
-    /// Reads and writes until it ends. Calls and streams are told before this returns.
+    /// Reads and writes until the connection ends. All calls and streams are failed before this
+    /// method returns.
     pub(crate) async fn run(
         self: Arc<Self>,
         stream: Box<dyn Stream>,
@@ -217,7 +221,7 @@ impl Connection {
         let running = Running(&self);
         let files = stream.file_sender();
         let (read, write) = tokio::io::split(stream);
-        let writing = writer::run(Arc::clone(&self), Output { write, files });
+        let writing = writer::run(Arc::clone(&self), FrameWriter { write, files });
         let mut written = self.env.start("peer-writer", writing);
         let ended = tokio::select! {
             biased;
@@ -227,7 +231,7 @@ impl Connection {
                 Ok(Err(error)) => Ended::Io(error),
                 _ => Ended::Here,
             },
-            () = self.keep() => Ended::Silent,
+            () = self.keep_alive() => Ended::Silent,
         };
         drop(running);
         let farewell = match &ended {
@@ -248,7 +252,7 @@ impl Connection {
             self.outbox
                 .push_small(self.outbox.frame(Kind::Close, 0, payload));
             self.outbox.close();
-            // Whoever does not take it in time does without.
+            // A peer that does not read in time misses the Close frame.
             let _ = self.env.timeout(CLOSE_GRACE, &mut written).await;
         }
         self.outbox.close();
@@ -261,8 +265,8 @@ impl Connection {
         self.heard_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    /// Pings; ends when nothing was heard for too long.
-    async fn keep(&self) {
+    /// Sends pings if this side dialled. Returns when nothing was received for [`SILENCE_MAX`].
+    async fn keep_alive(&self) {
         loop {
             self.env.sleep(PING_INTERVAL).await;
             let heard = Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
@@ -276,8 +280,9 @@ impl Connection {
         }
     }
 
-    /// It is over: all who wait learn it, and nobody begins to.
-    fn tell_all(&self) {
+    /// Marks the connection as over and fails all calls and streams. No new ones can start
+    /// afterwards.
+    fn fail_all(&self) {
         let (waiting, streams) = {
             let mut table = self.table.lock();
             table.is_over = true;
@@ -287,7 +292,7 @@ impl Connection {
             )
         };
         for answer in waiting.into_values() {
-            // A caller that is gone wants nothing.
+            // The caller may be gone.
             let _ = answer.send(Err(CallError::Lost));
         }
         for stream in streams.into_values() {
@@ -295,7 +300,7 @@ impl Connection {
         }
     }
 
-    /// Forgets a stream that is over on both sides.
+    /// Removes a stream that has ended on both sides.
     pub(crate) fn forget(&self, stream: u64) {
         self.table.lock().streams.remove(&stream);
     }
@@ -304,7 +309,7 @@ impl Connection {
         self.table.lock().streams.get(&id).map(Arc::clone)
     }
 
-    /// The two halves of a new stream.
+    /// Creates a stream, and returns the connection's handle and the user's handle.
     fn new_stream(self: &Arc<Self>, id: u64) -> (Arc<StreamShared>, PeerStream) {
         let shared = Arc::new(StreamShared::new(id, Arc::clone(self)));
         let stream = PeerStream::new(Arc::clone(&shared));
@@ -316,6 +321,6 @@ impl Connection {
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        self.0.tell_all();
+        self.0.fail_all();
     }
 }

@@ -1,4 +1,4 @@
-//! Reads frames and hands them on.
+//! Reads the frames of a connection and dispatches them to callers, streams and handlers.
 
 use std::{io, sync::Arc};
 
@@ -12,24 +12,26 @@ use crate::{
     frame::{Failure, HEADER_BYTES, Header, Kind, decode_credit, decode_rejection},
 };
 
-/// Room that is made for reading at least.
+/// The least buffer space that is allocated for a read.
 const READ_BYTES: usize = 64 << 10;
-/// Room that is made for what a frame announces, enough for 1 MiB of batches and what is around them; for a
-/// longer one only what it has already brought is made again.
+/// The most buffer space that is allocated on the word of a frame header: enough for 1 MiB of
+/// batches and their framing. For a longer frame, the buffer grows only by as much as has already
+/// arrived.
 const ANNOUNCED_BYTES_MAX: usize = (1 << 20) + READ_BYTES;
 
-/// Buffers whose frames are still in use, kept to be used again: fresh memory costs page faults,
-/// more than half of what reading costs. Longer ones than [`ANNOUNCED_BYTES_MAX`] are not kept.
+/// The most used buffers that are kept for reuse, although their frames may still be in use. Fresh
+/// memory causes page faults, which are more than half of the cost of reading. Buffers longer than
+/// [`ANNOUNCED_BYTES_MAX`] are not kept.
 const SPARES_MAX: usize = 8;
 
-/// Frames out of bytes.
-struct Input<'a> {
+/// Splits the bytes of a connection into frames.
+struct FrameReader<'a> {
     connection: &'a Connection,
     read: ReadHalf<Box<dyn Stream>>,
     buffer: BytesMut,
-    /// The buffer grew for a long frame.
+    /// True if the buffer grew for a long frame.
     is_long: bool,
-    /// Buffers of before, oldest first.
+    /// Earlier buffers for reuse, oldest first.
     spares: Vec<BytesMut>,
 }
 
@@ -39,7 +41,7 @@ pub(super) async fn run(
     read: ReadHalf<Box<dyn Stream>>,
     server: &Arc<Server>,
 ) -> Ended {
-    let mut input = Input {
+    let mut input = FrameReader {
         connection,
         read,
         buffer: BytesMut::new(),
@@ -53,7 +55,7 @@ pub(super) async fn run(
         };
         let result = match connection.side {
             Side::Dialled => connection.take_answer(&header, payload),
-            Side::Accepted => connection.take_question(server, &header, payload).await,
+            Side::Accepted => connection.take_request(server, &header, payload).await,
         };
         if let Err(ended) = result {
             return ended;
@@ -61,9 +63,9 @@ pub(super) async fn run(
     }
 }
 
-// === impl Input ===
+// === impl FrameReader ===
 
-impl Input<'_> {
+impl FrameReader<'_> {
     async fn next(&mut self) -> Result<(Header, Bytes), Ended> {
         self.fill(HEADER_BYTES).await?;
         let header = self.buffer.split_to(HEADER_BYTES);
@@ -80,12 +82,14 @@ impl Input<'_> {
     /// Reads until the buffer has `bytes`.
     async fn fill(&mut self, bytes: usize) -> Result<(), Ended> {
         while self.buffer.len() < bytes {
-            // A frame that will not fit moves now: later more of it has to be copied.
+            // A frame that will not fit moves to a new buffer at once, because more bytes would
+            // have to be copied later.
             let is_short = bytes <= ANNOUNCED_BYTES_MAX && self.buffer.capacity() < bytes;
             if is_short || self.buffer.capacity() == self.buffer.len() {
                 self.make_room(bytes);
             }
-            // Hardly more than a long frame: the next one would have to move if it did not fit.
+            // The read stops close to the end of a long frame, because the next frame would have to
+            // move if it did not fit.
             let wanted = READ_BYTES.max(bytes - self.buffer.len());
             let mut room = (&mut self.buffer).limit(wanted);
             let read = self.read.read_buf(&mut room).await;
@@ -99,7 +103,7 @@ impl Input<'_> {
         Ok(())
     }
 
-    /// Makes room behind what is in the buffer, for what is to have `bytes`.
+    /// Makes room after the buffered bytes, for a header or payload of `bytes` in all.
     fn make_room(&mut self, bytes: usize) {
         let held = self.buffer.len();
         let missing = bytes - held;
@@ -115,7 +119,7 @@ impl Input<'_> {
             READ_BYTES
         };
         let spares = self.spares.iter_mut();
-        // The latest one is most likely still in the processor's cache.
+        // The latest buffer is the most likely to be in the processor's cache.
         let free = { spares }.rposition(|spare| spare.try_reclaim(bytes));
         let mut next = match free {
             Some(at) => self.spares.remove(at),
@@ -136,7 +140,7 @@ impl Input<'_> {
 // === impl Connection ===
 
 impl Connection {
-    /// A frame of the side that listens.
+    /// Handles a frame from the listener.
     fn take_answer(&self, header: &Header, payload: Bytes) -> Result<(), Ended> {
         let id = header.id;
         match header.kind {
@@ -176,14 +180,14 @@ impl Connection {
             table.waiting.remove(&id)
         };
         if let Some(waiting) = waiting {
-            // A caller that is gone wants nothing.
+            // The caller may be gone.
             let _ = waiting.send(answer);
         }
         Ok(())
     }
 
-    /// A frame of the side that dialled.
-    async fn take_question(
+    /// Handles a frame from the dialler.
+    async fn take_request(
         self: &Arc<Self>,
         server: &Arc<Server>,
         header: &Header,
@@ -209,14 +213,14 @@ impl Connection {
             Failure::Busy => self.metrics.busy.inc(),
         }
         let frame = self.outbox.frame(Kind::Fail, header.id, failure.encode());
-        // Who asks and does not read the answers is not read from.
+        // Reading pauses here if the peer sends requests but does not read the answers.
         if let Some(room) = self.outbox.reserve_reply(HEADER_BYTES).await {
             self.outbox.push(frame, room);
         }
         Ok(())
     }
 
-    /// What both sides may say.
+    /// Handles the frames that either side may send.
     fn take_common(&self, header: &Header, payload: Bytes) -> Result<(), Ended> {
         let id = header.id;
         match header.kind {
@@ -235,8 +239,8 @@ impl Connection {
             }
         }
         let Some(stream) = self.stream(id) else {
-            // The last words of a stream cross. Data never does: it ends before the stream is
-            // forgotten.
+            // The final control frames of the two sides may cross. Data never does, because data
+            // ends before the stream is removed.
             let is_known = id < self.table.lock().next_id && header.kind != Kind::Data;
             return if is_known {
                 Ok(())
@@ -262,7 +266,7 @@ impl Connection {
 
 fn read_failed(error: io::Error) -> Ended {
     match error.kind() {
-        // TLS without its close_notify. Frames have a length, so nothing is cut off unnoticed.
+        // TLS ended without close_notify. Frames have a length, so no truncation goes unnoticed.
         io::ErrorKind::UnexpectedEof => Ended::Eof,
         io::ErrorKind::InvalidData => Ended::Violation(format!("invalid TLS record: {error}")),
         _ => Ended::Io(error),

@@ -1,4 +1,4 @@
-//! The side that answers.
+//! The server side of a connection, which runs the handlers of calls and streams.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,25 +14,25 @@ use crate::{
     frame::{Failure, HEADER_BYTES, Header, Kind, encode_rejection},
 };
 
-/// Calls of a lane that a node answers at a time, over all connections.
+/// The most calls on one lane that a node serves at a time, over all connections.
 pub const CALLS_PER_NODE_MAX: usize = 2048;
-/// Bytes of the bodies of those calls.
+/// The most bytes in the bodies of the calls that a node serves at a time on one lane.
 pub const CALL_BYTES_PER_NODE_MAX: usize = 128 << 20;
 
-/// What a stream may say without waiting for room: that it is open, that it ends, that it takes no
-/// more, or a refusal.
-const STREAM_WORDS_BYTES: usize = 4 * HEADER_BYTES + REJECTION_TEXT_BYTES_MAX;
+/// The bytes that a stream may queue without waiting for room: the Opened, End and Stop frames, or
+/// a rejection.
+const STREAM_CONTROL_BYTES: usize = 4 * HEADER_BYTES + REJECTION_TEXT_BYTES_MAX;
 
-/// The services of a node, and how much it does for others at a time.
+/// The services of a node, and the limits on the calls that the node serves at a time.
 #[derive(Debug)]
 pub(crate) struct Server {
     env: Env,
     handlers: Mutex<BTreeMap<Service, HandlerBox>>,
     control: Budget,
     data: Budget,
-    /// The handlers at work.
+    /// The running handlers.
     pub(crate) tasks: TaskTracker,
-    /// Drops the handlers that do not end.
+    /// Cancelled to drop the handlers that do not end.
     pub(crate) abort: CancellationToken,
 }
 
@@ -45,7 +45,7 @@ struct Budget {
     bytes: Arc<Semaphore>,
 }
 
-/// Held while a call is answered.
+/// The permits that are held while a call is served.
 struct Serving {
     _connection: OwnedSemaphorePermit,
     _calls: OwnedSemaphorePermit,
@@ -70,13 +70,14 @@ impl Server {
         self.handlers.lock().insert(service, HandlerBox(handler));
     }
 
-    /// Forgets who serves: they hold what holds the peers, so neither would ever be dropped.
+    /// Drops all handlers. The handlers and the peers hold each other, so neither would be dropped
+    /// otherwise.
     pub(crate) fn forget(&self) {
         let handlers = std::mem::take(&mut *self.handlers.lock());
         drop(handlers);
     }
 
-    /// What serves `service` on a connection of `lane`.
+    /// Returns the handler of `service` for a connection of `lane`.
     fn handler(&self, service: Service, lane: Lane) -> Result<Arc<dyn Handler>, Failure> {
         let handlers = self.handlers.lock();
         let handler = handlers.get(&service).filter(|_| service.lane() == lane);
@@ -115,7 +116,7 @@ impl Budget {
 // === impl Connection ===
 
 impl Connection {
-    /// Room for one more call.
+    /// Acquires the permits for one more call. Returns `None` if a limit is reached.
     fn begin_serving(&self, server: &Server, bytes: usize) -> Option<Serving> {
         let budget = match self.lane {
             Lane::Control => &server.control,
@@ -143,7 +144,8 @@ impl Connection {
             .ok_or(Failure::Busy)?;
         let (connection, id) = (Arc::clone(self), header.id);
         server.spawn("peer-call", async move {
-            // Freed when the answer is queued: who does not read answers gets no more of them.
+            // The permits are freed only when the answer is queued, so a peer that does not read
+            // answers gets no more.
             let _serving = serving;
             let answer = handler.call(&connection.identity, body).await;
             let answer = answer.and_then(bounded);
@@ -170,8 +172,8 @@ impl Connection {
         hello: Bytes,
     ) -> Result<(), Failure> {
         let handler = server.handler(header.service, self.lane)?;
-        // Who opens streams and does not read what becomes of them is not read from.
-        let Some(room) = self.outbox.reserve_reply(STREAM_WORDS_BYTES).await else {
+        // Reading pauses here if the peer opens streams but does not read the replies.
+        let Some(room) = self.outbox.reserve_reply(STREAM_CONTROL_BYTES).await else {
             return Ok(());
         };
         let stream = {

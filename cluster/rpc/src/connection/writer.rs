@@ -1,4 +1,5 @@
-//! Writes what waits: from memory, and long parts from their files, if they have one (decision 0046).
+//! Writes the queued frames of a connection. A long part that is stored in a file is sent from that
+//! file, and everything else from memory (decision 0046).
 
 use std::{
     collections::VecDeque,
@@ -13,11 +14,11 @@ use tokio::io::{AsyncWriteExt, WriteHalf};
 use super::Connection;
 use crate::{frame::HEADER_BYTES, metrics::ConnectionMetrics, outbox::Outgoing};
 
-/// Parts up to this length are copied behind what comes before: cheaper than a slice of their own.
+/// Parts up to this length are appended to the copy buffer, which is cheaper than a separate slice.
 const COPIED_BYTES_MAX: usize = 4096;
 
-/// Where bytes go.
-pub(super) struct Output {
+/// The write half of a connection, with the means to send from files if the stream has any.
+pub(super) struct FrameWriter {
     pub(super) write: WriteHalf<Box<dyn Stream>>,
     pub(super) files: Option<FileSender>,
 }
@@ -27,20 +28,20 @@ pub(super) struct Output {
 struct Batch {
     parts: VecDeque<Bytes>,
     bytes: usize,
-    /// What goes behind the parts, and is still being added to.
+    /// The copy buffer, which follows `parts` and is still growing.
     copied: BytesMut,
 }
 
-/// Writes until the outbox is closed and empty, or the connection is given up.
-pub(super) async fn run(connection: Arc<Connection>, output: Output) -> io::Result<()> {
+/// Writes until the outbox is closed and empty, or the connection is aborted.
+pub(super) async fn run(connection: Arc<Connection>, output: FrameWriter) -> io::Result<()> {
     let abort = connection.abort.clone();
     let written = abort.run_until_cancelled(output.write_all(&connection));
     written.await.unwrap_or(Ok(()))
 }
 
-// === impl Output ===
+// === impl FrameWriter ===
 
-impl Output {
+impl FrameWriter {
     async fn write_all(mut self, connection: &Connection) -> io::Result<()> {
         loop {
             let frames = connection.outbox.next().await;
@@ -48,9 +49,12 @@ impl Output {
                 return self.write.shutdown().await;
             }
             self.write_frames(&frames, &connection.metrics).await?;
-            let bytes = frames.iter().map(|it| HEADER_BYTES + it.payload.len());
+            let bytes = frames
+                .iter()
+                .map(|frame| HEADER_BYTES + frame.payload.len());
             connection.metrics.sent.inc_by(bytes.sum::<usize>() as u64);
-            // Their room is free only now.
+            // Dropping the frames frees their room in the outbox, so that happens only after the
+            // write.
             drop(frames);
         }
     }
@@ -87,7 +91,7 @@ impl Output {
     }
 }
 
-/// Sends `part` from its file; what cannot be had from there is written from memory.
+/// Sends `part` from its file. Any bytes that the file cannot supply are written from memory.
 async fn send_stored(
     write: &mut WriteHalf<Box<dyn Stream>>,
     files: &FileSender,
@@ -100,13 +104,13 @@ async fn send_stored(
                 metrics.sent_from_files.inc_by(count as u64);
                 count
             }
-            // A write knows how to wait for room.
+            // An ordinary write waits until the socket has room.
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 let count = part.len().min(COPIED_BYTES_MAX);
                 write.write_all(&part[..count]).await?;
                 count
             }
-            // The file was cut or closed; an error of the socket comes once more.
+            // The file was truncated or closed. If the socket failed instead, this write fails too.
             Ok(0) | Err(_) => return write.write_all(part).await,
         };
         part.advance(count);
@@ -126,7 +130,7 @@ impl Batch {
         }
     }
 
-    /// Makes a part of what was copied.
+    /// Turns the copy buffer into a part.
     fn closed(&mut self) -> &mut Self {
         let copied = self.copied.split().freeze();
         self.push(copied);

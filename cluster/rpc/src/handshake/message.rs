@@ -1,4 +1,4 @@
-//! The bytes of the handshake's messages.
+//! The encoding of the handshake's messages.
 //!
 //! ```text
 //! "MSPR"  u16 bytes that follow  u8 type  body  u32 CRC-32C of all before it
@@ -15,74 +15,68 @@ use uuid::Uuid;
 
 use crate::{CLUSTER_ID_BYTES_MAX, HandshakeError, Lane};
 
-/// What each message begins with.
+/// The first bytes of every message.
 const MAGIC: [u8; 4] = *b"MSPR";
-/// The magic and the length.
+/// The length of a message's prefix, which is the magic and the length field.
 pub const PREFIX_BYTES: usize = 6;
 /// The longest message, prefix included.
 pub const MESSAGE_BYTES_MAX: usize = 1024;
 /// The length of nonces and of proofs.
 pub(super) const NONCE_BYTES: usize = 32;
-/// Type and checksum.
+/// The fewest bytes after the prefix: the type and the checksum.
 const REST_BYTES_MIN: usize = 5;
 
-/// 32 bytes that are never used twice, or that prove a secret.
+/// A nonce, or a proof of the secret.
 pub(super) type Bytes32 = [u8; NONCE_BYTES];
 
-/// Who somebody says that they are.
+/// The identity that a node claims in the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The node id.
     pub node: BrokerId,
     /// The id of the data directory.
     pub directory_id: Uuid,
-    /// The cluster; empty while it is not known.
+    /// The cluster id; empty while the node does not know it.
     pub cluster_id: String,
 }
 
-/// A message.
+/// A handshake message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Message {
-    /// The first, from who dials.
+    /// The first message, from the dialler.
     Hello {
-        /// The lowest version that it speaks.
+        /// The dialler's lowest protocol version.
         min: u16,
-        /// The highest.
+        /// The dialler's highest protocol version.
         max: u16,
-        /// What the connection is for.
         lane: Lane,
-        /// Fresh.
         nonce: Bytes32,
     },
-    /// The second, from who listens.
+    /// The second message, from the listener.
     Challenge {
-        /// The version that is spoken.
+        /// The negotiated protocol version.
         version: u16,
-        /// Fresh.
         nonce: Bytes32,
     },
-    /// The third, from who dials.
+    /// The third message, from the dialler.
     Proof {
-        /// Who it is.
         identity: Identity,
-        /// Whom it looks for, if it knows.
+        /// The node that the dialler wants to reach, if known.
         expected: Option<BrokerId>,
-        /// That it knows the secret.
+        /// The proof that the dialler knows the secret.
         mac: Bytes32,
     },
-    /// The last, from who listens.
+    /// The last message, from the listener.
     Accept {
-        /// Who it is.
         identity: Identity,
-        /// That it knows the secret.
+        /// The proof that the listener knows the secret.
         mac: Bytes32,
     },
-    /// Instead of the second or the last.
+    /// Sent by the listener instead of the second or the last message.
     Reject(Reject),
 }
 
-/// Why, and what the other side needs in order to say so to people. What is not of its reason is
-/// zero or empty.
+/// The reason for a rejection, with the details that the dialler needs for an error message. Fields
+/// that do not apply to the reason are zero or empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Reject {
     pub(super) reason: u16,
@@ -95,7 +89,7 @@ pub struct Reject {
 // === impl Message ===
 
 impl Message {
-    /// Its bytes.
+    /// Encodes the message, with prefix and checksum.
     pub fn encode(&self) -> Vec<u8> {
         let mut body = Vec::with_capacity(256);
         match self {
@@ -151,10 +145,10 @@ impl Message {
         out
     }
 
-    /// Reads one whole message.
+    /// Decodes one whole message.
     ///
     /// # Errors
-    /// It is none.
+    /// The message is truncated, corrupt or has invalid fields.
     pub fn decode(bytes: &[u8]) -> Result<Self, HandshakeError> {
         let (prefix, _) = bytes
             .split_first_chunk::<PREFIX_BYTES>()
@@ -208,10 +202,10 @@ impl Message {
     }
 }
 
-/// How many bytes follow the prefix of a message.
+/// Returns the number of bytes that follow the prefix of a message.
 ///
 /// # Errors
-/// It is none, or announces more than a message may have.
+/// The magic is wrong, or the announced length is out of range.
 pub fn rest_bytes(prefix: &[u8; PREFIX_BYTES]) -> Result<usize, HandshakeError> {
     let [magic @ .., l0, l1] = *prefix;
     if magic != MAGIC {
@@ -247,7 +241,7 @@ fn decode_lane(fields: &mut Fields<'_>) -> Option<Lane> {
     Lane::ALL.into_iter().find(|lane| *lane as u8 == byte)
 }
 
-/// A cluster id: what may stand in one can be logged as it is.
+/// Decodes a cluster id. Only characters that are safe to log are accepted.
 fn decode_text(fields: &mut Fields<'_>) -> Option<String> {
     let length = fields.u8()?;
     let text = fields.slice(usize::from(length))?;

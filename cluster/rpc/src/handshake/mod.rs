@@ -1,4 +1,5 @@
-//! The handshake: both sides prove that they know the cluster's secret, then say who they are.
+//! The handshake, in which both sides prove that they know the cluster's secret and state their
+//! identities.
 //!
 //! ```text
 //! dials     Hello      versions, lane, nonce
@@ -6,11 +7,11 @@
 //! dials     Proof      who it is, whom it wants, HMAC of all so far
 //! listens   Accept     who it is, HMAC of all    or Reject
 //! ```
-//! A state machine without I/O. The listener shows nothing of itself before the dialler's proof was
-//! right, and nothing but handshake messages of at most [`MESSAGE_BYTES_MAX`] is read before that.
-//! Proofs cover both nonces, so none is good on another connection; those of the two sides begin
-//! with different words, so neither can be handed back. They are compared in constant time.
-//! Inside TLS they also cover the session's [`ChannelBinding`].
+//! The handshake is a state machine without I/O. Until the dialler's proof is verified, the
+//! listener does not reveal its identity, and reads only handshake messages of at most
+//! [`MESSAGE_BYTES_MAX`]. Proofs cover both nonces, so no proof is valid on another connection. The
+//! two sides' proofs begin with different labels, so neither proof can be reflected. Proofs are
+//! compared in constant time. Inside TLS, proofs also cover the session's [`ChannelBinding`].
 
 mod message;
 
@@ -23,46 +24,43 @@ pub use message::{Identity, MESSAGE_BYTES_MAX, Message, PREFIX_BYTES, Reject, re
 
 use crate::{CLUSTER_ID_BYTES_MAX, HandshakeError, Lane, Secret};
 
-/// The lowest version of the protocol that this code speaks.
+/// The lowest protocol version that this build supports.
 pub const VERSION_MIN: u16 = 1;
-/// The highest.
+/// The highest protocol version that this build supports.
 pub const VERSION_MAX: u16 = 1;
 
-/// What the dialler's proof begins with.
+/// The label that begins the dialler's proof.
 const DIALLER: &[u8] = b"mainstem peers, dialler";
-/// What the listener's proof begins with.
+/// The label that begins the listener's proof.
 const LISTENER: &[u8] = b"mainstem peers, listener";
-/// What precedes the channel binding in a proof. No handshake message begins like it.
+/// The label before the channel binding in a proof. No handshake message begins with these bytes.
 const BINDING: &[u8] = b"tls-exporter";
 
-/// The exporter value of a TLS session (RFC 9266), which only its two ends share.
+/// The exporter value of a TLS session (RFC 9266), which only the session's two ends share.
 pub type ChannelBinding = [u8; 32];
 
-/// This side.
+/// This node's inputs to a handshake.
 #[derive(Debug, Clone)]
 pub struct Local {
-    /// Who it is.
     pub identity: Identity,
-    /// What it knows; without, all who know none are let in.
+    /// The cluster's secret. With `None`, every peer that also has no secret is accepted.
     pub secret: Option<Secret>,
-    /// The lowest and the highest version that it speaks.
+    /// The lowest and the highest supported protocol version.
     pub versions: (u16, u16),
     /// The binding of the TLS session that carries the handshake; `None` in plain text.
     pub channel_binding: Option<ChannelBinding>,
 }
 
-/// The other side, proven.
+/// The authenticated peer of a completed handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remote {
-    /// Who it is.
     pub identity: Identity,
-    /// The version that is spoken.
+    /// The negotiated protocol version.
     pub version: u16,
-    /// What the connection is for.
     pub lane: Lane,
 }
 
-/// Who dials.
+/// The dialler's state machine.
 #[derive(Debug)]
 pub struct Dialler {
     local: Local,
@@ -73,7 +71,7 @@ pub struct Dialler {
     transcript: Vec<u8>,
 }
 
-/// Who listens.
+/// The listener's state machine.
 #[derive(Debug)]
 pub struct Listener {
     local: Local,
@@ -86,10 +84,11 @@ pub struct Listener {
 // === impl Local ===
 
 impl Local {
-    /// This side, speaking all versions that this code does.
+    /// Creates the local side, with all protocol versions that this build supports.
     ///
     /// # Panics
-    /// The cluster id is longer than [`CLUSTER_ID_BYTES_MAX`]; ids are made by ourselves.
+    /// The cluster id is longer than [`CLUSTER_ID_BYTES_MAX`]. Mainstem generates cluster ids, so
+    /// that is a bug.
     pub fn new(identity: Identity, secret: Option<Secret>) -> Self {
         assert!(identity.cluster_id.len() <= CLUSTER_ID_BYTES_MAX);
         Self {
@@ -113,7 +112,7 @@ impl Local {
         mac
     }
 
-    /// The proof of a message, which is encoded with an empty one.
+    /// Computes the proof for a message. `empty` is that message with a zeroed proof.
     fn prove(&self, side: &[u8], transcript: &[u8], empty: &Message) -> Bytes32 {
         let own = empty.encode();
         self.mac(side, transcript, &own)
@@ -135,8 +134,8 @@ impl Local {
             .map_err(|_| HandshakeError::Secret)
     }
 
-    /// Whether the other side may be talked to.
-    fn judge(&self, theirs: &Identity) -> Result<(), HandshakeError> {
+    /// Checks that the peer is a different node, and not of another cluster.
+    fn check_peer(&self, theirs: &Identity) -> Result<(), HandshakeError> {
         let ours = &self.identity;
         if theirs.node == ours.node {
             return Err(match theirs.directory_id == ours.directory_id {
@@ -158,7 +157,8 @@ impl Local {
 // === impl Dialler ===
 
 impl Dialler {
-    /// Begins: also gives the first message. `nonce` is fresh randomness.
+    /// Starts a handshake, and returns the dialler with the Hello message. `nonce` must be fresh
+    /// randomness.
     pub fn start(
         local: Local,
         lane: Lane,
@@ -183,10 +183,11 @@ impl Dialler {
         (this, hello)
     }
 
-    /// Takes the second message and gives the third.
+    /// Handles the Challenge message, and returns the Proof message.
     ///
     /// # Errors
-    /// It is none, the other side refuses, or there is no common version.
+    /// The message is malformed, the listener rejects the connection, or there is no common
+    /// version.
     pub fn challenge(&mut self, bytes: &[u8]) -> Result<Vec<u8>, HandshakeError> {
         let version = match Message::decode(bytes)? {
             Message::Challenge { version, .. } => version,
@@ -211,11 +212,11 @@ impl Dialler {
         Ok(proof)
     }
 
-    /// Takes the last message.
+    /// Handles the Accept message, and returns the authenticated peer.
     ///
     /// # Errors
-    /// It is none, the other side refuses or does not know the secret, or is not whom this side
-    /// wants to talk to.
+    /// The message is malformed, the listener rejects the connection or does not know the secret,
+    /// or the listener is not the expected node of this cluster.
     pub fn accepted(&self, bytes: &[u8]) -> Result<Remote, HandshakeError> {
         let (identity, mac) = match Message::decode(bytes)? {
             Message::Accept { identity, mac } => (identity, mac),
@@ -228,7 +229,7 @@ impl Dialler {
         };
         self.local
             .verify(LISTENER, &self.transcript, &empty, &mac)?;
-        self.local.judge(&identity)?;
+        self.local.check_peer(&identity)?;
         if let Some(expected) = self.expected.filter(|node| *node != identity.node) {
             return Err(HandshakeError::WrongNode {
                 expected,
@@ -242,7 +243,7 @@ impl Dialler {
         })
     }
 
-    /// What a refusal means on this side.
+    /// Converts the listener's Reject message to an error from the dialler's point of view.
     fn refused(&self, reject: &Reject) -> HandshakeError {
         let node = BrokerId(reject.node);
         match reject.reason {
@@ -271,10 +272,11 @@ impl Dialler {
 // === impl Listener ===
 
 impl Listener {
-    /// Takes the first message; gives the second. `nonce` is fresh randomness.
+    /// Handles the Hello message, and returns the listener with the Challenge message. `nonce` must
+    /// be fresh randomness.
     ///
     /// # Errors
-    /// It is none, or there is no common version.
+    /// The message is malformed, or there is no common version.
     pub fn hello(
         local: Local,
         bytes: &[u8],
@@ -300,10 +302,11 @@ impl Listener {
         Ok((this, challenge))
     }
 
-    /// Takes the third message.
+    /// Handles the Proof message, and returns the authenticated peer.
     ///
     /// # Errors
-    /// It is none, the other side does not know the secret, or is not one to talk to.
+    /// The message is malformed, or the dialler does not know the secret, has this node's id,
+    /// belongs to another cluster or expects another node.
     pub fn proof(&mut self, bytes: &[u8]) -> Result<Remote, HandshakeError> {
         let Message::Proof {
             identity,
@@ -320,7 +323,7 @@ impl Listener {
         };
         self.local.verify(DIALLER, &self.transcript, &empty, &mac)?;
         self.transcript.extend_from_slice(bytes);
-        self.local.judge(&identity)?;
+        self.local.check_peer(&identity)?;
         let found = self.local.identity.node;
         if let Some(expected) = expected.filter(|node| *node != found) {
             return Err(HandshakeError::WrongNode { expected, found });
@@ -332,7 +335,7 @@ impl Listener {
         })
     }
 
-    /// The last message.
+    /// Returns the Accept message, which ends the handshake.
     pub fn accept(&self) -> Vec<u8> {
         let accept = |mac| Message::Accept {
             identity: self.local.identity.clone(),
@@ -353,7 +356,7 @@ fn no_common(ours: (u16, u16), theirs: (u16, u16)) -> HandshakeError {
     }
 }
 
-/// What tells the dialler why the listener does not want it.
+/// Encodes the Reject message that reports `error` to the dialler.
 pub fn reject(error: &HandshakeError) -> Vec<u8> {
     let mut reject = Reject::default();
     reject.reason = match error {
