@@ -1,4 +1,5 @@
-//! Backups in an object store: where they are, and reading them. It needs no cluster.
+//! The layout of backups in an object store, and the code that lists, reads and verifies backups.
+//! Reading needs no cluster.
 //!
 //! ```text
 //! backups/index/<cluster>/<id>.json      the descriptor, which is written last
@@ -31,67 +32,64 @@ use super::{
     file::{LINE_BYTES_MAX, Line, Lines, newer_format},
 };
 
-/// The format of descriptors, and of the layout.
+/// The format version of descriptors and of the layout.
 const FORMAT: u32 = 1;
-/// The largest descriptor that is read. It has about 120 bytes for each partition.
+/// The maximum size of a descriptor that is read. A descriptor has about 120 bytes per partition.
 const DESCRIPTOR_BYTES_MAX: u64 = 64 << 20;
-/// Bytes of one request for the backup file.
+/// The size of each read of the backup file.
 const READ_BYTES: u64 = 4 << 20;
 
 pub(super) const INDEX: &str = "backups/index/";
-/// What a marker's key has in place of the `.json` of its descriptor.
+/// The suffix of a pending marker's key, in place of the descriptor's `.json`.
 pub(super) const PENDING: &str = ".pending";
-/// The prefix of backup files among a cluster's data.
+/// The prefix of backup files within a cluster's data.
 pub(super) const STATE: &str = "state/";
 
-/// A store of backups.
+/// An object store that holds backups.
 pub struct Archive {
     env: Env,
     pub(super) store: Arc<dyn Store>,
 }
 
-/// Why a backup cannot be read or written.
+/// The error for a backup that cannot be read or written.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ArchiveError {
-    /// Nothing is known of the backup.
+    /// The store failed, so the state of the backup is unknown.
     #[error("the store of backups failed: {0}")]
     Unavailable(String),
     /// An object is missing, truncated, corrupt or of a newer format.
     #[error("{key}: {problem}")]
     Damaged {
-        /// The object.
+        /// The object's key.
         key: String,
-        /// What is wrong with it.
         problem: String,
     },
 }
 
-/// What is shown of a backup.
+/// The summary of a backup, as shown to operators.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct BackupInfo {
-    /// Its id.
     pub id: Uuid,
-    /// The cluster that it was taken of.
+    /// The id of the cluster that was backed up.
     pub cluster_id: String,
-    /// When, in milliseconds since the Unix epoch.
+    /// The time of the backup, in milliseconds since the Unix epoch.
     pub time_ms: i64,
-    /// Whether the cluster took it by itself, and so will prune it.
+    /// Whether the schedule took the backup. Only scheduled backups are pruned.
     pub scheduled: bool,
-    /// The topics whose records it holds; empty for all.
+    /// The topics whose records are included. Empty means all topics.
     pub topics: BTreeSet<String>,
-    /// The size of those records.
+    /// The size of the included records.
     pub bytes: u64,
-    /// The records that were corrupt, and that it therefore lacks. In the result of a restore, all that was left out.
+    /// The ranges that the backup omits because the records were corrupt. In the result of a
+    /// restore, all ranges that were left out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<MissingRange>,
 }
 
-/// Consecutive offsets of a partition whose records a backup or a restore lacks.
+/// A range of offsets in one partition that is missing from a backup or a restore.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MissingRange {
-    /// The name of the topic.
     pub topic: String,
-    /// The index of the partition.
     pub partition: i32,
     /// The first missing offset.
     pub first_offset: i64,
@@ -99,7 +97,7 @@ pub struct MissingRange {
     pub last_offset: i64,
 }
 
-/// The records that a restore is told to leave out.
+/// The records that the operator has asked a restore to leave out.
 #[derive(Default)]
 pub(super) struct Exclusions {
     pub(super) topics: BTreeSet<String>,
@@ -113,17 +111,17 @@ pub(super) struct Verified {
     pub(super) left_out: Vec<MissingRange>,
 }
 
-/// What makes a backup exist.
+/// The object that commits a backup and lists the backup's contents.
 #[derive(Serialize, Deserialize)]
 pub struct Descriptor {
-    /// What is shown of it.
     pub info: BackupInfo,
-    /// Whether its cluster had been restored.
+    /// Whether the cluster had been restored before this backup.
     pub(super) after_restore: bool,
-    /// Its place among the backups of its cluster in this store, from 1. It is 0 for a backup that only its time orders.
+    /// The backup's position among the cluster's backups in this store, from 1. Zero for a backup
+    /// that is ordered only by time.
     #[serde(default, skip_serializing_if = "is_unnumbered")]
     pub(super) sequence: u64,
-    /// The key of its backup file.
+    /// The key of the backup file.
     pub(super) state: String,
     /// The key of a manifest for each partition with records.
     pub(super) manifests: Vec<String>,
@@ -133,13 +131,13 @@ pub struct Descriptor {
 pub(super) struct Stored {
     pub(super) log_start: Offset,
     pub(super) entries: Vec<Entry>,
-    /// Whether the backup or its restore has left out records of the partition.
+    /// Whether the backup or the restore has left out records of the partition.
     pub(super) is_partial: bool,
 }
 
 pub(super) type Partitions = BTreeMap<PartitionId, Stored>;
 
-/// Reads the backup file of a backup.
+/// Reads the backup file line by line from the store.
 pub(super) struct StateReader<'a> {
     backup: &'a Descriptor,
     data: PrefixedStore,
@@ -165,7 +163,8 @@ fn is_unnumbered(sequence: &u64) -> bool {
     *sequence == 0
 }
 
-/// Sorts by time, except that the backups of one cluster keep their sequence, whatever its clock has said.
+/// Sorts by time, except that the backups of one cluster stay in sequence order even if that
+/// cluster's clock went backwards.
 fn oldest_first(mut backups: Vec<Descriptor>) -> Vec<Descriptor> {
     backups.sort_by_key(|backup| (backup.sequence, backup.info.time_ms));
     let mut latest_ms = BTreeMap::new();
@@ -184,13 +183,13 @@ fn data_prefix(cluster_id: &str) -> String {
     format!("backups/data/{cluster_id}/")
 }
 
-/// The keys of the descriptors that markers among `keys` call pending.
+/// Returns the keys of the descriptors that have a pending marker in `keys`.
 pub(super) fn pending(keys: &[String]) -> Vec<String> {
     let stems = keys.iter().filter_map(|key| key.strip_suffix(PENDING));
     stems.map(|stem| format!("{stem}.json")).collect()
 }
 
-/// The keys under a prefix.
+/// Lists all keys under a prefix.
 pub(super) async fn keys(store: &dyn Store, prefix: &str) -> Result<Vec<String>, StoreError> {
     let (mut keys, mut token) = (Vec::new(), None);
     loop {
@@ -216,7 +215,7 @@ impl std::fmt::Display for MissingRange {
 // === impl BackupInfo ===
 
 impl BackupInfo {
-    /// Whether it holds all records of all topics.
+    /// Whether the backup holds all records of all topics.
     pub(super) fn is_complete(&self) -> bool {
         self.topics.is_empty() && self.missing.is_empty()
     }
@@ -229,7 +228,8 @@ impl Descriptor {
         format!("{INDEX}{}/{}.json", self.info.cluster_id, self.info.id)
     }
 
-    /// The format, the CRC-32C of the descriptor's JSON, and that JSON, as one JSON array.
+    /// Encodes the descriptor as a JSON array: the format, the CRC-32C of the descriptor's JSON,
+    /// and that JSON.
     pub(super) fn encode(&self) -> serde_json::Result<Bytes> {
         let json = serde_json::to_string(self)?;
         let crc = crc32c::crc32c(json.as_bytes());
@@ -247,11 +247,12 @@ impl Descriptor {
         let json = fields.next().and_then(|rest| rest.strip_suffix("]\n"));
         let json = json.filter(|json| format.and(crc) == Some(crc32c::crc32c(json.as_bytes())));
         let decoded = json.and_then(|json| serde_json::from_str::<Self>(json).ok());
-        let decoded = decoded.filter(|it| it.key() == key);
+        let decoded = decoded.filter(|descriptor| descriptor.key() == key);
         decoded.ok_or_else(|| damaged(key, "damaged or cut short"))
     }
 
-    /// What is wrong with one of its objects, which is named as in the store.
+    /// Builds the error for a corrupt object of this backup, with the object's full key in the
+    /// store.
     fn damaged(&self, key: &str, problem: impl ToString) -> ArchiveError {
         damaged(&(data_prefix(&self.info.cluster_id) + key), problem)
     }
@@ -273,7 +274,7 @@ impl Descriptor {
         loaded.map_err(|error| self.failed(error))
     }
 
-    /// The packs that one of its manifests lists.
+    /// Loads the list of packs from the manifest `name`.
     async fn stored(&self, data: &dyn Store, name: &str) -> Result<Stored, ArchiveError> {
         let manifest = self.manifest(data, name).await?;
         let entries = manifest.all_entries(data).await;
@@ -288,10 +289,10 @@ impl Descriptor {
 // === impl Archive ===
 
 impl Archive {
-    /// The store at `url`, or else at `mainstem.backup.url`. It sends no request.
+    /// Opens the store at `url`, or else at `mainstem.backup.url`, without sending a request.
     ///
     /// # Errors
-    /// What to change in the URL or the configuration.
+    /// The URL or the store's configuration is invalid.
     pub fn open(env: &Env, config: &Config, url: Option<&str>) -> Result<Self, String> {
         let config = config.with_backup_store(url)?;
         Ok(Self {
@@ -300,16 +301,16 @@ impl Archive {
         })
     }
 
-    /// The objects that hold a cluster's data.
+    /// Returns a view of the store that is limited to one cluster's data.
     pub(super) fn data(&self, cluster_id: &str) -> PrefixedStore {
         PrefixedStore::new(self.store.clone(), data_prefix(cluster_id))
     }
 
-    /// The backups of one cluster or of all, oldest first, and the descriptors that cannot be read. With
-    /// `id`, only that backup.
+    /// Lists the backups of one cluster or of all clusters, oldest first. With `id`, lists only
+    /// that backup. Also returns an error for each descriptor that cannot be decoded.
     ///
     /// # Errors
-    /// The store does not answer.
+    /// The store does not respond.
     pub async fn list(
         &self,
         cluster_id: Option<&str>,
@@ -323,7 +324,7 @@ impl Archive {
         found.retain(|key| key.ends_with(&suffix) && !unconfirmed.contains(key));
         for key in found {
             let bytes = match self.store.get(&key, 0..DESCRIPTOR_BYTES_MAX).await {
-                // It has just been pruned.
+                // The backup was pruned after the listing.
                 Err(StoreError::NotFound) => continue,
                 read => read?,
             };
@@ -335,10 +336,11 @@ impl Archive {
         Ok((oldest_first(backups), damage))
     }
 
-    /// Reads all of a backup, and checks it against its digests. `progress` gets the bytes of records so far.
+    /// Reads a whole backup, and verifies the digests. `progress` receives the bytes of records
+    /// verified so far.
     ///
     /// # Errors
-    /// The first damage, or the store does not answer.
+    /// An object is corrupt or missing, or the store does not respond.
     pub async fn verify(
         &self,
         backup: &Descriptor,
@@ -350,7 +352,7 @@ impl Archive {
             .map(drop)
     }
 
-    /// As [`Self::verify`], and returns what the backup holds without `exclusions`.
+    /// Like [`Self::verify`], but applies `exclusions` and returns the backup's contents.
     pub(super) async fn read_verified(
         &self,
         backup: &Descriptor,
@@ -360,7 +362,7 @@ impl Archive {
         let (mut state, mut catalog) = (self.state(backup), None);
         while let Some(line) = state.next_line().await? {
             if let Line::Catalog(found) = line {
-                catalog = Some(*found).filter(|it| it.id == backup.info.id);
+                catalog = Some(*found).filter(|catalog| catalog.id == backup.info.id);
             }
         }
         let catalog = catalog.ok_or_else(|| backup.damaged(&backup.state, "of another backup"))?;
@@ -437,7 +439,7 @@ impl Archive {
 // === impl StateReader ===
 
 impl StateReader<'_> {
-    /// `None` at the end of a whole file.
+    /// Returns the next line, or `None` at the end of an intact file.
     pub(super) async fn next_line(&mut self) -> Result<Option<Line>, ArchiveError> {
         let backup = self.backup;
         let length = loop {

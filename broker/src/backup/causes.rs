@@ -1,8 +1,10 @@
-//! The commits that a backup must hold because one that it holds has followed from them. Sans-I/O.
+//! Finds the commits that a backup must include because an included commit depends on them. The
+//! module does no I/O.
 //!
-//! A commit follows from those whose records lie below the group offsets that it commits, from those whose
-//! group offsets it replaces, and from the earlier ones of its transactional id. Each of them was decided
-//! before it, so the next window of the cut has them all.
+//! A commit depends on three kinds of commit: commits whose records lie below the group offsets
+//! that it commits, commits whose group offsets it replaces, and earlier commits of the same
+//! transactional id. Each dependency was decided before the dependent commit, so the next window of
+//! the cut contains all dependencies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,9 +18,9 @@ use super::cut::PartitionCut;
 #[derive(Default)]
 pub(super) struct Causes {
     open: BTreeMap<(PartitionId, ProducerId), Vec<Sent>>,
-    /// By partition and first offset.
+    /// The finished transactions, by partition and first offset.
     ended: BTreeMap<(PartitionId, Offset), Vec<Sent>>,
-    /// The commits that the backup does not hold so far, with their transactional ids.
+    /// The commits that the backup does not include so far, each with the transactional id.
     left_out: Vec<(String, CommitSpans)>,
 }
 
@@ -26,7 +28,8 @@ pub(super) struct Causes {
 struct Sent {
     at: Offset,
     key: Vec<u8>,
-    /// The topic and partition that the group has read, and up to where.
+    /// The topic, partition and offset up to which the group has read. `None` unless the record
+    /// commits an offset.
     read: Option<(String, PartitionIndex, Offset)>,
 }
 
@@ -39,7 +42,7 @@ pub(super) fn hold(cuts: &mut BTreeMap<PartitionId, PartitionCut>, spans: Commit
 }
 
 impl Causes {
-    /// Takes the next record of a partition.
+    /// Applies the next record of a partition.
     pub(super) fn apply(&mut self, id: PartitionId, record: &ReplayRecord<'_>) {
         match record.batch {
             BatchKind::Plain => {}
@@ -52,20 +55,20 @@ impl Causes {
             }
             BatchKind::Marker(producer, _) => {
                 let sent = self.open.remove(&(id, producer)).unwrap_or_default();
-                if let Some(first) = sent.first().map(|it| it.at) {
+                if let Some(first) = sent.first().map(|entry| entry.at) {
                     self.ended.insert((id, first), sent);
                 }
             }
         }
     }
 
-    /// Forgets the transactions that have ended, which lie below the cut.
+    /// Forgets the finished transactions, which lie below the cut.
     pub(super) fn forget_ended(&mut self) {
         self.ended.clear();
     }
 
-    /// Takes the commits of one more window, and adds to `cuts` those from which a commit in it directly
-    /// follows. Returns whether there were any.
+    /// Takes the commits of one more window, and adds to `cuts` each commit on which an included
+    /// commit directly depends. Returns whether any commit was added.
     pub(super) fn add(
         &mut self,
         window: Vec<(String, CommitSpans)>,
@@ -94,9 +97,14 @@ impl Causes {
                 }
             }
         }
-        let is_replaced = |it: &Sent| newest.get(it.key.as_slice()).is_some_and(|at| it.at < *at);
+        let is_replaced = |earlier: &Sent| {
+            newest
+                .get(earlier.key.as_slice())
+                .is_some_and(|at| earlier.at < *at)
+        };
         let mut producers = BTreeSet::new();
-        // Newest first, so that a commit brings the earlier ones of its id with it.
+        // The newest commits come first, so that an included commit pulls in the earlier commits of
+        // the same transactional id.
         for (producer, spans) in std::mem::take(&mut self.left_out).into_iter().rev() {
             let is_cause = spans.iter().any(|(id, span)| {
                 let sent = self.ended.get(&(*id, span.start));

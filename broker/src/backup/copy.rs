@@ -1,8 +1,9 @@
-//! Copying a partition into packs, as far as earlier backups have not.
+//! Copies a partition into packs, reusing the packs of earlier backups where possible.
 //!
-//! A pack holds one segment of the backup's own making, without an index. Its id is the pack's id XOR a
-//! **tag**, which says what it was read from: a compacted segment, or offsets that were never compacted.
-//! The records of neither ever change, so a later backup reuses the pack while the partition has that tag there.
+//! A pack holds one segment that the backup builds itself, without an index. The segment's id is
+//! the pack's id XOR a **tag**, which identifies the source: a compacted segment, or offsets that
+//! were never compacted. The records of either source never change, so a later backup reuses the
+//! pack as long as the partition has the same tag at those offsets.
 
 use std::{
     cmp::Ordering,
@@ -33,21 +34,25 @@ use super::{
     source::{Lookup, Source},
 };
 
-/// The size at which a pack is full. It is built in memory.
+/// The size at which a pack is full. A pack is built in memory.
 const PACK_BYTES: usize = 32 << 20;
-/// The most offsets in a pack, and between two that a restore joins. A segment has twice as many.
+/// The maximum number of offsets in a pack, and in a gap between two packs that a restore joins. A
+/// segment can span twice as many.
 pub(super) const PACK_OFFSETS_MAX: i64 = (1 << 31) - 1;
-/// After so many packs a manifest is written, from which an interrupted backup resumes.
+/// The number of packs after which a manifest is written. An interrupted backup resumes from that
+/// manifest.
 const PACKS_PER_MANIFEST: usize = 4;
 
 /// The tag of offsets that were never compacted.
 const UNCOMPACTED: u128 = 0;
-/// The tag of a pack that is never reused: it may lack a transaction that commits later.
+/// The tag of a pack that is never reused, because the pack may lack a transaction that commits
+/// later.
 const PROVISIONAL: u128 = u128::MAX;
-/// As [`UNCOMPACTED`], for the batch that follows corrupt records. Each backup looks at those records again.
+/// Like [`UNCOMPACTED`], for the batch that follows corrupt records. Each backup checks the corrupt
+/// records again.
 const BEHIND_CORRUPT: u128 = u128::MAX - 1;
 
-/// What the partitions of one round share.
+/// The context that all partitions of one round share.
 pub(super) struct Copier<'a> {
     pub(super) core: &'a Arc<Core>,
     pub(super) data: &'a dyn Store,
@@ -57,21 +62,22 @@ pub(super) struct Copier<'a> {
     pub(super) has_packs: &'a AtomicBool,
     /// The metadata from before the cut.
     pub(super) before: &'a Image,
-    /// A later round keeps the packs of the first, whatever has been compacted since.
+    /// Only the first round replaces outdated packs. A later round keeps the first round's packs,
+    /// regardless of compaction since.
     pub(super) is_first_round: bool,
 }
 
-/// What a backup holds of a partition.
+/// The result of copying one partition.
 pub(super) struct Copied {
     pub(super) id: PartitionId,
-    /// `None` without records.
+    /// `None` if the partition has no records.
     pub(super) manifest: Option<Key>,
     pub(super) packs: usize,
     pub(super) bytes: u64,
-    /// The topic was deleted, or a compaction may have removed a record before it was read, in favour of
-    /// one above the cut.
+    /// True if the topic was deleted, or a compaction may have removed an unread record in favour
+    /// of a record above the cut.
     pub(super) needs_later_cut: bool,
-    /// The offsets that were left out because they are corrupt.
+    /// The offset ranges that were left out because the records are corrupt.
     pub(super) corrupt: Vec<Range<Offset>>,
 }
 
@@ -80,7 +86,7 @@ struct Pack {
     tag: u128,
     base: Offset,
     end: Offset,
-    /// Each pack has its own, like a segment.
+    /// The pack's leader epoch. Like a segment, each pack has a distinct epoch.
     epoch: LeaderEpoch,
     max_timestamp: TimestampMs,
     batches: Vec<u8>,
@@ -90,25 +96,26 @@ fn tag_of(entry: &Entry) -> u128 {
     entry.id.0.as_u128() ^ entry.pack.id.as_u128()
 }
 
-/// Whether compaction may have removed records of a segment. A repacked one has them all.
+/// Whether compaction may have removed records of a segment. Repacking removes none.
 fn is_cleaned(segment: &SegmentRecord) -> bool {
     let compaction = segment.compaction.as_ref();
-    compaction.is_some_and(|it| it.clean_end > segment.base)
+    compaction.is_some_and(|compaction| compaction.clean_end > segment.base)
 }
 
 fn tag_at(record: Option<&PartitionRecord>, offset: Offset) -> u128 {
     let segment = record.and_then(|record| {
-        // An empty segment has the base of the next one.
-        let order = |it: &SegmentRecord| it.base.cmp(&offset).then(Ordering::Less);
+        // An empty segment has the same base offset as the next segment, so the search finds the
+        // last match.
+        let order = |segment: &SegmentRecord| segment.base.cmp(&offset).then(Ordering::Less);
         let (Ok(later) | Err(later)) = record.segments.binary_search_by(order);
         record.segments.get(later.checked_sub(1)?)
     });
-    let compacted = segment.filter(|it| is_cleaned(it));
-    compacted.map_or(UNCOMPACTED, |it| it.id.0.as_u128())
+    let compacted = segment.filter(|segment| is_cleaned(segment));
+    compacted.map_or(UNCOMPACTED, |segment| segment.id.0.as_u128())
 }
 
-/// How many small packs at the end are to be copied again as one. Like the carry of a binary counter, this
-/// keeps their number logarithmic however many backups add to them.
+/// Returns the number of trailing small packs to merge by copying again. Like the carry in a binary
+/// counter, merging keeps the number of small packs logarithmic in the number of backups.
 fn small_at_end(entries: &[Entry]) -> usize {
     let (mut count, mut bytes) = (0, 0);
     for entry in entries.iter().rev() {
@@ -125,7 +132,7 @@ fn small_at_end(entries: &[Entry]) -> usize {
 
 impl Pack {
     fn new(tag: u128, first: &BatchHeader, previous: Option<&Entry>) -> Self {
-        let lowest = previous.map_or(LeaderEpoch(0), |it| it.epoch.next());
+        let lowest = previous.map_or(LeaderEpoch(0), |entry| entry.epoch.next());
         Self {
             tag,
             base: first.base_offset,
@@ -158,16 +165,19 @@ impl Pack {
 // === impl Copier ===
 
 impl Copier<'_> {
-    /// `listing` has the partition's objects.
+    /// Copies one partition up to `cut`. `listing` lists the partition's existing objects in the
+    /// store.
     pub(super) async fn partition(
         &self,
         id: PartitionId,
         cut: &PartitionCut,
         listing: Listing,
     ) -> Result<Copied, TopicError> {
-        let record = self.before.partition(id).map(|it| &**it);
+        let record = self.before.partition(id).map(|record| &**record);
         let newest = self.newest(&listing).await?;
-        let mut entries = newest.as_ref().map_or_else(Vec::new, |it| it.2.clone());
+        let mut entries = newest
+            .as_ref()
+            .map_or_else(Vec::new, |found| found.2.clone());
         self.keep_reusable(&mut entries, record, cut, &listing);
         if self.is_first_round {
             Box::pin(self.drop_small_if_sound(id, cut, &mut entries)).await?;
@@ -179,12 +189,12 @@ impl Copier<'_> {
             entries.pop();
         }
         let mut corrupt = Box::pin(self.still_corrupt(id, cut, &mut entries)).await?;
-        let from = entries.last().map_or(Offset::ZERO, |it| it.end);
+        let from = entries.last().map_or(Offset::ZERO, |entry| entry.end);
         let mut seq = listing
             .objects
             .keys()
             .next_back()
-            .map_or(1, |it| it.seq + 1);
+            .map_or(1, |key| key.seq + 1);
         let mut source = Source::open(self.core, id, cut, from).await?;
         let mut filling: Option<Pack> = None;
         let mut ranges_passed = 0;
@@ -200,7 +210,7 @@ impl Copier<'_> {
                     _ if follows_corrupt => PROVISIONAL,
                     tag => tag,
                 };
-                if let Some(full) = filling.take_if(|it| !it.takes(tag, &header)) {
+                if let Some(full) = filling.take_if(|pack| !pack.takes(tag, &header)) {
                     entries.push(self.put_pack(id, seq, full).await?);
                     if entries.len().is_multiple_of(PACKS_PER_MANIFEST) {
                         self.put_manifest(id, seq, &entries, Offset::ZERO).await?;
@@ -218,18 +228,22 @@ impl Copier<'_> {
             true => self.core.newest_image().await?,
             false => self.core.image(),
         };
-        let log_start = image.partition(id).map_or(Offset::ZERO, |it| it.log_start);
+        let log_start = image
+            .partition(id)
+            .map_or(Offset::ZERO, |record| record.log_start);
         entries.retain(|entry| entry.end > log_start);
         let manifest = match newest {
-            // An empty one is written too, or a later round would reuse what this one has dropped.
+            // A manifest that has become empty is still written, or a later round would reuse the
+            // packs that this round has dropped.
             None if entries.is_empty() => None,
             Some((key, start, known)) if start == log_start && known == entries => Some(key),
             _ => Some(self.put_manifest(id, seq, &entries, log_start).await?),
         };
         let is_disturbed = image.partition(id).is_none_or(|now| {
-            let mut compacted = now.segments.iter().filter(|it| is_cleaned(it));
-            compacted.any(|it| {
-                it.end > Some(from.max(it.base)) && tag_at(record, it.base) != it.id.0.as_u128()
+            let mut compacted = now.segments.iter().filter(|segment| is_cleaned(segment));
+            compacted.any(|segment| {
+                segment.end > Some(from.max(segment.base))
+                    && tag_at(record, segment.base) != segment.id.0.as_u128()
             })
         });
         corrupt.extend(source.corrupt);
@@ -244,7 +258,8 @@ impl Copier<'_> {
         })
     }
 
-    /// The newest manifest, of a finished backup or not, with its log start and entries.
+    /// Loads the newest manifest, even of an unfinished backup, and returns the key, the log start
+    /// and the entries.
     async fn newest(
         &self,
         listing: &Listing,
@@ -264,7 +279,7 @@ impl Copier<'_> {
         }
     }
 
-    /// Keeps the entries from the log start up to the first one that must be copied again.
+    /// Keeps the entries from the log start up to the first entry that must be copied again.
     fn keep_reusable(
         &self,
         entries: &mut Vec<Entry>,
@@ -272,14 +287,17 @@ impl Copier<'_> {
         cut: &PartitionCut,
         listing: &Listing,
     ) {
-        let (log_start, end) = (record.map_or(Offset::ZERO, |it| it.log_start), cut.end());
+        let (log_start, end) = (
+            record.map_or(Offset::ZERO, |record| record.log_start),
+            cut.end(),
+        );
         entries.retain(|entry| entry.end > log_start);
         let is_reusable = |entry: &&Entry| {
             let bounds = [entry.base.max(log_start), entry.end.plus(-1)];
             let tag = Some(tag_of(entry)).filter(|tag| *tag != BEHIND_CORRUPT);
             let is_current = bounds
                 .iter()
-                .all(|it| tag_at(record, *it) == tag.unwrap_or(UNCOMPACTED));
+                .all(|offset| tag_at(record, *offset) == tag.unwrap_or(UNCOMPACTED));
             listing.objects.get(&entry.pack) == Some(&entry.pack_range().end)
                 && entry.end <= end
                 && tag_of(entry) != PROVISIONAL
@@ -289,8 +307,8 @@ impl Copier<'_> {
         entries.truncate(count);
     }
 
-    /// Drops the small packs at the end if there is something to add to them, unless they hold records that
-    /// have become corrupt in the log.
+    /// Drops the trailing small packs if there are new records to merge in. The packs are kept if
+    /// the same records have become corrupt in the log.
     async fn drop_small_if_sound(
         &self,
         id: PartitionId,
@@ -313,7 +331,8 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// The corrupt ranges between reused packs. If one has been repaired, the packs from there on are dropped.
+    /// Returns the corrupt ranges between reused packs. If a range has been repaired, all packs
+    /// from that range on are dropped.
     async fn still_corrupt(
         &self,
         id: PartitionId,
@@ -336,8 +355,8 @@ impl Copier<'_> {
         Ok(corrupt)
     }
 
-    /// Whether the partition has the batch that a pack ends with. It may have lost it in an unclean
-    /// recovery, or have other records at those offsets since its data was put back from a snapshot.
+    /// Whether the partition still has the pack's last batch. An unclean recovery may have lost the
+    /// batch, or a rollback to a snapshot may have put other records at the same offsets.
     async fn is_in_log(
         &self,
         id: PartitionId,

@@ -1,13 +1,15 @@
-//! Where a backup ends in each partition, so that it holds every transaction whole or not at all.
+//! Chooses the end of a backup in each partition, so that the backup holds every transaction whole
+//! or not at all.
 //!
-//! The partitions' ends cannot be read at one instant, so a commit may have its marker below the end of
-//! one partition and above that of another. The ends are therefore read within a **window**, during which
-//! `__transaction_state` is followed. It closes once every commit that was decided by then has completed,
-//! and the backup holds all commits that completed within it, also their records above the ends. An earlier
-//! commit has all its markers below the ends, and a later one has none there.
+//! The partitions' ends cannot be read at one instant, so a commit may have a marker below the end
+//! of one partition and above the end of another. The ends are therefore read within a **window**,
+//! during which `__transaction_state` is followed. The window closes once every commit that was
+//! decided by then has completed. The backup holds all commits that completed within the window,
+//! including any records above the ends. An earlier commit has all markers below the ends, and a
+//! later commit has none there.
 //!
-//! A commit in the window may have read from one that the window has missed. Further windows add those
-//! ([`Causes`]).
+//! A commit in the window may have read from a commit that the window has missed. Further windows
+//! add such commits ([`Causes`]).
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -27,30 +29,32 @@ use super::{
     records::{Entry, read_page},
 };
 
-/// How long windows are tried, and their commits waited for.
+/// The time limit for trying windows and waiting for commits.
 const CUT_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The pause while a commit's markers are being written.
+/// The polling interval while a commit's markers are being written.
 const COMMIT_PAUSE: Duration = Duration::from_millis(5);
 
-/// Where a backup ends.
+/// The end of a backup in all partitions.
 pub(super) struct Cut {
-    /// A partition that it lacks had no records.
+    /// The cut of each partition. A partition without an entry had no records.
     pub(super) partitions: BTreeMap<PartitionId, PartitionCut>,
     /// The offsets that groups have committed.
     pub(super) offsets: Vec<Chunk>,
 }
 
-/// Where a backup ends in one partition.
+/// The end of a backup in one partition.
 pub(super) struct PartitionCut {
-    /// The outcome of every transaction with a record below it is in the log.
+    /// The last stable offset: the log has the outcome of every transaction with a record below
+    /// this offset.
     pub(super) stable: Offset,
-    /// The backup holds the commits whose markers are below it.
+    /// The backup holds the commits whose markers are below this offset.
     pub(super) committed: Offset,
-    /// It also holds these: the offset of each one's first record, and one after its last.
+    /// Further commits that the backup holds, each as the offset of the first record and the offset
+    /// after the last.
     pub(super) late: BTreeMap<Offset, Offset>,
 }
 
-/// An internal topic that is read up to its end again and again.
+/// An internal topic that is repeatedly read up to the current end.
 #[derive(Clone)]
 struct Followed {
     name: &'static str,
@@ -69,7 +73,7 @@ struct Offsets {
 // === impl Cut ===
 
 impl Cut {
-    /// Covers everything that was acknowledged or committed before the call.
+    /// Takes a cut that covers everything acknowledged or committed before the call.
     pub(super) async fn take(core: &Arc<Core>) -> Result<Self, TopicError> {
         let mut deadline = None;
         loop {
@@ -79,7 +83,8 @@ impl Cut {
         }
     }
 
-    /// `None` if a compaction may have hidden records of a window, or a further window has failed.
+    /// Tries to take a cut. Returns `None` if a compaction may have hidden records of a window, or
+    /// a further window has failed.
     async fn attempt(
         core: &Arc<Core>,
         deadline: &mut Option<Duration>,
@@ -87,9 +92,9 @@ impl Cut {
         let (mut states, mut commits) = (Followed::new(STATE_TOPIC), Commits::default());
         let mut groups = Followed::new(Store::Offsets.topic_name());
         let mut offsets = Offsets::default();
-        // Most of both topics is read before the first window, which is then short.
+        // Most of both topics is read before the first window, which keeps the window short.
         groups
-            .read(core, &mut |id, it| offsets.apply(id, &it, None))
+            .read(core, &mut |id, record| offsets.apply(id, &record, None))
             .await?;
         states.read_commits(core, &mut commits).await?;
         let deadline = *deadline.get_or_insert(core.env.now() + CUT_WAIT_MAX);
@@ -98,9 +103,10 @@ impl Cut {
             states.read_commits(core, &mut commits).await?;
             let positions = states.next.clone();
             commits.begin();
-            // First, so that no group's offset is ahead of what it has produced.
+            // The group offsets are read before the ends, so that no group's offset is ahead of the
+            // records that the group has produced.
             groups
-                .read(core, &mut |id, it| offsets.apply(id, &it, None))
+                .read(core, &mut |id, record| offsets.apply(id, &record, None))
                 .await?;
             let partitions = ends(core).await?;
             match states.close_window(core, &mut commits, deadline).await? {
@@ -122,14 +128,14 @@ impl Cut {
                 return Ok(None);
             };
             ahead
-                .read(core, &mut |id, it| causes.apply(id, &it))
+                .read(core, &mut |id, record| causes.apply(id, &record))
                 .await?;
             may_lack_causes = causes.add(window, &mut partitions, |name| topic_id(core, name));
         }
         positions.extend(groups.next.clone());
         groups
-            .read(core, &mut |id, it| {
-                offsets.apply(id, &it, Some(&partitions))
+            .read(core, &mut |id, record| {
+                offsets.apply(id, &record, Some(&partitions))
             })
             .await?;
         let image = core.newest_image().await?;
@@ -140,7 +146,7 @@ impl Cut {
             return Ok(None);
         }
         let newest = offsets.newest.into_iter();
-        let chunks = newest.flat_map(|(index, it)| it.into_chunks(Store::Offsets, index.0));
+        let chunks = newest.flat_map(|(index, values)| values.into_chunks(Store::Offsets, index.0));
         Ok(Some(Self {
             partitions,
             offsets: chunks.collect(),
@@ -166,11 +172,11 @@ fn check_time(core: &Core, deadline: Duration) -> Result<(), TopicError> {
 fn is_compacted_above(image: &Image, id: PartitionId, offset: Offset) -> bool {
     image.partition(id).is_some_and(|record| {
         let mut segments = record.segments.iter();
-        segments.any(|it| it.compaction.is_some() && it.end > Some(offset))
+        segments.any(|segment| segment.compaction.is_some() && segment.end > Some(offset))
     })
 }
 
-/// The ends of all partitions but the internal ones.
+/// Returns the ends of all partitions of non-internal topics.
 async fn ends(core: &Arc<Core>) -> Result<BTreeMap<PartitionId, PartitionCut>, TopicError> {
     let image = core.newest_image().await?;
     let mut ends = BTreeMap::new();
@@ -189,14 +195,14 @@ async fn ends(core: &Arc<Core>) -> Result<BTreeMap<PartitionId, PartitionCut>, T
 // === impl PartitionCut ===
 
 impl PartitionCut {
-    /// Of a partition without records.
+    /// The cut of a partition without records.
     pub(super) const EMPTY: Self = Self {
         stable: Offset::ZERO,
         committed: Offset::ZERO,
         late: BTreeMap::new(),
     };
 
-    /// The backup holds no record from here on.
+    /// Returns the offset from which the backup holds no records.
     pub(super) fn end(&self) -> Offset {
         self.late
             .values()
@@ -213,13 +219,13 @@ impl Followed {
         Self { name, next }
     }
 
-    /// Gives `each` the new records, at least those that were committed before the call.
+    /// Passes the new records to `each`, including at least all records committed before the call.
     async fn read(
         &mut self,
         core: &Arc<Core>,
         each: &mut (dyn FnMut(PartitionId, ReplayRecord<'_>) + Send),
     ) -> Result<(), TopicError> {
-        // Another node may just have created it.
+        // Another node may have just created the topic.
         core.newest_image().await?;
         let Some(topic) = InternalTopic::find(core, self.name) else {
             return Ok(());
@@ -241,7 +247,8 @@ impl Followed {
         Ok(())
     }
 
-    /// Waits until every commit that was decided before the call has completed; then as [`Commits::finish`].
+    /// Waits until every commit that was decided before the call has completed, and returns the
+    /// result of [`Commits::finish`].
     async fn close_window(
         &mut self,
         core: &Arc<Core>,
@@ -263,15 +270,18 @@ impl Followed {
         core: &Arc<Core>,
         commits: &mut Commits,
     ) -> Result<(), TopicError> {
-        self.read(core, &mut |_, it| commits.apply(it.key, it.value))
-            .await
+        self.read(core, &mut |_, record| {
+            commits.apply(record.key, record.value)
+        })
+        .await
     }
 }
 
 // === impl Offsets ===
 
 impl Offsets {
-    /// With `cuts`, the record lies above the cut, and counts only as part of a late commit.
+    /// Applies a record of `__consumer_offsets`. If `cuts` is given, the record lies above the cut,
+    /// and counts only as part of a late commit.
     fn apply(
         &mut self,
         id: PartitionId,

@@ -1,4 +1,5 @@
-//! The backup file: lines of JSON, of which the last has the CRC-32C of all before it. Sans-I/O.
+//! The format of a backup file: lines of JSON, of which the last holds the CRC-32C of all preceding
+//! lines. The module does no I/O.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,20 +7,20 @@ use super::{Catalog, Chunk};
 
 /// The format that this build writes and reads.
 const FORMAT: u32 = 1;
-/// The longest line, which is the most that the node accepts in a request.
+/// The maximum size of a line, equal to the largest request that a node accepts.
 pub const LINE_BYTES_MAX: u64 = 64 << 20;
 
 /// One line of the file.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Line {
-    /// The first, with the format.
+    /// The first line, with the format version.
     MainstemBackup(u32),
     /// Records of an internal topic.
     Records(Chunk),
     /// The metadata.
     Catalog(Box<Catalog>),
-    /// The last.
+    /// The last line, with the checksum.
     Crc32c(u32),
 }
 
@@ -35,15 +36,15 @@ pub(super) fn newer_format(format: u32) -> String {
 }
 
 impl Line {
-    /// What a file begins with.
+    /// The first line of every file.
     pub const FIRST: Self = Self::MainstemBackup(FORMAT);
 }
 
 impl Lines {
-    /// The bytes of the next line.
+    /// Encodes the next line, and adds the line to the checksum.
     ///
     /// # Errors
-    /// It cannot be written as JSON.
+    /// The line cannot be serialised as JSON.
     pub fn encode(&mut self, line: &Line) -> serde_json::Result<Vec<u8>> {
         let mut bytes = serde_json::to_vec(line)?;
         bytes.push(b'\n');
@@ -51,15 +52,15 @@ impl Lines {
         Ok(bytes)
     }
 
-    /// The line that ends the file.
+    /// Returns the checksum line that ends the file.
     pub fn checksum(&self) -> Line {
         Line::Crc32c(self.crc.unwrap_or(0))
     }
 
-    /// Parses the next line, with its line feed. `None` at the end of a whole file.
+    /// Parses the next line, including the line feed. Returns `None` at the end of an intact file.
     ///
     /// # Errors
-    /// What is wrong with the file.
+    /// The file is corrupt, truncated, or of a newer format.
     pub fn decode(&mut self, bytes: &[u8]) -> Result<Option<Line>, String> {
         let damaged = || "not a backup, or damaged or cut short; use another backup".to_owned();
         let line = serde_json::from_slice(bytes).map_err(|_| damaged())?;

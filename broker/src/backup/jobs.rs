@@ -1,5 +1,5 @@
-//! A backup or restore with an object store outlasts an admin connection, so it runs as a **job** whose
-//! status the caller polls. A node runs one at a time.
+//! A backup or restore with an object store outlasts an admin connection, and therefore runs as a
+//! **job** whose status the caller polls. A node runs one job at a time.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -13,35 +13,34 @@ use uuid::Uuid;
 use super::{Archive, BackupInfo, RestoreFrom, invalid, take::Wanted};
 use crate::Broker;
 
-/// Warnings of one job that are kept for the caller. The log has all.
+/// The maximum number of warnings kept for the caller. All warnings are logged.
 const WARNINGS_MAX: usize = 1000;
 
 /// The state of a job.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct JobStatus {
-    /// Tells it from other jobs.
     pub id: Uuid,
-    /// What it is doing; `None` once it has ended.
+    /// The current step, or `None` once the job has ended.
     pub step: Option<String>,
-    /// Partitions that have passed this step.
+    /// The number of partitions that have finished the current step.
     pub done: usize,
-    /// Partitions that have to.
+    /// The number of partitions in the current step.
     pub total: usize,
-    /// Bytes of records that it has uploaded, verified or restored.
+    /// The bytes of records uploaded, verified or restored so far.
     pub bytes: u64,
-    /// What was left out or changed.
+    /// Notes on anything that the job left out or changed.
     pub warnings: Vec<String>,
-    /// The backup that it has taken or restored.
+    /// The backup that was taken or restored. `None` until the job succeeds.
     pub backup: Option<BackupInfo>,
-    /// Why it has failed.
+    /// The reason for a failure.
     pub error: Option<String>,
 }
 
-/// A node's newest job, as other nodes get it.
+/// A node's newest job, as sent to other nodes.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct NewestJob {
     pub(crate) status: JobStatus,
-    /// The monotonic time since it has begun, by which the jobs of two nodes are ordered.
+    /// The monotonic time since the job began, which orders the jobs of different nodes.
     pub(crate) age: Duration,
 }
 
@@ -49,17 +48,18 @@ pub(crate) struct NewestJob {
 #[derive(Clone, Default)]
 pub(crate) struct Job(Arc<Mutex<Latest>>);
 
-/// They are apart, so that the schedule does not replace a result that its caller has yet to read.
+/// The latest requested job and the latest scheduled job. The two are kept apart, so that the
+/// schedule does not replace a result that a caller has yet to read.
 #[derive(Default)]
 struct Latest {
     asked: Option<JobStatus>,
     scheduled: Option<JobStatus>,
-    /// Whether `scheduled` has begun after `asked`.
+    /// Whether `scheduled` began after `asked`.
     is_scheduled_newer: bool,
-    /// The failure of the schedule's last look at the store. `None` once a later look has succeeded, or a job
-    /// has begun.
+    /// The failure of the schedule's last check of the store. `None` once a later check has
+    /// succeeded or a job has begun.
     failed_start: Option<JobStatus>,
-    /// The monotonic time at which the last job has begun.
+    /// The monotonic time at which the last job began.
     begun: Duration,
 }
 
@@ -68,7 +68,7 @@ struct Latest {
 impl Latest {
     fn running(&mut self) -> Option<&mut JobStatus> {
         let mut both = self.asked.iter_mut().chain(&mut self.scheduled);
-        both.find(|it| it.step.is_some())
+        both.find(|status| status.step.is_some())
     }
 }
 
@@ -79,7 +79,8 @@ impl Job {
         self.0.lock().running().is_some()
     }
 
-    /// The running job, or else the schedule's failure to start one, or else the job that has begun last.
+    /// Returns the running job, or else the schedule's failure to start a job, or else the job that
+    /// began last.
     pub(super) fn newest(&self) -> Option<JobStatus> {
         let mut latest = self.0.lock();
         let running = latest.running().cloned();
@@ -119,10 +120,12 @@ impl Job {
 // === impl Broker ===
 
 impl Broker {
-    /// Starts a backup into the store at `url`, with the records of `topics`, or of all if there is none.
+    /// Starts a backup into the store at `url`, with the records of `topics`, or of all topics if
+    /// `topics` is empty.
     ///
     /// # Errors
-    /// The caller is no super user, the URL cannot be used, or this node is a gateway or has a job.
+    /// The caller is not a super user, the URL is unusable, or this node is a gateway or is already
+    /// running a job.
     pub fn start_backup(
         &self,
         caller: &Caller,
@@ -138,8 +141,8 @@ impl Broker {
         self.spawn_backup(Some(url), wanted)
     }
 
-    /// As [`Broker::start_backup`], also if another machine with this cluster's id has written to the store.
-    /// That machine's backups fail from then on.
+    /// Like [`Broker::start_backup`], even if another machine with this cluster's id has written to
+    /// the store. That machine's backups fail from then on.
     ///
     /// # Errors
     /// As [`Broker::start_backup`].
@@ -169,7 +172,7 @@ impl Broker {
         self.spawn_job("backup", is_scheduled, work.boxed())
     }
 
-    /// Starts to restore a backup from a store.
+    /// Starts restoring a backup from a store.
     ///
     /// # Errors
     /// As [`Broker::start_backup`].
@@ -189,13 +192,14 @@ impl Broker {
         self.spawn_job("restore", false, work.boxed())
     }
 
-    /// The latest job that a caller has started at this node, or else the latest scheduled one.
+    /// Returns the latest job that a caller started at this node, or else the latest scheduled job.
     pub fn backup_job(&self) -> Option<JobStatus> {
         let latest = self.job.0.lock();
         latest.asked.as_ref().or(latest.scheduled.as_ref()).cloned()
     }
 
-    /// The newest job at this node, scheduled or not. A schedule that cannot start one is failing at present.
+    /// Returns the newest job at this node, scheduled or not. A schedule that cannot start a job is
+    /// reported as a failure of age zero.
     pub(crate) fn newest_job(&self) -> Option<NewestJob> {
         let status = self.job.newest()?;
         let latest = self.job.0.lock();

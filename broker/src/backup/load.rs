@@ -1,7 +1,8 @@
-//! Restoring a backup from an object store, which is only read.
+//! Restores a backup from an object store, without writing to the store.
 //!
-//! The whole backup is verified first. Each pack then becomes a sealed segment, which the metadata names when
-//! the topic is created. This node stores the first copy, and repair makes the others.
+//! The whole backup is verified first. Each pack then becomes a sealed segment, which enters the
+//! metadata when the topic is created. This node stores the first replica, and repair creates the
+//! others.
 
 use std::collections::BTreeSet;
 
@@ -26,31 +27,32 @@ use crate::Broker;
 /// The topic config that pauses tiering.
 const PAUSE: &str = "remote.log.copy.disable";
 
-/// Which backup to restore, and how.
+/// A request to restore a backup from a store.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreFrom {
     /// The URL of the store.
     pub from: String,
-    /// `None` for the newest.
+    /// The id of the backup, or `None` for the newest.
     #[serde(default)]
     pub backup: Option<Uuid>,
     /// As [`Begin::resume`].
     #[serde(default)]
     pub resume: bool,
-    /// As [`Begin::without_tier`]. Only topics whose records the backup lacks need it.
+    /// As [`Begin::without_tier`]. Needed only for topics whose records are not in the backup.
     #[serde(default)]
     pub without_tier: bool,
-    /// The topics that are created without their records.
+    /// The topics to create without records.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub skip_topics: BTreeSet<String>,
-    /// Whether the records of damaged objects are left out, instead of failing the restore.
+    /// Whether the records of corrupt objects are left out, instead of failing the restore.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub skip_damaged: bool,
 }
 
 impl Stored {
-    /// Its packs as segments, each of which begins where the one before ends unless a gap lies between.
+    /// Converts the packs to segments. Each segment begins at the end of the previous segment,
+    /// unless the gap between the two is too large.
     pub(super) fn segments(&self, by: BrokerId, level: FeatureLevel) -> Vec<RestoredSegment> {
         let marks_gaps = self.is_partial && level >= FeatureLevel::V4;
         let mut previous = self.log_start;
@@ -73,7 +75,7 @@ impl Stored {
     }
 }
 
-/// The backup `id`, or else the newest if that leaves no doubt.
+/// Returns the backup `id`, or else the newest backup if that choice is unambiguous.
 async fn choose(archive: &Archive, id: Option<Uuid>) -> Result<Descriptor, TopicError> {
     const CHOOSE: &str = "choose a backup with --backup; `mainstem backup list` shows them";
     let (mut backups, damage) = archive.list(None, id).await.map_err(failed)?;
@@ -84,7 +86,7 @@ async fn choose(archive: &Archive, id: Option<Uuid>) -> Result<Descriptor, Topic
     let newest = newest.ok_or_else(|| invalid("the store has no such backup"))?;
     if backups
         .iter()
-        .any(|it| it.info.cluster_id != newest.info.cluster_id)
+        .any(|backup| backup.info.cluster_id != newest.info.cluster_id)
     {
         return Err(invalid(format!(
             "the store has backups of several clusters; {CHOOSE}"
@@ -108,7 +110,7 @@ async fn choose(archive: &Archive, id: Option<Uuid>) -> Result<Descriptor, Topic
     Ok(newest)
 }
 
-/// Says what can be done about a backup that fails its verification.
+/// Builds the error for a backup that fails verification, with advice.
 fn unverified(error: &ArchiveError, backup: &Descriptor) -> TopicError {
     let advice = match error {
         ArchiveError::Unavailable(_) => "",
@@ -128,10 +130,11 @@ impl Broker {
         asked: &RestoreFrom,
         job: &Job,
     ) -> Result<BackupInfo, TopicError> {
-        // The store may have got a newer backup since the interruption.
+        // A resumed restore uses the original backup, because the store may have received a newer
+        // backup since the interruption.
         let begun = self.core.newest_image().await?.restore;
-        let resumed = begun.filter(|it| asked.resume && !it.is_finished);
-        let backup = choose(archive, asked.backup.or(resumed.map(|it| it.backup))).await?;
+        let resumed = begun.filter(|state| asked.resume && !state.is_finished);
+        let backup = choose(archive, asked.backup.or(resumed.map(|state| state.backup))).await?;
         job.begin_step("verifying the backup", 0);
         let mut progress = |bytes: u64| job.update(|status| status.bytes = bytes);
         let exclusions = Exclusions {
@@ -175,7 +178,7 @@ impl Broker {
                     self.restore_chunk(caller, run, chunk).await?;
                 }
             }
-            // The only copy of a segment may have been lost meanwhile.
+            // A second pass reloads any segment whose only replica was lost in the meantime.
             self.load_all(archive, &backup, &partitions, job).await?;
             self.finish_restore(caller, run).await
         };
@@ -190,7 +193,8 @@ impl Broker {
         Ok(restored)
     }
 
-    /// Fails unless the topics that an interrupted restore has created name the packs that are to be restored now.
+    /// Fails unless the topics that an interrupted restore created refer to the same packs as this
+    /// restore.
     fn check_same_records(
         &self,
         catalog: &Catalog,
@@ -233,8 +237,8 @@ impl Broker {
         Ok(())
     }
 
-    /// Pauses the tiering of the topics that are to be created with their records, if this node can tier.
-    /// Returns whether every tiered topic has its records in the backup or in the tier store.
+    /// Pauses the tiering of the topics that are restored with records, if this node can tier.
+    /// Returns whether the records of every tiered topic are in the backup or in the tier store.
     fn adapt_tiering(
         &self,
         catalog: &mut Catalog,
@@ -247,17 +251,23 @@ impl Broker {
         for topic in &mut catalog.topics {
             let (name, present) = (&topic.name, image.topic_by_id(topic.id));
             let is_held = backup.topics.is_empty() || backup.topics.contains(name);
-            if present.is_some_and(|it| it.partitions.iter().any(|it| it.tier.is_some())) {
+            if present.is_some_and(|existing| {
+                existing
+                    .partitions
+                    .iter()
+                    .any(|record| record.tier.is_some())
+            }) {
                 warnings.push(format!(
                     "topic {name}: kept as `mainstem tier restore` created it, without the backup's records"
                 ));
             } else if topic.is_tiered && !is_held {
                 has_records = false;
             } else if topic.is_tiered && pauses {
-                // It needs nothing of a tier store, and so is created with its configs like any other.
+                // The topic needs nothing from a tier store, and so is created with the backup's
+                // configs like any other topic.
                 topic.is_tiered = false;
                 let before = topic.configs.insert(PAUSE.to_owned(), "true".to_owned());
-                if !before.is_some_and(|it| it.trim().eq_ignore_ascii_case("true")) {
+                if !before.is_some_and(|value| value.trim().eq_ignore_ascii_case("true")) {
                     warnings.push(format!(
                         "topic {name}: tiering is paused; set {PAUSE}=false to resume it"
                     ));
@@ -294,16 +304,19 @@ impl Broker {
         loaded.try_collect::<Vec<()>>().await.map(drop)
     }
 
-    /// The segment of a pack, unless a broker has it, or retention or compaction has removed it.
+    /// Returns the segment that a pack must still be loaded into. Returns `None` if a broker has
+    /// the segment, or retention or compaction has removed the segment.
     fn lacking(&self, id: PartitionId, entry: &Entry) -> Option<SegmentRecord> {
         let image = self.core.image();
         let segments = &image.partition(id)?.segments;
-        let place = segments.binary_search_by(|it| it.epoch.cmp(&entry.epoch));
-        let sealed = segments.get(place.ok()?).filter(|it| it.id == entry.id)?;
+        let place = segments.binary_search_by(|segment| segment.epoch.cmp(&entry.epoch));
+        let sealed = segments
+            .get(place.ok()?)
+            .filter(|segment| segment.id == entry.id)?;
         let is_held = sealed
             .complete
             .iter()
-            .any(|it| image.is_current(it.member()));
+            .any(|replica| image.is_current(replica.member()));
         (!is_held).then(|| sealed.clone())
     }
 

@@ -1,13 +1,14 @@
-//! Backups, and their restore into an empty cluster.
+//! Takes backups, and restores a backup into an empty cluster.
 //!
-//! A backup file is the newest record of each key of the internal topics ([`records`]), and then a
-//! [`Catalog`] of the metadata. The catalog comes last, so that no offset in those records lies beyond the
-//! end that it names. A restore keeps topic ids and continues each partition behind a gap above that end,
-//! so no offset is used again, and group offsets, MQTT cursors and the order of retained messages stay valid.
+//! A backup file holds the newest record of each key of the internal topics ([`records`]), followed
+//! by a [`Catalog`] of the metadata. The catalog comes last, so that no offset in the records
+//! exceeds the end offsets in the catalog. A restore keeps topic ids, and continues each partition
+//! after a gap above that end. No offset is therefore reused, and group offsets, MQTT cursors and
+//! the order of retained messages stay valid.
 //!
-//! A backup in an object store ([`Archive`]) is such a file and the records of topics. `take` writes it, with
-//! `cut`, `causes`, `source` and `copy`; `load` restores it; `schedule` and `prune` keep a series of them, and
-//! `writer` keeps clones out.
+//! A backup in an object store ([`Archive`]) consists of such a file and the records of topics.
+//! `take` writes the backup, using `cut`, `causes`, `source` and `copy`, and `load` restores it.
+//! `schedule` and `prune` maintain a series of backups, and `writer` keeps cloned machines out.
 
 mod archive;
 mod causes;
@@ -60,11 +61,12 @@ pub(crate) use self::{
 };
 use crate::Broker;
 
-/// How many leaders are asked for their log ends at once.
+/// The maximum number of concurrent requests for log ends.
 const ENDS_AT_ONCE: usize = 32;
-/// How many partitions are copied to or from a store at once. Each holds a pack in memory.
+/// The number of partitions that are copied to or from a store concurrently. Each copy holds a pack
+/// in memory.
 const PARTITIONS_AT_ONCE: usize = 4;
-/// How long a partition may be without a leader, as it is while leadership moves.
+/// The longest wait for a partition without a leader, as while leadership moves.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(5);
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -74,13 +76,13 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 pub struct Catalog {
     /// The id of the backup.
     pub id: Uuid,
-    /// The cluster that it was taken of.
+    /// The id of the cluster that was backed up.
     pub cluster_id: String,
-    /// When, in milliseconds since the Unix epoch.
+    /// The time of the backup, in milliseconds since the Unix epoch.
     pub time_ms: i64,
-    /// All topics but the internal ones.
+    /// All non-internal topics.
     pub topics: Vec<CatalogTopic>,
-    /// How many partitions the topic of each store has.
+    /// The number of partitions of each store's topic.
     stores: BTreeMap<Store, i32>,
     next_producer_id: i64,
     broker_configs: BTreeMap<String, String>,
@@ -91,8 +93,9 @@ pub struct Catalog {
     security: SecurityState,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     links: BTreeMap<String, Arc<mainstem_metadata::links::Link>>,
-    /// The cluster's level, whose formats the backup may hold. `None` below level 4. Release 0.3.0 does
-    /// not know the field, so it restores the backups of a held cluster and rejects later ones.
+    /// The cluster's feature level, whose formats the backup may hold. `None` below level 4.
+    /// Release 0.3.0 does not know the field, and so restores backups of a cluster held below level
+    /// 4 but rejects later backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     feature_level: Option<FeatureLevel>,
     /// The time before and after each step of the cluster's clock, oldest first. Only level 4 records steps.
@@ -117,7 +120,8 @@ pub struct CatalogTopic {
     retention: Option<Retention>,
 }
 
-/// Which records a topic keeps. It may come from the nodes' configuration, which no backup holds.
+/// The effective retention of a topic. The retention is recorded because the values may come from
+/// the nodes' configuration, which no backup holds.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Retention {
@@ -138,12 +142,12 @@ fn failed(error: impl std::fmt::Display) -> TopicError {
 // === impl Catalog ===
 
 impl Catalog {
-    /// Whether the cluster has the topic of a store.
+    /// Whether the backed-up cluster had the topic of `store`.
     pub fn has(&self, store: Store) -> bool {
         self.stores.get(&store).is_some_and(|count| *count > 0)
     }
 
-    /// Names the `offsets` of a partition as missing.
+    /// Builds the missing range for `offsets` of a partition.
     fn missing(&self, id: PartitionId, offsets: Range<Offset>) -> MissingRange {
         let topic = self.topics.iter().find(|topic| topic.id == id.topic);
         MissingRange {
@@ -154,17 +158,17 @@ impl Catalog {
         }
     }
 
-    /// All offsets that a partition has used.
+    /// Returns all offsets that a partition has used.
     fn offsets(&self, id: PartitionId) -> Range<Offset> {
         let topic = self.topics.iter().find(|topic| topic.id == id.topic);
         let end = topic.and_then(|topic| topic.ends.get(usize::try_from(id.index.0).ok()?));
         Offset::ZERO..end.map_or(Offset::ZERO, |(end, _)| *end)
     }
 
-    /// The partitions of the named topics, or of all if there is no name.
+    /// Returns the partitions of the named topics, or of all topics if `names` is empty.
     fn partitions(&self, names: &BTreeSet<String>) -> Vec<PartitionId> {
         let topics = self.topics.iter();
-        let named = topics.filter(|it| names.is_empty() || names.contains(&it.name));
+        let named = topics.filter(|topic| names.is_empty() || names.contains(&topic.name));
         named.flat_map(CatalogTopic::partitions).collect()
     }
 }
@@ -190,7 +194,8 @@ impl Retention {
         }
     }
 
-    /// The topic configs that keep `new` from deleting records that this one has kept.
+    /// Returns the topic configs that prevent the retention `new` from deleting records that this
+    /// retention has kept.
     fn overrides(self, new: Self) -> Vec<(&'static str, String)> {
         let mut overrides = Vec::new();
         if (self.delete, self.compact) != (new.delete, new.compact) {
@@ -217,10 +222,11 @@ impl Retention {
 // === impl Broker ===
 
 impl Broker {
-    /// A backup holds every credential and retained message, and a restore creates any user.
+    /// Requires a super user, because a backup holds every credential and retained message, and a
+    /// restore can create any user.
     fn check_super_user(&self, caller: &Caller) -> Result<(), TopicError> {
-        let authorizer = self.security().map(|it| it.authorizer());
-        if authorizer.is_none_or(|it| it.is_super_user(&caller.principal)) {
+        let authorizer = self.security().map(|enabled| enabled.authorizer());
+        if authorizer.is_none_or(|rules| rules.is_super_user(&caller.principal)) {
             return Ok(());
         }
         let message = "only a super user may back up or restore a cluster";
@@ -230,7 +236,7 @@ impl Broker {
         ))
     }
 
-    /// The newest metadata, if it may be backed up now.
+    /// Returns the newest metadata. Fails while a restore is in progress.
     async fn image_for_backup(&self) -> Result<Arc<Image>, TopicError> {
         let image = self.newest_image().await?;
         if image.is_restoring() {
@@ -241,14 +247,15 @@ impl Broker {
         Ok(image)
     }
 
-    /// The metadata for a backup.
+    /// Returns the metadata for a backup file.
     ///
     /// # Errors
-    /// The caller is no super user, a restore is in progress, or the metadata or a partition has no leader.
+    /// The caller is not a super user, a restore is in progress, or the metadata or a partition has
+    /// no leader.
     pub async fn backup_catalog(&self, caller: &Caller) -> Result<Catalog, TopicError> {
         self.check_super_user(caller)?;
         let mut catalog = self.catalog().await?;
-        // Only stored records need the other routes, and the retention.
+        // Removed routes and the retention matter only to a backup with records.
         catalog.mqtt_routes.retain(MqttRoute::is_active);
         for topic in &mut catalog.topics {
             topic.retention = None;
@@ -268,25 +275,27 @@ impl Broker {
             .topics
             .values()
             .filter_map(|id| image.topic_by_id(*id));
-        let topics = topics.filter(|it| !it.internal).map(|topic| CatalogTopic {
-            id: topic.id,
-            name: topic.name.clone(),
-            origin: topic.origin,
-            replication_factor: topic.replication_factor,
-            configs: topic.configs.clone().into_iter().collect(),
-            is_tiered: topic.is_tiered(),
-            ends: ((0..).zip(&topic.partitions))
-                .filter_map(|(index, record)| {
-                    let (topic, index) = (topic.id, PartitionIndex(index));
-                    let found = ends.get(&PartitionId { topic, index })?;
-                    Some((found.log_end, record.epoch()))
-                })
-                .collect(),
-            retention: Some(Retention::of(&self.core.topic_config(topic))),
-        });
+        let topics = topics
+            .filter(|topic| !topic.internal)
+            .map(|topic| CatalogTopic {
+                id: topic.id,
+                name: topic.name.clone(),
+                origin: topic.origin,
+                replication_factor: topic.replication_factor,
+                configs: topic.configs.clone().into_iter().collect(),
+                is_tiered: topic.is_tiered(),
+                ends: ((0..).zip(&topic.partitions))
+                    .filter_map(|(index, record)| {
+                        let (topic, index) = (topic.id, PartitionIndex(index));
+                        let found = ends.get(&PartitionId { topic, index })?;
+                        Some((found.log_end, record.epoch()))
+                    })
+                    .collect(),
+                retention: Some(Retention::of(&self.core.topic_config(topic))),
+            });
         let stores = Store::ALL.map(|store| (store, store.partition_count(&self.core)));
         let optional = [Store::Delayed, Store::Shares, Store::SetAside]
-            .map(|it| (it, it.partition_count(&self.core)));
+            .map(|store| (store, store.partition_count(&self.core)));
         let optional = optional.into_iter().filter(|(_, count)| *count > 0);
         let groups = image.group_configs.clone().into_iter();
         let routes = image.mqtt_routes.with_closures();
@@ -298,7 +307,8 @@ impl Broker {
             stores: stores.into_iter().chain(optional).collect(),
             next_producer_id: image.next_producer_id,
             broker_configs: image.broker_configs.clone().into_iter().collect(),
-            group_configs: (groups.map(|(group, it)| (group, it.into_iter().collect()))).collect(),
+            group_configs: (groups.map(|(group, configs)| (group, configs.into_iter().collect())))
+                .collect(),
             levels: image.routes.clone().into_iter().collect(),
             mqtt_routes: routes.map(|route| (**route).clone()).collect(),
             security: image.security.clone(),
@@ -309,8 +319,8 @@ impl Broker {
     }
 }
 
-/// Adds the ends that `known` lacks of the topics that are not internal. Returns whether it has all of them:
-/// a topic may have been deleted since `image`.
+/// Adds the ends of all non-internal partitions that `known` lacks. Returns false if a partition is
+/// missing because the topic was deleted after `image`.
 async fn add_ends(
     core: &Arc<mainstem_broker_core::Core>,
     image: &Image,

@@ -1,16 +1,20 @@
-//! Deleting a cluster's old backups, and the lock that keeps two of its nodes from writing at once.
+//! Deletes a cluster's old backups, under a lock that keeps two nodes of the cluster from writing
+//! at once.
 //!
-//! A node writes an object `<broker>-<incarnation>-<random>` and then lists the others, so of two nodes at
-//! least one sees the other. The lock of a node that is fenced or has restarted is deleted. That node looks
-//! for its lock before it commits a backup or deletes data.
+//! A node writes a lock object `<broker>-<incarnation>-<random>` and then lists the other locks, so
+//! at least one of two competing nodes sees the other. The lock of a node that is fenced or has
+//! restarted is deleted. A holder therefore checks that the lock still exists before committing a
+//! backup or deleting data.
 //!
-//! It may lose the lock just after it has looked. So it writes a marker, then the descriptor, then looks, and
-//! only then deletes the marker. A later holder deletes the descriptors that have a marker before it decides
-//! which data is needed. It leaves the markers, because a descriptor may still be on its way.
+//! A holder may lose the lock right after a check. To commit, the holder therefore writes a marker,
+//! writes the descriptor, checks the lock, and only then deletes the marker. A later holder deletes
+//! every descriptor that has a marker before deciding which data is needed. The markers stay,
+//! because the write of a descriptor may still be in flight.
 //!
-//! Deletions of data may also go on after the lock is lost, and a backup reuses the packs that it finds. So
-//! a node leaves a **notice** before it looks and deletes, and removes it afterwards. A later holder that
-//! finds a notice deletes all unneeded data itself before it copies, so it finds nothing that is about to go.
+//! Deletions may also continue after the lock is lost, while a new backup reuses the packs in the
+//! store. A holder therefore writes a **notice** before checking the lock and deleting, and removes
+//! the notice afterwards. A later holder that finds a notice deletes all unneeded data before
+//! copying, and so never reuses a pack that is about to be deleted.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -26,9 +30,9 @@ use super::{
     failed, invalid,
 };
 
-/// The pause before a lock that could not be deleted is tried again.
+/// The delay before retrying a failed deletion of the lock.
 const RELEASE_PAUSE: Duration = Duration::from_secs(5);
-/// Deletions between two looks for the lock.
+/// The number of deletions between two checks of the lock.
 const DELETIONS_PER_CHECK: usize = 100;
 /// The prefix of the notices that data is being deleted.
 const NOTICES: &str = "backups/pruning/";
@@ -46,7 +50,7 @@ fn prefix_of(prefix: &str, member: Member) -> String {
 }
 
 impl<'a> Lock<'a> {
-    /// One that is not held yet.
+    /// Creates a lock that is not held yet.
     pub(super) fn new(core: &'a Arc<Core>, archive: &'a Archive) -> Self {
         let prefix = format!("backups/locks/{}/", core.image().cluster_id);
         let key = format!("{}{}", prefix_of(&prefix, core.me()), core.env.random_u64());
@@ -68,13 +72,13 @@ impl<'a> Lock<'a> {
         others.retain(|key| *key != self.key);
         let image = self.core.newest_image().await?;
         for key in others {
-            // This node runs one job at a time.
-            let holder = image.brokers.values().find(|it| {
-                let is_live = !it.fenced && it.id != self.core.node_id();
-                let member = image.member(it.id).filter(|_| is_live);
+            // An older lock of this node is stale, because a node runs one job at a time.
+            let holder = image.brokers.values().find(|broker| {
+                let is_live = !broker.fenced && broker.id != self.core.node_id();
+                let member = image.member(broker.id).filter(|_| is_live);
                 member.is_some_and(|member| key.starts_with(&prefix_of(&self.prefix, member)))
             });
-            if let Some(node) = holder.map(|it| it.id) {
+            if let Some(node) = holder.map(|broker| broker.id) {
                 return Err(invalid(format!(
                     "node {node} is writing a backup to this store; try again when it has ended"
                 )));
@@ -84,14 +88,14 @@ impl<'a> Lock<'a> {
         Ok(())
     }
 
-    /// Fails unless it is still held.
+    /// Fails unless the lock is still held.
     async fn check(&self) -> Result<(), TopicError> {
         let found = self.archive.store.get(&self.key, 0..1).await;
         let lost = |error| invalid(format!("failed to find this backup's lock: {error}"));
         found.map(drop).map_err(lost)
     }
 
-    /// Makes a backup exist whose data has been written.
+    /// Commits a backup whose data has been written, by storing the descriptor.
     pub(super) async fn commit(&self, backup: &Descriptor) -> Result<(), TopicError> {
         let (store, key) = (&*self.archive.store, backup.key());
         let marker = format!("{}{PENDING}", key.trim_end_matches(".json"));
@@ -100,11 +104,11 @@ impl<'a> Lock<'a> {
         store.put(&key, bytes).await.map_err(failed)?;
         self.check().await?;
         store.delete(&marker).await.map_err(failed)?;
-        // Another holder may have seen the marker.
+        // Another holder may have seen the marker and deleted the descriptor.
         self.check().await
     }
 
-    /// Deletes it, in the background if the store is down.
+    /// Deletes the lock object, retrying in the background if the store is down.
     pub(super) async fn release(self) {
         let (store, key) = (self.archive.store.clone(), self.key);
         if store.delete(&key).await.is_ok() {
@@ -121,7 +125,7 @@ impl<'a> Lock<'a> {
         });
     }
 
-    /// Finishes the deletions that an earlier holder has begun, which must precede a backup.
+    /// Finishes the deletions that an earlier holder began. Must run before a backup.
     pub(super) async fn finish_pruning(&self) -> Result<(), TopicError> {
         let prefix = format!("{NOTICES}{}/", self.core.image().cluster_id);
         let notices = keys(&*self.archive.store, &prefix).await.map_err(failed)?;
@@ -131,7 +135,8 @@ impl<'a> Lock<'a> {
         self.prune(None).await
     }
 
-    /// The sequence number of the next backup. Below feature level 4 a store that has none gets none.
+    /// Returns the sequence number of the next backup. Below feature level 4, the result is 0
+    /// unless the store already has numbered backups.
     pub(super) async fn next_sequence(&self) -> Result<u64, TopicError> {
         let image = self.core.image();
         let listed = self.archive.list(Some(&image.cluster_id), None).await;
@@ -141,8 +146,9 @@ impl<'a> Lock<'a> {
         Ok(last + u64::from(is_numbered))
     }
 
-    /// Deletes what a failed attempt has left: its backup files, and unless it `has_added_packs`, all unneeded packs.
-    /// The next attempt would reuse those, but they may be what fills the store.
+    /// Deletes the leftovers of a failed attempt: the backup files, and all unneeded packs unless
+    /// `has_added_packs` is set. The next attempt would reuse the packs, but the packs may be what
+    /// fills the store.
     pub(super) async fn clean_up(
         &self,
         states: &[String],
@@ -158,9 +164,11 @@ impl<'a> Lock<'a> {
         self.prune(None).await
     }
 
-    /// Deletes the data that no backup of this cluster needs. If `newest` is scheduled, it first deletes
-    /// the scheduled backups beyond `mainstem.backup.keep`, except for the newest complete one. While it cannot tell what one of the others
-    /// needs, it deletes no data.
+    /// Deletes the data that no backup of this cluster needs.
+    ///
+    /// If `newest` is scheduled, the scheduled backups beyond `mainstem.backup.keep` are deleted
+    /// first, except the newest complete backup. No data is deleted while the descriptor or a
+    /// manifest of any remaining backup is unreadable.
     pub(super) async fn prune(&self, newest: Option<&BackupInfo>) -> Result<(), TopicError> {
         let (archive, cluster_id) = (self.archive, self.core.image().cluster_id.clone());
         let cluster_id = cluster_id.as_str();
@@ -174,7 +182,7 @@ impl<'a> Lock<'a> {
         }
         let listed = archive.list(Some(cluster_id), None).await;
         let (backups, damage) = listed.map_err(failed)?;
-        if newest.is_some_and(|newest| !backups.iter().any(|it| it.info.id == newest.id)) {
+        if newest.is_some_and(|newest| !backups.iter().any(|backup| backup.info.id == newest.id)) {
             return Err(invalid("the store does not list the new backup"));
         }
         let complete = backups
@@ -185,7 +193,7 @@ impl<'a> Lock<'a> {
         let (mut kept, mut scheduled) = (Vec::new(), 1);
         for backup in backups.into_iter().rev() {
             if backup.info.scheduled
-                && newest.is_some_and(|it| it.scheduled && it.id != backup.info.id)
+                && newest.is_some_and(|info| info.scheduled && info.id != backup.info.id)
             {
                 scheduled += 1;
                 if scheduled > self.core.config.backup.keep
@@ -219,7 +227,7 @@ impl<'a> Lock<'a> {
             (parsed.is_some() || key.starts_with(STATE)) && !needed.contains(key)
         });
         if unneeded.is_empty() {
-            // Otherwise a notice may be that of a later holder.
+            // Without the lock, a notice may belong to a later holder and must not be deleted.
             self.check().await?;
         } else {
             let notice = format!("{prefix}{}", self.core.env.random_u64());

@@ -1,4 +1,4 @@
-//! The records of internal topics in a backup: reading them page by page, and keeping the newest.
+//! Reads the internal topics page by page for a backup, and keeps the newest record of each key.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -19,14 +19,14 @@ use crate::Broker;
 
 /// The size at which a chunk is full.
 const CHUNK_BYTES: usize = 256 << 10;
-/// How long one page may take to read.
+/// The timeout for reading one page.
 const PAGE_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// An internal topic that a backup covers, in the order of their restore.
+/// An internal topic that a backup covers. The variants are in the order of the restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Store {
-    /// Users, whom sessions and retained messages refer to.
+    /// Users, which sessions and retained messages refer to.
     Users,
     /// Committed offsets of groups, and the ids of Kafka's share groups.
     Offsets,
@@ -36,32 +36,34 @@ pub enum Store {
     Retained,
     /// Delayed messages. Only a cluster that has had `mqtt.emqx.topics` has this topic.
     Delayed,
-    /// How far Kafka's share groups have got. Only a cluster that has had one has this topic.
+    /// The progress of Kafka's share groups. Only a cluster that has had a share group has this
+    /// topic.
     Shares,
-    /// The messages that links have set aside. Only a cluster that has had one has this topic.
+    /// The messages that links have set aside. Only a cluster that has set a message aside has this
+    /// topic.
     #[serde(rename = "set_aside")]
     SetAside,
 }
 
-/// Bytes, which JSON holds in base64.
+/// Bytes that are serialised as base64.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Blob(pub(super) Vec<u8>);
 
 /// Consecutive records of one partition.
 #[derive(Serialize, Deserialize)]
 pub struct Page {
-    /// How many partitions the topic has; 0 if it does not exist.
+    /// The number of partitions of the topic, or 0 if the topic does not exist.
     pub partitions: i32,
-    /// Where the next page begins; `None` at the end of the log.
+    /// The offset of the next page, or `None` at the end of the log.
     pub next: Option<i64>,
     entries: Vec<Entry>,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Entry {
-    /// A key, its value unless it is a tombstone, and the producer of its transaction.
+    /// A key, a value (`None` for a tombstone), and the producer id if the record is transactional.
     Record(Blob, Option<Blob>, Option<i64>),
-    /// The end of a producer's transaction, and whether it committed.
+    /// The end of a producer's transaction. The flag is true for a commit.
     Marker(i64, bool),
 }
 
@@ -76,7 +78,6 @@ pub struct Newest {
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Chunk {
-    /// Which topic.
     pub store: Store,
     pub(super) partition: i32,
     pub(super) records: Vec<(Blob, Blob)>,
@@ -98,7 +99,7 @@ impl<'de> Deserialize<'de> for Blob {
 // === impl Store ===
 
 impl Store {
-    /// Those of every backup, in the order of their restore.
+    /// The stores that every backup has, in the order of the restore.
     pub const ALL: [Self; 4] = [Self::Users, Self::Offsets, Self::Sessions, Self::Retained];
 
     pub(super) fn topic_name(self) -> &'static str {
@@ -113,7 +114,7 @@ impl Store {
         }
     }
 
-    /// Names all offsets of a partition as missing.
+    /// Builds the missing range that covers a whole partition.
     pub(super) fn missing(self, core: &Arc<Core>, partition: i32) -> MissingRange {
         let topic = InternalTopic::find(core, self.topic_name());
         let id = topic.map(|topic| topic.partition_id(PartitionIndex(partition)));
@@ -134,7 +135,7 @@ impl Store {
         InternalTopic::find(core, self.topic_name()).map_or(0, |topic| topic.partition_count())
     }
 
-    /// What a backup takes of a record.
+    /// Converts a record to a backup entry. Returns `None` for a key that a backup does not keep.
     pub(super) fn entry(self, record: &ReplayRecord<'_>) -> Option<Entry> {
         let producer = match record.batch {
             BatchKind::Plain => None,
@@ -144,7 +145,8 @@ impl Store {
             }
         };
         self.is_kept(record.key).then(|| {
-            // A user's id may be the offset of its record, which a backup does not keep.
+            // A user's id may be the offset of the user's record. A backup keeps no offsets, so the
+            // id is written into the value.
             let user = record.value.filter(|_| self == Self::Users);
             let user = user.and_then(|value| Users::record_with_id(value, record.offset));
             let value = user.or_else(|| record.value.map(<[u8]>::to_vec)).map(Blob);
@@ -152,8 +154,8 @@ impl Store {
         })
     }
 
-    /// Whether a key means anything in another cluster. Group members, session owners and the progress
-    /// of background work do not.
+    /// Whether a key has a meaning in another cluster. Group members, session owners and the
+    /// progress of background work have none.
     fn is_kept(self, key: &[u8]) -> bool {
         match self {
             Self::Users | Self::Retained | Self::Shares => key.first() == Some(&0),
@@ -168,7 +170,7 @@ impl Store {
 // === impl Newest ===
 
 impl Newest {
-    /// Takes the next page of the partition.
+    /// Applies the next page of the partition.
     pub fn add(&mut self, page: Page) {
         for entry in page.entries {
             self.apply(entry);
@@ -178,7 +180,7 @@ impl Newest {
     pub(super) fn apply(&mut self, entry: Entry) {
         match entry {
             Entry::Record(key, value, None) => {
-                // It outranks what an open transaction has written before it.
+                // A plain record overrides earlier writes of the same key by open transactions.
                 for pending in self.pending.values_mut() {
                     pending.remove(&key);
                 }
@@ -203,7 +205,7 @@ impl Newest {
         };
     }
 
-    /// What a backup holds of the partition.
+    /// Splits the partition's values into the chunks of a backup.
     pub fn into_chunks(mut self, store: Store, partition: i32) -> Vec<Chunk> {
         let mut records: Vec<(Blob, Blob)> = Vec::new();
         if store == Store::Sessions {
@@ -237,7 +239,7 @@ impl Newest {
 // === impl Chunk ===
 
 impl Chunk {
-    /// How many users, offsets, sessions or messages it holds.
+    /// Returns the number of users, offsets, sessions or messages in the chunk.
     pub fn count(&self) -> usize {
         let is_counted = |key: &Blob| match self.store {
             Store::Sessions => mqtt::is_session(&key.0),
@@ -254,11 +256,11 @@ impl Chunk {
 // === impl Broker ===
 
 impl Broker {
-    /// The records of a partition from an offset on. Reading goes on to the log end as it is by then, so
-    /// that a compaction meanwhile hides no key.
+    /// Reads a page of an internal partition, starting at `from`. The pages continue to the log end
+    /// as of each read, so that a concurrent compaction hides no key.
     ///
     /// # Errors
-    /// The caller is no super user, a restore is in progress, or the partition is unavailable.
+    /// The caller is not a super user, a restore is in progress, or the partition is unavailable.
     pub async fn backup_page(
         &self,
         caller: &Caller,
@@ -270,7 +272,7 @@ impl Broker {
         self.page((store, partition), from).await
     }
 
-    /// What a backup holds of a partition.
+    /// Reads a whole internal partition, and returns the chunks for a backup.
     pub(super) async fn chunks(
         &self,
         store: Store,
@@ -306,7 +308,11 @@ impl Broker {
 
     async fn mark_removed_users(&self, store: Store, page: &mut Page) -> Result<(), TopicError> {
         let names_users = !matches!(store, Store::Users | Store::Offsets);
-        let Some(users) = self.security().filter(|_| names_users).map(|it| it.users()) else {
+        let Some(users) = self
+            .security()
+            .filter(|_| names_users)
+            .map(|enabled| enabled.users())
+        else {
             return Ok(());
         };
         if let Some(topic) = InternalTopic::find(&self.core, USERS_TOPIC) {
@@ -330,11 +336,11 @@ impl Broker {
     }
 }
 
-/// The error of a partition of an internal topic that a retry will not read either.
+/// The error code for a corrupt internal partition, which a retry cannot read either.
 pub(super) const CORRUPT: ErrorCode = ErrorCode::KafkaStorageError;
 
-/// Whether this node has failed to replay a partition, or the partition has records from `from` on of which
-/// no copy is sound.
+/// Whether this node has failed to replay a partition, or the partition has records at or after
+/// `from` without any intact replica.
 async fn is_corrupt(core: &Arc<Core>, id: PartitionId, from: Offset) -> bool {
     if core.is_broken(id) {
         return true;
@@ -348,7 +354,7 @@ async fn is_corrupt(core: &Arc<Core>, id: PartitionId, from: Offset) -> bool {
     matches!(found, Ok(Some(_)))
 }
 
-/// As [`InternalTopic::read_page`], with a time limit.
+/// Like [`InternalTopic::read_page`], with a timeout.
 pub(super) async fn read_page(
     topic: &InternalTopic,
     (index, from): (PartitionIndex, Offset),

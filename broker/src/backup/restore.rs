@@ -1,7 +1,7 @@
-//! The restore of a backup: its catalog, then its records chunk by chunk, then its end.
+//! Restores a backup in three steps: the catalog, the records chunk by chunk, and the finish.
 //!
-//! The metadata names the one run that may write. Until that has finished, no topic is created, no MQTT
-//! client connects and no group is coordinated. Every step can be repeated.
+//! The metadata names the single run that may write. Until that run finishes, no topic is created,
+//! no MQTT client connects and no group is coordinated. Every step can be repeated.
 
 use std::sync::Arc;
 
@@ -28,29 +28,29 @@ use super::{
 };
 use crate::Broker;
 
-/// ACLs, quotas or bans of one metadata command.
+/// The maximum number of ACLs, quotas or bans in one metadata command.
 const ITEMS_PER_COMMAND: usize = 1_000;
-/// How far producer ids jump, beyond those that were given out after the backup.
+/// The jump in producer ids, which skips any ids assigned after the backup.
 const PRODUCER_ID_GAP: i64 = 1 << 32;
 
-/// The first step of a restore.
+/// The request for the first step of a restore.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Begin {
     /// The backup's metadata.
     pub catalog: Catalog,
-    /// Whether it takes over an unfinished restore of the same backup.
+    /// Whether to take over an unfinished restore of the same backup.
     pub resume: bool,
-    /// Whether tiered topics that are not restored from their store are created without tiering.
+    /// Whether a tiered topic that was not restored from the tier store is created without tiering.
     pub without_tier: bool,
 }
 
-/// What the first step has done.
+/// The result of the first step of a restore.
 #[derive(Serialize, Deserialize)]
 pub struct Restored {
-    /// What the further steps must name.
+    /// The id of this run, which all further steps must pass.
     pub run: Uuid,
-    /// What differs from the backup.
+    /// Notes on each difference from the backup.
     pub warnings: Vec<String>,
 }
 
@@ -82,7 +82,8 @@ impl Broker {
     /// Checks that this cluster is empty, and restores the metadata.
     ///
     /// # Errors
-    /// The message says what to do instead.
+    /// The cluster is in use or does not fit the backup, or another restore is in progress. The
+    /// message says what to do instead.
     pub async fn begin_restore(
         &self,
         caller: &Caller,
@@ -91,7 +92,8 @@ impl Broker {
         self.begin_with(caller, begin, &Partitions::new()).await
     }
 
-    /// As [`Self::begin_restore`], with the records of `stored` as segments that this node is to fill.
+    /// Like [`Self::begin_restore`], but also creates the segments for `stored`, which this node
+    /// must then fill.
     pub(super) async fn begin_with(
         &self,
         caller: &Caller,
@@ -141,13 +143,15 @@ impl Broker {
                 offset_floor: Some(base),
             })
             .await?;
-        // Before the topics, whose records another default retention would delete.
+        // The broker defaults precede the topics, because a different default retention would
+        // delete records.
         let defaults = Command::AlterBrokerConfigs {
             set: catalog.broker_configs.clone(),
             delete: Vec::new(),
         };
         metadata.propose(defaults).await?;
-        // Also before the topics: without the steps, records from a clock that was behind would look old.
+        // The clock steps also precede the topics: without the steps, records from a clock that was
+        // behind would look old.
         if !catalog.clock_steps.is_empty() {
             let command = Command::RestoreClockSteps {
                 steps: catalog.clock_steps.clone(),
@@ -160,7 +164,7 @@ impl Broker {
         for topic in catalog
             .topics
             .iter()
-            .filter(|it| image.topic(&it.name).is_none())
+            .filter(|topic| image.topic(&topic.name).is_none())
         {
             let restored = self
                 .restore_backed_up(topic, begin, base, epoch, stored, &mut warnings)
@@ -182,7 +186,8 @@ impl Broker {
         Ok(Restored { run, warnings })
     }
 
-    /// The records of a group or a link are found by their partition, so the topic needs as many as it had.
+    /// Creates the topic of `store` with the backup's partition count, because the records of a
+    /// group or a link are located by partition.
     async fn create_store(&self, catalog: &Catalog, store: Store) -> Result<(), TopicError> {
         match catalog.stores.get(&store) {
             Some(count) => InternalTopic::create(&self.core, store.topic_name(), *count)
@@ -192,11 +197,12 @@ impl Broker {
         }
     }
 
-    /// Deletes the presence topic that this cluster has created at its start, if the backup has another one:
-    /// the restored positions of sessions and groups refer to that. Returns the metadata afterwards.
+    /// Deletes the presence topic that this cluster created at startup, if the backup has a
+    /// different one. The restored positions of sessions and groups refer to the backup's topic.
+    /// Returns the updated metadata.
     async fn make_room_for_presence(&self, catalog: &Catalog) -> Result<Arc<Image>, TopicError> {
         if let Some(own) = self.core.image().presence_topic()
-            && (catalog.topics.iter()).any(|it| it.name == own.name && it.id != own.id)
+            && (catalog.topics.iter()).any(|topic| topic.name == own.name && topic.id != own.id)
         {
             let delete = Command::DeleteTopic { id: own.id };
             self.core.metadata.propose(delete).await?;
@@ -208,19 +214,19 @@ impl Broker {
         if image.cluster_id == catalog.cluster_id {
             return Err(not_empty("the backup was taken of it"));
         }
-        // `mainstem tier restore` comes first.
+        // Tiered topics are allowed, because `mainstem tier restore` runs first.
         let mut topics = image
             .topics_by_id
             .values()
-            .filter(|it| !it.is_brokers_own());
-        let is_known = |id| catalog.topics.iter().any(|it| it.id == id);
-        if let Some(topic) = topics.find(|it| !it.may_have_objects() && !is_known(it.id)) {
+            .filter(|topic| !topic.is_brokers_own());
+        let is_known = |id| catalog.topics.iter().any(|topic| topic.id == id);
+        if let Some(topic) = topics.find(|topic| !topic.may_have_objects() && !is_known(topic.id)) {
             return Err(not_empty(&format!("it has the topic {}", topic.name)));
         }
         for store in [Store::Offsets, Store::Sessions] {
             for partition in 0..store.partition_count(&self.core) {
                 let chunks = self.chunks(store, partition).await?;
-                if chunks.iter().any(|it| it.count() > 0) {
+                if chunks.iter().any(|chunk| chunk.count() > 0) {
                     return Err(not_empty("it has group offsets or MQTT sessions"));
                 }
             }
@@ -262,11 +268,14 @@ impl Broker {
         }
         for topic in &catalog.topics {
             let (name, present) = (&topic.name, image.topics.get(&topic.name));
-            let is_replaced = image.topic(name).is_some_and(|it| it.is_presence());
+            let is_replaced = image
+                .topic(name)
+                .is_some_and(|existing| existing.is_presence());
             if present.is_some_and(|id| *id != topic.id) && !is_replaced {
                 return Err(not_empty(&format!("it has another topic {name}")));
             }
-            // An empty topic with its id would have its objects deleted as orphans.
+            // An empty topic with the same id would cause the tiered objects to be deleted as
+            // orphans.
             if topic.is_tiered && present.is_none() && !begin.without_tier {
                 return Err(invalid(format!(
                     "topic {name} is tiered; run `mainstem tier restore` first, or give its \
@@ -291,7 +300,7 @@ impl Broker {
             .image()
             .brokers
             .values()
-            .filter(|it| it.stays())
+            .filter(|broker| broker.stays())
             .count();
         let brokers = i16::try_from(brokers).unwrap_or(i16::MAX);
         let (name, mut configs) = (topic.name.clone(), topic.configs.clone());
@@ -305,7 +314,11 @@ impl Broker {
             warnings.push(format!("topic {name}: created without tiering"));
         }
         let here = Retention::of(&self.core.resolve_topic_config(&configs, false));
-        for (key, value) in topic.retention.iter().flat_map(|it| it.overrides(here)) {
+        for (key, value) in topic
+            .retention
+            .iter()
+            .flat_map(|retention| retention.overrides(here))
+        {
             warnings.push(format!(
                 "topic {name}: set {key}={value} as in the old cluster, because this cluster's \
                  default would delete records"
@@ -318,10 +331,13 @@ impl Broker {
             History {
                 base,
                 epoch,
-                // Without records, every old position continues at the first new one, without a reset.
-                log_start: stored.map_or(Offset::ZERO, |it| it.log_start),
+                // Without records, every old position continues at the first new offset, without a
+                // reset.
+                log_start: stored.map_or(Offset::ZERO, |records| records.log_start),
                 tier: None,
-                sealed: stored.map_or_else(Vec::new, |it| it.segments(self.core.node_id(), level)),
+                sealed: stored.map_or_else(Vec::new, |records| {
+                    records.segments(self.core.node_id(), level)
+                }),
             }
         });
         let histories: Vec<History> = histories.collect();
@@ -345,7 +361,7 @@ impl Broker {
     async fn check_run(&self, caller: &Caller, run: Uuid) -> Result<RestoreState, TopicError> {
         self.check_super_user(caller)?;
         let state = self.newest_image().await?.restore;
-        let state = state.filter(|it| it.run == run && !it.is_finished);
+        let state = state.filter(|restore| restore.run == run && !restore.is_finished);
         state.ok_or_else(|| invalid("another operator has taken this restore over"))
     }
 
@@ -368,7 +384,7 @@ impl Broker {
             }
         }
         let (users, now) = (
-            self.security().map(|it| it.users()),
+            self.security().map(|enabled| enabled.users()),
             self.core.env.wall_ms(),
         );
         let records = chunk
@@ -423,7 +439,8 @@ impl Broker {
     }
 }
 
-/// A committed offset that expires from `now_ms` on. Its value ends with the time of the commit.
+/// Sets the commit time of a committed offset to `now_ms`, so that the expiry starts afresh. The
+/// commit time is the last field of the value.
 fn with_commit_time(mut value: Vec<u8>, now_ms: i64) -> Option<Bytes> {
     if value.starts_with(&[0, 3]) {
         *value.last_chunk_mut()? = now_ms.to_be_bytes();
@@ -431,7 +448,8 @@ fn with_commit_time(mut value: Vec<u8>, now_ms: i64) -> Option<Bytes> {
     Some(value.into())
 }
 
-/// The links, paused: the cluster of the backup may still be sending to their remotes.
+/// Returns the commands that create the links. The links are paused, because the backed-up cluster
+/// may still be sending to the same remotes.
 fn link_commands(catalog: &Catalog) -> impl Iterator<Item = Command> {
     catalog.links.iter().map(|(name, link)| {
         let mut link = (**link).clone();
@@ -444,7 +462,8 @@ fn link_commands(catalog: &Catalog) -> impl Iterator<Item = Command> {
     })
 }
 
-/// The links, group configs, first levels, ACLs, quotas and bans.
+/// Returns the commands that restore links, group configs, the routes of first levels, ACLs, quotas
+/// and bans.
 fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
     let mut commands: Vec<_> = link_commands(catalog).collect();
     let groups = catalog.group_configs.clone().into_iter();
@@ -455,7 +474,7 @@ fn commands(catalog: &Catalog, now_ms: i64) -> Vec<Command> {
     }));
     for (level, route) in &catalog.levels {
         let (level, target) = (level.clone(), route.target);
-        let is_known = |id| catalog.topics.iter().any(|it| it.id == id);
+        let is_known = |id| catalog.topics.iter().any(|topic| topic.id == id);
         if !matches!(target, RouteTarget::OwnTopic(id) if !is_known(id)) {
             commands.push(Command::DecideRoute { level, target });
         }

@@ -1,4 +1,4 @@
-//! Restoring the MQTT routes, in the order of their changes.
+//! Restores the MQTT routes, in the order in which the routes were changed.
 
 use mainstem_broker_core::{
     TopicError,
@@ -16,27 +16,32 @@ use mainstem_metadata::{
 use super::Catalog;
 use crate::Broker;
 
-/// The version at which this cluster has added `route` of `source`, if it has. Removed routes can be equal, and
-/// are then matched in the order of their ages.
+/// Returns the version at which this cluster added the counterpart of `route`, a route of `source`.
+/// Several removed routes can be equal, and are then matched by age.
 fn counterpart(table: &RouteTable, source: &[MqttRoute], route: &MqttRoute) -> Option<u64> {
-    let is_same = |it: &MqttRoute| {
+    let is_same = |other: &MqttRoute| {
         let is_alike = match route.is_active() {
-            true => it.is_active(),
-            false => !it.is_active() && it.topic == route.topic && it.pattern == route.pattern,
+            true => other.is_active(),
+            false => {
+                !other.is_active() && other.topic == route.topic && other.pattern == route.pattern
+            }
         };
-        is_alike && it.pattern.plain() == route.pattern.plain()
+        is_alike && other.pattern.plain() == route.pattern.plain()
     };
-    let is_older = |it: &&MqttRoute| {
-        !route.is_active() && is_same(it) && it.added.version < route.added.version
+    let is_older = |other: &&MqttRoute| {
+        !route.is_active() && is_same(other) && other.added.version < route.added.version
     };
-    let same = table.of_same_kind(route).iter().filter(|it| is_same(it));
-    let mut versions: Vec<u64> = same.map(|it| it.added.version).collect();
+    let same = table
+        .of_same_kind(route)
+        .iter()
+        .filter(|other| is_same(other));
+    let mut versions: Vec<u64> = same.map(|other| other.added.version).collect();
     versions.sort_unstable();
     let older = source.iter().filter(is_older).count();
     versions.get(older).copied()
 }
 
-/// Fails if changes of the routes that could block each other would get another order than in the backup.
+/// Fails if the restore would reorder route changes that could block each other.
 pub(super) fn check_order(image: &Image, catalog: &Catalog) -> Result<(), TopicError> {
     let source = &catalog.mqtt_routes;
     let topics = catalog.topics.iter().map(|topic| SourceTopic {
@@ -49,12 +54,13 @@ pub(super) fn check_order(image: &Image, catalog: &Catalog) -> Result<(), TopicE
     check_route_order(image, source, &topics, existing, false)
 }
 
-/// Gives the same route of this cluster, added at `present`, the backup's offsets that it lacks. Without them it
-/// would hold from offset 0, and sessions would skip what Kafka producers wrote before it.
+/// Returns the change that adds the backup's missing offsets to this cluster's route of version
+/// `present`. Without the offsets the route would apply from offset 0, and sessions would skip the
+/// records that Kafka producers wrote before the route.
 fn missing_offsets(table: &RouteTable, route: &MqttRoute, present: u64) -> Option<RouteChange> {
     let mut all = table.with_closures();
-    let own = all.find(|it| it.added.version == present);
-    let own = own.filter(|it| it.pattern == route.pattern && it.topic == route.topic)?;
+    let own = all.find(|known| known.added.version == present);
+    let own = own.filter(|known| known.pattern == route.pattern && known.topic == route.topic)?;
     let mut route = Box::new(route.clone());
     let offsets = &mut route.added.offsets;
     offsets.retain(|id, _| !own.added.offsets.contains_key(id));
@@ -82,7 +88,9 @@ impl Broker {
             let table = &image.mqtt_routes;
             let present = counterpart(table, &catalog.mqtt_routes, route);
             let amendment = match step {
-                RestoreStep::Route => present.and_then(|it| missing_offsets(table, route, it)),
+                RestoreStep::Route => {
+                    present.and_then(|version| missing_offsets(table, route, version))
+                }
                 RestoreStep::Removal => present.map(|route| RouteChange::RestoreRemoval { route }),
             };
             if let Some(change) = amendment {
@@ -90,7 +98,12 @@ impl Broker {
                     .propose(Command::AlterMqttRoutes { change })
                     .await?;
             } else if present.is_none() && step == RestoreStep::Route {
-                let is_new = |topic: &Topic| catalog.topics.iter().all(|it| it.id != topic.id);
+                let is_new = |topic: &Topic| {
+                    catalog
+                        .topics
+                        .iter()
+                        .all(|backed_up| backed_up.id != topic.id)
+                };
                 check_restorable(&image, route, loses_topics, is_new)?;
                 let change = RouteChange::Restore {
                     expected: table.version(),

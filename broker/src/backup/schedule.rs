@@ -1,4 +1,5 @@
-//! Scheduled backups. The available broker with the lowest id takes them, and the store says when one is due.
+//! Takes scheduled backups. The available broker with the lowest id runs the schedule, and decides
+//! from the backups in the store when the next one is due.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,7 +17,8 @@ use super::{
 };
 use crate::Broker;
 
-/// The shortest and the longest pause between two looks at the store, and so before a retry.
+/// The minimum interval between checks of the store, which is also the delay before a retry.
+/// `LOOK_MS_MAX` is the maximum.
 const LOOK_MS_MIN: u64 = 100;
 const LOOK_MS_MAX: u64 = 60_000;
 
@@ -26,19 +28,20 @@ struct Schedule {
     interval: IntGauge,
     failing: IntGauge,
     archive: Option<Archive>,
-    /// The time of the newest complete backup, or else since when one has been wanted.
+    /// The time of the newest complete backup, or else the time since which a backup has been
+    /// wanted.
     since_ms: Option<i64>,
     is_paused: bool,
 }
 
-/// The broker that takes the scheduled backups.
+/// Returns the broker that takes the scheduled backups.
 pub(crate) fn scheduler(image: &Image) -> Option<BrokerId> {
     let brokers = image.brokers.values();
     let available = brokers.filter(|broker| broker.roles.broker && broker.is_available());
     available.map(|broker| broker.id).min()
 }
 
-/// Registers the gauges, and starts the schedule if there is one.
+/// Registers the gauges, and starts the schedule if one is configured.
 pub(crate) fn start(broker: &Broker) -> Result<(), prometheus::Error> {
     let core = &broker.core;
     let age = IntGauge::new(
@@ -90,7 +93,8 @@ impl Schedule {
                 self.broker.job.set_failed_start(None);
                 continue;
             }
-            // Before the look, which retries a failed backup at once.
+            // The gauge is set before the check, because the check retries a failed backup
+            // immediately.
             let newest = self.broker.job.newest().unwrap_or_default();
             if newest.step.is_none() {
                 self.failing.set(newest.error.is_some().into());
@@ -115,23 +119,28 @@ impl Schedule {
         }
     }
 
-    /// A cluster without topics may be waiting for a restore, and must not add an empty backup.
+    /// Whether this node should take scheduled backups. A cluster without topics may be waiting for
+    /// a restore, and must not add an empty backup.
     fn is_wanted_here(&self) -> bool {
         let (core, image) = (&self.broker.core, self.broker.core.image());
         scheduler(&image) == Some(core.node_id())
-            && image.topics_by_id.values().any(|it| !it.is_brokers_own())
+            && image
+                .topics_by_id
+                .values()
+                .any(|topic| !topic.is_brokers_own())
     }
 
     async fn look(&mut self) -> Result<(), TopicError> {
         let (core, image) = (&self.broker.core, self.broker.core.image());
-        // Asked first: a job that ends during the listing may be missing from it.
+        // This is read before the listing, because a job that ends during the listing may be
+        // missing from the result.
         let is_busy = self.broker.job.is_running();
         let archive = match self.archive.take() {
             Some(archive) => archive,
             None => self.broker.archive(None)?,
         };
         let archive = self.archive.insert(archive);
-        // The backups of another machine must not pass for this one's.
+        // Another machine's backups must not be mistaken for this machine's.
         let writer = Writer::new(core, archive);
         let is_usurped = match writer.standing().await? {
             Standing::Foreign => return writer.check().await,
@@ -139,14 +148,18 @@ impl Schedule {
         };
         let listed = archive.list(Some(&image.cluster_id), None).await;
         let (backups, _) = listed.map_err(failed)?;
-        let newest = backups.iter().rev().find(|it| it.info.topics.is_empty());
-        let newest_ms = newest.map(|it| it.info.time_ms);
+        let newest = backups
+            .iter()
+            .rev()
+            .find(|backup| backup.info.topics.is_empty());
+        let newest_ms = newest.map(|backup| backup.info.time_ms);
         let complete = backups
             .iter()
             .rev()
             .find(|backup| backup.info.is_complete());
         self.since_ms = complete.map(|backup| backup.info.time_ms).or(self.since_ms);
-        let is_paused = image.restore.is_some() && !backups.iter().any(|it| it.after_restore);
+        let is_paused =
+            image.restore.is_some() && !backups.iter().any(|backup| backup.after_restore);
         if is_paused && !self.is_paused {
             tracing::warn!(
                 "scheduled backups are paused after a restore; `mainstem backup --to` with \
@@ -154,7 +167,7 @@ impl Schedule {
             );
         }
         self.is_paused = is_paused;
-        // Also if the clock has been set back by that much.
+        // A backup is also due if the clock has been set back by the interval.
         let is_old =
             |time_ms: i64| core.env.wall_ms().abs_diff(time_ms) >= core.config.backup.interval_ms;
         if !is_paused && !is_busy && (is_usurped || newest_ms.is_none_or(is_old)) {

@@ -1,5 +1,5 @@
-//! Reading what a backup holds of a partition, wherever its records are: here, at other brokers, or in
-//! the tier store.
+//! Reads a partition's records for a backup, from the local replica, another broker or the tier
+//! store.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
@@ -12,36 +12,36 @@ use mainstem_record::{
 
 use super::{RETRY_BACKOFF, cut::PartitionCut, unavailable};
 
-/// Bytes of one read.
+/// The size of one read.
 const READ_BYTES: usize = 1 << 20;
-/// How long a partition may be unreadable, as it is during a failover.
+/// The longest wait for an unreadable partition, as during a failover.
 const READ_WAIT_MAX: Duration = Duration::from_secs(60);
 
 pub(super) type Batch = (BatchHeader, Bytes);
 
-/// The batches of a partition up to a cut, without markers and without transactions that the backup does
-/// not hold.
+/// A reader of a partition's batches up to a cut. The reader omits markers, and transactions that
+/// the backup does not include.
 pub(super) struct Source<'a> {
     core: &'a Arc<Core>,
     id: PartitionId,
     cut: &'a PartitionCut,
     reader: Option<Reader>,
     next: Offset,
-    /// The transactions above the last stable offset that are held: by producer and first offset, an
-    /// offset after the last record.
+    /// The included transactions above the last stable offset. Maps the producer and first offset
+    /// to an offset after the last record.
     held: BTreeMap<(ProducerId, Offset), Offset>,
-    /// The offsets that it has passed over because no copy of them is sound, in ascending order.
+    /// The ranges skipped because no replica is intact, in ascending order.
     pub(super) corrupt: Vec<Range<Offset>>,
 }
 
-/// Why one read has returned nothing.
+/// The reason why a read returned nothing.
 enum Unread {
-    /// No copy is sound up to this offset.
+    /// No replica is intact up to this offset.
     CorruptUntil(Offset),
     Unavailable(String),
 }
 
-/// The outcome of a look for one batch.
+/// The result of looking up one batch.
 pub(super) enum Lookup {
     Found(Batch),
     Corrupt,
@@ -61,7 +61,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// The batch that has `offset`, or a later one if no batch has it.
+    /// Returns the batch that contains `offset`, or else the next batch.
     pub(super) async fn batch_at(
         core: &'a Arc<Core>,
         id: PartitionId,
@@ -79,7 +79,7 @@ impl<'a> Source<'a> {
             .map_or(Lookup::Absent, Lookup::Found))
     }
 
-    /// Reads `offsets`. Returns the corrupt ranges among them, and whether they have a record that can be read.
+    /// Reads `offsets`. Returns the corrupt ranges, and whether there is any readable record.
     pub(super) async fn probe(
         core: &'a Arc<Core>,
         id: PartitionId,
@@ -97,7 +97,8 @@ impl<'a> Source<'a> {
         Ok((source.corrupt, has_records))
     }
 
-    /// Begins at `from`.
+    /// Opens a reader at `from`, after finding the included transactions above the last stable
+    /// offset.
     pub(super) async fn open(
         core: &'a Arc<Core>,
         id: PartitionId,
@@ -127,7 +128,7 @@ impl<'a> Source<'a> {
         Ok(source)
     }
 
-    /// `None` at the cut.
+    /// Returns the next batches, or `None` at the cut.
     pub(super) async fn next_batches(&mut self) -> Result<Option<Vec<Batch>>, TopicError> {
         let (stable, end) = (self.cut.stable, self.cut.end());
         let (offsets, isolation) = match self.next {
@@ -148,8 +149,8 @@ impl<'a> Source<'a> {
         Ok(Some(batches))
     }
 
-    /// Cuts a batch down to `offsets`. Repacking may have merged it across the cut, or across the end of
-    /// what is copied already.
+    /// Clips a batch to `offsets`. Repacking may have merged a batch across the cut, or across the
+    /// end of the records that are already copied.
     fn confine(&self, batch: &mut Batch, offsets: &Range<Offset>) -> Result<(), TopicError> {
         let (header, bytes) = batch;
         let is_within = offsets.start <= header.base_offset && header.next_offset() <= offsets.end;
@@ -173,8 +174,8 @@ impl<'a> Source<'a> {
         begun.next_back().is_some_and(|(_, until)| offset < *until)
     }
 
-    /// The next batches below `end`, checked, without those that are known to be aborted. It passes over
-    /// what has been deleted, and over what is corrupt.
+    /// Reads and verifies the next batches below `end`, omitting batches that are known to be
+    /// aborted. Deleted and corrupt offsets are skipped.
     async fn read(&mut self, end: Offset, isolation: Isolation) -> Result<Vec<Batch>, TopicError> {
         let (core, id) = (self.core, self.id);
         let deadline = core.env.now() + READ_WAIT_MAX;
@@ -182,7 +183,7 @@ impl<'a> Source<'a> {
             let image = core.image();
             let from = image
                 .partition(id)
-                .map_or(end, |it| it.log_start.max(self.next));
+                .map_or(end, |record| record.log_start.max(self.next));
             if from >= end || image.count_offsets(id, from..end) == 0 {
                 self.next = end;
                 return Ok(Vec::new());
@@ -210,7 +211,8 @@ impl<'a> Source<'a> {
         };
         let mut batches = Vec::new();
         self.next = chunk.next.min(end);
-        // The offsets in a corrupt batch cannot be trusted, so the sound batches around it tell its range.
+        // The offsets in a corrupt batch cannot be trusted, so the neighbouring intact batches
+        // determine the corrupt range.
         let mut sound_until = from;
         let mut follows_corrupt = false;
         for batch in chunk.batches.iter().cloned().flat_map(Batches::new) {

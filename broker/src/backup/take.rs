@@ -1,7 +1,7 @@
-//! Taking a backup into an object store.
+//! Takes a backup into an object store.
 //!
-//! A **round** writes the backup file, takes a [`Cut`], and copies each partition up to it. If a compaction
-//! has interfered, another round adds what lies between that cut and a later one.
+//! A **round** writes the backup file, takes a [`Cut`], and copies each partition up to the cut. If
+//! a compaction has interfered, another round adds the records between that cut and a later one.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,36 +29,38 @@ use super::{
 };
 use crate::Broker;
 
-/// Rounds of one backup. Each is shorter than the one before.
+/// The maximum number of rounds in one backup. Each round is shorter than the previous one.
 const ROUNDS_MAX: usize = 20;
-/// The packs of one topic. A restore names them all in one metadata command.
+/// The maximum number of packs per topic. A restore lists all of a topic's packs in one metadata
+/// command.
 const TOPIC_PACKS_MAX: usize = 30_000;
 
-/// The corrupt ranges of a partition that are named singly. One more range takes in the rest.
+/// The number of corrupt ranges per partition that are listed individually. One further range
+/// covers the rest.
 const NAMED_RANGES_MAX: usize = 16;
 
-/// What a backup is to hold.
+/// The options of a backup.
 pub(super) struct Wanted {
-    /// Empty for all.
+    /// The topics whose records are included. Empty means all topics.
     pub(super) topics: BTreeSet<String>,
     pub(super) scheduled: bool,
-    /// Whether this cluster becomes the writer of its id's backups although another machine is.
+    /// Whether this cluster takes over as the writer from another machine with the same cluster id.
     pub(super) takes_over: bool,
 }
 
 /// The objects that an attempt has put into the store.
 #[derive(Default)]
 struct Written {
-    /// The keys of the backup files that it has begun.
+    /// The keys of the backup files that the attempt has begun.
     states: Vec<String>,
     has_packs: AtomicBool,
 }
 
-/// The backup file while it is uploaded.
+/// A backup file during the upload.
 struct StateWriter {
     upload: Box<dyn Upload>,
     lines: Lines,
-    /// The corrupt partitions of internal topics, which the file lacks.
+    /// The corrupt partitions of internal topics, which are missing from the file.
     missing: Vec<MissingRange>,
 }
 
@@ -76,7 +78,7 @@ fn check_size(catalog: &Catalog, copied: &[Copied]) -> Result<(), TopicError> {
         *packs.entry(partition.id.topic).or_default() += partition.packs;
     }
     let mut topics = catalog.topics.iter();
-    match topics.find(|it| packs.get(&it.id) > Some(&TOPIC_PACKS_MAX)) {
+    match topics.find(|topic| packs.get(&topic.id) > Some(&TOPIC_PACKS_MAX)) {
         Some(topic) => Err(invalid(format!(
             "topic {} needs more than {TOPIC_PACKS_MAX} packs; leave it out with --topics",
             topic.name
@@ -85,8 +87,8 @@ fn check_size(catalog: &Catalog, copied: &[Copied]) -> Result<(), TopicError> {
     }
 }
 
-/// Names the corrupt records that were left out. Below feature level 4 that is an error, because release 0.3.0
-/// would restore such a backup as a complete one.
+/// Lists the corrupt ranges that were left out. Below feature level 4 any such range is an error,
+/// because release 0.3.0 would restore the backup as if complete.
 fn missing_ranges(catalog: &Catalog, copied: &[Copied]) -> Result<Vec<MissingRange>, TopicError> {
     let mut missing = Vec::new();
     for partition in copied {
@@ -108,7 +110,7 @@ fn missing_ranges(catalog: &Catalog, copied: &[Copied]) -> Result<Vec<MissingRan
 }
 
 impl Broker {
-    /// Takes a backup, and then deletes what is no longer needed.
+    /// Takes a backup, and then prunes the backups and data that are no longer needed.
     pub(super) async fn take_backup(
         &self,
         archive: &Archive,
@@ -119,12 +121,13 @@ impl Broker {
         if let Some(name) = wanted
             .topics
             .iter()
-            .find(|it| image.topic(it).is_none_or(|it| it.internal))
+            .find(|name| image.topic(name).is_none_or(|topic| topic.internal))
         {
             return Err(invalid(format!("there is no topic {name}")));
         }
         let writer = Writer::new(&self.core, archive);
-        // A clone would take the writer's lock for a stale one of its own.
+        // The writer is checked before locking, because a clone would mistake the writer's lock for
+        // a stale lock of its own.
         if !wanted.takes_over {
             writer.check().await?;
         }
@@ -200,13 +203,13 @@ impl Broker {
                 is_first_round: round == 0,
             };
             let copied = copy_all(&copier, catalog.partitions(&wanted.topics), &partitions).await?;
-            if copied.iter().any(|it| it.needs_later_cut) {
+            if copied.iter().any(|partition| partition.needs_later_cut) {
                 continue;
             }
             check_size(&catalog, &copied)?;
             let mut missing = writer.missing;
             missing.extend(missing_ranges(&catalog, &copied)?);
-            let manifests = copied.iter().filter_map(|it| it.manifest);
+            let manifests = copied.iter().filter_map(|partition| partition.manifest);
             return Ok(Descriptor {
                 info: BackupInfo {
                     id: catalog.id,
@@ -214,7 +217,7 @@ impl Broker {
                     time_ms: catalog.time_ms,
                     scheduled: wanted.scheduled,
                     topics: wanted.topics.clone(),
-                    bytes: copied.iter().map(|it| it.bytes).sum(),
+                    bytes: copied.iter().map(|partition| partition.bytes).sum(),
                     missing,
                 },
                 after_restore: before.restore.is_some(),
@@ -228,11 +231,12 @@ impl Broker {
         ))
     }
 
-    /// Writes the records that must not be ahead of the cut: a session's cursors and a share group's
-    /// start offsets are among them.
+    /// Writes the records that must not be ahead of the cut, such as session cursors and the start
+    /// offsets of share groups.
     ///
-    /// A corrupt partition is left out whole, because its sound records may have values that a corrupt one has
-    /// replaced or deleted. The users are never left out, since nobody could log in after the restore.
+    /// A corrupt partition is left out entirely, because an intact record may hold a value that a
+    /// corrupt record has replaced or deleted. The users are never left out, because nobody could
+    /// log in after the restore.
     async fn begin_state(
         &self,
         data: &dyn ObjectStore,
@@ -251,7 +255,8 @@ impl Broker {
             Store::Retained,
             Store::Delayed,
             Store::Shares,
-            // After the sessions, in which a link's position passes only messages that are stored here by then.
+            // Set-aside messages are read after the sessions, so that every message that a link's
+            // position has passed is already stored here.
             Store::SetAside,
         ] {
             let may_lack =

@@ -1,4 +1,4 @@
-//! Finds the records of removed users in a backup file whose writer has not marked them.
+//! Finds the records of removed users in a backup file whose writer did not mark such records.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,10 +7,10 @@ use mainstem_broker_security::{UserId, Users};
 
 use super::{Chunk, Store};
 
-/// What a backup knows of the ids of its users.
+/// The user ids that occur in a backup.
 #[derive(Default)]
 pub struct UserIds {
-    /// The highest id of each name. A lower one is that of a removed user.
+    /// The highest id of each user name. A lower id belongs to a removed user.
     highest: BTreeMap<String, i64>,
     /// The users whose record has no id.
     without_id: BTreeSet<String>,
@@ -19,8 +19,8 @@ pub struct UserIds {
 }
 
 impl UserIds {
-    /// Learns from users and sessions. A retained message proves nothing, because it may be derived
-    /// from a record that another cluster has written, with that cluster's id.
+    /// Collects ids from users and sessions. The id in a retained message is not trusted, because
+    /// the message may derive from a record that another cluster wrote with that cluster's id.
     pub fn add(&mut self, chunk: &Chunk) {
         for (key, value) in &chunk.records {
             let found = match chunk.store {
@@ -48,15 +48,15 @@ impl UserIds {
         }
     }
 
-    /// The users whose retained messages may be those of a removed user of the same name. A session
-    /// ends with its user, so its id is the present one.
+    /// Returns the users whose retained messages may belong to a removed user of the same name. A
+    /// user with a session is certain, because a session ends when the user is removed.
     pub fn uncertain(&self) -> Vec<String> {
         let names = self.publishers.intersection(&self.without_id);
         let names = names.filter(|name| !self.highest.contains_key(*name));
         names.cloned().collect()
     }
 
-    /// The chunk with the records of removed users marked. All chunks must have been added.
+    /// Marks the records of removed users in `chunk`. All chunks must have been added first.
     pub fn mark_removed(&self, mut chunk: Chunk) -> Chunk {
         let is_removed = |name: &str, id: UserId| {
             id != UserId::OF_SERVICE

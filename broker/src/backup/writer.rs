@@ -1,11 +1,13 @@
-//! The one writer of a cluster id's backups in a store.
+//! Ensures that only one machine writes a cluster id's backups in a store.
 //!
-//! A cloned machine has the id and the metadata of the original. If both wrote backups, a restore would
-//! return the data of whichever wrote last. So the store holds a **token**, which each backup replaces, first
-//! in the metadata and then in the store. Once one machine has done so, the other does not know the token.
+//! A cloned machine has the id and the metadata of the original. If both wrote backups, a restore
+//! would return the data of whichever wrote last. The store therefore holds a **token**, which each
+//! backup replaces, first in the metadata and then in the store. Once one machine has replaced the
+//! token, the other machine no longer knows the current token.
 //!
-//! The clone may be first. The store therefore also lists the processes that have written, and a process
-//! that finds itself succeeded while it still runs knows that its successor is a copy.
+//! The clone may write first. The store therefore also lists the processes that have written. A
+//! running process that finds itself in that list, under an unknown token, knows that the newer
+//! writer is a clone.
 
 use std::sync::Arc;
 
@@ -17,7 +19,7 @@ use uuid::Uuid;
 
 use super::{Archive, failed, invalid};
 
-/// The processes that the store lists.
+/// The maximum number of processes that the store lists.
 const PROCESSES_MAX: usize = 32;
 const OBJECT_BYTES_MAX: u64 = 4096;
 
@@ -29,14 +31,14 @@ struct WriterObject {
     processes: Vec<Uuid>,
 }
 
-/// How this cluster relates to the backups under its id.
+/// This cluster's relation to the backups under the cluster's id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
-    /// This cluster has written them, or nobody has.
+    /// This cluster wrote the backups, or there are none.
     Writer,
-    /// A copy of this running node has written the newest.
+    /// A clone of this running node wrote the newest backup.
     Usurped,
-    /// Another machine with this cluster's id writes them.
+    /// Another machine with this cluster's id writes the backups.
     Foreign,
 }
 
@@ -63,7 +65,8 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Replaces the token, which needs the store's lock. Without `takes_over`, it fails as [`Self::check`] does.
+    /// Replaces the token. The caller must hold the store's lock. Without `takes_over`, fails like
+    /// [`Self::check`].
     pub(super) async fn claim(&self, takes_over: bool) -> Result<(), TopicError> {
         if self.core.image().feature_level < FeatureLevel::V4 {
             return Ok(());
@@ -109,7 +112,7 @@ impl<'a> Writer<'a> {
             Err(StoreError::NotFound) => return Ok((None, Standing::Writer)),
             read => read.map_err(failed)?,
         };
-        // A corrupt object names nobody, so an operator has to say who writes.
+        // A corrupt object names no writer, so an operator must decide who writes.
         let object: WriterObject = serde_json::from_slice(&bytes).unwrap_or_default();
         let standing_in = |image: &Image| {
             if (image.backup_claims.iter()).any(|tokens| tokens.contains(&object.token)) {
@@ -132,7 +135,8 @@ impl<'a> Writer<'a> {
         format!("backups/writers/{}.json", self.core.image().cluster_id)
     }
 
-    /// The request by which this process has registered. A copy of its data directory registers by another.
+    /// Returns the id of this process's registration request. A clone of the data directory
+    /// registers with a different id.
     fn process(&self, image: &Image) -> Uuid {
         let broker = image.brokers.get(&self.core.node_id());
         broker.map_or_else(Uuid::max, |broker| broker.request)
