@@ -1,4 +1,4 @@
-//! The calls of [`Broker`] that its [`KafkaBroker`] carries out.
+//! The methods of [`Broker`] that delegate to [`KafkaBroker`].
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,7 +10,7 @@ use mainstem_record::{
 
 use crate::*;
 
-/// Methods that call the method of [`KafkaBroker`] with the same name.
+/// Defines methods that call the [`KafkaBroker`] method of the same name.
 macro_rules! delegate {
     ($(fn $name:ident($($arg:ident: $type:ty),*) $(-> $out:ty)?;)+) => {$(
         #[doc = concat!("See [`KafkaBroker::", stringify!($name), "`].")]
@@ -27,24 +27,26 @@ macro_rules! delegate {
     )+};
 }
 
-/// A gateway's links to the brokers.
+/// A gateway's tunnels to the brokers.
 pub struct Tunnels(tunnel::Tunnels);
 
 // === impl Tunnels ===
 
 impl Tunnels {
-    /// Links are opened when they are first needed.
+    /// Creates the tunnels. Each connection is opened on first use.
     pub fn new(broker: Broker) -> Self {
         Self(broker.kafka.tunnels())
     }
 
-    /// A new channel, on which `to` serves `caller`. `None` if that broker is unreachable.
+    /// Opens a channel on which the broker `to` serves `caller`. Returns `None` if the broker is
+    /// unreachable.
     pub async fn open(&self, to: BrokerId, traffic: Traffic, caller: &Caller) -> Option<Channel> {
         self.0.open(to, traffic, caller, None).await
     }
 
-    /// The same for a client of `listener`, whose batches the broker keeps in order across gateways.
-    /// It has connected in this [`Image::gateway_generation`].
+    /// Like [`Self::open`], for a client of `listener` whose batches the broker keeps in order
+    /// across gateways. `generation` is the [`Image::gateway_generation`] in which the client
+    /// connected.
     pub async fn open_from(
         &self,
         to: BrokerId,

@@ -1,17 +1,18 @@
 //! The broker: the one API that the protocols call.
 //!
-//! [`Broker`] is a cheap handle on one node: topics and their configs, produce, fetch, offsets,
-//! consumer groups ([`Groups`]), [`Transactions`] and the MQTT side ([`Mqtt`]). Kafka and MQTT never
-//! know each other; they meet here as records of a partition.
+//! [`Broker`] is a cheap handle on one node: topics and topic configs, produce, fetch, offsets,
+//! consumer groups ([`Groups`]), [`Transactions`] and the MQTT side ([`Mqtt`]). The Kafka and MQTT
+//! layers do not know each other, and meet only in the records of a partition.
 //!
-//! A method of [`Broker`], [`Groups`] or [`Transactions`] that takes a [`Caller`] checks its
-//! [`Rights`], and denies with Kafka's code. The methods of [`Core`] behind them take a [`Permit`],
-//! which only a check creates. A method that takes neither relies on the protocol's check. So do
-//! [`Operator`], [`MqttAdmin`] and [`Routes`] for the right to the cluster, and parts of [`security`].
+//! A method of [`Broker`], [`Groups`] or [`Transactions`] that takes a [`Caller`] checks the
+//! caller's [`Rights`], and denies with Kafka's error code. The underlying methods of [`Core`] take
+//! a [`Permit`], which only a check creates. A method that takes neither relies on the protocol's
+//! check. [`Operator`], [`MqttAdmin`] and [`Routes`] also rely on the protocol to check the right
+//! to the cluster, as do parts of [`security`].
 //!
-//! This crate is a facade. It starts and stops the layers, re-exports their names, and holds what
-//! needs several of them: the [`Operator`], [`backup`] and the node's gauges. No layer has wire
-//! formats of clients, sockets or files.
+//! This crate is a facade that starts and stops the layers and re-exports their names. The crate
+//! also holds the code that needs several layers: the [`Operator`], [`backup`] and the node's
+//! gauges. No layer contains client wire formats, sockets or files.
 //!
 //! ```text
 //! mqtt  -> security -> mapping -> core
@@ -75,8 +76,8 @@ pub use crate::{
     operator::{Operator, api as operator_api},
 };
 
-/// Starts what a node does that only votes on metadata: it may lead the cluster, holds no partition and has no
-/// clients.
+/// Starts a node that only votes on metadata. Such a node may lead the cluster, but holds no
+/// partition and has no clients.
 ///
 /// # Errors
 /// As [`Broker::start`].
@@ -91,8 +92,8 @@ pub async fn start_controller(
     Ok((core, security))
 }
 
-/// Starts to restore the named topics from the object store, or all if there is no name. The restore
-/// fails if the store belongs to another cluster that still runs.
+/// Starts restoring the named topics from the object store, or all topics if `names` is empty. The
+/// restore fails if the store belongs to another cluster that is still running.
 ///
 /// # Errors
 /// The caller may not alter the cluster, tiered storage is off, or a restore is running here.
@@ -105,7 +106,7 @@ pub fn start_restore(
     restore(core, security, caller, names, false)
 }
 
-/// As [`start_restore`], without watching for an owner that still runs.
+/// Like [`start_restore`], but does not check whether the store's owner is still running.
 ///
 /// # Errors
 /// As [`start_restore`].
@@ -169,26 +170,26 @@ impl Broker {
         Ok(broker)
     }
 
-    /// Why the node is not ready to serve; empty when it is.
+    /// Returns the reasons why the node is not ready to serve. Empty if the node is ready.
     pub fn readiness(&self) -> Vec<String> {
         self.core.readiness()
     }
 
-    /// What does not work while the rest serves, for people: partitions that have failed, segments
-    /// that are lost or damaged.
+    /// Describes the faults of a node that is otherwise serving: failed partitions, and lost or
+    /// corrupt segments.
     pub fn degraded(&self) -> Vec<String> {
         self.core.degraded()
     }
 
-    /// Ends the coordinators and the background work. The log and the metadata are closed by
-    /// whoever started them, after this.
+    /// Stops the coordinators and the background work. The caller closes the log and the metadata
+    /// afterwards.
     pub async fn close(&self) {
         self.mqtt.close().await;
         self.kafka.close().await;
         self.core.close().await;
     }
 
-    /// What groups and MQTT stand on: what every node has, whatever its roles.
+    /// The services that every node has regardless of roles, on which groups and MQTT are built.
     #[inline]
     pub fn core(&self) -> &Arc<Core> {
         &self.core
@@ -204,7 +205,7 @@ impl Broker {
         self.kafka.transactions()
     }
 
-    /// The share sessions of this node, and the way to the state of share groups.
+    /// The share sessions of this node, and access to the state of share groups.
     pub fn shares(&self) -> &Shares {
         self.kafka.shares()
     }

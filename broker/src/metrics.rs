@@ -1,5 +1,5 @@
-//! What an operator sees of the log and of the groups: gauges that are refreshed periodically, so
-//! that a scrape never walks partitions.
+//! The gauges of the log, the metadata and the groups. Background tasks refresh the gauges
+//! periodically, so that a scrape never walks the partitions.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -18,14 +18,14 @@ use prometheus::{GaugeVec, IntGauge, IntGaugeVec, Opts};
 
 use crate::topic_traffic::Sampler;
 
-/// How many leaders are asked at once for the end of a partition.
+/// The maximum number of concurrent requests for the end of a partition.
 const END_REQUESTS_MAX: usize = 16;
 
-/// What each such request adds to the refresh interval of consumer lag: at most 500 are sent a
-/// second, on average.
+/// The time that each request adds to the refresh interval of consumer lag, which limits the
+/// average to 500 requests per second.
 const END_REQUEST_PAUSE: Duration = Duration::from_millis(2);
 
-/// The most pairs of a group and a topic whose lag has a series.
+/// The maximum number of pairs of group and topic that get a lag series.
 const TOPIC_LAGS_MAX: usize = 2_000;
 
 struct Gauges {
@@ -94,9 +94,11 @@ pub(crate) fn start(core: &Arc<Core>, groups: Option<&Groups>) -> Result<(), pro
     Ok(())
 }
 
-/// Apart from the other gauges, which must not wait for other nodes.
+/// Refreshes consumer lag. This is a separate task, because the other gauges must not wait for
+/// other nodes.
 async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_topic: IntGaugeVec) {
-    // A group keeps its last offsets while they cannot be read, since its members are stuck then.
+    // A share group keeps the last known offsets while the offsets cannot be read, because the
+    // members are stuck then too.
     let mut shares = BTreeMap::<String, Vec<ShareOffset>>::new();
     loop {
         let ids = groups.share_group_ids();
@@ -136,7 +138,8 @@ async fn refresh_lag(core: Arc<Core>, groups: Groups, total: IntGaugeVec, by_top
     }
 }
 
-/// Updates `shares` as the groups' offsets are read, so that it can be cancelled.
+/// Reads the offsets of share groups into `shares`. Each result is stored on arrival, so a
+/// cancellation keeps the progress.
 async fn read_shares(
     groups: &Groups,
     ids: Vec<String>,
@@ -154,7 +157,8 @@ async fn read_shares(
     }
 }
 
-/// Adds to `ends` as the leaders respond, so that it can be cancelled.
+/// Asks the leaders for the ends of `ids`. Each result is added to `ends` on arrival, so a
+/// cancellation keeps the progress.
 async fn ask_ends(core: &Core, ids: Vec<PartitionId>, ends: &mut BTreeMap<PartitionId, Offset>) {
     let requests = stream::iter(ids).map(|id| async move { (id, core.leader_end(id).await) });
     let mut responses = requests.buffer_unordered(END_REQUESTS_MAX);
@@ -182,7 +186,8 @@ impl DiskGauges {
         })
     }
 
-    /// Keeps the last values if the space cannot be read; the log warns of that.
+    /// Updates the gauges. If the space cannot be read, the last values stay, and the log warns
+    /// about the failure.
     fn refresh(&self, core: &Core) {
         if let Ok(space) = core.env.fs.space(&core.config.data_dir) {
             self.available.set(count(space.available));

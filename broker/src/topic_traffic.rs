@@ -1,5 +1,5 @@
-//! The rates and counters of each topic. What is appended is read from the ends of the partitions that
-//! this node leads, so it costs producers nothing.
+//! The traffic rates and counters of each topic. Appended traffic is derived from the end offsets
+//! of the partitions that this node leads, so counting costs producers nothing.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -11,24 +11,24 @@ use mainstem_metadata::Image;
 use mainstem_record::{Offset, PartitionId, TopicId};
 use prometheus::{IntCounterVec, Opts, Registry};
 
-/// The refreshes that a rate covers: a minute.
+/// The number of refreshes that a rate covers, which is one minute.
 const WINDOW: usize = 12;
 /// The values of the label `direction`.
 const DIRECTIONS: [&str; 2] = ["in", "out"];
 
 /// The traffic of a topic between two refreshes.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Amounts {
-    /// In the order of [`DIRECTIONS`].
+struct TrafficDelta {
+    /// The record counts, in the order of [`DIRECTIONS`]. `bytes` has the same order.
     records: [u64; 2],
     bytes: [u64; 2],
 }
 
-/// How far a partition is counted.
+/// The position up to which a partition has been counted.
 #[derive(Clone, Copy)]
-struct Mark {
+struct CountedPosition {
     end: Offset,
-    /// The base offset of the active segment, and its size.
+    /// The base offset of the active segment. `bytes` is that segment's size.
     base: Offset,
     bytes: u64,
 }
@@ -38,21 +38,21 @@ pub(crate) struct Sampler {
     bytes: IntCounterVec,
     /// The topics that have series.
     labelled: HashMap<TopicId, String>,
-    marks: HashMap<PartitionId, Mark>,
-    /// When the refreshes of the window ended, and the one before them.
+    marks: HashMap<PartitionId, CountedPosition>,
+    /// The time of each refresh in the window, and of the refresh before the window.
     times: VecDeque<Duration>,
-    /// Of the topics with traffic in the window, oldest first.
-    recent: HashMap<TopicId, VecDeque<Amounts>>,
+    /// The amounts of each topic with traffic in the window, oldest first.
+    recent: HashMap<TopicId, VecDeque<TrafficDelta>>,
 }
 
-fn rates(recent: &VecDeque<Amounts>, span: Duration) -> TopicRates {
+fn rates(recent: &VecDeque<TrafficDelta>, span: Duration) -> TopicRates {
     let seconds = span.as_secs_f64().max(1.0);
-    let rate = |of: fn(&Amounts) -> u64| recent.iter().map(of).sum::<u64>() as f64 / seconds;
+    let rate = |of: fn(&TrafficDelta) -> u64| recent.iter().map(of).sum::<u64>() as f64 / seconds;
     TopicRates {
-        records_in: rate(|it| it.records[0]),
-        bytes_in: rate(|it| it.bytes[0]),
-        records_out: rate(|it| it.records[1]),
-        bytes_out: rate(|it| it.bytes[1]),
+        records_in: rate(|amounts| amounts.records[0]),
+        bytes_in: rate(|amounts| amounts.bytes[0]),
+        records_out: rate(|amounts| amounts.records[1]),
+        bytes_out: rate(|amounts| amounts.bytes[1]),
     }
 }
 
@@ -109,17 +109,23 @@ impl Sampler {
             }
             recent.push_back(added.get(topic).copied().unwrap_or_default());
             core.traffic.set_rates(*topic, rates(recent, span));
-            recent.iter().any(|it| *it != Amounts::default())
+            recent
+                .iter()
+                .any(|amounts| *amounts != TrafficDelta::default())
         });
     }
 
-    /// What was appended since the last refresh. A segment has one leader, so a partition that this
-    /// node did not lead then counts from the base of its active segment.
-    fn appended(&mut self, core: &Core, image: &Image) -> BTreeMap<TopicId, Amounts> {
+    /// Returns the traffic appended since the last refresh. A segment has only one leader, so a
+    /// partition that this node did not lead at the last refresh is counted from the base of the
+    /// active segment.
+    fn appended(&mut self, core: &Core, image: &Image) -> BTreeMap<TopicId, TrafficDelta> {
         let (before, mut added) = (std::mem::take(&mut self.marks), BTreeMap::new());
         for partition in core.led_partitions() {
             let id = partition.id();
-            let Some(base) = image.partition(id).and_then(|it| Some(it.active()?.base)) else {
+            let Some(base) = image
+                .partition(id)
+                .and_then(|record| Some(record.active()?.base))
+            else {
                 self.marks.extend(before.get(&id).map(|last| (id, *last)));
                 continue;
             };
@@ -127,19 +133,19 @@ impl Sampler {
             let last = before
                 .get(&id)
                 .copied()
-                .unwrap_or(Mark { end, base, bytes });
+                .unwrap_or(CountedPosition { end, base, bytes });
             let end = partition.ends().log_end;
-            // From the base of a segment on, the estimate is exact.
+            // The estimate is exact when counted from the base of a segment.
             let since_last_base = partition.estimate_bytes(last.base, end);
             let bytes = match base == last.base {
                 true => since_last_base,
                 false => partition.estimate_bytes(base, end),
             };
-            self.marks.insert(id, Mark { end, base, bytes });
+            self.marks.insert(id, CountedPosition { end, base, bytes });
             let records = image.count_offsets(id, last.end..end).unsigned_abs();
             let bytes = since_last_base.saturating_sub(last.bytes);
             if records > 0 || bytes > 0 {
-                let amounts: &mut Amounts = added.entry(id.topic).or_default();
+                let amounts: &mut TrafficDelta = added.entry(id.topic).or_default();
                 amounts.records[0] += records;
                 amounts.bytes[0] += bytes;
             }
@@ -147,14 +153,17 @@ impl Sampler {
         added
     }
 
-    /// Adds to the series of the first topics, and removes those of all others.
-    fn count(&mut self, image: &Image, added: &BTreeMap<TopicId, Amounts>) {
+    /// Updates the series of the first topics by name, and removes the series of all other topics.
+    fn count(&mut self, image: &Image, added: &BTreeMap<TopicId, TrafficDelta>) {
         let first = image.topics.iter().take(TOPIC_LABELS_MAX);
         let first: HashMap<_, _> = first.map(|(name, id)| (*id, name.clone())).collect();
-        let stale = self.labelled.iter().filter(|it| !first.contains_key(it.0));
+        let stale = self
+            .labelled
+            .iter()
+            .filter(|entry| !first.contains_key(entry.0));
         for (_, name) in stale {
             for direction in DIRECTIONS {
-                // Both exist: they were created together with the entry.
+                // Both series exist, because they were created together with the entry.
                 let _ = self
                     .records
                     .remove_label_values(&[name.as_str(), direction]);

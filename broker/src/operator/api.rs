@@ -1,6 +1,6 @@
-//! What operators get and send about topics, records, groups and traffic. The conventions are those
-//! of [`mainstem_broker_mqtt::mqtt_api`]: every key of a response is present, and times are milliseconds since the
-//! Unix epoch.
+//! The request and response types of the admin API for topics, records, groups and traffic. The
+//! conventions follow [`mainstem_broker_mqtt::mqtt_api`]: every key of a response is present, and
+//! times are milliseconds since the Unix epoch.
 
 use std::collections::BTreeMap;
 
@@ -18,58 +18,54 @@ pub use super::search::{Decoded, Encoding, FIELDS_MAX, Grouping, Numbers, Search
 pub const RECORDS_PAGE_MAX: usize = 1_000;
 /// The maximum number of records in one [`Produce`].
 pub const PRODUCE_RECORDS_MAX: usize = 10_000;
-/// The headers of a record that can be produced, and that are shown.
+/// The maximum number of headers per record, both when producing and in responses.
 pub const HEADERS_MAX: usize = 1_000;
-/// How long a read may wait for a record, in milliseconds.
+/// The maximum time that a read may wait for a record, in milliseconds.
 pub const WAIT_MS_MAX: u64 = 30_000;
 
-/// A topic.
+/// The summary of a topic, as in a listing.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Topic {
-    /// Its name.
     pub name: String,
-    /// Its id, as a UUID.
+    /// The topic id, as a UUID.
     pub id: String,
-    /// Whether the broker uses it itself.
+    /// Whether the topic is one of the broker's internal topics.
     pub internal: bool,
-    /// The number of its partitions.
     pub partitions: usize,
-    /// How many replicas each segment is meant to have.
+    /// The intended number of replicas of each segment.
     pub replication_factor: i16,
-    /// Partitions without a leader.
+    /// The number of partitions without a leader.
     pub leaderless: usize,
-    /// Partitions with fewer in-sync replicas than the replication factor.
+    /// The number of partitions with fewer in-sync replicas than the replication factor.
     pub under_replicated: usize,
-    /// The offsets between start and end, summed over its partitions: transaction markers and
-    /// compacted records count. `None` if a leader has not answered.
+    /// The number of offsets between start and end, summed over the partitions. Transaction markers
+    /// and compacted records count. `None` if a leader did not respond.
     pub records: Option<i64>,
-    /// The size of one copy of its sealed segments on brokers.
+    /// The size of one copy of the sealed segments on brokers.
     pub sealed_bytes: u64,
-    /// Its size in the object store; `None` if it is not tiered.
+    /// The size in the object store. `None` if the topic is not tiered.
     pub tiered_bytes: Option<u64>,
-    /// The size of one copy of all its segments on brokers; `None` if a leader has not answered.
+    /// The size of one copy of all segments on brokers. `None` if a leader did not respond.
     pub size_bytes: Option<u64>,
 }
 
-/// A topic with its configs.
+/// A topic's summary and configs.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TopicDetails {
-    /// What a listing has.
     #[serde(flatten)]
     pub topic: Topic,
-    /// By name; `None` without DescribeConfigs on the topic.
+    /// The configs, sorted by name. `None` if the caller lacks DescribeConfigs on the topic.
     pub configs: Option<Vec<Config>>,
-    /// The percentage of a disk that it shares with other topics that MQTT created, and for which
-    /// its oldest records are deleted; `None` if only its own retention applies.
+    /// The percentage of a disk that all topics created by MQTT may use together, beyond which the
+    /// oldest records are deleted. `None` if only the topic's own retention applies.
     pub disk_share_percent: Option<u8>,
 }
 
-/// A config in force.
+/// The effective value of a config.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Config {
     /// Kafka's key.
     pub name: String,
-    /// The value.
     pub value: Option<String>,
     /// `topic`, `broker`, `cluster`, `file` or `default`.
     pub source: String,
@@ -77,71 +73,67 @@ pub struct Config {
     pub doc: String,
     /// The value with a unit, such as `7d`, `10GB` or `unlimited`; `None` if no unit fits.
     pub display: Option<String>,
-    /// Whether only a restart can change it.
+    /// Whether a change requires a restart.
     #[serde(default)]
     pub read_only: bool,
 }
 
-/// A topic to create. What is absent has the broker's default.
+/// A request to create a topic. Absent fields get the broker's defaults.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewTopic {
-    /// Its name.
     pub name: String,
-    /// The number of its partitions.
     pub partitions: Option<i32>,
-    /// The number of its replicas.
     pub replication_factor: Option<i16>,
-    /// By Kafka's keys.
+    /// The topic configs, by Kafka's keys.
     #[serde(default)]
     pub configs: BTreeMap<String, String>,
 }
 
-/// A partition.
+/// The state of a partition.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Partition {
-    /// Its index.
+    /// The partition index.
     pub partition: i32,
-    /// The leader of its active segment.
+    /// The leader of the active segment, if any.
     pub leader: Option<i32>,
-    /// The replicas of its newest segment.
+    /// The replicas of the newest segment.
     pub replicas: Vec<i32>,
-    /// Those of them that are in sync.
+    /// The in-sync replicas.
     pub isr: Vec<i32>,
     /// The log start offset.
     pub start_offset: i64,
-    /// The high watermark; `None` if the leader has not answered.
+    /// The high watermark. `None` if the leader did not respond.
     pub end_offset: Option<i64>,
-    /// The segments on brokers, with the active one.
+    /// The number of segments on brokers, including the active segment.
     pub segments: usize,
-    /// The size of one copy of the sealed ones.
+    /// The size of one copy of the sealed segments.
     pub sealed_bytes: u64,
-    /// Its size in the object store; `None` if nothing was uploaded.
+    /// The size in the object store. `None` if nothing was uploaded.
     pub tiered_bytes: Option<u64>,
-    /// The size of one copy of its segments on brokers; `None` if the leader has not answered.
+    /// The size of one copy of all segments on brokers. `None` if the leader did not respond.
     pub size_bytes: Option<u64>,
 }
 
-/// A segment, or all the history that only the object store has.
+/// A segment, or the whole range of history that exists only in the object store.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Segment {
-    /// Where it is in its lifecycle.
     pub state: SegmentState,
-    /// The offset of its first record.
+    /// The offset of the first record.
     pub base_offset: i64,
-    /// The offset after its last record; `None` until it is sealed.
+    /// The offset after the last record. `None` until the segment is sealed.
     pub end_offset: Option<i64>,
-    /// Its leader epoch; `None` for [`SegmentState::Tiered`].
+    /// The leader epoch. `None` for [`SegmentState::Tiered`].
     pub epoch: Option<i32>,
-    /// The broker that writes it; `None` once it is sealed.
+    /// The broker that writes the segment. `None` once the segment is sealed.
     pub leader: Option<i32>,
-    /// Its size; `None` until it is sealed.
+    /// The size. `None` until the segment is sealed.
     pub bytes: Option<u64>,
-    /// Its highest timestamp, if it is sealed and has one.
+    /// The highest timestamp. `None` unless the segment is sealed and has a timestamp.
     pub max_timestamp_ms: Option<i64>,
-    /// Its copies on brokers.
+    /// The replicas on brokers.
     pub copies: Vec<Replica>,
-    /// Whether the object store has it.
+    /// Whether the object store has the segment.
     pub in_store: bool,
 }
 
@@ -149,97 +141,94 @@ pub struct Segment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SegmentState {
-    /// It takes appends.
+    /// The segment accepts appends.
     Active,
-    /// Its end is being decided.
+    /// The segment's end is being decided.
     Sealing,
-    /// It is immutable.
+    /// The segment is immutable.
     Sealed,
-    /// Only the object store has it.
+    /// The segment exists only in the object store.
     Tiered,
 }
 
 /// A broker's copy of a [`Segment`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Replica {
-    /// The broker.
     pub node: i32,
-    /// Whether it is in the ISR, or has all of a sealed segment.
+    /// Whether the replica is in the ISR, or has the whole of a sealed segment.
     pub complete: bool,
     /// Whether the broker is up.
     pub live: bool,
 }
 
-/// Where a read begins, or where a group's offsets are put: `earliest`, `latest`, `{"offset": N}`
-/// or `{"time_ms": N}`.
+/// A position in a partition, for starting a read or resetting a group: `earliest`, `latest`,
+/// `{"offset": N}` or `{"time_ms": N}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
     /// The log start.
     Earliest,
-    /// The end.
+    /// The end of the partition.
     Latest,
     /// This offset, or the nearest that the partition has.
     Offset(i64),
-    /// The first record of this time or later.
+    /// The first record with this timestamp or a later one.
     TimeMs(i64),
 }
 
-/// Which records are read.
+/// The source of the records to read.
 #[derive(Debug, Clone)]
 pub enum Selector {
-    /// Those of a Kafka topic, or of one of its partitions.
+    /// A Kafka topic, or one partition of the topic.
     Topic(String, Option<i32>),
-    /// Those that an MQTT topic filter matches.
+    /// The records that an MQTT topic filter matches.
     Filter(String),
 }
 
-/// Where a page of records begins.
+/// The starting point and direction of a page of records.
 #[derive(Debug, Clone)]
 pub enum Start {
-    /// Oldest first, from there on.
+    /// Oldest first, starting at the position.
     Forward(Origin),
-    /// Newest first, from before there.
+    /// Newest first, starting before the position.
     Backward(Origin),
-    /// `next` or `tail` of a page with the same selector.
+    /// The `next` or `tail` cursor of a page with the same selector.
     Cursor(String),
 }
 
 /// A request for a page of records.
 #[derive(Debug, Clone)]
 pub struct ReadRecords {
-    /// Which.
     pub selector: Selector,
-    /// From where.
     pub start: Start,
     /// The `tail` of an earlier page, at which a forward read ends.
     pub until: Option<String>,
-    /// From 1 to [`RECORDS_PAGE_MAX`].
+    /// The maximum number of records, from 1 to [`RECORDS_PAGE_MAX`].
     pub limit: usize,
-    /// Keys, values and headers are cut to this size.
+    /// The size at which keys, values and headers are truncated.
     pub bytes_max: usize,
-    /// What is looked for inside the records.
+    /// The conditions on the records' content, and the fields to extract.
     pub search: Search,
 }
 
-/// Committed records: in offset order within a partition, and merged by timestamp. It may be short
-/// or empty although more follows.
+/// A page of committed records, in offset order within a partition and merged by timestamp across
+/// partitions. A page may be short or empty although more records follow.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RecordPage<T = Record> {
-    /// The records, or their summaries.
+    /// The records, or summaries of the records.
     pub items: Vec<T>,
-    /// The cursor that goes on in the same direction.
+    /// The cursor that continues in the same direction.
     pub next: String,
-    /// Whether `next` has more to read now.
+    /// Whether `next` currently has more to read.
     pub more: bool,
-    /// The cursor that reads forward from the present end.
+    /// The cursor that reads forward from the current end.
     pub tail: String,
-    /// The partitions that could not be read, at most 100. `next` tries them again.
+    /// The partitions that could not be read, at most 100. `next` retries these partitions.
     pub unavailable: Vec<Unavailable>,
-    /// The offsets that this page has passed, whether it selected their records or not.
+    /// The number of offsets that this page has scanned, whether or not the records matched.
     #[serde(default)]
     pub scanned: u64,
-    /// The offsets between `next` and the end.
+    /// The number of offsets between `next` and the end.
     #[serde(default)]
     pub remaining: u64,
 }
@@ -247,61 +236,56 @@ pub struct RecordPage<T = Record> {
 /// A partition that could not be read.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Unavailable {
-    /// Its topic.
     pub topic: String,
-    /// Its index.
     pub partition: i32,
-    /// Why not.
     pub error: String,
 }
 
-/// A record as both protocols see it.
+/// A record, in both the Kafka view and the MQTT view.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Record {
     /// The Kafka topic.
     pub topic: String,
-    /// The partition.
     pub partition: i32,
-    /// The offset.
     pub offset: i64,
-    /// The timestamp; -1 if it has none.
+    /// The timestamp, or -1 if the record has none.
     pub timestamp_ms: i64,
-    /// What it was written with: `kafka` or `mqtt`.
+    /// The protocol that wrote the record: `kafka` or `mqtt`.
     pub source: String,
     /// The value, which is the MQTT payload; `None` for a tombstone.
     pub value: Option<Excerpt>,
-    /// `None` if the caller may read it only by MQTT.
+    /// `None` if the caller may read the record only over MQTT.
     pub kafka: Option<KafkaView>,
-    /// `None` if MQTT subscribers do not get it.
+    /// `None` if MQTT subscribers do not receive the record.
     pub mqtt: Option<MqttView>,
-    /// Absent unless the read asks to decode, and the value is CBOR or MessagePack.
+    /// The decoded value. Absent unless the read requests decoding and the value is CBOR or
+    /// MessagePack.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub decoded: Option<Decoded>,
-    /// The text of each field that the read asks for, if the payload has it. Absent without any.
+    /// The text of each requested field, or `None` if the payload lacks the field. Absent if no
+    /// fields were requested.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fields: Vec<Option<Excerpt>>,
 }
 
-/// Bytes, or their start.
+/// A byte string, possibly truncated.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Excerpt {
-    /// `text` or `base64`.
+    /// The bytes, as `text` or `base64`.
     #[serde(flatten)]
     pub content: Binary,
-    /// The size of the whole.
+    /// The size before truncation.
     pub bytes: usize,
-    /// Whether `content` is only the start.
     pub truncated: bool,
 }
 
-/// What a Kafka consumer gets besides the value.
+/// The parts of a record besides the value, as a Kafka consumer receives them.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct KafkaView {
-    /// The key.
     pub key: Option<Excerpt>,
-    /// Names and values: the first [`HEADERS_MAX`].
+    /// The names and values of the first [`HEADERS_MAX`] headers.
     pub headers: Vec<(Excerpt, Option<Excerpt>)>,
-    /// The number of all headers.
+    /// The total number of headers.
     pub header_count: usize,
 }
 
@@ -311,9 +295,10 @@ pub struct KafkaView {
 pub struct Produce {
     /// The Kafka topic.
     pub topic: String,
-    /// Absent: by Kafka's partitioner. Records without a key all go to one partition.
+    /// The partition. If absent, Kafka's partitioner decides, and all records without a key go to
+    /// one partition.
     pub partition: Option<i32>,
-    /// From 1 to [`PRODUCE_RECORDS_MAX`].
+    /// From 1 to [`PRODUCE_RECORDS_MAX`] records.
     #[serde(deserialize_with = "list::<PRODUCE_RECORDS_MAX, _, _>")]
     pub records: Vec<NewRecord>,
 }
@@ -322,51 +307,48 @@ pub struct Produce {
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct NewRecord {
-    /// The key.
     pub key: Option<Binary>,
     /// The value; `None` for a tombstone.
     pub value: Option<Binary>,
-    /// Names and values, in order; at most [`HEADERS_MAX`].
+    /// The names and values of at most [`HEADERS_MAX`] headers, in order.
     #[serde(deserialize_with = "list::<HEADERS_MAX, _, _>")]
     pub headers: Vec<(String, Option<Binary>)>,
 }
 
-/// Records that are stored.
+/// The response to [`Produce`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Produced {
     /// The Kafka topic.
     pub topic: String,
-    /// In the order of the request.
+    /// The position of each record, in the order of the request.
     pub records: Vec<Position>,
 }
 
-/// Where a record is.
+/// The partition and offset of a record.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Position {
-    /// The partition.
     pub partition: i32,
-    /// The offset.
     pub offset: i64,
 }
 
 /// A consumer group or a share group.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Group {
-    /// The group id.
     pub id: String,
-    /// Its coordinator.
+    /// The group's coordinator.
     pub node: i32,
-    /// In Kafka's words: `Empty`, `Stable`, `PreparingRebalance`, …
+    /// Kafka's name of the state: `Empty`, `Stable`, `PreparingRebalance`, …
     pub state: String,
     /// `classic`, `consumer` or `share`.
     pub group_type: String,
-    /// `consumer`, `connect`, …; empty if it only holds offsets.
+    /// `consumer`, `connect`, …; empty if the group only holds offsets.
     pub protocol_type: String,
-    /// The number of its members.
     pub members: usize,
-    /// The sum over its [`GroupOffset`]s; `None` without commits, or if a leader has not answered.
+    /// The sum of the lag of the group's [`GroupOffset`]s. `None` without commits, or if a leader
+    /// did not respond.
     pub lag: Option<i64>,
-    /// How many of its partitions have no commit, and so are missing from `lag`; absent if none.
+    /// The number of partitions that have no commit, and are therefore missing from `lag`. Absent
+    /// if zero.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uncommitted_partitions: Option<usize>,
 }
@@ -374,114 +356,103 @@ pub struct Group {
 /// A member of a group.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Member {
-    /// The member id.
     pub member_id: String,
-    /// Its `group.instance.id`.
+    /// The member's `group.instance.id`.
     pub instance_id: Option<String>,
-    /// Its client's name.
     pub client_id: String,
-    /// Its client's address.
+    /// The client's address.
     pub host: String,
-    /// Partitions by topic.
+    /// The assigned partitions, by topic.
     pub assignment: BTreeMap<String, Vec<i32>>,
 }
 
-/// A partition that a group has committed in or is assigned.
+/// A group's position in a partition that has a commit or is assigned to a member.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GroupOffset {
-    /// The topic.
     pub topic: String,
-    /// The partition.
     pub partition: i32,
     /// The committed offset, or the start offset of a share group.
     pub committed: Option<i64>,
-    /// The high watermark; `None` if the leader has not answered.
+    /// The high watermark. `None` if the leader did not respond.
     pub end_offset: Option<i64>,
-    /// The offsets from the commit, or from the log start if that is later, up to the end. The
-    /// records that a share group is done with do not count.
+    /// The number of offsets from the commit, or from the log start if that is later, to the end.
+    /// Records that a share group has finished do not count.
     pub lag: Option<i64>,
-    /// The member that it is assigned to; `None` in a share group.
+    /// The member that the partition is assigned to. Always `None` in a share group.
     pub member_id: Option<String>,
-    /// The log start offset; `None` if the leader has not answered.
+    /// The log start offset. `None` if the leader did not respond.
     pub start_offset: Option<i64>,
 }
 
-/// Moves the offsets of a group without members.
+/// A request to move the offsets of a group without members.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ResetGroup {
     /// The group id. With `topic`, the group need not exist.
     pub id: String,
-    /// Absent: every partition that the group has committed in.
+    /// The topic to reset. If absent, every partition with a commit is reset.
     pub topic: Option<String>,
     /// One partition of `topic`.
     pub partition: Option<i32>,
-    /// Where to.
     pub to: Origin,
-    /// Checks the request and changes nothing.
+    /// If true, the request is only validated.
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// What a [`ResetGroup`] has done, or would do.
+/// The result of a [`ResetGroup`], or the preview for a dry run.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GroupReset {
     /// The group id.
     pub id: String,
-    /// Whether nothing was changed.
     pub dry_run: bool,
-    /// By topic and partition.
+    /// The offsets, sorted by topic and partition.
     pub offsets: Vec<MovedOffset>,
 }
 
 /// One partition of a [`GroupReset`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MovedOffset {
-    /// The topic.
     pub topic: String,
-    /// The partition.
     pub partition: i32,
-    /// The offset that was committed before.
+    /// The previously committed offset, if any.
     pub previous: Option<i64>,
-    /// The new one.
+    /// The new offset.
     pub offset: i64,
 }
 
 /// The traffic of a topic in the last minute.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Rates {
-    /// The sum over the nodes that have answered.
+    /// The sum over the nodes that responded.
     pub per_second: TopicRates,
     /// The nodes whose traffic is missing.
     pub unreachable: Vec<Unreachable>,
 }
 
-/// Something that each node reports.
+/// The reports collected from all nodes.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Reports<T> {
-    /// What the nodes have answered.
+    /// The items from the nodes that responded.
     pub items: Vec<T>,
     /// The nodes whose items are missing.
     pub unreachable: Vec<Unreachable>,
 }
 
-/// The clients of one node. Counters begin at 0 when the node starts.
+/// The client traffic of one node. Counters begin at 0 when the node starts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NodeTraffic {
-    /// The node.
     pub node: i32,
-    /// When it was counted, by the node's clock.
+    /// The time of the measurement, by the node's clock.
     pub time_ms: i64,
-    /// Kafka clients.
     pub kafka: Traffic,
-    /// MQTT clients.
     pub mqtt: Traffic,
 }
 
-/// One node at one moment. Counters begin at 0 when the node starts.
+/// A sample of one node's usage. Counters begin at 0 when the node starts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NodeSample {
-    /// The node, the time and the counters of its clients.
+    /// The node, the time and the client counters.
     #[serde(flatten)]
     pub traffic: NodeTraffic,
     /// The CPU time of the process.
@@ -490,7 +461,7 @@ pub struct NodeSample {
     pub memory_bytes: u64,
     /// The size of the file system of the data directory.
     pub disk_size_bytes: u64,
-    /// The free space there.
+    /// The free space on that file system.
     pub disk_available_bytes: u64,
     /// MQTT messages that were dropped instead of delivered or stored.
     pub dropped_messages: u64,
@@ -498,19 +469,18 @@ pub struct NodeSample {
     pub failed_logins: u64,
 }
 
-/// One node now.
+/// The current usage of one node.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeUsage {
-    /// Its figures.
     #[serde(flatten)]
     pub sample: NodeSample,
-    /// Its release.
+    /// The node's release.
     pub version: String,
-    /// The CPU use of about the last minute; 100 is one core.
+    /// The CPU use over about the last minute, where 100 is one core.
     pub cpu_percent: f64,
 }
 
-/// The clients of one protocol.
+/// The client counters of one protocol.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Traffic {
     /// Open connections.

@@ -1,4 +1,5 @@
-//! The status of backups, from any node. Only the broker that takes the scheduled backups knows how they fare.
+//! Reports the status of backups from any node. Only the broker that runs scheduled backups knows
+//! their status, so other nodes ask that broker.
 
 use mainstem_broker_core::query::{common::Error, fanout};
 use mainstem_metadata::FeatureLevel;
@@ -10,11 +11,13 @@ use super::{
 use crate::backup::{JobStatus, scheduler};
 
 impl Operator {
-    /// The newest backup or restore, scheduled or not. It is this node's, or from feature level 4 that of the
-    /// broker that schedules backups, if that has begun later and this node runs none.
+    /// Returns the newest backup or restore job, scheduled or not.
+    ///
+    /// A job that is running on this node always wins. Otherwise, from feature level 4, the result
+    /// is the more recently started of this node's job and the scheduling broker's job.
     ///
     /// # Errors
-    /// The broker that schedules backups does not answer.
+    /// The broker that schedules backups does not respond.
     pub async fn newest_backup_job(&self) -> Result<Option<JobStatus>, Error> {
         let (own, image) = (self.0.broker.newest_job(), self.core().image());
         let is_running = own.as_ref().is_some_and(|job| job.status.step.is_some());

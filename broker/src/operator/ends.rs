@@ -1,4 +1,4 @@
-//! The ends of many partitions, with one request to each leader.
+//! Fetches the start and end offsets of many partitions, with one batched request to each leader.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,11 @@ use super::{
     topics::sealed_bytes,
 };
 
-/// The partitions in one request, whose answer must fit a call between nodes.
+/// The maximum number of partitions in one request. The response must fit in one call between
+/// nodes.
 const REQUEST_PARTITIONS_MAX: usize = 50_000;
 
-/// The offsets of a partition, as its leader knows them.
+/// The offsets of a partition, as reported by the leader.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Bounds {
     pub(super) start: Offset,
@@ -24,15 +25,18 @@ pub(crate) struct Bounds {
     pub(super) stable: Offset,
     /// The high watermark.
     pub(super) end: Offset,
-    /// The size of one copy of its segments on brokers. A leader of release 0.2.0 does not report it.
+    /// The size of one copy of the partition's segments on brokers. `None` from a leader of release
+    /// 0.2.0.
     pub(super) bytes: Option<u64>,
 }
 
-/// A partition is missing if it has no leader, or that has not answered.
+/// The bounds by partition. A partition is missing if there is no leader, or the leader did not
+/// respond.
 pub(super) type Ends = BTreeMap<PartitionId, Bounds>;
 
 impl Bounds {
-    /// Where `origin` is for a reader that stops at `end`; `None` for a time, which needs a search.
+    /// Resolves `origin` for a reader that stops at `end`. Returns `None` for a time, which needs a
+    /// search.
     pub(super) fn place(&self, origin: Origin, end: Offset) -> Option<Offset> {
         match origin {
             Origin::Earliest => Some(self.start),
@@ -67,7 +71,7 @@ impl Operator {
         found.collect()
     }
 
-    /// As [`Bounds::place`], also for a time; `None` if the search fails.
+    /// Like [`Bounds::place`], but also resolves a time. Returns `None` if the search fails.
     pub(super) async fn locate(
         &self,
         id: PartitionId,
@@ -94,9 +98,9 @@ impl Operator {
             // The log start may lie in a gap before the chain.
             let start = record
                 .tiered_range()
-                .map_or_else(|| record.local_start(), |it| it.start);
+                .map_or_else(|| record.local_start(), |range| range.start);
             let start = start.max(ends.log_start);
-            // From the base of a segment on, the estimate is exact.
+            // The estimate is exact when counted from the base of a segment.
             let active = record.active().map(|open| open.base);
             let active_bytes = active.map_or(0, |base| led.estimate_bytes(base, ends.log_end));
             let bounds = Bounds {

@@ -1,9 +1,9 @@
-//! What operators see and do about topics, records and groups, from any node.
+//! The admin API's operations on topics, records and groups, which any node can serve.
 //!
-//! Ends of partitions are known to their leaders and groups to their coordinators, so the node that is
-//! asked sends them a request ([`fanout`], [`rpc`]) and keeps nothing between two pages ([`page`]). The
-//! caller's right to the cluster is checked by admin HTTP. Its rights to topics and groups are checked
-//! here, as for the Kafka request that does the same.
+//! Only a leader knows a partition's end, and only a coordinator knows a group. The node that
+//! receives a request therefore asks those nodes ([`fanout`], [`rpc`]), and keeps no state between
+//! pages ([`page`]). Admin HTTP checks the caller's right to the cluster. This module checks the
+//! rights to topics and groups, as for the equivalent Kafka request.
 
 pub mod api;
 mod backups;
@@ -32,17 +32,18 @@ use mainstem_record::{PartitionId, PartitionIndex};
 
 use crate::Broker;
 
-/// The operator's side of topics, records and groups. Cheap to clone.
+/// The handle for the admin API's operations on topics, records and groups. Cheap to clone.
 #[derive(Clone)]
-pub struct Operator(Arc<Shared>);
+pub struct Operator(Arc<OperatorState>);
 
-struct Shared {
+struct OperatorState {
     broker: Broker,
     history: usage::History,
-    turns: records::Turns,
+    turns: records::InspectionGate,
 }
 
-/// The partitions of a topic: the one with the index `only`, or all.
+/// Returns the partition with the index `only`, or all partitions of the topic. Fails if there is
+/// no such partition.
 fn partitions_of(topic: &Topic, only: Option<i32>) -> Result<Vec<PartitionId>, Error> {
     let count = i32::try_from(topic.partitions.len()).unwrap_or(i32::MAX);
     let indexes = match only {
@@ -71,12 +72,13 @@ fn denied(caller: &Caller, operation: Operation, resource: Resource<'_>) -> Erro
 // === impl Operator ===
 
 impl Operator {
-    /// Answers other nodes for as long as it lives.
+    /// Creates the operator, which serves requests from other nodes until the last handle is
+    /// dropped.
     pub fn start(broker: Broker) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(OperatorState {
             broker,
             history: usage::History::default(),
-            turns: records::Turns::default(),
+            turns: records::InspectionGate::default(),
         });
         fanout::serve(&shared);
         Self(shared)
@@ -86,7 +88,7 @@ impl Operator {
         self.0.broker.core()
     }
 
-    /// Without audit, for lists.
+    /// Checks a right without an audit event, for filtering lists.
     fn allows(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) -> bool {
         self.core().rights(caller).allows(operation, resource)
     }
@@ -106,7 +108,8 @@ impl Operator {
         checked.map_err(|_| denied(caller, O::NEEDS, Resource::Topic(name)))
     }
 
-    /// The right is checked first, so that a denial does not reveal whether the topic exists.
+    /// Authorizes `operation` and returns the topic. The right is checked first, so that a denial
+    /// does not reveal whether the topic exists.
     async fn find_topic(
         &self,
         caller: &Caller,
@@ -114,7 +117,7 @@ impl Operator {
         name: &str,
     ) -> Result<Arc<Topic>, Error> {
         self.authorize(caller, operation, Resource::Topic(name))?;
-        // It also finds a topic that was just created at another node.
+        // This lookup also finds a topic that was just created at another node.
         let topic = TopicRef::Name(name);
         let found = self.core().topic_to_produce(&topic, PartitionIndex(0));
         let missing = |_| Error::NotFound(format!("topic '{name}' does not exist"));

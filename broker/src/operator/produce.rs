@@ -1,5 +1,8 @@
-//! An operator's records. Each batch goes to its leader, which takes it as a Produce with `acks=all`.
-//! It has no producer id, so it is sent again only if it is known not to be stored.
+//! Produces records for the admin API.
+//!
+//! Each batch goes to the partition's leader, which appends the batch like a Produce with
+//! `acks=all`. A batch has no producer id, so a retry could create duplicates. A batch is therefore
+//! retried only if the batch is known not to be stored.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -27,37 +30,38 @@ use super::{
     rpc::{Answer, Request, unexpected},
 };
 
-/// The size of a batch of several records, unless `max.message.bytes` is less.
+/// The maximum size of a batch of several records, unless `max.message.bytes` is lower.
 const BATCH_BYTES: usize = 1 << 20;
-/// The size of a record, which must fit a call between nodes as base64.
+/// The maximum size of a record, which must fit in a call between nodes as base64.
 const RECORD_BYTES_MAX: usize = 11 << 20;
-/// A longer topic name is rejected before errors and audit events copy it. No Kafka string is longer.
+/// A longer topic name is rejected before errors and audit events copy the name. No Kafka string is
+/// longer.
 const NAME_BYTES_MAX: usize = 32 << 10;
-/// What a record's length, timestamp and offset add to a batch, at most.
+/// The maximum overhead of a record's length, timestamp and offset in a batch.
 const RECORD_FRAME_BYTES: usize = 16;
-/// The partitions that are appended to at a time.
+/// The number of partitions that are appended to concurrently.
 const CONCURRENCY: usize = 16;
-/// How long a batch is sent again.
+/// The time for which a batch is retried.
 const RETRY_WAIT: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// What a leader has done with a batch.
+/// A leader's response to a batch.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Appended {
     At(Offset),
-    /// Nothing is stored, for a reason that may pass.
+    /// Nothing is stored, for a reason that may be temporary.
     NotYet(String),
 }
 
 struct Batch {
     bytes: Bytes,
-    /// The places of its records in the request.
+    /// The index of each record in the request.
     places: Vec<usize>,
 }
 
-/// What became of the batches of a partition, up to the first that failed.
+/// The result of appending one partition's batches, up to the first failure.
 #[derive(Default)]
-struct Outcome {
+struct PartitionAppends {
     stored: Vec<(usize, Position)>,
     error: Option<Error>,
 }
@@ -68,9 +72,10 @@ fn text_of(error: &ProduceError) -> String {
     text.unwrap_or_else(|| error.code.text()).to_owned()
 }
 
-/// The record, and its key.
+/// Encodes a record, and also returns the key. Returns `None` for invalid base64.
 fn encode(record: NewRecord) -> Option<(EncodedRecord, Option<Vec<u8>>)> {
-    let bytes = |field: Option<Binary>| field.map_or(Some(None), |it| it.into_bytes().map(Some));
+    let bytes =
+        |field: Option<Binary>| field.map_or(Some(None), |binary| binary.into_bytes().map(Some));
     let (key, value) = (bytes(record.key)?, bytes(record.value)?);
     let headers = record.headers.into_iter();
     let headers = headers.map(|(name, value)| Some((name, bytes(value)?)));
@@ -108,10 +113,12 @@ fn batches(
 }
 
 impl Operator {
-    /// Appends records, in their order within each partition, and returns when all are committed.
+    /// Appends records, preserving the order within each partition, and returns when all records
+    /// are committed.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] says how many are stored. After any other, none is.
+    /// The text of [`Error::Unavailable`] says how many records are stored. After any other error,
+    /// no record is stored.
     pub async fn produce(&self, caller: &Caller, request: Produce) -> Result<Produced, Error> {
         let count = request.records.len();
         if !(1..=PRODUCE_RECORDS_MAX).contains(&count) {
@@ -128,7 +135,7 @@ impl Operator {
         let (mut stored, mut failure) = (Vec::new(), None);
         for outcome in appends.collect::<Vec<_>>().await {
             stored.extend(outcome.stored);
-            // One that leaves records in doubt counts most.
+            // An error that leaves records in doubt takes precedence.
             if !matches!(failure, Some(Error::Unavailable(_))) {
                 failure = outcome.error.or(failure);
             }
@@ -153,7 +160,8 @@ impl Operator {
         })
     }
 
-    /// Creates a missing topic as a producer's Metadata request would.
+    /// Returns the topic to produce to. A missing topic is created as by a producer's Metadata
+    /// request.
     async fn topic_to_write(&self, caller: &Caller, name: &str) -> Result<Arc<Topic>, Error> {
         if name.len() > NAME_BYTES_MAX {
             let text = "a topic name has at most 249 characters";
@@ -179,7 +187,7 @@ impl Operator {
         Ok(topic)
     }
 
-    /// The batches of each partition. All are checked before any is sent.
+    /// Builds the batches of each partition. All batches are validated before any is sent.
     async fn plan(
         &self,
         topic: &Topic,
@@ -216,8 +224,8 @@ impl Operator {
         Ok(plan)
     }
 
-    async fn append_all(&self, id: PartitionId, batches: Vec<Batch>) -> Outcome {
-        let mut outcome = Outcome::default();
+    async fn append_all(&self, id: PartitionId, batches: Vec<Batch>) -> PartitionAppends {
+        let mut outcome = PartitionAppends::default();
         for batch in batches {
             let base = match self.append(id, &batch.bytes).await {
                 Ok(base) => base,
@@ -240,7 +248,10 @@ impl Operator {
         let (name, retry_until) = (core.partition_name(id), core.env.now() + RETRY_WAIT);
         loop {
             let image = core.image();
-            let reason = match image.partition(id).and_then(|it| leader_of(&image, it)) {
+            let reason = match image
+                .partition(id)
+                .and_then(|record| leader_of(&image, record))
+            {
                 None => "it has no leader".to_owned(),
                 Some(leader) => {
                     let request = Request::Produce(id, Binary::base64(batch));

@@ -1,4 +1,5 @@
-//! What an [`Operator`] asks of leaders and coordinators: the bodies of the service `OPERATOR`.
+//! The requests that an [`Operator`] sends to leaders and coordinators, and the responses: the
+//! bodies of the RPC service `OPERATOR`.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ use mainstem_record::{PartitionId, TopicId};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Operator, Shared,
+    Operator, OperatorState,
     api::{Config, ConfigsAltered, NodeSample, NodeTraffic, NodeUsage, OpenTransaction},
     change::Task,
     ends::Bounds,
@@ -32,7 +33,7 @@ use crate::backup::NewestJob;
 pub(crate) enum Request {
     Ends(Vec<PartitionId>),
     Produce(PartitionId, Binary),
-    /// The groups whose id has this text.
+    /// Lists the groups whose id contains the text.
     Groups(String, Range),
     Group(String),
     Commit(String, Vec<Commit>),
@@ -43,13 +44,13 @@ pub(crate) enum Request {
     Usage,
     History,
     Transactions,
-    /// From feature level 4.
+    /// Requires feature level 4.
     BackupJob,
 }
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Answer {
-    /// Of those partitions that the node leads.
+    /// The bounds of the requested partitions that the node leads.
     Ends(Vec<(PartitionId, Bounds)>),
     Appended(Appended),
     Groups(Scan<Snapshot>),
@@ -66,12 +67,12 @@ pub(crate) enum Answer {
     BackupJob(Option<Box<NewestJob>>),
 }
 
-/// The error for an answer of another kind than the request.
+/// Returns the error for a response that does not match the request.
 pub(super) fn unexpected() -> Error {
     Error::Unavailable("unexpected response from another node".to_owned())
 }
 
-impl Responder for Shared {
+impl Responder for OperatorState {
     const SERVICE: Service = Service::OPERATOR;
     type Request = Request;
     type Answer = Answer;
@@ -82,7 +83,8 @@ impl Responder for Shared {
 
     fn answer(self: Arc<Self>, request: Request) -> BoxFuture<'static, Result<Answer, Error>> {
         let here = Operator(self);
-        // The node that asks has checked the operator's rights. This caller is only for logs.
+        // The requesting node has already checked the operator's rights. This caller is used only
+        // in logs.
         let caller = Caller::anonymous(Protocol::Admin, ([0, 0, 0, 0], 0).into(), "");
         Box::pin(async move {
             Ok(match request {

@@ -1,4 +1,4 @@
-//! What operators send and get to search records and to sum them up.
+//! The request and response types for searching and summarising records.
 
 use std::str::FromStr;
 
@@ -6,33 +6,31 @@ use serde::{Deserialize, Serialize};
 
 use super::api::Excerpt;
 
-/// The fields that one read may ask for.
+/// The maximum number of fields that one read may request.
 pub const FIELDS_MAX: usize = 16;
 
-/// What a read looks for inside records. The default selects every record and decodes none.
+/// The conditions of a read on the records' content. The default selects every record and decodes
+/// none.
 #[derive(Debug, Clone, Default)]
 pub struct Search {
     /// Only records whose value, MQTT topic, key or headers contain this text.
     pub text: Option<String>,
     /// Only records whose payload meets this comparison, such as `celsius>30`.
     pub condition: Option<String>,
-    /// The paths of the fields that each record is given with; at most [`FIELDS_MAX`].
+    /// The paths of the fields to return with each record, at most [`FIELDS_MAX`].
     pub fields: Vec<String>,
-    /// How payloads are read. With it, each binary payload is also given as JSON.
+    /// The encoding of payloads. If set, each binary payload is also returned as JSON.
     pub decode: Option<Encoding>,
 }
 
-/// How a payload is encoded.
+/// The encoding of a payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Encoding {
-    /// JSON, or a map or an array in CBOR or MessagePack.
+    /// Detects JSON, or a map or an array in CBOR or MessagePack.
     Auto,
-    /// JSON.
     Json,
-    /// CBOR.
     Cbor,
-    /// MessagePack.
     Msgpack,
 }
 
@@ -45,46 +43,45 @@ pub struct Decoded {
     pub json: Excerpt,
 }
 
-/// Which records make up one [`Summary`].
+/// The rules for grouping records into each [`Summary`].
 #[derive(Debug, Clone)]
 pub struct Grouping {
-    /// The field to measure. Records in which it is no number are left out.
+    /// The field to measure. Records in which the field is not a number are skipped.
     pub field: Option<String>,
-    /// Groups also by time, in steps of this positive length since the Unix epoch.
+    /// If set, records are also grouped by time, in steps of this positive length since the Unix
+    /// epoch.
     pub step_ms: Option<i64>,
-    /// Whether all names count as one, the empty name.
+    /// If true, all records are grouped under the empty name.
     pub is_merged: bool,
 }
 
-/// Some records of one name and step. The reader adds up the summaries that have both in common.
+/// A partial aggregate of the records with one name and time step. The reader must add up summaries
+/// with the same name and step.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Summary {
     /// The MQTT topic, or else the start of the key.
     pub name: String,
-    /// The start of the step; 0 without steps.
+    /// The start of the time step, or 0 without steps.
     pub time_ms: i64,
     /// The number of records.
     pub count: u64,
     /// The latest timestamp.
     pub last_ms: i64,
-    /// The value with that timestamp; `None` for a tombstone, and if a field is measured.
+    /// The value with the latest timestamp. `None` for a tombstone, and if a field is measured.
     pub value: Option<Excerpt>,
-    /// That value as JSON, if it is binary and not cut.
+    /// `value` as JSON, if the value is binary and not truncated.
     pub decoded: Option<Decoded>,
     /// `None` unless a field is measured.
     pub numbers: Option<Numbers>,
 }
 
-/// What a field was in some records.
+/// The statistics of a numeric field.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Numbers {
-    /// The least.
     pub min: f64,
-    /// The greatest.
     pub max: f64,
-    /// The average.
     pub mean: f64,
-    /// The one with the latest timestamp.
+    /// The value with the latest timestamp.
     pub last: f64,
 }
 

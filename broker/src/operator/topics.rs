@@ -1,4 +1,4 @@
-//! Topics, their partitions and their segments.
+//! Lists, describes, creates and deletes topics, and lists partitions and segments.
 
 use std::{ops::Bound, sync::Arc};
 
@@ -41,7 +41,7 @@ fn summary(image: &Image, topic: &metadata::Topic, ends: &Ends) -> Topic {
     let ids = partitions_of(topic, None).unwrap_or_default();
     let size = |id: &PartitionId| {
         ends.get(id)
-            .map(|it| image.count_offsets(*id, it.start..it.end))
+            .map(|bounds| image.count_offsets(*id, bounds.start..bounds.end))
     };
     Topic {
         name: topic.name.clone(),
@@ -50,7 +50,7 @@ fn summary(image: &Image, topic: &metadata::Topic, ends: &Ends) -> Topic {
         partitions: topic.partitions.len(),
         replication_factor: topic.replication_factor,
         leaderless: records()
-            .filter(|it| leader_of(image, it).is_none())
+            .filter(|record| leader_of(image, record).is_none())
             .count(),
         under_replicated: records().filter(is_short).count(),
         records: ids.iter().map(size).sum(),
@@ -89,7 +89,10 @@ fn partition(image: &Image, id: PartitionId, ends: &Ends) -> Option<Partition> {
         partition: id.index.0,
         leader: leader_of(image, record).map(|leader| leader.0),
         replicas: newest.replicas.iter().map(|broker| broker.0).collect(),
-        isr: image.current(&newest.isr).map(|it| it.broker.0).collect(),
+        isr: image
+            .current(&newest.isr)
+            .map(|member| member.broker.0)
+            .collect(),
         start_offset: bounds.map_or(record.log_start, |bounds| bounds.start).0,
         end_offset: bounds.map(|bounds| bounds.end.0),
         segments: record.segments.len(),
@@ -99,7 +102,7 @@ fn partition(image: &Image, id: PartitionId, ends: &Ends) -> Option<Partition> {
     })
 }
 
-/// `None` for one that is being deleted.
+/// Describes a segment. Returns `None` for a segment that is being deleted.
 fn segment(image: &Image, record: &PartitionRecord, segment: &SegmentRecord) -> Option<Segment> {
     let state = match segment.state {
         metadata::SegmentState::Active => SegmentState::Active,
@@ -110,15 +113,18 @@ fn segment(image: &Image, record: &PartitionRecord, segment: &SegmentRecord) -> 
     let is_open = segment.state.is_open();
     let copy = |node: &BrokerId| {
         let broker = image.brokers.get(node);
-        let is_current = |incarnation| broker.is_some_and(|it| it.incarnation == incarnation);
-        let mut complete = segment.complete.iter().filter(|it| !it.corrupt);
+        let is_current = |incarnation| broker.is_some_and(|known| known.incarnation == incarnation);
+        let mut complete = segment.complete.iter().filter(|replica| !replica.corrupt);
         Replica {
             node: node.0,
             complete: match is_open {
-                true => image.current(&segment.isr).any(|it| it.broker == *node),
-                false => complete.any(|it| it.broker == *node && is_current(it.incarnation)),
+                true => image
+                    .current(&segment.isr)
+                    .any(|member| member.broker == *node),
+                false => complete
+                    .any(|replica| replica.broker == *node && is_current(replica.incarnation)),
             },
-            live: broker.is_some_and(|it| !it.fenced),
+            live: broker.is_some_and(|known| !known.fenced),
         }
     };
     Some(Segment {
@@ -134,10 +140,14 @@ fn segment(image: &Image, record: &PartitionRecord, segment: &SegmentRecord) -> 
     })
 }
 
-/// What lies below the chain. Its segments are listed by the manifest alone, which is in the store.
+/// Describes the tiered history below the local chain as one pseudo-segment. The individual
+/// segments are listed only in the manifest, which is in the store.
 fn history(record: &PartitionRecord) -> Option<Segment> {
     let (tier, end) = (record.tier.as_ref()?, record.local_start());
-    let also_local = record.segments.iter().filter(|it| record.is_tiered(it));
+    let also_local = record
+        .segments
+        .iter()
+        .filter(|segment| record.is_tiered(segment));
     let also_local: u64 = also_local.map(|segment| segment.bytes).sum();
     (record.log_start < end && record.tiered_range().is_some()).then(|| Segment {
         state: SegmentState::Tiered,
@@ -153,7 +163,8 @@ fn history(record: &PartitionRecord) -> Option<Segment> {
 }
 
 impl Operator {
-    /// The topics that `caller` may describe and whose name has `search`, by name.
+    /// Returns the topics that `caller` may describe and whose name contains `search`, sorted by
+    /// name.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad limit or cursor.
@@ -189,7 +200,7 @@ impl Operator {
         Ok(Page::of(items.collect(), next))
     }
 
-    /// One topic with its configs.
+    /// Returns one topic, including the configs.
     ///
     /// # Errors
     /// [`Error::Denied`] or [`Error::NotFound`].
@@ -219,7 +230,7 @@ impl Operator {
         })
     }
 
-    /// The partitions of a topic, by index.
+    /// Returns the partitions of a topic, sorted by index.
     ///
     /// # Errors
     /// As [`Operator::topic`], or [`Error::Invalid`] for a bad limit or cursor.
@@ -236,7 +247,7 @@ impl Operator {
         Ok(ids.filter_map(|id| partition(&image, id, &ends)))
     }
 
-    /// The segments of a partition, newest first.
+    /// Returns the segments of a partition, newest first.
     ///
     /// # Errors
     /// As [`Operator::partitions`].
@@ -254,15 +265,15 @@ impl Operator {
         let record = record.ok_or_else(|| Error::NotFound("the topic was deleted".to_owned()))?;
         let chain = record.segments.iter().rev();
         let chain = chain.filter_map(|one| segment(&image, record, one));
-        // An empty segment has the base offset of the next.
-        let newest_first = |it: &Segment| (-it.base_offset, -it.epoch.unwrap_or(-1));
+        // The epoch breaks ties, because an empty segment has the same base offset as the next.
+        let newest_first = |segment: &Segment| (-segment.base_offset, -segment.epoch.unwrap_or(-1));
         paging.page(chain.chain(history(record)), newest_first)
     }
 
     /// Creates a topic as CreateTopics does.
     ///
     /// # Errors
-    /// [`Error::Conflict`] if it exists.
+    /// [`Error::Conflict`] if the topic exists.
     pub async fn create_topic(
         &self,
         caller: &Caller,
@@ -291,7 +302,7 @@ impl Operator {
     /// Deletes a topic as DeleteTopics does.
     ///
     /// # Errors
-    /// [`Error::Denied`], [`Error::NotFound`], or [`Error::Invalid`] for an internal one.
+    /// [`Error::Denied`], [`Error::NotFound`], or [`Error::Invalid`] for an internal topic.
     pub async fn delete_topic(&self, caller: &Caller, name: &str) -> Result<(), Error> {
         self.authorize_topic(caller, op::DeleteTopic, name)?;
         let id = self.find_topic(caller, Operation::Describe, name).await?.id;

@@ -1,4 +1,4 @@
-//! What each node has seen of its clients: their traffic, and what they were denied.
+//! Collects the client traffic and the recent denials of all nodes.
 
 use std::cmp::Reverse;
 
@@ -15,7 +15,8 @@ use super::{
     rpc::{Answer, Request},
 };
 
-/// The values of the labels `listener` and `protocol` that stand for MQTT. All others are Kafka's.
+/// The values of the labels `listener` and `protocol` that count as MQTT. All other values count as
+/// Kafka.
 const MQTT_LABELS: [&str; 4] = ["mqtt", "mqtt-ws", "mqtt-tls", "mqtt-wss"];
 
 fn field_of<'a>(metric: &str, traffic: &'a mut Traffic) -> Option<&'a mut u64> {
@@ -30,7 +31,7 @@ fn field_of<'a>(metric: &str, traffic: &'a mut Traffic) -> Option<&'a mut u64> {
 }
 
 impl Operator {
-    /// The counters of every broker and gateway, by node.
+    /// Returns the counters of every broker and gateway, sorted by node.
     pub async fn traffic(&self) -> Reports<NodeTraffic> {
         let ask = |answer| match answer {
             Answer::Traffic(traffic) => Some(vec![traffic]),
@@ -39,7 +40,7 @@ impl Operator {
         self.reports(Request::Traffic, ask).await
     }
 
-    /// The last denials of every broker and gateway, newest first.
+    /// Returns the recent denials of every broker and gateway, newest first.
     pub async fn denials(&self) -> Reports<Denial> {
         let ask = |answer| match answer {
             Answer::Denials(denials) => Some(denials),
@@ -50,7 +51,7 @@ impl Operator {
         reports
     }
 
-    /// The rates of a topic at all brokers and gateways together.
+    /// Returns the rates of a topic, summed over all brokers and gateways.
     ///
     /// # Errors
     /// [`Error::Denied`] or [`Error::NotFound`].
@@ -87,7 +88,7 @@ impl Operator {
         }
     }
 
-    /// Read from the metrics, so that the console and Prometheus agree.
+    /// Reads this node's traffic from the metrics, so that the console and Prometheus agree.
     pub(super) fn own_traffic(&self) -> NodeTraffic {
         self.traffic_in(&self.core().registry.gather())
     }
@@ -115,6 +116,6 @@ impl Operator {
 
     pub(super) fn own_denials(&self) -> Vec<Denial> {
         let security = self.0.broker.security();
-        security.map_or_else(Vec::new, |it| it.audit().recent_denials())
+        security.map_or_else(Vec::new, |enabled| enabled.audit().recent_denials())
     }
 }

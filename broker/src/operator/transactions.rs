@@ -1,4 +1,4 @@
-//! The open transactions of all coordinators.
+//! Lists the open transactions of all coordinators.
 
 use mainstem_broker_core::{
     Caller,
@@ -19,7 +19,7 @@ use crate::TransactionFilter;
 const OPEN_STATES: [&str; 3] = ["Ongoing", "PrepareCommit", "PrepareAbort"];
 
 impl Operator {
-    /// The open transactions that `caller` may describe, the oldest first.
+    /// Returns the open transactions that `caller` may describe, oldest first.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad limit or cursor.
@@ -35,18 +35,18 @@ impl Operator {
                 open.extend(coordinated);
             }
         }
-        open.retain(|it| {
+        open.retain(|transaction| {
             self.allows(
                 caller,
                 Operation::Describe,
-                Resource::TransactionalId(&it.id),
+                Resource::TransactionalId(&transaction.id),
             )
         });
         for one in &mut open {
             one.topics
                 .retain(|name| self.allows(caller, Operation::Describe, Resource::Topic(name)));
         }
-        let key = |it: &OpenTransaction| (it.started_ms, it.id.clone());
+        let key = |transaction: &OpenTransaction| (transaction.started_ms, transaction.id.clone());
         open.sort_by_cached_key(key);
         let mut page = paging.page(open, key)?;
         page.unreachable = answers.unreachable;
@@ -60,14 +60,18 @@ impl Operator {
         };
         let listed = self.0.broker.transactions().list(&filter);
         let listed = listed.map_err(|code| Error::Unavailable(code.text().to_owned()))?;
-        let open = listed.iter().map(|it| OpenTransaction {
-            id: it.id.to_string(),
+        let open = listed.iter().map(|transaction| OpenTransaction {
+            id: transaction.id.to_string(),
             node: self.core().node_id().0,
-            state: it.state.to_owned(),
-            producer_id: it.producer.id.0,
-            started_ms: it.started_ms,
-            timeout_ms: it.timeout_ms,
-            topics: it.topics.iter().map(|(name, _)| name.to_string()).collect(),
+            state: transaction.state.to_owned(),
+            producer_id: transaction.producer.id.0,
+            started_ms: transaction.started_ms,
+            timeout_ms: transaction.timeout_ms,
+            topics: transaction
+                .topics
+                .iter()
+                .map(|(name, _)| name.to_string())
+                .collect(),
         });
         Ok(open.collect())
     }

@@ -1,4 +1,5 @@
-//! What each node uses, now and in the last 24 hours. The history is only in memory.
+//! The resource usage of each node, both current and over the last 24 hours. The history is kept
+//! only in memory.
 
 use std::{collections::VecDeque, sync::OnceLock, time::Duration};
 
@@ -11,31 +12,33 @@ use super::{
     rpc::{Answer, Request},
 };
 
-/// Samples are taken at whole minutes, so that those of all nodes can be added up.
+/// The sampling interval. Samples are taken at whole minutes, so that the samples of all nodes can
+/// be added up.
 const SAMPLE_MS: i64 = 60_000;
-/// 24 hours of differences, in about 200 KiB.
+/// Enough samples for 24 hours of differences, in about 200 KiB.
 const SAMPLES_MAX: usize = 24 * 60 + 1;
-/// The shortest time that the CPU use is averaged over, once the node has run that long.
+/// The shortest period over which CPU use is averaged, once the node has run that long.
 const CPU_SPAN_MS_MIN: i64 = 10_000;
 
 /// The samples of this node.
 #[derive(Default)]
 pub(super) struct History {
-    /// Oldest first.
+    /// The samples, oldest first.
     samples: Mutex<VecDeque<NodeSample>>,
-    /// Brings the metrics of the process up to date.
+    /// Updates the metrics of the process.
     refresh: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
-/// The sum of the series of a metric that `is_wanted` selects.
+/// Sums the series of the metric `name` that `is_wanted` selects.
 fn sum(families: &[MetricFamily], name: &str, is_wanted: fn(&Metric) -> bool) -> f64 {
     let named = families.iter().filter(|family| family.name() == name);
     let series = named.flat_map(MetricFamily::get_metric);
-    let value = |it: &Metric| it.get_counter().get_value() + it.get_gauge().get_value();
-    series.filter(|it| is_wanted(it)).map(value).sum()
+    let value = |metric: &Metric| metric.get_counter().get_value() + metric.get_gauge().get_value();
+    series.filter(|metric| is_wanted(metric)).map(value).sum()
 }
 
-/// Until the next whole minute. A timer that fires a little early does not sample one twice.
+/// Returns the time until the next whole minute. A margin keeps a timer that fires slightly early
+/// from sampling the same minute twice.
 fn pause_at(wall_ms: i64) -> Duration {
     let margin_ms = 1_000;
     let left_ms = SAMPLE_MS + margin_ms - (wall_ms + margin_ms).rem_euclid(SAMPLE_MS);
@@ -55,7 +58,7 @@ impl History {
         let samples = self.samples.lock();
         let age_ms = |sample: &NodeSample| now.traffic.time_ms - sample.traffic.time_ms;
         let mut newest_first = samples.iter().rev();
-        let before = newest_first.find(|it| age_ms(it) >= CPU_SPAN_MS_MIN);
+        let before = newest_first.find(|sample| age_ms(sample) >= CPU_SPAN_MS_MIN);
         before.or_else(|| samples.front()).map_or(0.0, |before| {
             let seconds = (age_ms(before) as f64 / 1000.0).max(1.0);
             100.0 * (now.cpu_seconds - before.cpu_seconds).max(0.0) / seconds
@@ -83,7 +86,7 @@ impl Operator {
         });
     }
 
-    /// What every broker and gateway uses now, by node.
+    /// Returns the current usage of every broker and gateway, sorted by node.
     pub async fn usage(&self) -> Reports<NodeUsage> {
         let ask = |answer| match answer {
             Answer::Usage(usage) => Some(vec![*usage]),
@@ -92,7 +95,7 @@ impl Operator {
         self.reports(Request::Usage, ask).await
     }
 
-    /// The samples of every broker and gateway, by node and time.
+    /// Returns the samples of every broker and gateway, sorted by node and time.
     pub async fn history(&self) -> Reports<NodeSample> {
         let ask = |answer| match answer {
             Answer::History(samples) => Some(samples),
@@ -120,7 +123,12 @@ impl Operator {
         }
         let families = self.core().registry.gather();
         let all = |name: &str| sum(&families, name, |_| true);
-        let has_failed = |it: &Metric| it.get_label().iter().any(|it| it.value() == "failed");
+        let has_failed = |metric: &Metric| {
+            metric
+                .get_label()
+                .iter()
+                .any(|label| label.value() == "failed")
+        };
         NodeSample {
             traffic: self.traffic_in(&families),
             cpu_seconds: all("mainstem_process_cpu_seconds_total"),

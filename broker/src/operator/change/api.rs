@@ -1,5 +1,5 @@
-//! What operators send and get when they change configs, partitions, records and groups. A request
-//! with `dry_run` is checked and answered, and changes nothing.
+//! The request and response types of the admin API for changing configs, partitions, records and
+//! groups. A request with `dry_run` is validated and answered, but changes nothing.
 
 use std::collections::BTreeMap;
 
@@ -7,36 +7,34 @@ use serde::{Deserialize, Serialize};
 
 use crate::operator::api::{Config, Origin};
 
-/// A change of a topic's or a group's configs, which is made as a whole or not at all.
+/// An atomic change of a topic's or a group's configs.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AlterTopic {
     /// The topic's name, or the group id.
     pub name: String,
-    /// New values. Sizes and durations may have units.
+    /// The new values. Sizes and durations may have units.
     #[serde(default)]
     pub set: BTreeMap<String, String>,
-    /// The keys that inherit their value again.
+    /// The keys that revert to the inherited value.
     #[serde(default)]
     pub unset: Vec<String>,
-    /// Changes nothing.
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// A change of broker configs, which is made as a whole or not at all.
+/// An atomic change of broker configs.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AlterBrokers {
-    /// One node; `None` for the default of all nodes.
+    /// The node to change, or `None` for the default of all nodes.
     pub node: Option<i32>,
-    /// New values. Sizes and durations may have units.
+    /// The new values. Sizes and durations may have units.
     #[serde(default)]
     pub set: BTreeMap<String, String>,
-    /// The keys that inherit their value again.
+    /// The keys that revert to the inherited value.
     #[serde(default)]
     pub unset: Vec<String>,
-    /// Changes nothing.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -44,39 +42,35 @@ pub struct AlterBrokers {
 /// The outcome of a change of configs.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ConfigsAltered {
-    /// Whether nothing was changed.
     pub dry_run: bool,
-    /// The configs that the request names, as they are now.
+    /// The current state of the configs that the request names.
     pub configs: Vec<Config>,
-    /// Which records the new values delete.
+    /// Descriptions of the records that the new values delete.
     pub warnings: Vec<String>,
 }
 
-/// A topic that is to have more partitions.
+/// A request to add partitions to a topic.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GrowTopic {
-    /// The topic's name.
     pub name: String,
-    /// The new total.
+    /// The new total number of partitions.
     pub partitions: i32,
 }
 
-/// A deletion of a topic's oldest records.
+/// A request to delete a topic's oldest records.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeleteRecords {
-    /// The topic's name.
     pub topic: String,
     /// One partition; `None` for all.
     pub partition: Option<i32>,
     /// The first record that stays. An offset beyond the end is rejected.
     pub before: Origin,
-    /// By partition, an offset from which all records stay: the start offsets of a dry run. Partitions
-    /// without an entry lose nothing.
+    /// An upper limit for the deletion in each partition, typically the start offsets from a dry
+    /// run. A partition without an entry loses nothing. `None` sets no limits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at_most: Option<BTreeMap<i32, i64>>,
-    /// Changes nothing.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -84,26 +78,23 @@ pub struct DeleteRecords {
 /// The outcome of [`DeleteRecords`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RecordsDeleted {
-    /// The topic's name.
     pub topic: String,
-    /// Whether nothing was changed.
     pub dry_run: bool,
-    /// By index.
+    /// The partitions, sorted by index.
     pub partitions: Vec<TrimmedPartition>,
 }
 
-/// What a partition loses.
+/// The effect of a deletion on one partition.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TrimmedPartition {
-    /// Its index.
     pub partition: i32,
-    /// Its log start offset from now on.
+    /// The new log start offset.
     pub start_offset: i64,
-    /// The deleted offsets: transaction markers and compacted records count.
+    /// The number of deleted offsets. Transaction markers and compacted records count.
     pub records: i64,
 }
 
-/// A move of a topic's partitions.
+/// A request to move a topic's partitions to other brokers.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Reassign {
@@ -111,69 +102,63 @@ pub struct Reassign {
     pub name: String,
     /// One partition; `None` for all.
     pub partition: Option<i32>,
-    /// Where to.
     pub to: Destination,
-    /// Changes nothing.
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// Where partitions go: `{"replicas": [N, …]}`, `{"replication_factor": N}` or `"previous"`.
+/// The target of a reassignment: `{"replicas": [N, …]}`, `{"replication_factor": N}` or
+/// `"previous"`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Destination {
-    /// These brokers, of which the first is the preferred leader.
+    /// The given brokers. The first is the preferred leader.
     Replicas(Vec<i32>),
-    /// So many brokers, the present ones first.
+    /// The given number of brokers, preferring the current replicas.
     ReplicationFactor(usize),
-    /// Back to where they were, which cancels the reassignments in progress.
+    /// The previous replicas, which cancels the reassignments in progress.
     Previous,
 }
 
-/// The outcome of [`Reassign`]. The copying goes on in the background.
+/// The outcome of [`Reassign`]. Copying continues in the background.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Reassigned {
     /// The topic's name.
     pub name: String,
-    /// Whether nothing was changed.
     pub dry_run: bool,
-    /// By index.
+    /// The partitions, sorted by index.
     pub partitions: Vec<Move>,
 }
 
 /// The reassignment of one partition.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Move {
-    /// Its index.
     pub partition: i32,
-    /// The replicas that it leaves.
+    /// The replicas before the move.
     pub previous: Vec<i32>,
-    /// The replicas that it gets, the preferred leader first.
+    /// The replicas after the move, with the preferred leader first.
     pub replicas: Vec<i32>,
 }
 
-/// A deletion of a group with all its offsets.
+/// A request to delete a group and all of the group's offsets.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeleteGroup {
     /// The group id.
     pub id: String,
-    /// Changes nothing.
     #[serde(default)]
     pub dry_run: bool,
 }
 
-/// A deletion of a group's offsets in one topic.
+/// A request to delete a group's offsets in one topic.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DeleteOffsets {
     /// The group id.
     pub id: String,
-    /// The topic's name.
     pub topic: String,
     /// One partition; `None` for all.
     pub partition: Option<i32>,
-    /// Changes nothing.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -183,24 +168,20 @@ pub struct DeleteOffsets {
 pub struct OffsetsDeleted {
     /// The group id.
     pub id: String,
-    /// Whether nothing was changed.
     pub dry_run: bool,
-    /// Those in the topics that the caller may describe.
+    /// The deleted offsets, limited to topics that the caller may describe.
     pub offsets: Vec<DeletedOffset>,
 }
 
-/// A commit that is deleted.
+/// A committed offset that is deleted.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct DeletedOffset {
-    /// The topic's name.
     pub topic: String,
-    /// The partition's index.
     pub partition: i32,
-    /// What was committed.
     pub offset: i64,
 }
 
-/// An election of partition leaders.
+/// A request to elect partition leaders.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Elect {
@@ -208,7 +189,8 @@ pub struct Elect {
     pub topic: Option<String>,
     /// One partition of that topic; `None` for all.
     pub partition: Option<i32>,
-    /// Gives partitions without a leader any live replica, which may lose acknowledged records.
+    /// If true, a partition without a leader gets any live replica, which may lose acknowledged
+    /// records.
     #[serde(default)]
     pub unclean: bool,
 }
@@ -216,27 +198,26 @@ pub struct Elect {
 /// The outcome of [`Elect`]. Partitions that needed no election are left out.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Elected {
-    /// How many partitions have a new leader.
+    /// The number of partitions that have a new leader.
     pub elected: usize,
-    /// For each partition whose election has failed, its name and why.
+    /// The partition name and the reason, for each failed election.
     pub failures: Vec<String>,
 }
 
-/// A transaction that its coordinator has not completed.
+/// A transaction that the coordinator has not completed.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct OpenTransaction {
     /// The transactional id.
     pub id: String,
-    /// Its coordinator.
+    /// The transaction's coordinator.
     pub node: i32,
     /// `Ongoing`, `PrepareCommit` or `PrepareAbort`.
     pub state: String,
-    /// Its producer's id.
     pub producer_id: i64,
-    /// When it began, in milliseconds since the Unix epoch.
+    /// The start time, in milliseconds since the Unix epoch.
     pub started_ms: i64,
-    /// How long after that it is aborted.
+    /// The time after the start at which the transaction is aborted.
     pub timeout_ms: i32,
-    /// Those of its topics that the caller may describe.
+    /// The transaction's topics, limited to topics that the caller may describe.
     pub topics: Vec<String>,
 }

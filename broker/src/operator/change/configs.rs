@@ -1,4 +1,5 @@
-//! Configs of topics and brokers, with units, and what their new values delete.
+//! Reads and changes the configs of topics, groups and brokers. Values may have units, and a change
+//! warns about any records that the new values delete.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,7 @@ use crate::operator::{
 /// A change of one layer of configs.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Edit {
-    /// The new plain value of each key; `None` removes it from the layer.
+    /// The new plain value of each key. `None` removes the key from the layer.
     values: BTreeMap<String, Option<String>>,
     dry_run: bool,
 }
@@ -48,7 +49,8 @@ impl Edit {
         }
     }
 
-    /// Kafka lets a client remove a key that cannot be set, which would hide a typo here.
+    /// Rejects unsetting a key that cannot be set. Kafka allows that, but here it would hide a
+    /// typo.
     fn check_unset(&self, can_be_set: impl Fn(&str) -> bool) -> Result<(), Error> {
         let mut values = self.values.iter();
         match values.find(|(name, value)| value.is_none() && !can_be_set(name)) {
@@ -60,7 +62,7 @@ impl Edit {
     }
 }
 
-/// The value and source that an entry would have without `layer` and those above it.
+/// Returns the value and source that `entry` would have without `layer` and all higher layers.
 fn inherited(entry: &ConfigEntry, layer: ConfigSource) -> (Option<String>, ConfigSource) {
     let mut below = entry.synonyms.iter();
     match below.find(|(_, _, source)| (*source as i8) > (layer as i8)) {
@@ -69,7 +71,7 @@ fn inherited(entry: &ConfigEntry, layer: ConfigSource) -> (Option<String>, Confi
     }
 }
 
-/// Which records are deleted when a config goes from `old` to `new`.
+/// Describes the records that are deleted when a config changes from `old` to `new`, if any.
 fn loss(name: &str, old: &str, new: &str) -> Option<String> {
     let limit = |text: &str| text.trim().parse::<u64>().ok();
     let is_lower = limit(new).is_some_and(|new| limit(old).is_none_or(|old| new < old));
@@ -97,7 +99,7 @@ fn loss(name: &str, old: &str, new: &str) -> Option<String> {
 }
 
 impl Operator {
-    /// Turns sizes and durations with units into the numbers that are stored.
+    /// Converts sizes and durations with units to the plain numbers that are stored.
     pub(in crate::operator) fn plain_configs(
         configs: BTreeMap<String, String>,
     ) -> Result<Vec<(String, Option<String>)>, Error> {
@@ -130,7 +132,7 @@ impl Operator {
         Ok(altered)
     }
 
-    /// The configs of a group, which need not exist.
+    /// Returns the configs of a group. The group need not exist.
     ///
     /// # Errors
     /// [`Error::Denied`], or [`Error::Invalid`] for a bad id.
@@ -169,10 +171,12 @@ impl Operator {
         Ok(altered)
     }
 
-    /// All configs of one node or, without `node`, the defaults that can change at run time.
+    /// Returns all configs of one node. Without `node`, returns the cluster defaults that can
+    /// change at run time.
     ///
     /// # Errors
-    /// [`Error::Denied`], [`Error::NotFound`], or [`Error::Unavailable`] without that node.
+    /// [`Error::Denied`], [`Error::NotFound`], or [`Error::Unavailable`] if the node does not
+    /// respond.
     pub async fn broker_configs(
         &self,
         caller: &Caller,
@@ -217,11 +221,11 @@ impl Operator {
         Ok(altered)
     }
 
-    /// Only a node itself knows its file.
+    /// Sends a config task to `node`, because only a node knows its own configuration file.
     async fn ask_broker(&self, node: i32, task: Task) -> Result<Answer, Error> {
         let image = self.core().image();
         let found = image.brokers.get(&BrokerId(node));
-        if !found.is_some_and(|it| it.roles.serves_clients() && !it.lost) {
+        if !found.is_some_and(|broker| broker.roles.serves_clients() && !broker.lost) {
             let text = format!("node {node} is not a broker or gateway of this cluster");
             return Err(Error::NotFound(text));
         }
@@ -237,7 +241,8 @@ impl Operator {
         Ok(entries.into_iter().map(config).collect())
     }
 
-    /// By name. Unlike in DescribeConfigs, the cluster default also has the keys that are not set.
+    /// Returns the config entries, sorted by name. Unlike in DescribeConfigs, the cluster default
+    /// includes the keys that are not set.
     fn config_entries(&self, resource: &ConfigResource) -> Result<Vec<ConfigEntry>, TopicError> {
         let is_default = matches!(resource, ConfigResource::Broker(name) if name.is_empty());
         let own = self.own_resource();
@@ -264,7 +269,8 @@ impl Operator {
             ConfigResource::Broker(_) => ConfigSource::DynamicBroker,
             _ => ConfigSource::DynamicTopic,
         };
-        // The warnings compare with the present values, which another node may just have changed.
+        // The warnings compare against the current values, which another node may have just
+        // changed.
         self.core().newest_image().await?;
         let before = self.config_entries(&resource)?;
         let warnings = before.iter().filter_map(|entry| {

@@ -8,7 +8,7 @@ use mainstem_broker_security::{Operation, Resource};
 use super::api::{Elect, Elected};
 use crate::operator::{Operator, partitions_of};
 
-/// An election that takes longer is reported as timed out, and may still take effect.
+/// The timeout of an election. An election that times out may still take effect.
 const ELECTION_WAIT: Duration = Duration::from_secs(60);
 
 impl Operator {
@@ -35,7 +35,7 @@ impl Operator {
             true => (Election::Unclean, "elect-unclean-leaders"),
             false => (Election::Preferred, "elect-leaders"),
         };
-        // First, because an election that is interrupted may take effect.
+        // The audit event comes first, because an interrupted election may still take effect.
         self.audit(caller, operation, Resource::Cluster);
         let give_up = core.env.sleep(ELECTION_WAIT);
         let outcomes = Box::pin(core.elect_leaders(election, &ids, give_up)).await?;

@@ -1,4 +1,4 @@
-//! Deleting a group, or some of its offsets.
+//! Deletes a group, or some of a group's offsets.
 
 use mainstem_broker_core::{Caller, ErrorCode, query::common::Error};
 use mainstem_broker_groups::{DeleteOffsetsTopic, unchecked};
@@ -37,7 +37,7 @@ fn deleted(id: String, dry_run: bool, commits: Vec<Commit>) -> OffsetsDeleted {
 }
 
 impl Operator {
-    /// Deletes a group with its offsets, as DeleteGroups does.
+    /// Deletes a group and the group's offsets, as DeleteGroups does.
     ///
     /// # Errors
     /// As [`Operator::group`], or [`Error::Conflict`] while the group has members.
@@ -87,7 +87,9 @@ impl Operator {
             return Err(rejection(ErrorCode::GroupSubscribedToTopic));
         }
         let (mut commits, only) = (snapshot.commits, delete.partition);
-        commits.retain(|it| it.topic == topic && only.is_none_or(|index| index == it.partition));
+        commits.retain(|commit| {
+            commit.topic == topic && only.is_none_or(|index| index == commit.partition)
+        });
         if commits.is_empty() {
             let place = only.map_or_else(|| topic.clone(), |index| format!("{topic}-{index}"));
             let text = format!("the group has no committed offset in {place}");

@@ -1,5 +1,7 @@
-//! Changes of configs, partitions, records and groups. The node that is asked checks the caller's
-//! rights. What only a leader, a coordinator or a certain broker can do is sent there as a [`Task`].
+//! Changes configs, partitions, records and groups for the admin API.
+//!
+//! The node that receives a request checks the caller's rights. Work that only a leader, a
+//! coordinator or a specific broker can do is sent to that node as a [`Task`].
 
 pub(super) mod api;
 mod configs;
@@ -22,19 +24,21 @@ use super::{
     rpc::{Answer, Request},
 };
 
-/// The part of a change that one node carries out. Other nodes get it from feature level 3.
+/// The part of a change that one node executes. Sending a task to another node requires feature
+/// level 3.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Task {
     DescribeOwnConfigs,
     AlterOwnConfigs(Edit),
     DeleteRecords(PartitionId, Offset),
     DeleteGroup(String),
-    /// A group, a topic and partitions of it.
+    /// The group id, the topic name and the partition indexes.
     DeleteOffsets(String, String, Vec<i32>),
 }
 
 impl Operator {
-    /// An older node would reject a [`Task`] as malformed.
+    /// Fails unless `node` is known to understand a [`Task`]. An older node would reject the task
+    /// as malformed.
     fn check_understands(&self, node: BrokerId) -> Result<(), Error> {
         if node == self.core().node_id() || self.core().image().feature_level >= FeatureLevel::V3 {
             return Ok(());
@@ -49,7 +53,7 @@ impl Operator {
         Ok(fanout::ask(&self.0, node, Request::Change(task)).await?)
     }
 
-    /// The node that asks has checked the operator's rights.
+    /// Executes a task on this node. The requesting node has already checked the operator's rights.
     pub(super) async fn carry_out(&self, caller: &Caller, task: Task) -> Result<Answer, Error> {
         match task {
             Task::DescribeOwnConfigs => return self.own_configs().map(Answer::Configs),

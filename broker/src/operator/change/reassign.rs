@@ -19,7 +19,7 @@ struct Candidate<'a> {
     id: BrokerId,
     rack: Option<&'a str>,
     is_available: bool,
-    /// How many replicas the plan has given it so far.
+    /// The number of replicas that the plan has assigned to the broker so far.
     load: usize,
 }
 
@@ -27,19 +27,21 @@ fn numbers(brokers: &[BrokerId]) -> Vec<i32> {
     brokers.iter().map(|broker| broker.0).collect()
 }
 
-/// Chooses `factor` replicas. Present ones come first, so that the least is copied. Among equals it
-/// prefers a broker that is up, a rack that is not used yet, the preferred leader, and the least load.
+/// Chooses `factor` replicas. Current replicas come first, which minimises copying. Ties are broken
+/// in this order: an available broker, an unused rack, the preferred leader, and the least load.
 fn choose(candidates: &mut [Candidate<'_>], present: &[BrokerId], factor: usize) -> Vec<BrokerId> {
     let (mut chosen, mut racks) = (Vec::<BrokerId>::new(), BTreeSet::<&str>::new());
     for _ in 0..factor {
-        let free = candidates.iter_mut().filter(|it| !chosen.contains(&it.id));
-        let best = free.min_by_key(|it| {
+        let free = candidates
+            .iter_mut()
+            .filter(|candidate| !chosen.contains(&candidate.id));
+        let best = free.min_by_key(|candidate| {
             (
-                !present.contains(&it.id),
-                !it.is_available,
-                it.rack.is_some_and(|rack| racks.contains(rack)),
-                present.first() != Some(&it.id),
-                it.load,
+                !present.contains(&candidate.id),
+                !candidate.is_available,
+                candidate.rack.is_some_and(|rack| racks.contains(rack)),
+                present.first() != Some(&candidate.id),
+                candidate.load,
             )
         });
         let Some(best) = best else { break };
@@ -50,7 +52,7 @@ fn choose(candidates: &mut [Candidate<'_>], present: &[BrokerId], factor: usize)
     chosen
 }
 
-/// Rejects what the metadata would, so that a dry run finds it too.
+/// Rejects a destination that the metadata would reject, so that a dry run reports the same errors.
 fn check(to: &Destination, candidates: &[Candidate<'_>], min_insync: usize) -> Result<(), String> {
     let count = match to {
         Destination::Previous => return Ok(()),
@@ -58,7 +60,7 @@ fn check(to: &Destination, candidates: &[Candidate<'_>], min_insync: usize) -> R
         Destination::Replicas(nodes) => {
             let mut seen = BTreeSet::new();
             for node in nodes {
-                if candidates.iter().all(|it| it.id.0 != *node) {
+                if candidates.iter().all(|candidate| candidate.id.0 != *node) {
                     return Err(format!("node {node} is not a broker, or is being drained"));
                 }
                 if !seen.insert(node) {
@@ -169,7 +171,7 @@ impl Operator {
         })
     }
 
-    /// The reassignments of a topic that are in progress, by partition.
+    /// Returns a topic's reassignments in progress, sorted by partition.
     ///
     /// # Errors
     /// As [`Operator::partitions`].

@@ -1,4 +1,4 @@
-//! More partitions for a topic, and fewer records.
+//! Adds partitions to a topic, and deletes a topic's oldest records.
 
 use mainstem_broker_core::{
     Caller, NewPartitionsRequest, TopicError, TopicRef, leader_of,
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::operator::{Operator, api::Origin, partitions_of, rpc::unexpected};
 
-/// What is to be deleted in one partition, and by whom.
+/// The planned deletion in one partition, and the leader that executes the deletion.
 struct Trim {
     id: PartitionId,
     leader: BrokerId,
@@ -44,12 +44,12 @@ impl Operator {
         Ok(())
     }
 
-    /// Deletes the oldest records as DeleteRecords does. All partitions are checked before the first
-    /// one is changed.
+    /// Deletes the oldest records as DeleteRecords does. All partitions are validated before any
+    /// partition is changed.
     ///
     /// # Errors
-    /// [`Error::Denied`], [`Error::NotFound`], [`Error::Invalid`] for an internal or compacted topic,
-    /// or [`Error::Unavailable`], whose text says how far the deletion has got.
+    /// [`Error::Denied`], [`Error::NotFound`], [`Error::Invalid`] for an internal or compacted
+    /// topic, or [`Error::Unavailable`], whose text says how far the deletion got.
     pub async fn delete_records(
         &self,
         caller: &Caller,
@@ -59,7 +59,7 @@ impl Operator {
         let topic = self.find_topic(caller, Operation::Delete, name).await?;
         let trims = self.plan_trims(&topic, &delete).await?;
         if !delete.dry_run {
-            // First, because a deletion that fails may have taken effect in part.
+            // The audit event comes first, because a failed deletion may have taken effect in part.
             self.audit(caller, "delete-records", Resource::Topic(name));
             for trim in &trims {
                 let task = Task::DeleteRecords(trim.id, trim.before);
@@ -103,17 +103,21 @@ impl Operator {
             let text = "is not available; no record was deleted";
             let unavailable = || Error::Unavailable(format!("partition {name}-{index} {text}"));
             let bounds = *ends.get(&id).ok_or_else(unavailable)?;
-            let leader = image.partition(id).and_then(|it| leader_of(&image, it));
+            let leader = image
+                .partition(id)
+                .and_then(|record| leader_of(&image, record));
             let leader = leader.ok_or_else(unavailable)?;
             self.check_understands(leader)?;
-            // A reader is moved to the nearest offset. Here a mistyped one would delete everything.
+            // A read clamps an offset to the nearest valid one, but here a mistyped offset would
+            // delete everything.
             if matches!(delete.before, Origin::Offset(at) if !(0..=bounds.end.0).contains(&at)) {
                 return Err(Error::Invalid(format!(
                     "the offset must be from 0 to {}, the end of {name}-{index}; no record was deleted",
                     bounds.end.0
                 )));
             }
-            // A time in milliseconds, given as an offset, lies in the gap that a restore leaves.
+            // A timestamp that is mistakenly given as an offset can fall into the gap that a
+            // restore leaves.
             if let Origin::Offset(at) = delete.before
                 && at > bounds.start.0
                 && image.count_offsets(id, Offset(at - 1)..Offset(at + 1)) == 0

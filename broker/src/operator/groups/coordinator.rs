@@ -1,5 +1,5 @@
-//! A coordinator's part of an operator's requests about groups. The node that asks has checked the
-//! operator's rights, so the groups are [`unchecked`] here.
+//! The coordinator's side of an operator's requests about groups. The requesting node has already
+//! checked the operator's rights, so the groups are accessed [`unchecked`] here.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,14 +20,15 @@ use crate::operator::{
     api::{Group, Member},
 };
 
-/// A group without its lag, which needs the leaders.
+/// A group's state at the coordinator. The lag is missing, because the lag needs the partition
+/// leaders.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Snapshot {
     pub(in crate::operator) group: Group,
-    /// Left out of a listing.
+    /// Empty in a listing.
     pub(in crate::operator) members: Vec<Member>,
     pub(in crate::operator) commits: Vec<Commit>,
-    /// By topic, how many partitions are missing from the lag.
+    /// The number of partitions that are missing from the lag, by topic.
     #[serde(default)]
     pub(in crate::operator) uncommitted: BTreeMap<String, usize>,
 }
@@ -38,13 +39,13 @@ pub(crate) struct Commit {
     pub(in crate::operator) topic: String,
     pub(in crate::operator) partition: i32,
     pub(in crate::operator) offset: i64,
-    /// Of a share group: the first offset that it has not delivered, and how many records below that
-    /// are not done.
+    /// The first undelivered offset of a share group, and the number of unfinished records below
+    /// that offset. `None` for a consumer group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(in crate::operator) delivered: Option<(Offset, u64)>,
 }
 
-/// The type of a share group.
+/// The `group_type` of a share group.
 pub(in crate::operator) const SHARE: &str = "share";
 
 impl Item for Snapshot {
@@ -56,7 +57,7 @@ impl Item for Snapshot {
 pub(in crate::operator) fn error_of(code: ErrorCode) -> Error {
     match code {
         ErrorCode::GroupIdNotFound => Error::NotFound("no group has this id".to_owned()),
-        // What a commit from outside gets while there are members.
+        // A commit from outside the group gets these errors while the group has members.
         ErrorCode::UnknownMemberId
         | ErrorCode::IllegalGeneration
         | ErrorCode::RebalanceInProgress
@@ -74,26 +75,30 @@ pub(super) fn in_use() -> Error {
 fn assignment(
     topics: impl IntoIterator<Item = (String, Vec<PartitionIndex>)>,
 ) -> BTreeMap<String, Vec<i32>> {
-    let numbers = |partitions: Vec<PartitionIndex>| partitions.iter().map(|it| it.0).collect();
+    let numbers =
+        |partitions: Vec<PartitionIndex>| partitions.iter().map(|index| index.0).collect();
     let topics = topics.into_iter();
     topics.map(|(name, all)| (name, numbers(all))).collect()
 }
 
 /// Counts the assigned partitions without a commit. A group without members has no assignment, so
-/// all partitions of the topics in which it has committed take its place.
+/// all partitions of the topics with commits count as assigned.
 fn uncommitted(image: &Image, members: &[Member], commits: &[Commit]) -> BTreeMap<String, usize> {
-    let committed: BTreeSet<_> = commits.iter().map(|it| (&it.topic, it.partition)).collect();
+    let committed: BTreeSet<_> = commits
+        .iter()
+        .map(|commit| (&commit.topic, commit.partition))
+        .collect();
     let mut counts = BTreeMap::<String, usize>::new();
     if members.is_empty() {
         for commit in commits {
             let all = image
                 .topic(&commit.topic)
-                .map_or(0, |it| it.partitions.len());
+                .map_or(0, |topic| topic.partitions.len());
             let missing = counts.entry(commit.topic.clone()).or_insert(all);
             *missing = missing.saturating_sub(1);
         }
     }
-    // The members of a share group may have the same partition.
+    // Several members of a share group may be assigned the same partition.
     let topics = members.iter().flat_map(|member| &member.assignment);
     let assigned = topics.flat_map(|(topic, all)| all.iter().map(move |index| (topic, *index)));
     for (topic, _) in assigned.collect::<BTreeSet<_>>().difference(&committed) {
@@ -112,9 +117,12 @@ impl Operator {
         let (groups, asker) = (unchecked(self.0.broker.groups()), caller.clone());
         let list = move || {
             let mut listed = groups.list(&asker, &[], &[])?;
-            listed.retain(|it| {
-                let is_left = range.after.as_ref().is_none_or(|after| it.group > *after);
-                is_left && it.group.contains(&search)
+            listed.retain(|entry| {
+                let is_left = range
+                    .after
+                    .as_ref()
+                    .is_none_or(|after| entry.group > *after);
+                is_left && entry.group.contains(&search)
             });
             listed.sort_unstable_by(|one, other| one.group.cmp(&other.group));
             Ok(listed)
@@ -160,11 +168,14 @@ impl Operator {
         let groups = unchecked(self.0.broker.groups());
         let mut commits = Vec::new();
         for topic in groups.fetch_offsets(caller, id, None, None, false).await? {
-            let committed = topic.partitions.iter().filter(|it| it.offset.0 >= 0);
-            commits.extend(committed.map(|it| Commit {
+            let committed = topic
+                .partitions
+                .iter()
+                .filter(|partition| partition.offset.0 >= 0);
+            commits.extend(committed.map(|partition| Commit {
                 topic: topic.name.clone(),
-                partition: it.index.0,
-                offset: it.offset.0,
+                partition: partition.index.0,
+                offset: partition.offset.0,
                 delivered: None,
             }));
         }
@@ -178,12 +189,12 @@ impl Operator {
             .await
             .map_err(|error| error.code)?;
         let image = self.core().image();
-        let commits = offsets.into_values().flatten().filter_map(|it| {
+        let commits = offsets.into_values().flatten().filter_map(|share| {
             Some(Commit {
-                topic: image.topic_by_id(it.partition.topic)?.name.clone(),
-                partition: it.partition.index.0,
-                offset: it.start.0,
-                delivered: Some((it.next, it.pending)),
+                topic: image.topic_by_id(share.partition.topic)?.name.clone(),
+                partition: share.partition.index.0,
+                offset: share.start.0,
+                delivered: Some((share.next, share.pending)),
             })
         });
         Ok(commits.collect())
@@ -238,7 +249,7 @@ impl Operator {
                 member
                     .assignment
                     .into_iter()
-                    .map(|it| (it.name, it.partitions)),
+                    .map(|topic| (topic.name, topic.partitions)),
             ),
         });
         Ok((group, members.collect()))

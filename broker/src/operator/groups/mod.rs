@@ -1,4 +1,5 @@
-//! Consumer groups, share groups and their lag. Topics that the caller may not describe are left out.
+//! Lists, describes and resets consumer groups and share groups, and computes the lag. Results omit
+//! the topics that the caller may not describe.
 
 mod coordinator;
 
@@ -48,7 +49,7 @@ fn lag(image: &Image, ends: &Ends, commit: &Commit) -> Option<i64> {
 }
 
 impl Operator {
-    /// The groups that `caller` may describe and whose id has `search`, by id.
+    /// Returns the groups that `caller` may describe and whose id contains `search`, sorted by id.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad limit or cursor.
@@ -77,17 +78,18 @@ impl Operator {
         })
     }
 
-    /// One group.
+    /// Returns one group, including the lag.
     ///
     /// # Errors
-    /// [`Error::Denied`], [`Error::NotFound`], or [`Error::Unavailable`] without its coordinator.
+    /// [`Error::Denied`], [`Error::NotFound`], or [`Error::Unavailable`] if the coordinator does
+    /// not respond.
     pub async fn group(&self, caller: &Caller, id: &str) -> Result<Group, Error> {
         let snapshot = self.find_group(caller, id).await?;
         let mut groups = self.with_lag(vec![snapshot]).await;
         groups.pop().ok_or_else(unexpected)
     }
 
-    /// The members of a group, by member id.
+    /// Returns the members of a group, sorted by member id.
     ///
     /// # Errors
     /// As [`Operator::group`], or [`Error::Invalid`] for a bad limit or cursor.
@@ -102,7 +104,7 @@ impl Operator {
         paging.page(members, |member| member.member_id.clone())
     }
 
-    /// The offsets of a group, by topic and partition.
+    /// Returns the offsets of a group, sorted by topic and partition.
     ///
     /// # Errors
     /// As [`Operator::members`].
@@ -141,19 +143,22 @@ impl Operator {
             page.filter_map(|((topic, partition), (commit, member_id))| {
                 let bounds = id_of(&image, &topic, partition).and_then(|id| ends.get(&id));
                 Some(GroupOffset {
-                    lag: commit.as_ref().and_then(|it| lag(&image, &ends, it)),
+                    lag: commit
+                        .as_ref()
+                        .and_then(|commit| lag(&image, &ends, commit)),
                     topic,
                     partition,
-                    committed: commit.map(|it| it.offset),
-                    start_offset: bounds.map(|it| it.start.0),
-                    end_offset: bounds.map(|it| it.end.0),
+                    committed: commit.map(|commit| commit.offset),
+                    start_offset: bounds.map(|bounds| bounds.start.0),
+                    end_offset: bounds.map(|bounds| bounds.end.0),
                     member_id,
                 })
             }),
         )
     }
 
-    /// Moves the offsets of a group. As a commit does, it needs Read on the group and its topics.
+    /// Moves the offsets of a group. Like a commit, a reset needs Read on the group and on the
+    /// topics.
     ///
     /// # Errors
     /// As [`Operator::group`], or [`Error::Conflict`] while the group has members.
@@ -206,7 +211,8 @@ impl Operator {
         })
     }
 
-    /// The partitions of a reset by topic and index, each with its present commit.
+    /// Returns the partitions that a reset affects, by topic and index, each with the current
+    /// commit.
     async fn targets(
         &self,
         caller: &Caller,
@@ -275,14 +281,14 @@ impl Operator {
     async fn with_lag(&self, snapshots: Vec<Snapshot>) -> Vec<Group> {
         let image = self.core().image();
         let commits = snapshots.iter().flat_map(|snapshot| &snapshot.commits);
-        let ids = commits.filter_map(|it| id_of(&image, &it.topic, it.partition));
+        let ids = commits.filter_map(|commit| id_of(&image, &commit.topic, commit.partition));
         let ids = Vec::from_iter(ids.collect::<BTreeSet<_>>());
         let ends = self.ends(ids).await;
         let groups = snapshots
             .into_iter()
             .map(|Snapshot { group, commits, .. }| {
-                let total = commits.iter().try_fold(0_i64, |total, it| {
-                    let lag = lag(&image, &ends, it)?;
+                let total = commits.iter().try_fold(0_i64, |total, commit| {
+                    let lag = lag(&image, &ends, commit)?;
                     Some(total.saturating_add(lag))
                 });
                 let lag = total.filter(|_| !commits.is_empty());

@@ -1,4 +1,5 @@
-//! Where a reader is in each partition. Pure. The caller keeps it, so any node serves the next page.
+//! A reader's position in each partition. The caller holds the encoded cursor, so any node can
+//! serve the next page. The module does no I/O.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -25,19 +26,21 @@ pub(super) enum Direction {
 pub(super) struct Cursor {
     pub(super) direction: Direction,
     pub(super) origin: Origin,
-    /// Counts the partitions that were read, so that all get their turn.
-    pub(super) turn: usize,
-    /// `None`: at the origin, which is not located yet. A partition without an entry was not selected
-    /// when the cursor was made.
+    /// The number of partition scans so far, which rotates the order so that no partition starves.
+    pub(super) rotation: usize,
+    /// The position in each partition. `None` means the origin, which is not resolved to an offset
+    /// yet. A partition without an entry was not selected when the cursor was created.
     positions: BTreeMap<PartitionId, Option<Offset>>,
-    /// The timestamps at the positions, while a backward read has more partitions than a page scans.
+    /// The timestamp at each position. Used only while a backward read has more partitions than one
+    /// page scans.
     pub(super) times_ms: BTreeMap<PartitionId, i64>,
 }
 
-/// The indexes and positions of a topic.
+/// The partition indexes and positions of one topic.
 type Positions = Vec<(PartitionIndex, Option<Offset>)>;
 
-/// The last field is empty, or has a timestamp for each position.
+/// The serialised form of a [`Cursor`]. The last field is empty, or has a timestamp for each
+/// position.
 #[derive(Serialize, Deserialize)]
 struct Encoded(
     Direction,
@@ -52,14 +55,14 @@ impl Cursor {
         Self {
             direction,
             origin,
-            turn: 0,
+            rotation: 0,
             positions: partitions.iter().map(|id| (*id, None)).collect(),
             times_ms: BTreeMap::new(),
         }
     }
 
     pub(super) fn decode(text: &str) -> Result<Self, Error> {
-        let Encoded(direction, origin, turn, topics, times) = decode_cursor(text)?;
+        let Encoded(direction, origin, rotation, topics, times) = decode_cursor(text)?;
         let positions = topics.into_iter().flat_map(|(topic, positions)| {
             let positions = positions.into_iter();
             positions.map(move |(index, position)| (PartitionId { topic, index }, position))
@@ -70,7 +73,7 @@ impl Cursor {
         Ok(Self {
             direction,
             origin,
-            turn,
+            rotation,
             positions,
             times_ms,
         })
@@ -95,21 +98,22 @@ impl Cursor {
         encode_cursor(&Encoded(
             self.direction,
             self.origin,
-            self.turn,
+            self.rotation,
             topics,
             times,
         ))
     }
 
-    /// How new the next record of a backward read may be.
+    /// Returns an upper bound on the timestamp of a partition's next record in a backward read.
     pub(super) fn newest_ms(&self, id: PartitionId) -> i64 {
         self.times_ms.get(&id).copied().unwrap_or(i64::MAX)
     }
 
-    /// Keeps exactly `partitions`, and brings each position within the bounds that are known.
+    /// Keeps exactly `partitions`, and clamps each position to the known bounds.
     pub(super) fn follow(&mut self, partitions: &[PartitionId], ends: &Ends) {
         let position = |id: &PartitionId| {
-            // Forward that is all of a new partition, and backward none of it.
+            // A new partition starts at offset 0, so a forward read gets all records and a backward
+            // read none.
             let known = self.positions.get(id).copied();
             let known = known.unwrap_or(Some(Offset::ZERO));
             let Some(bounds) = ends.get(id) else {
@@ -126,7 +130,7 @@ impl Cursor {
         self.positions = partitions.iter().map(|id| (*id, position(id))).collect();
     }
 
-    /// Makes this cursor the end of each partition in which it has a position.
+    /// Limits `ends` to this cursor's positions, so that a read stops at the cursor.
     pub(super) fn cap(&self, ends: &mut Ends) {
         for (id, bounds) in ends {
             let position = self.positions.get(id).unwrap_or(&Some(Offset::ZERO));
@@ -143,7 +147,8 @@ impl Cursor {
         self.positions.insert(id, Some(position));
     }
 
-    /// The offsets that are left of a partition: all of them, until the origin is located.
+    /// Returns the unread offsets of a partition. Until the origin is resolved, all offsets count
+    /// as unread.
     pub(super) fn remaining(&self, id: PartitionId, bounds: &Bounds) -> Range<Offset> {
         match (self.position(id), self.direction) {
             (None, _) => bounds.start..bounds.stable,
@@ -160,7 +165,7 @@ impl Cursor {
 }
 
 impl Direction {
-    /// Whether a reader at `position` has not reached its end of `bounds`.
+    /// Whether a reader at `position` has more to read within `bounds`.
     pub(super) fn is_before(self, position: Offset, bounds: &Bounds) -> bool {
         match self {
             Self::Forward => position < bounds.stable,
@@ -168,7 +173,7 @@ impl Direction {
         }
     }
 
-    /// The position from which the record at `offset` is read next.
+    /// Returns the position at which the record at `offset` is the next to be read.
     pub(super) fn at(self, offset: Offset) -> Offset {
         match self {
             Self::Forward => offset,
@@ -176,7 +181,7 @@ impl Direction {
         }
     }
 
-    /// The position after the record at `offset` was read.
+    /// Returns the position after reading the record at `offset`.
     pub(super) fn past(self, offset: Offset) -> Offset {
         match self {
             Self::Forward => offset.next(),

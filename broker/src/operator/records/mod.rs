@@ -1,11 +1,11 @@
 //! Reads the committed records of a Kafka topic or of an MQTT topic filter, in either direction.
 //!
-//! A page asks the leaders for their ends, scans the partitions that have more ([`scan`]), and merges
-//! what they found by timestamp. Its cursor moves only past records that are in the page or were not
-//! selected, so following it gives each record once.
+//! For each page, the node asks the leaders for the end offsets, scans the partitions that have
+//! unread records ([`scan`]), and merges the results by timestamp. The cursor moves only past
+//! records that are in the page or did not match, so following the cursor returns each record once.
 //!
-//! A search ([`probe`]) and a summary ([`tally`]) are such reads too. Each of their pages does a bounded
-//! part of the work, so a caller cancels them by not asking for the next page.
+//! Searches ([`probe`]) and summaries ([`tally`]) are reads of the same kind. Each page does a
+//! bounded amount of work, so a caller cancels a search by not requesting the next page.
 
 mod cursor;
 mod payload;
@@ -28,7 +28,7 @@ use mainstem_broker_security::{Operation, Resource};
 use mainstem_metadata::FeatureLevel;
 use mainstem_record::{Offset, PartitionId};
 
-pub(super) use self::turns::Turns;
+pub(super) use self::turns::InspectionGate;
 use self::{
     cursor::{Cursor, Direction},
     probe::Probe,
@@ -46,34 +46,36 @@ use super::{
     partitions_of,
 };
 
-/// The partitions of one selector. Two of their cursors must fit the body of a request.
+/// The maximum number of partitions in one selector. Two cursors of this size must fit in a request
+/// body.
 const PARTITIONS_MAX: usize = 10_000;
-/// The partitions that one page scans.
+/// The maximum number of partitions that one page scans.
 const SCANS_MAX: usize = 256;
-/// Those of them that are scanned at a time.
+/// The number of partitions that are scanned concurrently.
 const CONCURRENCY: usize = 8;
-/// The bytes that the scans of a page share, and the least and the most of one.
+/// The byte budget that the scans of a page share. `SCAN_BYTES` bounds the share of one scan.
 const SCANNED_BYTES: usize = 32 << 20;
 const SCAN_BYTES: (usize, usize) = (128 << 10, 8 << 20);
-/// The records that a scan may keep however many share the page.
+/// The number of records that a scan may keep, however many scans share the page.
 const SCAN_RECORDS_MIN: usize = 50;
-/// A page ends with the record that takes it beyond this.
+/// A page ends with the record that exceeds this size.
 const PAGE_BYTES_MAX: usize = 4 << 20;
-/// How long the scans of a page may take.
+/// The timeout for the scans of a page.
 const SCAN_WAIT: Duration = Duration::from_secs(10);
-/// How long a search or a summary goes on before it reports its progress.
+/// The time after which a search or a summary returns a page, to report progress.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
-/// The summaries of a page.
+/// The maximum number of summaries in a page.
 const SUMMARIES_MAX: usize = 5_000;
-/// The partitions that a page names as unavailable.
+/// The maximum number of unavailable partitions that a page names.
 const UNAVAILABLE_MAX: usize = 100;
 
-/// By partition, why it was not read.
+/// The reason why each failed partition was not read.
 type Failures = BTreeMap<PartitionId, String>;
 
-/// Takes the earliest or the latest of the scans' next records until the page is full. It also ends
-/// where an unfinished scan has stopped, since that partition's next record may come first. For the
-/// same reason it takes no record that is older than `floor_ms`.
+/// Merges the scans' records by timestamp until the page is full.
+///
+/// The merge also stops at the point that an unfinished scan has reached, because that partition's
+/// next record may come first. For the same reason, no record older than `floor_ms` is taken.
 fn merge(scans: &mut [Scan], direction: Direction, limit: usize, floor_ms: i64) -> Vec<Record> {
     let key = |scan: &Scan| {
         let time_ms = match scan.found.front() {
@@ -104,7 +106,8 @@ fn merge(scans: &mut [Scan], direction: Direction, limit: usize, floor_ms: i64) 
     records
 }
 
-/// How new a record may be in the partitions that a backward page has had no room to scan.
+/// Returns an upper bound on the timestamps in the partitions that a backward page had no room to
+/// scan. Returns `None` if there are no such partitions.
 fn unscanned_ms(cursor: &Cursor, ends: &Ends, scans: &[Scan], failures: &Failures) -> Option<i64> {
     if cursor.direction == Direction::Forward {
         return None;
@@ -117,20 +120,20 @@ fn unscanned_ms(cursor: &Cursor, ends: &Ends, scans: &[Scan], failures: &Failure
 }
 
 impl Start {
-    /// Whether it reads newest first.
+    /// Whether the read returns the newest records first.
     pub fn is_backward(&self) -> bool {
         match self {
             Self::Forward(_) => false,
             Self::Backward(_) => true,
             Self::Cursor(text) => {
-                Cursor::decode(text).is_ok_and(|it| it.direction == Direction::Backward)
+                Cursor::decode(text).is_ok_and(|cursor| cursor.direction == Direction::Backward)
             }
         }
     }
 }
 
 impl Operator {
-    /// One page of records.
+    /// Reads one page of records.
     ///
     /// # Errors
     /// [`Error::Denied`], [`Error::NotFound`] for a topic or partition, or [`Error::Invalid`].
@@ -145,7 +148,8 @@ impl Operator {
         self.record_page(caller, read, &probe, take).await
     }
 
-    /// One page of the summaries of what `read` selects. Its limit and `bytes_max` do not apply.
+    /// Reads one page of summaries of the records that `read` selects. The `limit` and `bytes_max`
+    /// of `read` do not apply.
     ///
     /// # Errors
     /// As [`Self::records`]. A summary reads only forward.
@@ -188,7 +192,8 @@ impl Operator {
         finished.ok_or_else(|| Error::Unavailable("the node is stopping".to_owned()))
     }
 
-    /// Scans, and lets `take` make the items. The cursor stops before the records that it leaves.
+    /// Scans the partitions, and calls `take` to build the page's items. The cursor stops before
+    /// any records that `take` leaves in the scans.
     async fn record_page<T>(
         &self,
         caller: &Caller,
@@ -229,10 +234,10 @@ impl Operator {
         let count = |id, range| u64::try_from(image.count_offsets(id, range)).unwrap_or(0);
         let mut passed = 0_u64;
         for scan in &scans {
-            let next = scan.found.front().map(|it| Offset(it.record.offset));
+            let next = scan.found.front().map(|sized| Offset(sized.record.offset));
             let position = next.map_or(scan.position, |next| cursor.direction.at(next));
             cursor.advance(scan.viewer.id, position);
-            let next_ms = scan.found.front().map(|it| it.record.timestamp_ms);
+            let next_ms = scan.found.front().map(|sized| sized.record.timestamp_ms);
             if let Some(time_ms) = next_ms.or(scan.reached_ms).filter(|_| floor_ms.is_some()) {
                 cursor.times_ms.insert(scan.viewer.id, time_ms);
             }
@@ -263,7 +268,7 @@ impl Operator {
         })
     }
 
-    /// One for each partition that the selector covers.
+    /// Returns one viewer for each partition that the selector covers.
     async fn viewers(
         &self,
         caller: &Caller,
@@ -307,7 +312,7 @@ impl Operator {
         Ok(viewers)
     }
 
-    /// Scans the partitions whose turn it is.
+    /// Scans the next `SCANS_MAX` partitions that have unread records.
     async fn scan(
         &self,
         viewers: &[Viewer],
@@ -323,14 +328,14 @@ impl Operator {
                 .then_some((viewer, *bounds))
         });
         let mut due: Vec<_> = due.collect();
-        let first = cursor.turn % due.len().max(1);
+        let first = cursor.rotation % due.len().max(1);
         due.rotate_left(first);
         due.sort_by_key(|(viewer, _)| Reverse(cursor.newest_ms(viewer.id)));
         due.truncate(SCANS_MAX);
         let shares = due.len().max(1);
         let records = match viewers
             .first()
-            .is_some_and(|it| it.probe.grouping.is_some())
+            .is_some_and(|viewer| viewer.probe.grouping.is_some())
         {
             true => SUMMARIES_MAX / shares,
             false => (4 * limit / shares).max(SCAN_RECORDS_MIN).min(limit),
@@ -344,13 +349,20 @@ impl Operator {
         let mut work = Vec::with_capacity(due.len());
         for (viewer, bounds) in due {
             let (operator, id) = (self.clone(), viewer.id);
-            let from = (cursor.direction, cursor.origin, cursor.position(id));
+            let direction = cursor.direction;
+            let origin = cursor.origin;
+            let position = cursor.position(id);
             let viewer = viewer.clone();
             work.push(async move {
                 let env = &operator.core().env;
-                // One that gets no time has not failed, and is among the first of the next page.
-                let left = deadline.checked_sub(env.now()).filter(|it| !it.is_zero())?;
-                let scan = Box::pin(operator.scan_one(viewer, bounds, from, budget));
+                // A partition that gets no time has not failed, and is among the first to be
+                // scanned for the next page.
+                let left = deadline
+                    .checked_sub(env.now())
+                    .filter(|time| !time.is_zero())?;
+                let scan = Box::pin(
+                    operator.scan_one(viewer, bounds, direction, origin, position, budget),
+                );
                 let scan = env.timeout(left, scan).await;
                 Some((
                     id,
@@ -367,10 +379,10 @@ impl Operator {
             let Some((id, result)) = scanned else {
                 continue;
             };
-            cursor.turn = cursor.turn.wrapping_add(1);
+            cursor.rotation = cursor.rotation.wrapping_add(1);
             match result {
                 Ok(scan) => {
-                    bytes += scan.found.iter().map(|it| it.bytes).sum::<usize>();
+                    bytes += scan.found.iter().map(|sized| sized.bytes).sum::<usize>();
                     scans.push(scan);
                 }
                 Err(error) => drop(failures.insert(id, error)),
@@ -384,7 +396,9 @@ impl Operator {
         &self,
         viewer: Viewer,
         bounds: Bounds,
-        (direction, origin, position): (Direction, Origin, Option<Offset>),
+        direction: Direction,
+        origin: Origin,
+        position: Option<Offset>,
         budget: Budget,
     ) -> Result<Scan, String> {
         let position = match position {

@@ -1,4 +1,4 @@
-//! What a read looks for inside records, and which parts of their payloads it wants. Pure.
+//! The search conditions of a read, and the payload fields to extract. The module does no I/O.
 
 use std::cmp::Ordering;
 
@@ -8,18 +8,18 @@ use serde_json::{Number, Value};
 use super::payload;
 use crate::operator::api::{Encoding, FIELDS_MAX, Grouping, Search};
 
-/// The size of a text, a condition or the path of a field.
+/// The maximum size of a search text, a condition or a field path.
 const TERM_BYTES_MAX: usize = 256;
-/// Those of two characters come first.
+/// The comparison operators. Two-character operators come first, so that the longest match wins.
 const OPERATORS: [&str; 7] = ["==", "!=", "<=", ">=", "=", "<", ">"];
 
-/// A [`Search`] that has been checked.
+/// A validated [`Search`].
 pub(super) struct Probe {
     pub(super) text: Option<String>,
     condition: Option<Condition>,
     pub(super) fields: Vec<String>,
     pub(super) encoding: Option<Encoding>,
-    /// With it, records are summarised instead of listed.
+    /// If set, records are summarised instead of listed.
     pub(super) grouping: Option<Grouping>,
 }
 
@@ -28,16 +28,18 @@ struct Condition {
     path: String,
     operator: &'static str,
     text: String,
-    /// `None` if the text is no number, or was in quotes.
+    /// `None` if the text is not a number, or was quoted.
     number: Option<Number>,
 }
 
-/// In linear time, whatever the bytes are.
+/// Whether `bytes` contains `text`. The search takes linear time for any input.
 pub(super) fn contains(bytes: &[u8], text: &str) -> bool {
-    bytes.utf8_chunks().any(|it| it.valid().contains(text))
+    bytes
+        .utf8_chunks()
+        .any(|chunk| chunk.valid().contains(text))
 }
 
-/// Integers are compared as such, since a float would round a long id.
+/// Compares two numbers. Integers are compared exactly, because a float would round a long id.
 fn compare(left: &Number, right: &Number) -> Option<Ordering> {
     match left.as_i128().zip(right.as_i128()) {
         Some((left, right)) => Some(left.cmp(&right)),
@@ -49,7 +51,7 @@ fn compare(left: &Number, right: &Number) -> Option<Ordering> {
 
 impl Probe {
     pub(super) fn new(search: &Search, grouping: Option<Grouping>) -> Result<Self, Error> {
-        let measured = grouping.as_ref().and_then(|it| it.field.as_ref());
+        let measured = grouping.as_ref().and_then(|groups| groups.field.as_ref());
         let terms = search.text.iter().chain(&search.condition);
         let mut terms = terms.chain(&search.fields).chain(measured);
         if terms.any(|term| !(1..=TERM_BYTES_MAX).contains(&term.len())) {
@@ -70,12 +72,12 @@ impl Probe {
         })
     }
 
-    /// Whether it looks into every record that it passes, and not only into those of a page.
+    /// Whether the read inspects every scanned record, and not only the records of the page.
     pub(super) fn is_costly(&self) -> bool {
         self.text.is_some() || self.condition.is_some() || self.grouping.is_some()
     }
 
-    /// Whether it decodes the payloads of the records that it shows.
+    /// Whether the read decodes the payloads of the returned records.
     pub(super) fn shows_contents(&self) -> bool {
         self.encoding.is_some() || !self.fields.is_empty()
     }
@@ -99,9 +101,13 @@ impl Condition {
     fn parse(text: &str) -> Result<Self, Error> {
         let parsed = text.find(['=', '!', '<', '>']).and_then(|at| {
             let (path, rest) = text.split_at(at);
-            let operator = OPERATORS.into_iter().find(|it| rest.starts_with(*it))?;
+            let operator = OPERATORS
+                .into_iter()
+                .find(|symbol| rest.starts_with(*symbol))?;
             let wanted = rest[operator.len()..].trim();
-            let unquoted = wanted.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
+            let unquoted = wanted
+                .strip_prefix('"')
+                .and_then(|inner| inner.strip_suffix('"'));
             let is_complete = !path.trim().is_empty() && !wanted.is_empty();
             is_complete.then(|| Self {
                 path: path.trim().to_owned(),
@@ -115,7 +121,7 @@ impl Condition {
         parsed.ok_or_else(|| Error::Invalid(expected.to_owned()))
     }
 
-    /// A payload without the field meets no condition.
+    /// Whether `value` meets the condition. A payload without the field never does.
     fn holds(&self, value: &Value) -> bool {
         let Some(found) = payload::field(value, &self.path) else {
             return false;

@@ -1,10 +1,10 @@
-//! One partition's part of a page.
+//! Scans one partition for one page of records.
 //!
-//! With a filter, a scan reads only the records that the index of MQTT topics names.
+//! With an MQTT filter, a scan reads only the records that the index of MQTT topics selects.
 //!
-//! The log is read only forward. To go backward, a scan reads a window of offsets that ends at its
-//! position. It doubles a window that held too little, which crosses holes and gaps in few reads, and
-//! halves one that a single read does not cover.
+//! The log can only be read forward, so a backward scan reads a window of offsets that ends at the
+//! scan's position. The window doubles after each read, which crosses holes and gaps in few reads,
+//! and halves if a single read does not cover the window.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
@@ -17,21 +17,23 @@ use tokio::sync::Notify;
 use super::{
     cursor::Direction,
     tally::Tally,
-    turns::Turns,
+    turns::InspectionGate,
     view::{SizedRecord, Viewer},
 };
 use crate::operator::ends::Bounds;
 
-/// The size of one read.
+/// The maximum size of one read.
 const READ_BYTES_MAX: usize = 1 << 20;
-/// A turn ends with the batch that takes it beyond this many bytes, decompressed.
-const TURN_BYTES: usize = 1 << 20;
-/// The first window of a backward search, which expects to pass most records.
+/// The decompressed bytes that a scan examines under one permit. The batch that exceeds the limit
+/// is finished.
+const BYTES_PER_PERMIT: usize = 1 << 20;
+/// The initial window of a backward search, which is expected to skip most records.
 const SEARCH_WIDTH: i64 = 16_384;
-/// A byte of a summary's name counts this often, since a page has less room than its scans read.
+/// The weight of each byte of a summary's name in the budget, because a page holds less than the
+/// scans read.
 const NAME_WEIGHT: usize = 8;
 
-/// Why a partition cannot be read now.
+/// The error for a partition that currently cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ScanError {
     #[error("{}", .0.text())]
@@ -42,13 +44,13 @@ pub(super) enum ScanError {
     Batch(#[from] BatchError),
 }
 
-/// When a scan stops. It always finishes the batch or the record that exceeds a size.
+/// The limits of a scan. A scan always finishes the batch or record that exceeds a size limit.
 #[derive(Clone, Copy)]
 pub(super) struct Budget {
     pub(super) records: usize,
-    /// Of batches, decompressed, and of the records that are kept.
+    /// The bytes of decompressed batches and of kept records.
     pub(super) bytes: usize,
-    /// After this time, a search or a summary that has advanced begins no further read.
+    /// The time after which a search or a summary that has made progress starts no further read.
     pub(super) until: Duration,
 }
 
@@ -56,21 +58,22 @@ pub(super) struct Scan {
     pub(super) viewer: Viewer,
     pub(super) direction: Direction,
     pub(super) bounds: Bounds,
-    /// What is left.
+    /// The remaining budget.
     pub(super) budget: Budget,
-    /// In the order of the direction.
+    /// The matching records, in the order of the direction.
     pub(super) found: VecDeque<SizedRecord>,
-    /// Takes the place of `found` in a summary.
+    /// The totals of a summary, used instead of `found`.
     pub(super) tally: Tally,
-    /// The first position.
+    /// The position at which the scan started.
     pub(super) began: Offset,
-    /// Everything up to it was examined.
+    /// The position up to which all records have been examined.
     pub(super) position: Offset,
-    /// The timestamp at that position.
+    /// The timestamp at `position`, if known.
     pub(super) reached_ms: Option<i64>,
 }
 
-/// A reader that has everything below `end`: a replica may be behind the leader that has reported it.
+/// Opens a reader and waits until the reader has every record below `end`. A replica may lag behind
+/// the leader that reported `end`.
 async fn open(core: &Arc<Core>, scan: &Scan, end: Offset) -> Result<Reader, ScanError> {
     loop {
         let reader = core.reader_when_open(scan.viewer.id).await;
@@ -102,7 +105,11 @@ impl Scan {
     }
 
     /// Reads until the end or the budget is reached.
-    pub(super) async fn run(mut self, core: &Arc<Core>, turns: &Turns) -> Result<Self, ScanError> {
+    pub(super) async fn run(
+        mut self,
+        core: &Arc<Core>,
+        turns: &InspectionGate,
+    ) -> Result<Self, ScanError> {
         if self.is_finished() {
             return Ok(self);
         }
@@ -117,7 +124,7 @@ impl Scan {
         };
         let filter = self.viewer.filter.as_deref();
         let filters = LabelFilters::new([filter.unwrap_or("#")]);
-        // Records that an index leaves out cost time, but none of the budget.
+        // Records that the index skips cost time but no budget, so a filtered scan is timed too.
         let is_timed = is_costly || filter.is_some();
         while !self.is_finished() && !self.is_spent() {
             if is_timed && self.position != from && core.env.now() >= self.budget.until {
@@ -137,9 +144,10 @@ impl Scan {
             let reading = reader.read_matching(&filters, read, Isolation::ReadCommitted);
             let chunk = match reading.await {
                 Ok(chunk) => chunk,
-                // The next page begins at the error, and reports it.
+                // The next page begins at the failing offset, and reports the error.
                 Err(_) if self.position != from => break,
-                // What lies between a lost range and the position can be read.
+                // A narrower window can still read the records between a lost range and the
+                // position.
                 Err(_) if !is_forward && window.start.next() < window.end => {
                     width = (window.end.0 - window.start.0) / 2;
                     continue;
@@ -164,11 +172,12 @@ impl Scan {
             let limit = core.config.storage.decompressed_batch_bytes_max;
             let chunk = Arc::new(chunk);
             while window.start < window.end && !self.is_spent() {
-                let turn = turns.take(&self.viewer.probe).await;
+                let permit = turns.take(&self.viewer.probe).await;
                 let (chunk, rest) = (chunk.clone(), window.clone());
                 let examine = move || {
-                    // The work holds the turn, because it goes on if the request is cancelled.
-                    let _turn = turn;
+                    // The closure holds the permit, because the work continues even if the request
+                    // is cancelled.
+                    let _permit = permit;
                     self.examine(&chunk, &rest, limit).map(|()| self)
                 };
                 let examined = core.env.blocking("read records", examine).await;
@@ -182,7 +191,8 @@ impl Scan {
         Ok(self)
     }
 
-    /// Takes [`Scan::reached_ms`] from the next batch, because the index may have left out all batches so far.
+    /// Sets [`Scan::reached_ms`] from the next batch, because the index may have skipped every
+    /// batch so far.
     async fn note_time_reached(&mut self, reader: &Reader) {
         if self.viewer.filter.is_none() {
             return;
@@ -208,7 +218,8 @@ impl Scan {
         }
     }
 
-    /// Goes through `window`, all of whose batches are in `chunk`, as far as one turn reaches.
+    /// Examines the records in `window`, up to the bytes that one permit allows. `chunk` must
+    /// contain all batches of the window.
     fn examine(
         &mut self,
         chunk: &Chunk,
@@ -217,13 +228,15 @@ impl Scan {
     ) -> Result<(), BatchError> {
         let runs = chunk.batches.iter().cloned();
         let mut batches = runs.flat_map(Batches::new).collect::<Result<Vec<_>, _>>()?;
-        batches.retain(|(it, _)| it.base_offset < window.end && it.next_offset() > window.start);
+        batches.retain(|(header, _)| {
+            header.base_offset < window.end && header.next_offset() > window.start
+        });
         if self.direction == Direction::Backward {
             batches.reverse();
         }
-        let turn_end = self.budget.bytes.saturating_sub(TURN_BYTES);
+        let permit_end = self.budget.bytes.saturating_sub(BYTES_PER_PERMIT);
         for (header, bytes) in &batches {
-            if self.is_spent() || self.budget.bytes <= turn_end {
+            if self.is_spent() || self.budget.bytes <= permit_end {
                 return Ok(());
             }
             let mut cost = bytes.len();
@@ -247,8 +260,8 @@ impl Scan {
         Ok(())
     }
 
-    /// Takes the selected records of a batch. Returns its decompressed size, or `None` if the budget
-    /// ended inside it.
+    /// Takes the matching records of a batch. Returns the batch's decompressed size, or `None` if
+    /// the budget ran out inside the batch.
     fn take(
         &mut self,
         header: &BatchHeader,

@@ -1,4 +1,4 @@
-//! Sums up the records of one scan, by name and step of time. Pure.
+//! Aggregates the records of one scan by name and time step. The module does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::operator::api::{Grouping, Numbers, Summary};
 
-/// What is kept of a last value, and of a key that serves as a name.
+/// The maximum bytes kept of a last value, and of a key that serves as a name.
 const KEPT_BYTES_MAX: usize = 512;
 
 #[derive(Default)]
@@ -21,16 +21,16 @@ pub(super) struct Tally(BTreeMap<String, BTreeMap<i64, Group>>);
 struct Group {
     count: u64,
     last_ms: i64,
-    /// The start of the last value.
+    /// The first bytes of the last value.
     start: Vec<u8>,
-    /// The size of the last value; `None` for a tombstone, and if a field is measured.
+    /// The full size of the last value. `None` for a tombstone, and if a field is measured.
     bytes: Option<usize>,
     numbers: Option<Numbers>,
 }
 
 impl Tally {
-    /// Counts a selected record. If that opens a group, it returns the size of the group's name.
-    /// `name` is working memory.
+    /// Counts a matching record. Returns the length of the group's name if the record opens a new
+    /// group. `name` is a scratch buffer.
     pub(super) fn add(
         &mut self,
         viewer: &Viewer,
@@ -104,7 +104,8 @@ impl Group {
             let (share, old) = (1.0 / self.count as f64, self.numbers);
             let min = old.map_or(number, |old| old.min.min(number));
             let max = old.map_or(number, |old| old.max.max(number));
-            // A sum could overflow, and JSON has no infinity.
+            // The mean is updated incrementally, because a sum could overflow and JSON has no
+            // infinity.
             let mean = old.map_or(number, |old| old.mean * (1.0 - share) + number * share);
             self.numbers = Some(Numbers {
                 min,
@@ -114,7 +115,7 @@ impl Group {
             });
         } else if is_last {
             let value = record.value.unwrap_or_default();
-            // One byte more, by which `excerpt` sees that the value is cut.
+            // One extra byte lets `excerpt` see that the value is truncated.
             let kept = value.len().min(KEPT_BYTES_MAX + 1);
             self.start.clear();
             self.start.extend_from_slice(&value[..kept]);

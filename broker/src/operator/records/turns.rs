@@ -1,4 +1,5 @@
-//! Lets one read of a node at a time look into payloads, which bounds their threads and their memory.
+//! Allows only one read per node at a time to inspect payloads, which bounds the threads and memory
+//! that searches use.
 
 use std::sync::Arc;
 
@@ -6,15 +7,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::probe::Probe;
 
-/// Two queues, each served in the order of arrival.
-pub(in crate::operator) struct Turns {
+/// Two FIFO semaphores that admit reads to payload inspection.
+pub(in crate::operator) struct InspectionGate {
     work: Arc<Semaphore>,
-    /// Searches and summaries pass it first, so a list waits behind at most one of them.
+    /// Searches and summaries acquire this semaphore before `work`, so a listing waits behind at
+    /// most one search.
     searches: Arc<Semaphore>,
 }
 
-/// Ends when it is dropped.
-pub(super) struct Turn {
+/// The permission to inspect payloads, released on drop.
+pub(super) struct InspectionPermit {
     _work: Option<OwnedSemaphorePermit>,
     _search: Option<OwnedSemaphorePermit>,
 }
@@ -26,7 +28,7 @@ async fn enter(queue: &Arc<Semaphore>, is_needed: bool) -> Option<OwnedSemaphore
     }
 }
 
-impl Default for Turns {
+impl Default for InspectionGate {
     fn default() -> Self {
         Self {
             work: Arc::new(Semaphore::new(1)),
@@ -35,12 +37,12 @@ impl Default for Turns {
     }
 }
 
-impl Turns {
-    /// A read that looks into no payload does not wait.
-    pub(super) async fn take(&self, probe: &Probe) -> Turn {
+impl InspectionGate {
+    /// Waits for a permit. A read that inspects no payload does not wait.
+    pub(super) async fn take(&self, probe: &Probe) -> InspectionPermit {
         let search = enter(&self.searches, probe.is_costly()).await;
         let work = enter(&self.work, probe.is_costly() || probe.shows_contents()).await;
-        Turn {
+        InspectionPermit {
             _work: work,
             _search: search,
         }
@@ -67,7 +69,7 @@ mod tests {
     #[test]
     fn a_list_that_decodes_waits_for_one_turn_of_a_search() {
         let (search, plain) = (probe(Some("a"), None), probe(None, None));
-        let (list, turns) = (probe(None, Some(Encoding::Auto)), Turns::default());
+        let (list, turns) = (probe(None, Some(Encoding::Auto)), InspectionGate::default());
         let running = turns.take(&search).now_or_never().expect("a free turn");
         let mut searching = Box::pin(turns.take(&search));
         let mut listing = Box::pin(turns.take(&list));

@@ -1,4 +1,4 @@
-//! A record as both protocols see it.
+//! Selects records, and converts each record to the Kafka view and the MQTT view.
 
 use std::sync::Arc;
 
@@ -15,16 +15,16 @@ use super::{
 };
 use crate::operator::api::{Decoded, Encoding, Excerpt, HEADERS_MAX, KafkaView, Record};
 
-/// What a record or a header costs in a page besides its bytes.
+/// The fixed size that each record and each header adds to a page.
 const OVERHEAD_BYTES: usize = 256;
 
-/// Selects and shows the records of one partition.
+/// Selects and converts the records of one partition.
 #[derive(Clone)]
 pub(super) struct Viewer {
     pub(super) id: PartitionId,
     pub(super) topic: Arc<Topic>,
     pub(super) lens: Arc<Lens>,
-    /// With it, only what a subscriber of this filter would get is selected.
+    /// If set, only records that a subscriber of this filter would receive are selected.
     pub(super) filter: Option<Arc<str>>,
     /// Whether MQTT subscribers get records of the topic.
     pub(super) has_mqtt: bool,
@@ -34,7 +34,7 @@ pub(super) struct Viewer {
     pub(super) probe: Arc<Probe>,
 }
 
-/// A record, and about how large its JSON is.
+/// A record with the approximate size of the record's JSON.
 pub(super) struct SizedRecord {
     pub(super) record: Record,
     pub(super) bytes: usize,
@@ -43,7 +43,7 @@ pub(super) struct SizedRecord {
 pub(super) fn excerpt(whole: &[u8], bytes_max: usize) -> Excerpt {
     let mut start = &whole[..whole.len().min(bytes_max)];
     let truncated = start.len() < whole.len();
-    // Text stays text if the cut falls inside a character.
+    // A cut inside a character is moved back, so that text stays valid UTF-8.
     if truncated
         && let Err(error) = std::str::from_utf8(start)
         && error.error_len().is_none()
@@ -57,7 +57,7 @@ pub(super) fn excerpt(whole: &[u8], bytes_max: usize) -> Excerpt {
     }
 }
 
-/// `None` for JSON, which needs no second copy.
+/// Renders a binary payload as JSON. Returns `None` for a JSON payload, which needs no second copy.
 pub(super) fn decoded((encoding, value): &(Encoding, Value), bytes_max: usize) -> Option<Decoded> {
     (*encoding != Encoding::Json).then(|| Decoded {
         encoding: *encoding,
@@ -66,7 +66,7 @@ pub(super) fn decoded((encoding, value): &(Encoding, Value), bytes_max: usize) -
 }
 
 impl Viewer {
-    /// Writes the record's MQTT topic to `name`, if it has one.
+    /// Writes the record's MQTT topic to `name`. Returns false if the record has no MQTT topic.
     pub(super) fn mqtt_name(
         &self,
         record: &RecordView<'_>,
@@ -76,7 +76,7 @@ impl Viewer {
         self.has_mqtt && self.lens.name(&self.topic, self.id, record, is_mqtt, name)
     }
 
-    /// Whether a record is wanted. `name` is working memory.
+    /// Whether a record matches the filter and the search. `name` is a scratch buffer.
     pub(super) fn selects(
         &self,
         record: &RecordView<'_>,
@@ -94,7 +94,8 @@ impl Viewer {
             && self.probe.accepts(record.value)
     }
 
-    /// Looks only at what the caller is shown, so that a match reveals nothing else.
+    /// Whether the record contains `text`. Only the parts visible to the caller are searched, so
+    /// that a match reveals nothing else.
     fn has_text(
         &self,
         record: &RecordView<'_>,
@@ -114,7 +115,7 @@ impl Viewer {
             || (self.mqtt_name(record, is_mqtt, name) && name.contains(text))
     }
 
-    /// The decoded payload and its fields, as far as the read asks for them.
+    /// Returns the decoded payload and the extracted fields, if the read requests either.
     fn contents(&self, record: &RecordView<'_>) -> (Option<Decoded>, Vec<Option<Excerpt>>) {
         let Probe {
             fields, encoding, ..
@@ -154,7 +155,7 @@ impl Viewer {
         let is_named = self.mqtt_name(record, is_mqtt, &mut name);
         bytes += name.len() + record.headers.len().min(HEADERS_MAX) * OVERHEAD_BYTES;
         if is_named {
-            // Properties are not cut.
+            // MQTT properties are never truncated.
             let size =
                 |(name, value): (&[u8], Option<&[u8]>)| name.len() + value.map_or(0, <[u8]>::len);
             bytes += record.headers.iter().map(size).sum::<usize>();
@@ -163,8 +164,10 @@ impl Viewer {
         let added = fields
             .iter()
             .flatten()
-            .chain(decoded.as_ref().map(|it| &it.json));
-        bytes += added.map(|it| it.bytes.min(self.bytes_max)).sum::<usize>();
+            .chain(decoded.as_ref().map(|shown| &shown.json));
+        bytes += added
+            .map(|part| part.bytes.min(self.bytes_max))
+            .sum::<usize>();
         let record = Record {
             topic: self.topic.name.clone(),
             partition: self.id.index.0,

@@ -1,14 +1,15 @@
-//! CBOR (RFC 8949). A tag is dropped, and its content is kept.
+//! Decodes CBOR (RFC 8949). A tag is dropped, and the tagged content is kept.
 
 use serde_json::{Map, Value};
 
-use super::{Input, binary, key, single, string};
+use super::{PayloadReader, binary, key, single, string};
 
-/// Ends an item of indefinite length.
+/// The byte that ends an item of indefinite length.
 const BREAK: u8 = 0xff;
 
-/// The major type, the additional information, and the argument unless the length is indefinite.
-fn head(input: &mut Input<'_>) -> Option<(u8, u8, Option<u64>)> {
+/// Reads an item's head: the major type, the additional information, and the argument, which is
+/// `None` for an indefinite length.
+fn head(input: &mut PayloadReader<'_>) -> Option<(u8, u8, Option<u64>)> {
     let [first] = input.array()?;
     let info = first & 0x1f;
     let argument = match info {
@@ -20,8 +21,9 @@ fn head(input: &mut Input<'_>) -> Option<(u8, u8, Option<u64>)> {
     Some((first >> 5, info, argument))
 }
 
-/// Whether a container has another element. `left` counts those of a definite length.
-fn has_next(input: &mut Input<'_>, left: &mut Option<u64>) -> bool {
+/// Whether a container has another element. `left` counts the remaining elements, and is `None` for
+/// an indefinite length.
+fn has_next(input: &mut PayloadReader<'_>, left: &mut Option<u64>) -> bool {
     match left {
         Some(0) => false,
         Some(count) => {
@@ -38,8 +40,8 @@ fn has_next(input: &mut Input<'_>, left: &mut Option<u64>) -> bool {
     }
 }
 
-/// The content of a byte string or a text string, which may come in chunks.
-fn content(input: &mut Input<'_>, major: u8, length: Option<u64>) -> Option<Vec<u8>> {
+/// Reads the content of a byte string or a text string, which may be chunked.
+fn content(input: &mut PayloadReader<'_>, major: u8, length: Option<u64>) -> Option<Vec<u8>> {
     if let Some(length) = length {
         return input.take(length).map(<[u8]>::to_vec);
     }
@@ -61,8 +63,8 @@ fn half(bits: u16) -> Value {
     Value::from(if bits >> 15 == 0 { size } else { -size })
 }
 
-/// One item of at most `depth` levels.
-pub(super) fn item(input: &mut Input<'_>, depth: usize) -> Option<Value> {
+/// Decodes one item with at most `depth` levels of nesting.
+pub(super) fn item(input: &mut PayloadReader<'_>, depth: usize) -> Option<Value> {
     input.count_item()?;
     let (major, info, mut argument) = head(input)?;
     Some(match (major, info) {

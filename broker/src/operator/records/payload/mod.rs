@@ -1,9 +1,9 @@
-//! Reads a payload as JSON, CBOR or MessagePack. Pure.
+//! Decodes a JSON, CBOR or MessagePack payload into a JSON value. The module does no I/O.
 //!
-//! All three become a JSON value. What JSON lacks is converted: bytes to base64 text, the keys of a
-//! map to text, and a number that is not finite to null. A length is never trusted for an allocation,
-//! and the size of the payload bounds the work. An item of one byte can take hundreds in memory, so
-//! the binary encodings also have a limit on items.
+//! Types that JSON lacks are converted: bytes to base64 text, map keys to text, and non-finite
+//! numbers to null. A declared length is never trusted for an allocation, and the size of the
+//! payload bounds the work. A one-byte item can take hundreds of bytes in memory, so the binary
+//! encodings also limit the number of items.
 
 mod cbor;
 mod msgpack;
@@ -19,24 +19,26 @@ use crate::operator::api::Encoding;
 
 /// A larger payload is not decoded.
 const BYTES_MAX: usize = 256 << 10;
-/// The levels of CBOR and MessagePack. The JSON parser has its own limit of 128.
+/// The maximum nesting in CBOR and MessagePack. The JSON parser has a separate limit of 128.
 const DEPTH_MAX: usize = 32;
-/// The items of CBOR and MessagePack: each key, each value and each container is one.
+/// The maximum number of items in CBOR and MessagePack. Each key, value and container counts as
+/// one.
 const ITEMS_MAX: usize = 32_768;
 
-struct Input<'a> {
-    /// The bytes that are not read yet.
+struct PayloadReader<'a> {
+    /// The unread bytes.
     rest: &'a [u8],
     items_left: usize,
 }
 
-/// The value and the encoding that it was found in; `None` if it is invalid or beyond the limits.
+/// Decodes a payload, and returns the actual encoding and the value. Returns `None` if the payload
+/// is invalid or exceeds a limit.
 pub(super) fn decode(bytes: &[u8], encoding: Encoding) -> Option<(Encoding, Value)> {
     if bytes.len() > BYTES_MAX {
         return None;
     }
-    let whole = |item: fn(&mut Input<'_>, usize) -> Option<Value>| {
-        let mut input = Input {
+    let whole = |item: fn(&mut PayloadReader<'_>, usize) -> Option<Value>| {
+        let mut input = PayloadReader {
             rest: bytes,
             items_left: ITEMS_MAX,
         };
@@ -51,7 +53,8 @@ pub(super) fn decode(bytes: &[u8], encoding: Encoding) -> Option<(Encoding, Valu
     Some((encoding, value?))
 }
 
-/// Almost any short run of bytes is a scalar of a binary encoding, so only maps and arrays count.
+/// Detects the encoding from the first bytes. Almost any short byte sequence is a valid binary
+/// scalar, so only binary maps and arrays are recognised.
 fn detect(bytes: &[u8]) -> Option<(Encoding, Value)> {
     let candidates: &[Encoding] = match bytes {
         [0x80..=0x9f, ..] => &[Encoding::Msgpack, Encoding::Cbor],
@@ -62,7 +65,7 @@ fn detect(bytes: &[u8]) -> Option<(Encoding, Value)> {
     candidates.iter().find_map(|one| decode(bytes, *one))
 }
 
-/// The value at a path such as `cells.0.volts`. The path `.` is the whole value.
+/// Returns the value at a path such as `cells.0.volts`. The path `.` is the whole value.
 pub(super) fn field<'a>(mut value: &'a Value, mut path: &str) -> Option<&'a Value> {
     if path == "." {
         return Some(value);
@@ -72,7 +75,7 @@ pub(super) fn field<'a>(mut value: &'a Value, mut path: &str) -> Option<&'a Valu
         _ => parent.get(name),
     };
     loop {
-        // A key may have dots of its own.
+        // A key may itself contain dots.
         if let Some(found) = child(value, path) {
             return Some(found);
         }
@@ -81,7 +84,7 @@ pub(super) fn field<'a>(mut value: &'a Value, mut path: &str) -> Option<&'a Valu
     }
 }
 
-/// A string without its quotes, and anything else as JSON.
+/// Formats a string without quotes, and any other value as JSON.
 pub(super) fn text(value: &Value) -> Cow<'_, str> {
     match value {
         Value::String(text) => Cow::Borrowed(text),
@@ -89,7 +92,8 @@ pub(super) fn text(value: &Value) -> Cow<'_, str> {
     }
 }
 
-/// A number, also one in a string, as many devices send it.
+/// Returns the value as a number. A number inside a string is accepted, because many devices send
+/// that form.
 pub(super) fn number(value: &Value) -> Option<serde_json::Number> {
     match value {
         Value::Number(number) => Some(number.clone()),
@@ -98,7 +102,8 @@ pub(super) fn number(value: &Value) -> Option<serde_json::Number> {
     }
 }
 
-/// A map or an array is no key: its text would be escaped again at each level, and double each time.
+/// Converts a map key to text. A map or an array is rejected as a key, because the text would be
+/// escaped again at each level and double in size.
 fn key(value: &Value) -> Option<String> {
     (!value.is_object() && !value.is_array()).then(|| text(value).into_owned())
 }
@@ -111,16 +116,17 @@ fn string(bytes: &[u8]) -> Option<Value> {
     std::str::from_utf8(bytes).ok().map(Value::from)
 }
 
-/// By way of its shortest digits, so that 21.3 does not become 21.299999237060547.
+/// Widens an `f32` through the shortest decimal form, so that 21.3 does not become
+/// 21.299999237060547.
 fn single(number: f32) -> Value {
     let widened = number.to_string().parse::<f64>();
     widened.map_or(Value::Null, Value::from)
 }
 
-// === impl Input ===
+// === impl PayloadReader ===
 
-impl<'a> Input<'a> {
-    /// `None` if the item is one too many.
+impl<'a> PayloadReader<'a> {
+    /// Counts one item. Returns `None` if the limit is exceeded.
     fn count_item(&mut self) -> Option<()> {
         self.items_left = self.items_left.checked_sub(1)?;
         Some(())
@@ -136,13 +142,13 @@ impl<'a> Input<'a> {
         self.take(N as u64)?.try_into().ok()
     }
 
-    /// A big-endian number of up to eight bytes.
+    /// Reads a big-endian number of up to eight bytes.
     fn unsigned(&mut self, length: u64) -> Option<u64> {
         let bytes = self.take(length)?.iter();
         Some(bytes.fold(0, |number, byte| (number << 8) | u64::from(*byte)))
     }
 
-    /// Bytes that follow their length, which has `width` bytes.
+    /// Reads bytes that follow a length prefix of `width` bytes.
     fn prefixed(&mut self, width: u64) -> Option<&'a [u8]> {
         let length = self.unsigned(width)?;
         self.take(length)

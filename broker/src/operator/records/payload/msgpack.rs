@@ -1,10 +1,10 @@
-//! MessagePack. An extension becomes an object with its `type` and its `base64` bytes.
+//! Decodes MessagePack. An extension becomes an object with the fields `type` and `base64`.
 
 use serde_json::{Map, Value, json};
 
-use super::{Input, binary, key, single, string};
+use super::{PayloadReader, binary, key, single, string};
 
-fn array(input: &mut Input<'_>, count: u64, depth: usize) -> Option<Value> {
+fn array(input: &mut PayloadReader<'_>, count: u64, depth: usize) -> Option<Value> {
     let (depth, mut items) = (depth.checked_sub(1)?, Vec::new());
     for _ in 0..count {
         items.push(item(input, depth)?);
@@ -12,7 +12,7 @@ fn array(input: &mut Input<'_>, count: u64, depth: usize) -> Option<Value> {
     Some(Value::Array(items))
 }
 
-fn object(input: &mut Input<'_>, count: u64, depth: usize) -> Option<Value> {
+fn object(input: &mut PayloadReader<'_>, count: u64, depth: usize) -> Option<Value> {
     let (depth, mut map) = (depth.checked_sub(1)?, Map::new());
     for _ in 0..count {
         map.insert(key(&item(input, depth)?)?, item(input, depth)?);
@@ -20,17 +20,17 @@ fn object(input: &mut Input<'_>, count: u64, depth: usize) -> Option<Value> {
     Some(Value::Object(map))
 }
 
-fn extension(input: &mut Input<'_>, length: u64) -> Option<Value> {
+fn extension(input: &mut PayloadReader<'_>, length: u64) -> Option<Value> {
     let kind = i8::from_be_bytes(input.array()?);
     let bytes = binary(input.take(length)?);
     Some(json!({ "type": kind, "base64": bytes }))
 }
 
-/// One item of at most `depth` levels.
-pub(super) fn item(input: &mut Input<'_>, depth: usize) -> Option<Value> {
+/// Decodes one item with at most `depth` levels of nesting.
+pub(super) fn item(input: &mut PayloadReader<'_>, depth: usize) -> Option<Value> {
     input.count_item()?;
     let [first] = input.array()?;
-    // The markers of one kind follow each other, and each has twice the width of the one before.
+    // The markers of one kind are consecutive, and each has twice the width of the previous marker.
     let width = |narrowest: u8| 1_u64 << (first - narrowest);
     Some(match first {
         0x00..=0x7f | 0xe0..=0xff => Value::from(first.cast_signed()),
