@@ -2,9 +2,9 @@
 
 use crate::node::Config;
 
-/// By default, all journals together take at most the disk size divided by this number.
+/// The divisor of the disk size that caps the default total size of all journals.
 const JOURNALS_PART: u64 = 32;
-/// By default, the free-space reserve is at most the disk size divided by this number.
+/// The divisor of the disk size that caps the default free-space reserve.
 const RESERVE_PART: u64 = 16;
 
 impl Config {

@@ -43,9 +43,9 @@ words!(ShareStrategy {
 /// The encoding of numeric record headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NumberHeaders {
-    /// Big-endian.
+    /// Big-endian bytes.
     Binary,
-    /// Decimal.
+    /// Decimal digits in ASCII.
     Text,
 }
 

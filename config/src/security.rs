@@ -10,13 +10,13 @@ use crate::{
 /// A SASL mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SaslMechanism {
-    /// RFC 4616.
+    /// SASL PLAIN (RFC 4616).
     Plain,
-    /// RFC 7677.
+    /// SCRAM with SHA-256 (RFC 7677).
     ScramSha256,
-    /// RFC 5802 with SHA-512.
+    /// SCRAM (RFC 5802) with SHA-512.
     ScramSha512,
-    /// RFC 7628, with a JWT.
+    /// OAUTHBEARER (RFC 7628), with a JWT.
     OauthBearer,
 }
 

@@ -12,7 +12,6 @@ use std::{
 pub enum ConfigKind {
     /// `true` or `false`.
     Boolean = 1,
-    /// Text.
     String = 2,
     /// A signed 32-bit integer.
     Int = 3,
