@@ -131,7 +131,7 @@ impl Machine {
             .and_then(|instance| self.static_members.get(instance))
             .and_then(|id| self.members.remove(id));
         if let Some(holder) = holder {
-            self.replace_static(now, token, request, (holder, new_member_id));
+            self.replace_static(now, token, request, holder, new_member_id);
             return Ok(());
         }
         if request.instance_id.is_some() || !request.require_member_id {
@@ -205,15 +205,15 @@ impl Machine {
 
     /// Handles a static member that joins without a member id. The previous holder of the instance
     /// id is fenced, and replaced under the new member id. The caller has already removed the
-    /// holder from `members`.
+    /// holder, `member`, from `members`.
     fn replace_static(
         &mut self,
         now: Clocks,
         token: Token,
         request: &JoinRequest,
-        replacement: (Member, String),
+        mut member: Member,
+        new_id: String,
     ) {
-        let (mut member, new_id) = replacement;
         let fenced = ErrorCode::FencedInstanceId;
         if let Some(older) = member.awaiting_join.take() {
             self.out
