@@ -12,15 +12,11 @@ use mainstem_kafka_server::KafkaServer;
 pub use mainstem_kafka_server::{DecodeError, KafkaError, client, decode_request};
 use mainstem_net::Handler;
 
-/// What the protocol is started with.
+/// The dependencies of the protocol.
 pub struct KafkaDeps {
-    /// The outside world.
     pub env: Env,
-    /// The node's configuration.
     pub config: Arc<Config>,
-    /// What answers.
     pub broker: Broker,
-    /// Where metrics are registered.
     pub registry: prometheus::Registry,
 }
 

@@ -1,11 +1,12 @@
-//! Authorization of a request: which operation on which resource.
+//! Authorization of requests.
 //!
-//! Each row of the API table states its [`Access`]. Handlers name the resources, in the order in
-//! which Kafka checks them, and always before they reveal whether a resource exists. Without
+//! Each row of the API table states the API's [`Access`]. Handlers name the resources, in the order
+//! in which Kafka checks them, and always before revealing whether a resource exists. Without
 //! security every check passes, except that the stored credentials stay closed.
 //!
-//! A broker method that takes the caller checks it. Its handler checks first only where Kafka's order
-//! or response needs that, and does not pass on what it has denied: a denial is audited once.
+//! A broker method that takes the caller checks the caller's rights. The handler checks first only
+//! where Kafka's order or response needs that. The handler then does not pass on the denied
+//! resources, so that a denial is audited once.
 
 use mainstem_broker_kafka::{
     ErrorCode, Rights,
@@ -24,10 +25,10 @@ const CLUSTER_OPERATIONS: i32 = 0b1_1111_1010_0000;
 /// WRITE and DESCRIBE, as bits.
 const TRANSACTIONAL_ID_OPERATIONS: i32 = 0b1_0001_0000;
 
-/// What a client needs to be served by an API.
+/// The authentication and authorization that an API requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// Nothing: the API is part of the login.
+    /// Nothing is required, because the API is part of the login.
     Open,
     /// A login, and no ACL.
     Login,
@@ -38,12 +39,12 @@ pub(crate) enum Access {
 // === impl Call ===
 
 impl Call<'_> {
-    /// `None` without security.
+    /// The authorizer, or `None` without security.
     pub(crate) fn authorizer(&self) -> Option<&Authorizer> {
         Some(self.broker().security()?.authorizer())
     }
 
-    /// What the caller may do.
+    /// The caller's rights.
     pub(crate) fn rights(&self) -> Rights<'_> {
         self.broker().core().rights(self.caller)
     }
@@ -79,7 +80,8 @@ impl Call<'_> {
         }
     }
 
-    /// Whether an operation is allowed, without audit: to filter a list, or for a first try.
+    /// Whether an operation is allowed. Writes no audit entry, so this suits filtering a list, or a
+    /// first try.
     pub(crate) fn allows(&self, operation: Operation, resource: Resource<'_>) -> bool {
         self.authorizer()
             .is_none_or(|acls| acls.allows(self.caller, operation, resource))

@@ -1,4 +1,5 @@
-//! The APIs that we serve: one table that negotiation, the gate, dispatch and the metrics share.
+//! The table of served APIs, which version negotiation, the size gate, dispatch and the metrics
+//! share.
 
 use kafka_protocol::{messages as m, messages::ApiKey};
 use mainstem_broker_kafka::security::Operation::{
@@ -20,21 +21,19 @@ const NEVER: i16 = i16::MAX;
 /// An API that we serve.
 #[derive(Debug)]
 pub(crate) struct Api {
-    /// Its key.
     pub(crate) key: ApiKey,
-    /// Kafka's name of it; the value of the metric label `api`.
+    /// Kafka's name of the API, which is the value of the metric label `api`.
     pub(crate) name: &'static str,
     /// The lowest version that is served.
     pub(crate) min: i16,
-    /// The highest version that is told and served.
+    /// The highest version that is advertised and served.
     pub(crate) max: i16,
     /// The first version with compact lengths and tagged fields, in header and body.
     pub(crate) flexible_from: i16,
     /// The shape of the request.
     pub(crate) schema: &'static Struct,
-    /// What a client needs to be served.
     pub(crate) access: Access,
-    /// How a gateway serves it.
+    /// The way in which a gateway serves the API.
     pub(crate) route: Route,
 }
 
@@ -42,7 +41,7 @@ pub(crate) struct Api {
 macro_rules! apis {
     ($($key:ident $min:literal..=$max:literal, $flexible_from:expr, $schema:ident, $access:expr,
        $route:expr;)*) => {
-        /// Everything that is served. Advertised is what works and nothing else.
+        /// All served APIs. Only APIs and versions that work are advertised.
         pub(crate) static APIS: &[Api] = &[$(Api {
             key: ApiKey::$key,
             name: stringify!($key),
@@ -56,8 +55,9 @@ macro_rules! apis {
     };
 }
 
-// The API and its versions, the first flexible version, the schema, what a client needs, and the
-// route at a gateway. A gateway serves Fetch locally, from its tails, replicas and the store.
+// The columns are the API with its versions, the first flexible version, the schema, the required
+// access, and the route at a gateway. A gateway serves Fetch locally, from its tails, replicas and
+// the store.
 apis! {
     Produce 3..=13, 9, PRODUCE, Needs(Write), Pipeline;
     Fetch 4..=18, 12, FETCH, Needs(Read), Local;
@@ -137,7 +137,7 @@ apis! {
     ShareAcknowledge 1..=2, 0, SHARE_ACKNOWLEDGE, Needs(Read), Relay(share::serve);
 }
 
-/// The API with this key and its place in [`APIS`].
+/// Returns the API with this key, and the API's index in [`APIS`].
 pub(crate) fn find(key: i16) -> Option<(usize, &'static Api)> {
     APIS.iter()
         .enumerate()

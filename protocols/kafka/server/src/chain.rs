@@ -1,4 +1,5 @@
-//! Responses as chains of slices, and their vectored writing.
+//! A response is kept as a chain of slices and sent with vectored writes, so that records are not
+//! copied.
 
 use std::{
     collections::VecDeque,
@@ -11,14 +12,16 @@ use mainstem_broker_kafka::charge_work;
 use mainstem_env::{Env, Timer};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
-/// The most slices that one write takes (`IOV_MAX` on Linux). Small batches lie in the tail cache
-/// one by one: with 64 of 1 KiB to a write a third of the CPU time went into system calls.
+/// The most slices in one write (`IOV_MAX` on Linux). The tail cache holds small batches
+/// separately, and with 64 slices of 1 KiB per write, system calls take a third of the CPU time.
 const WRITE_SLICES_MAX: usize = 1024;
 
-/// One response of many batches must not leave its room to a connection that falls silent.
+/// The slice capacity that is kept after a write, so that an idle connection does not keep the
+/// capacity of one large response.
 const IDLE_PIECES_MAX: usize = 32;
 
-/// A client that takes no byte for this long is closed: its responses hold memory.
+/// A connection whose client reads no byte for this long is closed, because unwritten responses
+/// hold memory.
 const WRITE_STALL_MAX: Duration = Duration::from_secs(60);
 
 /// Bytes to be written one after the other.
@@ -45,12 +48,12 @@ impl Chain {
         self.pieces.extend(other.pieces);
     }
 
-    /// Total length.
+    /// The total length in bytes.
     pub(crate) fn len(&self) -> usize {
         self.bytes
     }
 
-    /// The content in one buffer.
+    /// Copies the content into one buffer.
     pub(crate) fn to_bytes(&self) -> Bytes {
         self.pieces.iter().flatten().copied().collect()
     }
@@ -81,7 +84,7 @@ impl Chain {
             charge_work(written).await;
         }
         self.pieces.shrink_to(IDLE_PIECES_MAX);
-        // TLS keeps what the socket did not take.
+        // TLS buffers the bytes that the socket did not accept.
         timer
             .timeout(env, WRITE_STALL_MAX, stream.flush())
             .await
@@ -111,7 +114,6 @@ impl From<Bytes> for Chain {
 
 #[cfg(test)]
 impl Chain {
-    /// All pieces.
     pub(crate) fn pieces(&self) -> impl Iterator<Item = &Bytes> {
         self.pieces.iter()
     }

@@ -1,5 +1,5 @@
-//! The client's side of the wire, for links: frames of requests, and responses behind the same gate as
-//! the requests that we serve. Sans I/O.
+//! The client side of the Kafka protocol, for links. This module encodes request frames, and
+//! decodes responses behind the same gate as served requests. It does no I/O.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::{
@@ -16,12 +16,12 @@ const NEVER: i16 = i16::MAX;
 
 /// A request that a link sends.
 pub trait Call: Request {
-    /// Its versions and its response.
+    /// The request's versions and the schema of the response.
     const SHAPE: Shape;
 }
 
-/// The versions of an API that a link speaks. Kafka 1.0 has the lowest of each, except of CreateTopics,
-/// which takes the broker's defaults from Kafka 2.4.
+/// The versions of an API that a link supports. Kafka 1.0 has the lowest version of each API except
+/// CreateTopics, which needs Kafka 2.4 to use the broker's defaults.
 #[derive(Debug, Clone, Copy)]
 pub struct Shape {
     /// The API's name.
@@ -34,13 +34,13 @@ pub struct Shape {
     pub(crate) response: &'static Struct,
 }
 
-/// Why a request was not encoded, or a response not decoded.
+/// The reason why a request was not encoded, or a response not decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The codec rejects a field of the request.
     #[error("failed to encode a {0} request: {1}")]
     Request(&'static str, String),
-    /// The response is not what the protocol says, or belongs to another request.
+    /// The response violates the protocol, or belongs to another request.
     #[error("malformed {0} response")]
     Response(&'static str),
 }
@@ -71,7 +71,7 @@ calls! {
     "Fetch" FetchRequest 4..=13, 12, FETCH;
 }
 
-/// The frame of a request, with its length.
+/// Encodes a request as a frame, including the length prefix.
 ///
 /// # Errors
 /// `version` lacks a field that is set, or a field is too long.
@@ -99,10 +99,10 @@ pub fn encode<R: Call>(
     Ok(frame.freeze())
 }
 
-/// The response to the request with `correlation_id`. `frame` is without its length.
+/// Decodes the response to the request with `correlation_id`. `frame` excludes the length prefix.
 ///
 /// # Errors
-/// [`CallError::Response`]. Nothing has then been allocated for a count that the bytes do not back.
+/// [`CallError::Response`]. No memory is allocated for a count that exceeds the actual bytes.
 pub fn decode<R: Call>(
     version: i16,
     correlation_id: i32,

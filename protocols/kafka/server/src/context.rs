@@ -1,4 +1,4 @@
-//! What the handlers of all connections share, and what one request carries.
+//! The state that all handlers share, and the context of one request.
 
 use std::sync::{Arc, OnceLock};
 
@@ -13,54 +13,54 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     api::{APIS, Api},
-    fetch::{kept::Kept, session::FetchSessions},
+    fetch::{kept::KeptLookups, session::FetchSessions},
     memory::MemoryPool,
     metrics::Metrics,
     rejections::{ErrorLog, Rejection},
     throttle::Throttle,
 };
 
-/// What all connections share.
+/// The state that all connections share.
 pub(crate) struct Context {
     pub(crate) env: Env,
     pub(crate) config: Arc<Config>,
     pub(crate) broker: KafkaBroker,
     pub(crate) metrics: Metrics,
     pub(crate) sessions: FetchSessions,
-    /// The memory of requests that are being read or worked on.
+    /// The memory of requests that are being read or served.
     pub(crate) requests: MemoryPool,
     /// The memory of records that are read for fetches and not yet written to the socket.
     pub(crate) responses: ByteBudget,
     /// Held while a client's regular expression runs.
     pub(crate) matching: Arc<tokio::sync::Mutex<()>>,
-    /// The way to the brokers, at a gateway.
+    /// At a gateway, the tunnels to the brokers.
     pub(crate) tunnels: Tunnels,
-    /// Keeps relayed batches in order, at a broker.
+    /// At a broker, keeps relayed batches in order.
     pub(crate) fence: GatewayFence,
 }
 
-/// One request, as its handler sees it.
+/// The context in which a handler serves one request.
 pub(crate) struct Call<'a> {
     pub(crate) context: &'a Context,
     pub(crate) caller: &'a Caller,
-    /// The name of the listener that its connection came through.
+    /// The name of the connection's listener.
     pub(crate) listener: &'a Arc<str>,
-    /// Where its client is connected, if a gateway relays it.
+    /// The client's connection at the gateway, if a gateway relays the request.
     pub(crate) origin: Option<&'a Origin>,
-    /// The place of the API in the table.
+    /// The index of the API in the table.
     pub(crate) api: usize,
     pub(crate) version: i16,
-    /// Cancelled when the node drains: whoever waits answers at once.
+    /// Cancelled when the node drains. A waiting handler then answers at once.
     pub(crate) drain: &'a CancellationToken,
     pub(crate) errors: ErrorLog,
     pub(crate) throttle: Throttle<'a>,
-    /// Whether its connection has sent a Fetch request before.
+    /// Whether the connection has sent a Fetch request before.
     pub(crate) has_fetched: bool,
-    /// For a Fetch: whether the node has the memory to let it wait for records.
+    /// For a Fetch: whether the node has the memory to let the request wait for records.
     pub(crate) may_park: bool,
-    /// What the last Fetch of its connection has left.
-    pub(crate) kept: &'a Kept,
-    /// What ties share sessions to its connection.
+    /// The partitions that the connection's last Fetch has looked up.
+    pub(crate) kept: &'a KeptLookups,
+    /// The handle that ties share sessions to the connection.
     pub(crate) share: &'a ShareConnection,
     /// See [`Call::view`].
     pub(crate) view: OnceLock<Option<GatewayView>>,
@@ -69,18 +69,18 @@ pub(crate) struct Call<'a> {
 // === impl Call ===
 
 impl Call<'_> {
-    /// The broker.
     pub(crate) fn broker(&self) -> &KafkaBroker {
         &self.context.broker
     }
 
-    /// At a gateway, the nodes that the response may name. It stays the same for the whole request.
+    /// At a gateway, returns the nodes that the response may name. The view is fixed for the whole
+    /// request.
     pub(crate) fn view(&self) -> Option<&GatewayView> {
         let view = || self.broker().gateway_view(self.listener);
         self.view.get_or_init(view).as_ref()
     }
 
-    /// The cluster as the client is to see it.
+    /// The cluster as advertised to this client.
     pub(crate) fn cluster(&self) -> ClusterInfo {
         match self.view() {
             Some(view) => view.cluster(&self.broker().image()),
@@ -88,7 +88,8 @@ impl Call<'_> {
         }
     }
 
-    /// The same call for a part of the request, which is charged as a whole.
+    /// Returns a copy of the call without quotas, for one part of a request that is charged as a
+    /// whole.
     pub(crate) fn unmetered(&self) -> Self {
         Self {
             errors: ErrorLog::default(),
@@ -103,7 +104,7 @@ impl Call<'_> {
         &APIS[self.api]
     }
 
-    /// The number of an error code for the response; errors are counted and logged on the way.
+    /// Returns the number of an error code for the response, and counts and logs the error.
     pub(crate) fn code(&self, code: ErrorCode) -> i16 {
         self.report(code, None, code.text())
     }
@@ -118,7 +119,7 @@ impl Call<'_> {
         self.report(code, Some(resource), cause)
     }
 
-    /// As [`Call::code`], for an error that explains itself.
+    /// As [`Call::code`], for an error that has its own message.
     pub(crate) fn code_of(&self, error: &TopicError) -> i16 {
         self.report(error.code, None, &error.message)
     }

@@ -1,7 +1,7 @@
 //! Frames: a big-endian 32-bit length and that many bytes.
 //!
-//! A length is a claim. Memory is taken from the node's budget, and then from the allocator, in
-//! steps as bytes arrive: a claim of 100 MiB that is never made good costs one small step.
+//! A length is only a claim. Memory is taken from the node's budget, and then from the allocator,
+//! in steps as bytes arrive. So a claim of 100 MiB whose bytes never arrive costs one small step.
 
 use std::{io, time::Duration};
 
@@ -16,28 +16,28 @@ use crate::memory::{ConnectionMemory, MemoryPool, RequestMemory};
 pub(crate) const LENGTH_BYTES: usize = 4;
 /// The smallest frame: API key, version and correlation id.
 const FRAME_BYTES_MIN: usize = 8;
-/// What one read may take before the length of the next frame is known. Requests that are smaller
-/// come with their length, often several of them, in one system call.
+/// The size of a read before the next frame's length is known. Smaller requests arrive together
+/// with their length in one system call, often several at a time.
 const AHEAD_BYTES: usize = 4096;
-/// The first piece of memory for a frame, taken before any of its bytes is seen.
+/// The first allocation for a frame, made before any of the frame's bytes is seen.
 const STEP_BYTES: usize = 64 << 10;
-/// Each further piece is at most this many times what has arrived.
+/// Each further allocation is at most this many times the bytes that have arrived.
 const STEP_FACTOR: usize = 3;
-/// So much of the frame before counts as having arrived: a producer's requests of 1 MiB are read into one
-/// piece, not moved twice as they grow.
+/// The most bytes of the previous frame that count as having arrived. So a producer's requests of 1
+/// MiB are read into one allocation, instead of being moved twice as they grow.
 const EARNED_BYTES_MAX: usize = 384 << 10;
-/// A frame that has begun must go on within this time: its memory is held meanwhile.
+/// The longest pause within a frame, whose memory is held meanwhile.
 const STALL_MAX: Duration = Duration::from_secs(30);
 
 /// One frame without its length.
 pub(crate) struct Frame {
     /// Header and body of a request.
     pub(crate) bytes: Bytes,
-    /// What holds its place in the budget.
+    /// The frame's reservation in the memory budget.
     pub(crate) memory: RequestMemory,
 }
 
-/// Why there is no further frame.
+/// The reason why there is no further frame.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FrameError {
     /// The client closed between frames.
@@ -46,16 +46,16 @@ pub(crate) enum FrameError {
     /// The client closed within a frame.
     #[error("connection closed in the middle of a request")]
     Truncated,
-    /// Not a length of a request.
+    /// The length is out of range for a request.
     #[error("invalid request size: {0} bytes is too short or exceeds socket.request.max.bytes")]
     Length(i32),
-    /// Not a length of a frame of a login.
+    /// The length is out of range for a login frame.
     #[error("invalid request size before login: {0} bytes exceeds sasl.server.max.receive.size")]
     LoginLength(i32),
-    /// No request for as long as a connection may be idle.
+    /// No request arrived within the idle timeout.
     #[error("connection idle timeout")]
     Idle,
-    /// A request that did not go on.
+    /// The rest of a request did not arrive in time.
     #[error("timed out reading the rest of a request")]
     Stalled,
     /// The socket failed.
@@ -63,7 +63,7 @@ pub(crate) enum FrameError {
     Io(#[from] io::Error),
 }
 
-/// What frames a connection may send.
+/// The limits on a connection's frames.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FrameLimits {
     /// `socket.request.max.bytes`.
@@ -90,7 +90,7 @@ pub(crate) struct FrameReader<R> {
 // === impl FrameReader ===
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
-    /// Frames of `stream`.
+    /// Creates a reader that takes the memory of frames from `pool`.
     pub(crate) fn new(env: Env, stream: R, limits: FrameLimits, pool: &MemoryPool) -> Self {
         Self {
             env,
@@ -105,13 +105,13 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// The memory of a request that holds none.
+    /// Returns an empty memory reservation.
     pub(crate) fn empty_memory(&self) -> RequestMemory {
         self.memory.request()
     }
 
-    /// The next frame. Not cancel-safe within a frame: after a cancelled call the connection must
-    /// be closed.
+    /// Reads the next frame. Not cancel-safe within a frame: after a cancelled call the connection
+    /// must be closed.
     pub(crate) async fn next(&mut self) -> Result<Frame, FrameError> {
         let claimed = self.length().await?;
         let length = usize::try_from(claimed)
@@ -126,7 +126,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 memory.grow(step).await;
                 body.reserve_exact(step);
             }
-            // The capacity may be more than was asked for; the frame is not.
+            // The capacity may exceed the requested size, but the read must not go past the frame.
             let room = body.capacity().min(length) - body.len();
             self.fill(&mut body, room).await?;
         }
@@ -137,8 +137,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         })
     }
 
-    /// The next frame of a login: a request, or a raw SASL token, which may be empty. It takes
-    /// nothing from the pool, so that clients without a login cannot hold up those with one.
+    /// Reads the next frame of a login: a request, or a raw SASL token, which may be empty. Takes
+    /// no memory from the pool, so that unauthenticated clients cannot hold up authenticated ones.
     pub(crate) async fn next_of_login(&mut self, bytes_max: usize) -> Result<Bytes, FrameError> {
         let claimed = self.length().await?;
         let length = usize::try_from(claimed)
@@ -163,7 +163,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Waits until a further request begins, or the client closes the connection. Cancel-safe.
+    /// Returns true when a further request begins, or false when the client closes the connection.
+    /// Cancel-safe.
     pub(crate) async fn continues(&mut self) -> bool {
         if self.start == self.end {
             match self.stream.read(&mut self.ahead[..]).await {
@@ -225,7 +226,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 }
 
-/// How much more memory a frame gets that has no room for its `missing` bytes.
+/// The size of the next allocation for a frame that has no room for its `missing` bytes.
 fn step_bytes(missing: usize, arrived: usize) -> usize {
     arrived
         .saturating_mul(STEP_FACTOR)

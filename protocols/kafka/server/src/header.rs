@@ -7,21 +7,21 @@ use crate::{
     wire::{DecodeError, Reader},
 };
 
-/// What every request begins with, whatever its version.
+/// The start of a request header, which is the same in all versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Prefix {
     /// The API key.
     pub(crate) key: i16,
-    /// Its version.
+    /// The API version.
     pub(crate) version: i16,
-    /// What the response carries back.
+    /// The correlation id, which the response repeats.
     pub(crate) correlation: i32,
 }
 
 /// The rest of a request header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// Where the body is in the frame.
+    /// The position of the body in the frame.
     pub(crate) body: Range<usize>,
 }
 
@@ -42,10 +42,11 @@ impl Prefix {
 // === impl Header ===
 
 impl Header {
-    /// What the client calls itself; empty if it says nothing. Needs no API and no version: the client
-    /// id keeps its old form in flexible headers, so that a broker of any age can read it (KIP-482).
+    /// Reads the client id; empty if null. Needs no API and no version, because the client id keeps
+    /// its old encoding in flexible headers so that any broker can read it (KIP-482).
     pub(crate) fn client_id(frame: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
-        // As in Kafka, bytes that are not UTF-8 are replaced: C clients send what they were given.
+        // As in Kafka, invalid UTF-8 is replaced, because C clients send whatever bytes they were
+        // given.
         Self::read_client_id(&mut Reader::new(frame)).map(String::from_utf8_lossy)
     }
 

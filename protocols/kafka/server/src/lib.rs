@@ -1,24 +1,25 @@
-//! The Kafka protocol: what unmodified Kafka clients speak to the broker.
+//! The server of the Kafka protocol, for unmodified Kafka clients.
 //!
-//! A connection is framed ([`frame`]), each request is found in the table of what is served
-//! ([`api`]), bounded before anything is decoded ([`bounded`]), decoded, and answered by one file
-//! per API family ([`handlers`]). Responses leave in the order of the requests ([`connection`]).
-//! Handlers check the caller's rights ([`access`]) and charge its quotas ([`throttle`]).
-//! The hot paths are our own: Produce is decoded into slices of its frame ([`produce`]), Fetch
-//! responses are chains of slices of the log ([`fetch`]). A gateway relays what it cannot serve
-//! to the same handlers at the brokers ([`gateway`]).
+//! A connection is split into frames ([`frame`]). Each request is looked up in the table of served
+//! APIs ([`api`]), bounded before anything is decoded ([`bounded`]), decoded, and answered by one
+//! file per API family ([`handlers`]). Responses leave in the order of the requests
+//! ([`connection`]). Handlers check the caller's rights ([`access`]) and charge the caller's quotas
+//! ([`throttle`]). The hot paths have their own codecs: Produce is decoded into slices of the frame
+//! ([`produce`]), and Fetch responses are chains of slices of the log ([`fetch`]). A gateway relays
+//! the requests that it cannot serve to the same handlers at the brokers ([`gateway`]).
 //!
 //! Invariants:
-//! - Nothing is allocated for a claim: lengths and counts are checked against bytes that are there.
-//! - A response leaves only after those of all earlier requests of its connection.
-//! - What outlives its request never keeps a frame alive.
+//! - No memory is allocated for a claim: lengths and counts are checked against the actual bytes.
+//! - A response leaves only after the responses to all earlier requests of the connection.
+//! - Data that outlives a request never keeps the frame alive.
 //! - Nothing waits by polling: long polls sleep on the partitions' own wake-ups.
-//! - Before its login, a connection has only ApiVersions and SASL decoded, and no shared memory.
-//! - A connection yields after a bounded amount of work, and small requests wait for no shared memory.
-//! - Only what works is advertised.
+//! - Before the login, only ApiVersions and SASL are decoded, and no shared memory is used.
+//! - A connection yields after a bounded amount of work, and small requests wait for no shared
+//!   memory.
+//! - Only APIs and versions that work are advertised.
 //!
-//! What may not live here: anything that MQTT would need too (that is the broker's), storage, and
-//! decisions about topics, groups or offsets.
+//! This crate must not contain storage, decisions about topics, groups or offsets, or anything that
+//! MQTT would need too. All of that belongs to the broker.
 
 mod access;
 mod api;
@@ -54,7 +55,7 @@ use crate::{
 
 pub use crate::wire::DecodeError;
 
-/// Why the protocol does not start.
+/// The reason why the server does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum KafkaError {
     /// A metric could not be registered.
@@ -71,7 +72,7 @@ pub struct KafkaServer {
 // === impl KafkaServer ===
 
 impl KafkaServer {
-    /// Prepares the protocol; nothing runs until a connection comes, from a client or a gateway.
+    /// Creates the server. Nothing runs until a client or a gateway connects.
     pub fn new(
         env: Env,
         config: Arc<Config>,
@@ -103,8 +104,8 @@ impl KafkaServer {
         Ok(Self { context })
     }
 
-    /// What the listener of this name hands its connections to: their clients are told where brokers
-    /// have the listener of the same name.
+    /// Returns the connection handler for the named listener. Responses advertise the brokers'
+    /// addresses for the listener of the same name.
     pub fn handler(&self, listener: &str) -> Handler {
         let context = self.context.clone();
         let listener: Arc<str> = Arc::from(listener);
@@ -115,10 +116,10 @@ impl KafkaServer {
     }
 }
 
-/// Reads a request as a connection would, and throws it away: the entry point of fuzzing, and of
-/// the test that counts allocations.
+/// Decodes a request as a connection would, and discards the result. This is the entry point for
+/// fuzzing, and for the test that counts allocations.
 ///
-/// `frame` is a frame without its length.
+/// `frame` excludes the length prefix.
 pub fn decode_request(frame: Bytes) -> Result<(), DecodeError> {
     handlers::decode_only(frame)
 }

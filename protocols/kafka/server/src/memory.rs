@@ -1,36 +1,37 @@
-//! The memory of requests. No connection can take all of it, and small requests need none that is shared.
+//! The memory of requests. No connection can take all of the node's request memory, and small
+//! requests need no shared memory.
 
 use std::sync::Arc;
 
 use mainstem_net::{ByteBudget, ByteLease};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// What each connection may hold outside the node's budgets, for requests and again for fetched
-/// records. So heartbeats and small batches pass whatever other clients hold.
+/// The bytes that each connection may hold outside the node's budgets, once for requests and once
+/// for fetched records. So heartbeats and small batches pass however much other clients hold.
 pub(crate) const RESERVE_BYTES: usize = 64 << 10;
 
-/// Where the memory of requests comes from, shared by all connections of a node.
+/// The pool of request memory, shared by all connections of a node.
 #[derive(Clone)]
 pub(crate) struct MemoryPool {
     budget: ByteBudget,
     /// The half of the budget that fetches may hold while they wait for records.
     parked: ByteBudget,
-    /// Its holder may exceed the budget. Without it, connections that each hold a part of
-    /// a frame could wait for each other for ever; with it, one of them always goes on. The node
-    /// uses at most the budget, one frame and the reserves.
+    /// The holder of this permit may exceed the budget. Without the permit, connections that each
+    /// hold part of a frame could deadlock. With the permit, one connection always proceeds. The
+    /// node uses at most the budget, one frame and the reserves.
     overdraft: Arc<Semaphore>,
 }
 
-/// One connection's access to the pool, and its reserve.
+/// One connection's access to the pool, with the connection's reserve.
 #[derive(Clone)]
 pub(crate) struct ConnectionMemory(Arc<(MemoryPool, ByteBudget)>);
 
-/// The memory of one request, given back when dropped.
+/// The memory of one request, which is released on drop.
 pub(crate) struct RequestMemory {
     source: ConnectionMemory,
-    /// All that it has asked for.
+    /// The total bytes requested.
     bytes: usize,
-    /// How much of that is the pool's.
+    /// The part of `bytes` that comes from the pool.
     pooled_bytes: usize,
     leases: Vec<ByteLease>,
     overdraft: Option<OwnedSemaphorePermit>,
@@ -39,7 +40,7 @@ pub(crate) struct RequestMemory {
 // === impl MemoryPool ===
 
 impl MemoryPool {
-    /// A pool of `bytes_max` for all requests that are being read or worked on.
+    /// Creates a pool of `bytes_max` for all requests that are being read or served.
     pub(crate) fn new(bytes_max: usize) -> Self {
         Self {
             budget: ByteBudget::new(bytes_max),
@@ -48,7 +49,7 @@ impl MemoryPool {
         }
     }
 
-    /// The memory of a new connection.
+    /// Creates the memory of a new connection.
     pub(crate) fn connection(&self) -> ConnectionMemory {
         ConnectionMemory(Arc::new((self.clone(), ByteBudget::new(RESERVE_BYTES))))
     }
@@ -62,7 +63,7 @@ impl MemoryPool {
 // === impl ConnectionMemory ===
 
 impl ConnectionMemory {
-    /// The memory of a new request: none yet.
+    /// Creates the memory of a new request, which starts empty.
     pub(crate) fn request(&self) -> RequestMemory {
         RequestMemory {
             source: self.clone(),
@@ -77,7 +78,7 @@ impl ConnectionMemory {
 // === impl RequestMemory ===
 
 impl RequestMemory {
-    /// What the request holds.
+    /// The bytes that the request holds.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -98,10 +99,11 @@ impl RequestMemory {
             Some(lease) => lease,
             None => tokio::select! {
                 biased;
-                // Only earlier requests of its own connection are in the way.
+                // A small request waits only for earlier requests of its own connection.
                 lease = reserve.acquire(bytes), if is_small => return self.leases.push(lease),
                 lease = pool.budget.acquire(bytes) => lease,
-                // The semaphore is never closed; if it were, going on is better than standing still.
+                // The semaphore is never closed. If it were, continuing would be better than
+                // blocking.
                 permit = pool.overdraft.clone().acquire_owned() => {
                     self.overdraft = permit.ok();
                     return;
@@ -112,7 +114,8 @@ impl RequestMemory {
         self.leases.push(lease);
     }
 
-    /// Whether the request may keep its memory while it waits for records.
+    /// Tries to count the request's memory as parked. Returns whether the request may wait for
+    /// records.
     pub(crate) fn try_park(&mut self) -> bool {
         if self.overdraft.is_some() {
             return false;

@@ -1,4 +1,4 @@
-//! What a scrape sees of the Kafka side. Every handle is resolved once.
+//! The metrics of the Kafka protocol. Every handle is resolved once.
 
 use std::time::Duration;
 
@@ -9,25 +9,25 @@ use prometheus::{
 
 use crate::api::APIS;
 
-/// Upper bounds of latency buckets, in seconds: from a metadata answer out of memory to a long
-/// poll.
+/// The upper bounds of the latency buckets, in seconds. The buckets range from an in-memory
+/// Metadata response to a long poll.
 const LATENCY_BUCKETS_S: &[f64] = &[
     0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
     10.0, 60.0,
 ];
 
-/// Why a connection ended that the client did not close.
+/// The reason why the broker closed a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Closed {
-    /// Bytes that are no request.
+    /// The bytes are not a request.
     Malformed,
     /// An API or version that is not served.
     Unsupported,
     /// No request for too long.
     Idle,
-    /// A request or a reader that stopped halfway.
+    /// The client stopped halfway through sending a request or reading a response.
     Stalled,
-    /// acks=0 and the batch was rejected: there is no other way to tell.
+    /// A batch with acks=0 was rejected, and there is no other way to report that.
     Rejected,
     /// A login that failed, took too long, or was not attempted.
     Unauthenticated,
@@ -35,9 +35,9 @@ pub(crate) enum Closed {
     Expired,
     /// The user was removed, or the client is banned.
     Revoked,
-    /// A quota on connections.
+    /// A connection quota was exceeded.
     Quota,
-    /// Our own fault: a response that could not be encoded.
+    /// A response could not be encoded, which is the server's fault.
     Internal,
 }
 
@@ -48,24 +48,22 @@ pub(crate) struct Metrics {
     seconds: Vec<Histogram>,
     errors: IntCounterVec,
     closed: IntCounterVec,
-    /// Bytes of batches that producers had acknowledged.
+    /// The bytes of batches that were acknowledged to producers.
     pub(crate) produced_bytes: IntCounter,
-    /// Records of them.
     pub(crate) produced_records: IntCounter,
-    /// Bytes of batches that consumers were sent.
+    /// The bytes of batches that were sent to consumers.
     pub(crate) fetched_bytes: IntCounter,
-    /// Records of them.
     pub(crate) fetched_records: IntCounter,
-    /// From a produce request with acks=all being read to all its batches being durable.
+    /// The time from reading a Produce request with acks=all until all its batches are durable.
     pub(crate) produce_durable: Histogram,
-    /// Incremental fetch sessions that are kept.
+    /// The number of cached incremental fetch sessions.
     pub(crate) fetch_sessions: IntGauge,
     parked_fetches: IntGauge,
-    /// How often a partition has woken a parked fetch.
+    /// The number of times that a partition has woken a parked fetch.
     pub(crate) fetch_wakeups: IntCounter,
 }
 
-/// Counts a fetch as parked until it is dropped.
+/// A guard that counts a fetch as parked.
 pub(crate) struct Parked<'a>(&'a IntGauge);
 
 // === impl Parked ===
@@ -191,27 +189,27 @@ impl Metrics {
         Parked(&self.parked_fetches)
     }
 
-    /// A request of the API at `api` in the table was read.
+    /// Counts a request that was read. `api` is the API's index in the table.
     pub(crate) fn began(&self, api: usize) {
         if let Some(counter) = self.requests.get(api) {
             counter.inc();
         }
     }
 
-    /// Its response is ready after `elapsed`.
+    /// Records the time until a request's response was ready.
     pub(crate) fn finished(&self, api: usize, elapsed: Duration) {
         if let Some(histogram) = self.seconds.get(api) {
             histogram.observe(elapsed.as_secs_f64());
         }
     }
 
-    /// An error code goes into a response.
+    /// Counts an error code in a response.
     pub(crate) fn error(&self, api: usize, code: ErrorCode) {
         let name = APIS.get(api).map_or("", |api| api.name);
         self.errors.with_label_values(&[name, code.name()]).inc();
     }
 
-    /// A connection is closed by us.
+    /// Counts a connection that the broker closed.
     pub(crate) fn closed(&self, reason: Closed) {
         self.closed.with_label_values(&[reason.label()]).inc();
     }
@@ -234,7 +232,7 @@ fn gauge(registry: &Registry, name: &str, help: &str) -> Result<IntGauge, promet
     Ok(gauge)
 }
 
-/// A counter that the other protocol has too, each with its own constant label.
+/// Registers a counter that MQTT has too. Each protocol has its own constant label.
 fn flow(registry: &Registry, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
     let counter = IntCounter::with_opts(Opts::new(name, help).const_label("protocol", "kafka"))?;
     registry.register(Box::new(counter.clone()))?;

@@ -1,7 +1,7 @@
 //! The log lines of errors in responses and of connections that the broker closes.
 //!
-//! Each line has the client id, and as `reason` the label of its counter. The log's subscriber
-//! rate-limits such lines and escapes their text.
+//! Each line has the client id, and a `reason` that equals the label of the matching counter. The
+//! log's subscriber rate-limits such lines and escapes their text.
 
 use std::sync::atomic::{AtomicI16, Ordering};
 
@@ -17,7 +17,7 @@ use crate::{
     wire::DecodeError,
 };
 
-/// `tracing::event!` with a level that is no constant.
+/// `tracing::event!` with a level that is chosen at run time.
 macro_rules! event_at {
     ($level:expr, $($event:tt)*) => {
         match $level {
@@ -29,7 +29,8 @@ macro_rules! event_at {
     };
 }
 
-/// Logs the errors of one request. An error that repeats, as for each of its partitions, logs once.
+/// Logs the errors of one request. An error that repeats, such as for each partition, is logged
+/// once.
 #[derive(Debug, Default)]
 pub(crate) struct ErrorLog {
     last: AtomicI16,
@@ -65,7 +66,7 @@ impl ErrorLog {
     }
 }
 
-/// Only what needs somebody's attention warns.
+/// Returns the log level of an error. Only errors that need attention are warnings.
 fn level(api: ApiKey, code: ErrorCode) -> Level {
     use ErrorCode as E;
     match code {
@@ -105,7 +106,7 @@ fn level(api: ApiKey, code: ErrorCode) -> Level {
         | E::FetchSessionTopicIdError
         // A share session ends with its connection.
         | E::ShareSessionNotFound
-        // How clients find out whether something exists.
+        // Clients use these errors to find out whether something exists.
         | E::UnknownTopicOrPartition
         | E::UnknownTopicId
         | E::TopicAlreadyExists
@@ -123,7 +124,7 @@ pub(crate) fn closed(metrics: &Metrics, caller: &Caller, connection: u64, end: &
             tracing::debug!(connection, %end, "kafka connection closed");
             return;
         }
-        // Clients connect again when they have something to send.
+        // Clients reconnect when they have something to send.
         End::Frame(FrameError::Idle) => (Closed::Idle, Level::INFO),
         End::Frame(FrameError::Stalled) | End::Unread => (Closed::Stalled, Level::WARN),
         End::Decode(DecodeError::Unsupported { .. }) => (Closed::Unsupported, Level::WARN),

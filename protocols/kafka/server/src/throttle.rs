@@ -1,5 +1,5 @@
-//! Quotas of one request. A client over its quota gets its response at once, with the time that it
-//! is to wait, and its connection is not read for that time (KIP-219).
+//! The quotas of one request. A client over its quota gets the response at once, with the time to
+//! wait, and the connection is not read for that time (KIP-219).
 
 use std::{
     future::poll_fn,
@@ -11,10 +11,11 @@ use std::{
 use mainstem_broker_kafka::security::{Meter, Rate};
 use mainstem_env::Env;
 
-/// The longest pause for request time, as in Kafka: one slow request must not stop a client for long.
+/// The longest pause for the request time quota, as in Kafka. One slow request must not stop a
+/// client for long.
 const REQUEST_TIME_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Charges a request to its client's quotas, and keeps the longest pause that they demand.
+/// Charges a request to the client's quotas, and keeps the longest pause that any quota demands.
 pub(crate) struct Throttle<'a> {
     /// `None` during the login.
     meter: Option<&'a Meter>,
@@ -36,25 +37,26 @@ impl<'a> Throttle<'a> {
         self.meter?.limit(rate)
     }
 
-    /// Charges `amount`, and pauses the client if that takes it over its quota.
+    /// Charges `amount`, and pauses the client if the quota is exceeded.
     pub(crate) fn charge(&self, rate: Rate, amount: usize) {
         self.pause(self.record(rate, amount));
     }
 
-    /// Charges `amount` without pausing the client. Returns how long it is over its quota.
+    /// Charges `amount` without pausing the client. Returns the time until the client is within its
+    /// quota again.
     pub(crate) fn record(&self, rate: Rate, amount: usize) -> Duration {
         self.meter
             .map_or(Duration::ZERO, |meter| meter.charge(rate, amount as u64))
     }
 
-    /// Whether the client is over its quota already. If so, it is paused.
+    /// Returns whether the client is over its quota already, and if so pauses the client.
     pub(crate) fn is_exceeded(&self, rate: Rate) -> bool {
         let pause = self.record(rate, 0);
         self.pause(pause);
         !pause.is_zero()
     }
 
-    /// Runs a handler, and charges the time that it works. The time that it waits is free.
+    /// Runs a handler, and charges the time spent polling the handler. Waiting time is free.
     pub(crate) fn timed<F: Future>(
         &self,
         env: &Env,
@@ -87,14 +89,14 @@ impl<'a> Throttle<'a> {
         self.pause_ms.load(Ordering::Relaxed)
     }
 
-    /// How long the connection is not to be read.
+    /// The time for which the connection is not read.
     pub(crate) fn time(&self) -> Duration {
         Duration::from_millis(self.time_ms().unsigned_abs().into())
     }
 
     fn pause(&self, pause: Duration) {
         if !pause.is_zero() {
-            // Rounded up: a client that has waited must be within its quota.
+            // The pause is rounded up, because a client that has waited must be within its quota.
             let ms = i32::try_from(pause.as_nanos().div_ceil(1_000_000)).unwrap_or(i32::MAX);
             self.pause_ms.fetch_max(ms, Ordering::Relaxed);
         }

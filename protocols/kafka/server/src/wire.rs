@@ -1,6 +1,6 @@
 //! Kafka's primitive encodings, read with bounds and written into a growing buffer.
 //!
-//! Nothing here allocates for a length that the bytes do not back.
+//! Nothing here allocates memory for a length that exceeds the actual bytes.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use mainstem_record::{
     varint::{VarintError, read_uvarint},
 };
 
-/// Why bytes of a request are not what the protocol says.
+/// The reason why the bytes of a request violate the protocol.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// A field reaches past the end.
@@ -19,45 +19,40 @@ pub enum DecodeError {
     /// A varint is longer than five bytes or than 32 bits.
     #[error("varint is too long")]
     Varint,
-    /// A length or count below -1, or a string that is longer than an INT16 can say.
+    /// A length or count is below -1, or a string's length does not fit an INT16.
     #[error("invalid length {0}")]
     Length(i32),
-    /// More elements than bytes are left.
+    /// An array claims more elements than there are bytes left.
     #[error("array of {count} elements does not fit in the remaining {remaining} bytes")]
     Count {
-        /// What the request claims.
+        /// The claimed number of elements.
         count: usize,
-        /// The bytes that are left for them.
+        /// The remaining bytes.
         remaining: usize,
     },
-    /// What the request would take once decoded is out of proportion.
+    /// The decoded request would take too much memory for its size.
     #[error("decoded request would use {cost} bytes of memory, exceeding the limit of {cost_max}")]
     Cost {
         /// The estimate, in bytes.
         cost: usize,
-        /// The bound that it passes.
+        /// The limit, in bytes.
         cost_max: usize,
     },
-    /// A tagged field has not the size of its type, or is not known in this version.
+    /// A tagged field's size does not match its type, or the tag is unknown in this version.
     #[error("tagged field {0} is malformed")]
     Tag(u32),
     /// A string is not UTF-8.
     #[error("string is not valid UTF-8")]
     Utf8,
-    /// A null where the protocol has none.
+    /// A non-nullable field is null.
     #[error("non-nullable field is null")]
     Null,
-    /// The message codec refused what passed the gate.
+    /// The message codec rejected a request that passed the gate.
     #[error("malformed request: {0}")]
     Codec(String),
-    /// Nobody here serves this API in this version.
+    /// This API or version is not served.
     #[error("unsupported API key {key} version {version}")]
-    Unsupported {
-        /// The API key of the request.
-        key: i16,
-        /// Its version.
-        version: i16,
-    },
+    Unsupported { key: i16, version: i16 },
 }
 
 /// A cursor over the bytes of a request.
@@ -87,17 +82,17 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Bytes behind the cursor.
+    /// The number of bytes that were read.
     pub(crate) fn position(&self) -> usize {
         self.total - self.rest.len()
     }
 
-    /// Bytes ahead of the cursor.
+    /// The number of bytes that are left.
     pub(crate) fn remaining(&self) -> usize {
         self.rest.len()
     }
 
-    /// The next `count` bytes.
+    /// Reads the next `count` bytes.
     pub(crate) fn take(&mut self, count: usize) -> Result<&'a [u8], DecodeError> {
         read_slice(&mut self.rest, count).ok_or(DecodeError::Truncated)
     }
@@ -127,7 +122,7 @@ impl<'a> Reader<'a> {
     /// The length of a STRING (`compact`: COMPACT_STRING); `None` is null.
     pub(crate) fn string_length(&mut self, compact: bool) -> Result<Option<usize>, DecodeError> {
         if compact {
-            // As Kafka does, though a varint could say more.
+            // Kafka applies the INT16 limit too, although a varint could encode more.
             return match self.compact_length()? {
                 Some(length) if i16::try_from(length).is_err() => Err(DecodeError::Length(
                     i32::try_from(length).unwrap_or(i32::MAX),
@@ -152,7 +147,7 @@ impl<'a> Reader<'a> {
         Ok((self.varint()? as usize).checked_sub(1))
     }
 
-    /// The count of an array, at most one element for each byte that is left; null is `None`.
+    /// Reads the count of an array, which may not exceed the remaining bytes. `None` is null.
     pub(crate) fn count(&mut self, compact: bool) -> Result<Option<usize>, DecodeError> {
         let Some(count) = self.long_length(compact)? else {
             return Ok(None);
@@ -164,14 +159,14 @@ impl<'a> Reader<'a> {
         Ok(Some(count))
     }
 
-    /// Where the next `length` bytes are.
+    /// Skips the next `length` bytes, and returns their range.
     pub(crate) fn range(&mut self, length: usize) -> Result<Range<usize>, DecodeError> {
         let start = self.position();
         self.take(length)?;
         Ok(start..self.position())
     }
 
-    /// Steps over the tagged fields of a struct whatever they are.
+    /// Skips all tagged fields of a struct.
     pub(crate) fn skip_tags(&mut self) -> Result<(), DecodeError> {
         let count = self.varint()? as usize;
         let remaining = self.remaining();

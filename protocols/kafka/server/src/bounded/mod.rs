@@ -1,11 +1,11 @@
-//! The gate before the message codec: every array, string, byte field and tagged field of a request
-//! is checked against the bytes that are really there, before the codec may allocate for it.
+//! The gate before the message codec. Every array, string, byte field and tagged field of a request
+//! is checked against the bytes that are really there, before the codec may allocate memory.
 //!
-//! The codec (`kafka-protocol`) reserves memory by the counts that a request claims: five bytes
-//! would make it ask for hundreds of gigabytes, which ends the process. A walker goes over the
-//! request by the table in [`schema`], allocates nothing, and adds up what the decoded form will
-//! take; only what passes goes on to the codec. The Produce decoder is our own, but its requests
-//! pass the same gate, so that there is one rule.
+//! The codec (`kafka-protocol`) reserves memory by the counts that a request claims. Five bytes
+//! could make the codec ask for hundreds of gigabytes, which ends the process. A walker traverses
+//! the request by the table in [`schema`], allocates nothing, and adds up the size of the decoded
+//! form. Only a request that passes goes on to the codec. Produce has its own decoder, but passes
+//! the same gate, so that there is one rule.
 
 pub(crate) mod responses;
 pub(crate) mod schema;
@@ -18,18 +18,19 @@ use crate::{
     wire::{DecodeError, Reader},
 };
 
-/// Decoded, a request may take this many times its encoded size,
+/// The most that a decoded request may take, as a multiple of the encoded size.
 const COST_FACTOR_MAX: usize = 32;
-/// or this much, whichever is more (small requests of short strings are legitimate),
+/// The decoded size that is allowed for any request, because small requests of short strings are
+/// legitimate.
 const COST_BYTES_FLOOR: usize = 1 << 20;
-/// but never more than this.
+/// The decoded size that no request may exceed.
 const COST_BYTES_MAX: usize = 64 << 20;
 
-/// What a decoded struct takes besides its fields (the map of unknown tagged fields).
+/// The size of a decoded struct without its fields, which is the map of unknown tagged fields.
 const STRUCT_BYTES: usize = 24;
-/// What a decoded field takes at most by itself: a string, byte field or vector.
+/// The largest inline size of a decoded field, which is that of a string, byte field or vector.
 const FIELD_BYTES: usize = 32;
-/// What an unknown tagged field takes in its map.
+/// The size of an unknown tagged field in its map.
 const TAG_BYTES: usize = 64;
 
 /// The byte before a nullable struct.
@@ -45,8 +46,8 @@ struct Walker<'a> {
     cost_max: usize,
 }
 
-/// Checks the body of a request of `api` and returns what its decoded form takes besides the
-/// bytes of the body, in bytes (an upper estimate).
+/// Checks the body of a request of `api`. Returns an upper estimate of the bytes that the decoded
+/// form takes in addition to the body.
 pub(crate) fn check(api: &Api, version: i16, body: &[u8]) -> Result<usize, DecodeError> {
     check_message(api.schema, version, version >= api.flexible_from, body)
 }
@@ -69,7 +70,7 @@ pub(crate) fn check_message(
             .clamp(COST_BYTES_FLOOR, COST_BYTES_MAX),
     };
     walker.structure(schema)?;
-    // Bytes behind the last field are left alone, as Kafka does.
+    // Bytes after the last field are ignored, as in Kafka.
     Ok(walker.cost)
 }
 
@@ -143,7 +144,8 @@ impl Walker<'_> {
                 self.skip(1, size)?;
                 continue;
             };
-            // The codec reads a known tag by its type and believes no size, so both must agree.
+            // The codec reads a known tag by type and ignores the declared size, so both must
+            // agree.
             let start = self.reader.position();
             if self.version < known.min || size > self.reader.remaining() {
                 return Err(DecodeError::Tag(tag));
@@ -173,7 +175,7 @@ impl Walker<'_> {
     }
 }
 
-/// The encoded size of a type that has one.
+/// The encoded size of a fixed-size type, or `None` for a variable-size type.
 const fn fixed_bytes(scalar: Scalar) -> Option<usize> {
     match scalar {
         Scalar::Bool | Scalar::I8 => Some(1),
@@ -185,7 +187,7 @@ const fn fixed_bytes(scalar: Scalar) -> Option<usize> {
     }
 }
 
-/// What an element of an array takes once decoded.
+/// The decoded size of an array element.
 const fn scalar_bytes(scalar: Scalar) -> usize {
     match fixed_bytes(scalar) {
         Some(size) => size,

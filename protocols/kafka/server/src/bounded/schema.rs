@@ -1,26 +1,23 @@
-//! The shapes of the requests that we serve, as far as a walker needs them to find every length.
+//! The schemas of the served requests, in as much detail as a walker needs to find every length.
 //!
-//! Field order, types and versions are those of Kafka's message definitions (4.1). Only what has a
-//! length matters, so nullability, names and defaults are left to the codec. The table is checked
-//! against the codec by a round trip of generated requests, see the tests of [`super`].
+//! Field order, types and versions follow Kafka's message definitions (4.1). Only lengths matter,
+//! so nullability, names and defaults are left to the codec. The tests of [`super`] check the table
+//! against the codec by a round trip of generated requests.
 
 pub(crate) use super::share_groups::{
     ALTER_SHARE_GROUP_OFFSETS, DELETE_SHARE_GROUP_OFFSETS, DESCRIBE_SHARE_GROUP_OFFSETS,
     SHARE_GROUP_DESCRIBE, SHARE_GROUP_HEARTBEAT,
 };
 
-/// A type that holds no other.
+/// A type that contains no other type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scalar {
     /// BOOLEAN, one byte.
     Bool,
-    /// INT8.
     I8,
-    /// INT16.
     I16,
-    /// INT32.
     I32,
-    /// INT64, or FLOAT64, which is as long.
+    /// INT64, or FLOAT64, which has the same length.
     I64,
     /// UUID, 16 bytes.
     Uuid,
@@ -41,38 +38,34 @@ pub(crate) enum Type {
     Structs(&'static Struct),
     /// One struct. Only tagged fields have this type.
     Nested(&'static Struct),
-    /// One struct or null, behind a byte that says which.
+    /// One struct or null, after a marker byte.
     Nullable(&'static Struct),
 }
 
-/// A field and the versions that have it.
+/// A field with its range of versions.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Field {
-    /// The first version.
     pub(crate) min: i16,
-    /// The last version.
+    /// The last version, inclusive.
     pub(crate) max: i16,
-    /// What it holds.
     pub(crate) kind: Type,
 }
 
 /// A tagged field that the codec knows; others are skipped by their size.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tag {
-    /// Its number.
     pub(crate) tag: u32,
-    /// The first version that has it.
+    /// The first version that has the field.
     pub(crate) min: i16,
-    /// What it holds.
     pub(crate) kind: Type,
 }
 
 /// A struct: its fields in order, then, in flexible versions, its tagged fields.
 #[derive(Debug)]
 pub(crate) struct Struct {
-    /// In the order of the encoding.
+    /// The fields, in the order of the encoding.
     pub(crate) fields: &'static [Field],
-    /// Those that the codec knows.
+    /// The tagged fields that the codec knows.
     pub(crate) tags: &'static [Tag],
 }
 

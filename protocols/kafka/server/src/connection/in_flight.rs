@@ -4,11 +4,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::Notify;
 
-/// With this much in unanswered requests, a connection is not read: one producer cannot fill the
-/// node's memory for requests, or the queue of an I/O shard.
+/// The bytes of unanswered requests at which reading from a connection pauses. So one producer
+/// cannot fill the node's request memory, or the queue of an I/O shard.
 const BYTES_MAX: usize = 16 << 20;
 
-/// How many there are, and their memory. Only the reading half waits on it.
+/// The number and memory of a connection's unanswered requests. Only the reading half waits for
+/// changes.
 #[derive(Default)]
 pub(super) struct InFlight {
     count: AtomicUsize,

@@ -1,4 +1,4 @@
-//! The login of a connection, as its listener's security protocol demands it.
+//! The login of a connection, according to the listener's security protocol.
 //!
 //! ```text
 //!  PLAINTEXT, SSL   no request: the client is its certificate's user, or anonymous
@@ -31,7 +31,7 @@ use mainstem_config::SaslMechanism;
 use mainstem_net::PendingLogin;
 use tokio::io::AsyncRead;
 
-use super::{End, Outcome, Request, Requests, Served, Waiting, session::Session};
+use super::{End, Outcome, QueuedResponse, Request, RequestReader, Served, session::Session};
 use crate::{access::Access, chain::Chain, handlers, header::Prefix};
 
 /// The first version of SaslHandshake that is followed by SaslAuthenticate, not by raw tokens.
@@ -44,10 +44,10 @@ struct Token {
     request: Option<Request>,
 }
 
-// === impl Requests ===
+// === impl RequestReader ===
 
-impl<R: AsyncRead + Unpin> Requests<'_, R> {
-    /// The first login, which must be complete within `limit`.
+impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
+    /// Runs the first login, which must complete within `limit`.
     pub(super) async fn log_in(
         &mut self,
         pending: PendingLogin,
@@ -67,14 +67,14 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
                 let user = pending.certificate_user.as_deref();
                 return self.log_in_without_sasl(security, user).await;
             }
-            let handshake = self.handshake(security).await?;
-            self.sasl(security, handshake, None).await
+            let (handshake, asked) = self.handshake(security).await?;
+            self.sasl(security, handshake, asked, None).await
         };
         let login = context.env.timeout(limit, login).await;
         login.unwrap_or(Err(End::LoginTimeout))
     }
 
-    /// A further login of the same user, which `handshake` begins.
+    /// Runs a re-authentication of the same user, which starts with the frame `handshake`.
     pub(super) async fn reauthenticate(
         &mut self,
         handshake: Bytes,
@@ -87,7 +87,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         let request = self.identify(&Session::default(), &handshake)?;
         let asked = self.mechanism_of(request, handshake)?;
         let limit = Duration::from_millis(context.config.security.login_timeout_ms);
-        let login = self.sasl(security, (request, asked), Some(mechanism));
+        let login = self.sasl(security, request, asked, Some(mechanism));
         let login = context.env.timeout(limit, login).await;
         login.unwrap_or(Err(End::LoginTimeout))
     }
@@ -112,7 +112,8 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         login: &Login,
         began: Duration,
     ) -> Result<Session, LoginError> {
-        // A broker serves a channel with the rights that it was opened with. No request is in flight.
+        // A broker serves a channel with the rights at the time of opening, so changed rights need
+        // new channels. No request is in flight here.
         if let Some(upstreams) = &self.client.upstreams
             && (login.rights != self.client.caller.login_rights
                 || login.user_id.map(|id| id.0) != self.client.caller.user_id)
@@ -126,7 +127,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         admitted
     }
 
-    /// Answers ApiVersions until the client sends its SaslHandshake.
+    /// Answers ApiVersions until the client sends a SaslHandshake.
     async fn handshake(
         &mut self,
         security: &Security,
@@ -150,7 +151,8 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         }
     }
 
-    /// The mechanism that a SaslHandshake asks for, if it is enabled.
+    /// Returns the mechanism that a SaslHandshake asks for, or `None` if that mechanism is not
+    /// enabled.
     fn mechanism_of(&self, request: Request, frame: Bytes) -> Result<Option<SaslMechanism>, End> {
         let asked: SaslHandshakeRequest = self.decode(request, frame)?;
         let enabled = &self.shared.context.config.security.mechanisms;
@@ -163,7 +165,8 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
     async fn sasl(
         &mut self,
         security: &Security,
-        (handshake, asked): (Request, Option<SaslMechanism>),
+        handshake: Request,
+        asked: Option<SaslMechanism>,
         present: Option<SaslMechanism>,
     ) -> Result<Session, End> {
         let mechanism = self.answer_handshake(security, handshake, asked).await?;
@@ -251,7 +254,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         Err(end)
     }
 
-    /// The next request, which must be of an API that needs no login.
+    /// Reads the next request, and fails unless the API needs no login.
     async fn next_request(&mut self, security: &Security) -> Result<(Request, Bytes), End> {
         let frame = self.next_frame().await?;
         let request = self.identify(&Session::default(), &frame)?;
@@ -283,13 +286,13 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         Ok(handlers::decode(request.version, body)?)
     }
 
-    /// Counts an error. It is logged with the end of the connection.
+    /// Counts an error and returns the code's number. The error is logged when the connection ends.
     fn code(&self, request: Request, code: ErrorCode) -> i16 {
         self.shared.context.metrics.error(request.index, code);
         code.code()
     }
 
-    /// Sends the server's message of a SASL exchange, in the form of the client's.
+    /// Sends the server's message of a SASL exchange, in the same form as the client's message.
     async fn answer(
         &mut self,
         handshake: Request,
@@ -311,8 +314,8 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         self.respond(request, response).await
     }
 
-    /// Reports why a login failed. Raw tokens have no form for that. A busy node only closes the
-    /// connection, since clients retry after that and give up after an error code.
+    /// Reports a failed login to the client. Raw tokens cannot carry an error. A busy node only
+    /// closes the connection, because clients retry after a close but give up after an error code.
     async fn fail(&mut self, token: &Token, end: End) -> End {
         let is_busy = matches!(end, End::Login(LoginError::Busy | LoginError::Unavailable));
         let Some(request) = token.request.filter(|_| !is_busy) else {
@@ -334,12 +337,12 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         self.send(request, served).await
     }
 
-    /// Returns when the response is written.
+    /// Queues a response and waits until the response is written.
     async fn send(&mut self, request: Request, served: Served) -> Result<(), End> {
         let memory = self.frames.empty_memory();
         let place = self.answers.reserve().await.map_err(|_| End::Drain)?;
         self.shared.in_flight.add(0);
-        place.send(Waiting::new(request, served, memory));
+        place.send(QueuedResponse::new(request, served, memory));
         self.shared.in_flight.idle().await;
         Ok(())
     }

@@ -6,12 +6,12 @@
 //!  socket ◄── vectored write ◄── [ answers in order, bounded ]
 //! ```
 //!
-//! A Produce request takes its places in the logs and leaves a future in the queue, so that many of
-//! them are on their way to the disk at once. Every other request waits until the queue is empty
-//! and is answered before the next one is read, which is what Kafka's clients are used to.
+//! A Produce request enqueues its batches in the logs and leaves a future in the response queue, so
+//! that many Produce requests are in flight at once. Every other request waits until the queue is
+//! empty, and is answered before the next request is read, as Kafka's clients expect.
 //!
-//! The [`login`] comes first. Its [`Session`] ends the connection when it is revoked or its token
-//! expires, also while a request waits.
+//! The [`login`] comes first. The resulting [`Session`] ends the connection when the login is
+//! revoked or its token expires, even while a request waits.
 
 mod in_flight;
 mod login;
@@ -49,7 +49,7 @@ use crate::{
     api::{self, APIS, Api},
     chain::Chain,
     context::{Call, Context},
-    fetch::kept::Kept,
+    fetch::kept::KeptLookups,
     frame::{Frame, FrameError, FrameLimits, FrameReader},
     gateway::{self, Job, Upstreams},
     handlers,
@@ -60,39 +60,36 @@ use crate::{
     wire::DecodeError,
 };
 
-/// The most requests of a connection that wait for their responses to be written.
+/// The most requests of a connection whose responses are not written yet.
 const RESPONSES_WAITING_MAX: usize = 128;
-/// What is kept of a client id, for as long as its connection lives.
+/// The most bytes of a client id that a connection keeps.
 const CLIENT_ID_BYTES_MAX: usize = 1024;
 
-/// How a request ends.
+/// The final result of a request.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// With a response.
+    /// A response is sent.
     Send(Chain),
-    /// Without one (acks=0).
+    /// No response is sent (acks=0).
     Silent,
-    /// With the end of the connection (acks=0 and an error).
+    /// The connection is closed (acks=0 and an error).
     Close(End),
 }
 
-/// A request's end, now or later.
+/// A request's outcome, or a future of the outcome.
 pub(crate) enum Answer {
-    /// It is there.
     Ready(Outcome),
-    /// It is on its way.
     Pending(BoxFuture<'static, Outcome>),
 }
 
-/// What a handler hands back.
+/// The return value of a handler.
 pub(crate) struct Served {
-    /// How the request ends.
     pub(crate) answer: Answer,
-    /// Memory of the response, held until it is written.
+    /// The memory of the response, held until the response is written.
     pub(crate) lease: Option<ByteLease>,
 }
 
-/// Why no further request is read.
+/// The reason why a connection reads no further request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum End {
     /// The node drains.
@@ -104,13 +101,13 @@ pub(crate) enum End {
     /// A request is malformed.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// A response could not be encoded: our fault.
+    /// A response could not be encoded, which is the server's fault.
     #[error("failed to encode response: {0}")]
     Encode(String),
     /// The client does not read its responses.
     #[error("timed out writing a response")]
     Unread,
-    /// With acks=0, closing is the only way to report an error.
+    /// A batch with acks=0 was rejected, and closing is the only way to report the error.
     #[error("rejected a batch for {partition} with acks=0: {cause}")]
     Unacknowledged { partition: String, cause: String },
     /// At a gateway: the client must reconnect, and send its batches again in order.
@@ -125,7 +122,7 @@ pub(crate) enum End {
     /// The client asked for a mechanism that is not enabled.
     #[error("the SASL mechanism is not in sasl.enabled.mechanisms")]
     Mechanism,
-    /// A request of this API came where the SASL login has no place for it.
+    /// A request of this API arrived out of order during the SASL login.
     #[error("unexpected {0} request before the SASL login is complete")]
     NoLogin(&'static str),
     /// The login took too long.
@@ -137,7 +134,7 @@ pub(crate) enum End {
     /// The user was removed, or the client is banned.
     #[error("the login is revoked: {0:?}")]
     Revoked(Revocation),
-    /// The client has as many connections as it may have.
+    /// The client has reached its connection limit.
     #[error(transparent)]
     Connections(#[from] TooManyConnections),
     /// The client's address connects too often.
@@ -145,44 +142,44 @@ pub(crate) enum End {
     ConnectionRate,
 }
 
-/// A request of an API that we know, before its body is looked at.
+/// A request of a known API, before the body is examined.
 #[derive(Debug, Clone, Copy)]
 struct Request {
-    /// The place of the API in the table.
+    /// The index of the API in the table.
     index: usize,
     version: i16,
     correlation: i32,
     began: Duration,
 }
 
-/// A place in the queue of responses.
-struct Waiting {
+/// An entry in the queue of responses.
+struct QueuedResponse {
     api: usize,
     began: Duration,
     served: Served,
     memory: RequestMemory,
 }
 
-/// What the reading and the writing half share.
-struct Shared {
+/// The state that the reading half and the writing half share.
+struct ConnectionState {
     context: Arc<Context>,
     listener: Arc<str>,
     origin: Option<Origin>,
     drain: CancellationToken,
     in_flight: InFlight,
-    kept: Kept,
+    kept: KeptLookups,
     share: ShareConnection,
 }
 
 /// The reading half.
-struct Requests<'a, R> {
-    shared: &'a Shared,
+struct RequestReader<'a, R> {
+    shared: &'a ConnectionState,
     frames: FrameReader<R>,
-    answers: mpsc::Sender<Waiting>,
+    answers: mpsc::Sender<QueuedResponse>,
     client: &'a mut Client,
 }
 
-/// Serves a connection that came through `listener` until either side ends it.
+/// Serves a connection that came through `listener`, until either side closes the connection.
 pub(crate) async fn serve(context: Arc<Context>, listener: Arc<str>, connection: Connection) {
     let Connection {
         stream,
@@ -194,9 +191,9 @@ pub(crate) async fn serve(context: Arc<Context>, listener: Arc<str>, connection:
     let mut client = Client::new(Caller::anonymous(Protocol::Kafka, peer, ""));
     let upstreams = || Upstreams::new(context.broker.image().gateway_generation);
     client.upstreams = context.broker.is_gateway().then(upstreams);
-    let shared = Shared::new(context, listener, &drain);
-    let halves = tokio::io::split(stream);
-    pipeline(&shared, id, halves, &mut client, Some(pending)).await;
+    let shared = ConnectionState::new(context, listener, &drain);
+    let (input, output) = tokio::io::split(stream);
+    pipeline(&shared, id, input, output, &mut client, Some(pending)).await;
     if drain.is_cancelled() {
         shared.share.interrupt();
     }
@@ -204,7 +201,8 @@ pub(crate) async fn serve(context: Arc<Context>, listener: Arc<str>, connection:
 
 /// Serves each channel that a gateway opens as a connection whose client is logged in.
 pub(crate) fn serve_gateways(context: &Arc<Context>) {
-    // The broker keeps what it is given, and the context keeps the broker.
+    // The broker keeps the callback and the context keeps the broker, so a strong reference would
+    // be a cycle.
     let weak = Arc::downgrade(context);
     context
         .broker
@@ -213,7 +211,7 @@ pub(crate) fn serve_gateways(context: &Arc<Context>) {
                 return;
             };
             // No broker has a listener of this name, so no response has a leader hint.
-            let mut shared = Shared::new(context.clone(), Arc::from(""), channel.ending());
+            let mut shared = ConnectionState::new(context.clone(), Arc::from(""), channel.ending());
             shared.origin = channel.origin().cloned();
             context.env.spawn("relayed connection", async move {
                 if shared.origin.is_none()
@@ -223,8 +221,7 @@ pub(crate) fn serve_gateways(context: &Arc<Context>) {
                 }
                 let mut client = Client::new(caller);
                 client.is_relayed = true;
-                let halves = (&channel, &channel);
-                pipeline(&shared, channel.id(), halves, &mut client, None).await;
+                pipeline(&shared, channel.id(), &channel, &channel, &mut client, None).await;
             });
         }));
 }
@@ -233,11 +230,12 @@ fn is_fetch(key: ApiKey) -> bool {
     matches!(key, ApiKey::Fetch | ApiKey::ShareFetch)
 }
 
-/// Runs both halves. A relayed connection has no `pending` login.
+/// Runs the reading half and the writing half. A relayed connection has no `pending` login.
 async fn pipeline(
-    shared: &Shared,
+    shared: &ConnectionState,
     id: u64,
-    (input, output): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+    input: impl AsyncRead + Unpin,
+    output: impl AsyncWrite + Unpin,
     client: &mut Client,
     pending: Option<PendingLogin>,
 ) {
@@ -248,14 +246,14 @@ async fn pipeline(
         idle: Duration::from_millis(kafka.connections_idle_ms),
     };
     let env = shared.context.env.clone();
-    let requests = Requests {
+    let requests = RequestReader {
         shared,
         frames: FrameReader::new(env, input, limits, &shared.context.requests),
         answers,
         client: &mut *client,
     };
     let mut writing = Box::pin(writer::write_responses(shared, output, queue));
-    // The writer first: what is ready goes out before more is taken in.
+    // The writer is polled first, so that ready responses go out before more requests are read.
     let (end, is_writing) = tokio::select! {
         biased;
         written = &mut writing => (written.err(), false),
@@ -268,15 +266,15 @@ async fn pipeline(
     if let Some(end) = end {
         report(end);
     }
-    // What was accepted is still answered; the queue is closed, so this ends.
+    // Accepted requests are still answered. The queue is closed, so the writer ends.
     if is_writing && let Err(end) = writing.await {
         report(end);
     }
 }
 
-// === impl Requests ===
+// === impl RequestReader ===
 
-impl<R: AsyncRead + Unpin> Requests<'_, R> {
+impl<R: AsyncRead + Unpin> RequestReader<'_, R> {
     async fn run(mut self, pending: Option<PendingLogin>) -> Result<Infallible, End> {
         let context = &self.shared.context;
         let mut session = match pending {
@@ -293,7 +291,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         }
     }
 
-    /// Charges a new connection to its quota, and logs it in.
+    /// Charges a new connection to its quota, and runs the login.
     async fn accept(&mut self, pending: PendingLogin) -> Result<Session, End> {
         let context = &self.shared.context;
         let wait = context
@@ -307,8 +305,8 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         self.log_in(pending, limit).await
     }
 
-    /// Serves requests until the client begins to re-authenticate. Returns its SaslHandshake, and
-    /// the mechanism that it must ask for.
+    /// Serves requests until the client begins to re-authenticate. Returns the SaslHandshake frame,
+    /// and the mechanism that the client must ask for.
     async fn serve_session(&mut self, session: &Session) -> Result<(Bytes, SaslMechanism), End> {
         loop {
             self.shared.in_flight.room().await;
@@ -321,7 +319,8 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
             if let Some(mechanism) = session.renewable_by()
                 && login::is_handshake(&frame.bytes)
             {
-                // Bounded as any frame of a login, since it is decoded outside the request memory.
+                // The limit of login frames applies, because this frame is decoded outside the
+                // request memory.
                 let bytes_max = self.shared.context.config.security.login_request_bytes_max;
                 return match frame.bytes.len() {
                     length if length > bytes_max => {
@@ -335,7 +334,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         }
     }
 
-    /// Returns how long the client is throttled.
+    /// Serves one request. Returns the time for which the client is throttled.
     async fn serve_request(&mut self, session: &Session, frame: Frame) -> Result<Duration, End> {
         let shared = self.shared;
         let context = &shared.context;
@@ -378,12 +377,12 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
                     () = self.frames.closed(), if gateway::waits(key) => Err(FrameError::Closed)?,
                 }
             } else if key == ApiKey::Produce {
-                let body = (body, frame_bytes);
                 let begun = pin!(handlers::produce::begin(
                     context,
                     &call,
                     correlation,
                     body,
+                    frame_bytes,
                     began
                 ));
                 let pending = call.throttle.timed(&context.env, begun).await?;
@@ -401,13 +400,13 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
             }
         };
         shared.in_flight.add(memory.bytes());
-        place.send(Waiting::new(request, served, memory));
+        place.send(QueuedResponse::new(request, served, memory));
         let pause = call.throttle.time();
         self.client.has_fetched |= is_fetch(key);
         Ok(pause)
     }
 
-    /// Reads what all requests begin with, and finds the API.
+    /// Parses the prefix that all requests share, and finds the API.
     fn identify(&mut self, session: &Session, frame: &[u8]) -> Result<Request, End> {
         let context = &self.shared.context;
         let began = context.env.now();
@@ -416,7 +415,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
             version,
             correlation,
         } = Prefix::parse(frame)?;
-        // First, so that the log names the client of a request that is not served.
+        // The client id is set first, so that the log names the client of an unsupported request.
         if let Ok(client_id) = Header::client_id(frame) {
             let client_id = &client_id[..client_id.floor_char_boundary(CLIENT_ID_BYTES_MAX)];
             self.client.set_id(session, client_id);
@@ -431,7 +430,7 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
         })
     }
 
-    /// Reads nothing for a while, but for no longer than a connection may be idle.
+    /// Pauses reading for `pause`, but for no longer than a connection may be idle.
     async fn mute(&mut self, pause: Duration) {
         if pause.is_zero() {
             return;
@@ -444,18 +443,18 @@ impl<R: AsyncRead + Unpin> Requests<'_, R> {
     }
 }
 
-// === impl Shared ===
+// === impl ConnectionState ===
 
-impl Shared {
+impl ConnectionState {
     fn new(context: Arc<Context>, listener: Arc<str>, drain: &CancellationToken) -> Self {
         Self {
             context,
             listener,
             origin: None,
-            // Its own, since a request may cancel it.
+            // The connection has its own token, because a request may cancel the token.
             drain: drain.child_token(),
             in_flight: InFlight::default(),
-            kept: Kept::default(),
+            kept: KeptLookups::default(),
             share: ShareConnection::default(),
         }
     }
@@ -487,8 +486,8 @@ impl Request {
         &APIS[self.index]
     }
 
-    /// `None` if its version is served. Otherwise ApiVersions has a response, and the other APIs
-    /// end the connection.
+    /// Returns `None` if the request's version is served. Otherwise ApiVersions gets a fallback
+    /// response, and any other API ends the connection.
     fn unsupported(self, context: &Context) -> Result<Option<Served>, End> {
         let (api, version) = (self.api(), self.version);
         if api.serves(version) {
@@ -502,7 +501,8 @@ impl Request {
         Ok(Some(Served::ready(Outcome::Send(chain))))
     }
 
-    /// The body once it has passed the gate, and the memory that decoding it takes.
+    /// Passes the body through the gate. Returns the body, and the bytes of memory that decoding
+    /// takes.
     fn body(self, frame: Bytes) -> Result<(Bytes, usize), DecodeError> {
         let header = Header::parse(self.api(), self.version, &frame)?;
         let body = frame.slice(header.body);
@@ -511,9 +511,9 @@ impl Request {
     }
 }
 
-// === impl Waiting ===
+// === impl QueuedResponse ===
 
-impl Waiting {
+impl QueuedResponse {
     fn new(request: Request, served: Served, memory: RequestMemory) -> Self {
         Self {
             api: request.index,
@@ -527,7 +527,7 @@ impl Waiting {
 // === impl End ===
 
 impl End {
-    /// Whether the client has lost its claim to responses that are not written yet.
+    /// Whether the responses that are not written yet must be dropped.
     fn forfeits_responses(&self) -> bool {
         matches!(self, Self::Revoked(_) | Self::Expired | Self::LoginTimeout)
     }
@@ -536,7 +536,7 @@ impl End {
 // === impl Served ===
 
 impl Served {
-    /// A request that is answered already.
+    /// Wraps an outcome that is available already.
     pub(crate) fn ready(outcome: Outcome) -> Self {
         Self {
             answer: Answer::Ready(outcome),

@@ -1,4 +1,4 @@
-//! A connection that is logged in: its quotas, and what ends its login.
+//! The state of a logged-in connection: the quotas, and the events that end the login.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use mainstem_env::Env;
 use super::End;
 use crate::{context::Context, gateway::Upstreams};
 
-/// One login. A re-authentication replaces it.
+/// One login. A re-authentication replaces the session.
 #[derive(Default)]
 pub(super) struct Session {
     /// `None` without security.
@@ -21,33 +21,34 @@ pub(super) struct Session {
     expiry: Option<Expiry>,
 }
 
-/// When a SASL login ends (KIP-368). Times are those of `Env::now`.
+/// The expiry of a SASL login (KIP-368). Times are by `Env::now`.
 #[derive(Clone, Copy)]
 struct Expiry {
     mechanism: SaslMechanism,
-    /// From then on, any request but a SaslHandshake closes the connection.
+    /// The time after which any request but a SaslHandshake closes the connection.
     due: Duration,
-    /// When the token expires, which closes the connection by itself.
+    /// The time at which the token expires, which closes the connection even without a request.
     token: Option<Duration>,
 }
 
-/// What a connection keeps through its re-authentications.
+/// The state that a connection keeps across re-authentications.
 pub(super) struct Client {
     pub(super) caller: Caller,
     /// `None` until the SASL login is complete or, without SASL, until the first request.
     pub(super) meter: Option<Meter>,
-    /// Whether it has sent a Fetch request.
+    /// Whether the client has sent a Fetch request.
     pub(super) has_fetched: bool,
-    /// Whether a gateway relays it, which has checked its login and charges its quotas.
+    /// Whether a gateway relays the client. The gateway then checks the login and charges the
+    /// quotas.
     pub(super) is_relayed: bool,
-    /// Its channels to the brokers, if this node is a gateway.
+    /// The client's channels to the brokers, if this node is a gateway.
     pub(super) upstreams: Option<Upstreams>,
 }
 
 // === impl Session ===
 
 impl Session {
-    /// Admits a login unless it is banned, and makes its user the caller.
+    /// Admits a login unless the client is banned, and makes the login's user the caller.
     pub(super) fn admit(
         security: &Security,
         caller: &mut Caller,
@@ -83,12 +84,13 @@ impl Session {
         lifetime_ms.unwrap_or(0)
     }
 
-    /// The mechanism to re-authenticate with. As in Kafka, only a login that ends can be renewed.
+    /// The mechanism to re-authenticate with. As in Kafka, only a login that expires can be
+    /// renewed.
     pub(super) fn renewable_by(&self) -> Option<SaslMechanism> {
         self.expiry.map(|expiry| expiry.mechanism)
     }
 
-    /// Whether a request that arrives at `now` may be served.
+    /// Checks that a request that arrives at `now` may be served.
     pub(super) fn check(&self, now: Duration) -> Result<(), End> {
         if let Some(revocation) = self.admitted.as_ref().and_then(Admitted::revocation) {
             return Err(End::Revoked(revocation));
@@ -99,7 +101,8 @@ impl Session {
         }
     }
 
-    /// Returns when the connection must close, whatever it is doing.
+    /// Completes when the connection must close at once, because the login is revoked or the token
+    /// has expired.
     pub(super) async fn ended(&self, env: &Env) -> End {
         let Some(admitted) = &self.admitted else {
             return pending().await;
@@ -131,12 +134,12 @@ impl Client {
         }
     }
 
-    /// Takes the client id of a request. Bans and quotas follow it.
+    /// Sets the client id from a request, and updates the bans and quotas that apply.
     pub(super) fn set_id(&mut self, session: &Session, client_id: &str) {
         if *self.caller.client_id == *client_id {
             return;
         }
-        // A copy: the caller outlives the frame.
+        // The id is copied, because the caller outlives the frame.
         self.caller.client_id = Arc::from(client_id);
         if let Some(admitted) = &session.admitted {
             admitted.set_client_id(&self.caller.client_id);

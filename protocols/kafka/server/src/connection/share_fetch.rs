@@ -1,4 +1,4 @@
-//! The connection is watched while a ShareFetch waits.
+//! Watches the connection while a ShareFetch waits.
 
 use std::pin::pin;
 
@@ -12,8 +12,9 @@ use crate::{
     handlers,
 };
 
-/// Serves a ShareFetch. If the client disconnects, it ends without acquiring records that nobody would get.
-/// If another request follows, it stops waiting for records: that is how a gateway ends a probe.
+/// Serves a ShareFetch. If the client disconnects, the fetch ends without acquiring records that
+/// nobody would get. If another request follows, the fetch stops waiting for records, which is how
+/// a gateway ends a probe.
 pub(super) async fn serve<R: AsyncRead + Unpin>(
     frames: &mut FrameReader<R>,
     call: &Call<'_>,

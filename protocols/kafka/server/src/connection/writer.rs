@@ -9,19 +9,20 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{Answer, End, Outcome, Shared, Waiting};
+use super::{Answer, ConnectionState, End, Outcome, QueuedResponse};
 use crate::{chain::Chain, frame::FrameError, memory::RequestMemory};
 
 /// Responses are gathered up to this size before they are written.
 const GATHER_BYTES_MAX: usize = 256 << 10;
-/// How long a client may take to accept the end of a TLS stream.
+/// The longest wait for a client to accept the end of a TLS stream.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(1);
 
-/// Returns why it ended before the reading half, if it did.
+/// Writes responses until the queue is closed. An error is the reason why writing ended before
+/// reading.
 pub(super) async fn write_responses<W: AsyncWrite + Unpin>(
-    shared: &Shared,
+    shared: &ConnectionState,
     mut output: W,
-    mut queue: mpsc::Receiver<Waiting>,
+    mut queue: mpsc::Receiver<QueuedResponse>,
 ) -> Result<(), End> {
     let env = &shared.context.env;
     let mut gathered = Gathered::default();
@@ -32,7 +33,7 @@ pub(super) async fn write_responses<W: AsyncWrite + Unpin>(
             let outcome = match waiting.served.answer {
                 Answer::Ready(outcome) => outcome,
                 Answer::Pending(mut future) => {
-                    // What is ready does not wait for what is not.
+                    // Ready responses are flushed instead of waiting behind a pending one.
                     match poll_once(&mut future).await {
                         Some(outcome) => outcome,
                         None => {
@@ -62,7 +63,7 @@ pub(super) async fn write_responses<W: AsyncWrite + Unpin>(
     Ok(())
 }
 
-/// Responses that are ready, with what holds their memory.
+/// Responses that are ready to be written, with their memory reservations.
 #[derive(Default)]
 struct Gathered {
     chain: Chain,
@@ -73,7 +74,7 @@ struct Gathered {
 impl Gathered {
     async fn flush<W: AsyncWrite + Unpin>(
         &mut self,
-        shared: &Shared,
+        shared: &ConnectionState,
         output: &mut W,
     ) -> Result<(), End> {
         let written = self
@@ -90,7 +91,7 @@ impl Gathered {
     }
 }
 
-/// The output of a future if it is there now.
+/// Polls a future once, and returns the output if the future is ready.
 async fn poll_once<T>(future: &mut BoxFuture<'static, T>) -> Option<T> {
     std::future::poll_fn(|context| match future.as_mut().poll(context) {
         std::task::Poll::Ready(output) => std::task::Poll::Ready(Some(output)),

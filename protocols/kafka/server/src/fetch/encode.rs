@@ -23,41 +23,38 @@ const TAG_CURRENT_LEADER: u32 = 1;
 const TAG_NODE_ENDPOINTS: u32 = 0;
 /// The first version that names leaders and their addresses (KIP-951).
 const LEADERS_FROM: i16 = 16;
-/// What encoding takes at most besides the names and records of a partition.
+/// An upper bound on a partition's encoded size, without names and records.
 const PARTITION_BYTES: usize = 80;
 
 /// A Fetch response, version 4 to 18.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct FetchResponse {
-    /// How long the client is to wait because of a quota.
+    /// The time that the client must wait because of a quota.
     pub(crate) throttle_time_ms: i32,
     /// The error of the whole request (version 7 and up; earlier ones have none).
     pub(crate) error: i16,
-    /// The session that was used or made; 0 for none.
+    /// The session that was used or created; 0 for none.
     pub(crate) session_id: i32,
-    /// Topics, each at least once.
+    /// The topics. A topic may occur more than once.
     pub(crate) topics: Vec<TopicResponse>,
     /// The brokers that partitions name as their leaders.
     pub(crate) nodes: Vec<Node>,
 }
 
-/// The partitions of a topic that follow each other.
+/// Consecutive partitions of one topic.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct TopicResponse {
-    /// Its name, up to version 12.
+    /// The topic's name, up to version 12.
     pub(crate) name: StrBytes,
-    /// Its id, from version 13.
+    /// The topic's id, from version 13.
     pub(crate) id: Uuid,
-    /// Its partitions.
     pub(crate) partitions: Vec<PartitionResponse>,
 }
 
-/// What is told of a partition.
+/// The response for one partition.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct PartitionResponse {
-    /// The partition.
     pub(crate) index: i32,
-    /// Its error.
     pub(crate) error: i16,
     /// -1 if not known.
     pub(crate) high_watermark: i64,
@@ -65,20 +62,20 @@ pub(crate) struct PartitionResponse {
     pub(crate) last_stable_offset: i64,
     /// -1 if not known.
     pub(crate) log_start: i64,
-    /// Epoch and end offset to which the reader has to go back (KIP-320).
+    /// The epoch and end offset to which the reader has to go back (KIP-320).
     pub(crate) diverging: Option<(i32, i64)>,
     /// The follower that the consumer should fetch from instead.
     pub(crate) preferred_replica: Option<i32>,
-    /// Who leads, where that is somebody else.
+    /// The current leader, if that is another node.
     pub(crate) current_leader: Option<CurrentLeader>,
     /// The aborted transactions among the records, by first offset; null for `read_uncommitted`.
     pub(crate) aborted: Option<Vec<AbortedTransaction>>,
-    /// Whole batches. None of them is "empty", which is not the same as null: librdkafka refuses
+    /// Whole batches. An empty list is encoded as empty and not as null, because librdkafka rejects
     /// null records.
     pub(crate) records: Vec<Bytes>,
 }
 
-/// Fields in one buffer, and where records go between them.
+/// Encodes the fields into one buffer, and notes the positions at which records are inserted.
 struct Writer<'a> {
     version: i16,
     fields: BytesMut,
@@ -88,7 +85,7 @@ struct Writer<'a> {
 // === impl PartitionResponse ===
 
 impl PartitionResponse {
-    /// A partition of which only an error is known.
+    /// Creates the response for a partition that has only an error.
     pub(crate) fn failed(index: i32, error: i16) -> Self {
         Self {
             index,
@@ -104,7 +101,7 @@ impl PartitionResponse {
         }
     }
 
-    /// The bytes of its records.
+    /// The total size of the records, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.records.iter().map(Bytes::len).sum()
     }
@@ -113,7 +110,7 @@ impl PartitionResponse {
 // === impl FetchResponse ===
 
 impl FetchResponse {
-    /// The whole frame: length, header (version 0 or 1) and body.
+    /// Encodes the whole frame: length, header (version 0 or 1) and body.
     pub(crate) fn encode(&self, version: i16, correlation: i32) -> Chain {
         let partitions: usize = self.topics.iter().map(|topic| topic.partitions.len()).sum();
         let names: usize = self.topics.iter().map(|topic| topic.name.len() + 32).sum();
@@ -237,8 +234,8 @@ impl<'a> Writer<'a> {
     }
 
     fn name(&mut self, name: &StrBytes) {
-        // Names come from requests, where they have at most 32,767 bytes in these versions, or are
-        // topic names; the cut can't happen and a wrong length would be worse.
+        // A name is a topic name, or comes from a request, where it has at most 32,767 bytes in
+        // these versions. So no name is truncated here, and a wrong length would be worse.
         let length = name.len().min(i16::MAX as usize);
         match self.flexible() {
             true => put_varint(&mut self.fields, length as u32 + 1),
@@ -247,7 +244,7 @@ impl<'a> Writer<'a> {
         self.fields.put_slice(&name.as_bytes()[..length]);
     }
 
-    /// The length of an array or of records.
+    /// Writes the length of an array or of records.
     fn count(&mut self, count: usize) {
         match self.flexible() {
             true => put_varint(&mut self.fields, count as u32 + 1),

@@ -1,8 +1,8 @@
 //! The partitions that a connection keeps looked up and subscribed from one Fetch to the next.
 //!
-//! A consumer that waits asks for the same partitions twice a second, with or without a fetch session.
-//! What a look-up has found holds until the metadata or this node's leadership changes. Rights and offsets
-//! are not kept: every Fetch checks them anew.
+//! A waiting consumer asks for the same partitions twice a second, with or without a fetch session.
+//! The result of a lookup stays valid until the metadata or this node's leadership changes. Rights
+//! and offsets are not kept, and every Fetch checks them again.
 
 use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
 
@@ -14,35 +14,36 @@ use tokio::sync::Notify;
 
 use super::session::Wanted;
 
-/// Fewer partitions are cheap to look up. More would be too much memory outside the budget of requests.
+/// The partition counts of a Fetch whose lookups are kept. Fewer partitions are cheap to look up,
+/// and more would take too much memory outside the request budget.
 const PARTITIONS: std::ops::RangeInclusive<usize> = 4..=10_000;
-/// How long they are kept for a connection that sends nothing.
+/// The time for which the lookups of an idle connection are kept.
 const KEPT_FOR: Duration = Duration::from_secs(1);
-/// A Fetch searches this many times through what was kept. Clients only rotate their lists.
+/// The most passes that a Fetch makes over the kept partitions. Clients only rotate their lists.
 const SEARCHES_MAX: usize = 4;
 
-/// What the last Fetch of a connection has left.
+/// The partition lookups that a connection's last Fetch has left.
 #[derive(Default)]
-pub(crate) struct Kept(Mutex<Option<Sources>>);
+pub(crate) struct KeptLookups(Mutex<Option<Sources>>);
 
 /// The partitions of one Fetch.
 pub(crate) struct Sources {
     stamp: Stamp,
-    /// What their subscriptions wake.
+    /// Notified by the partitions' subscriptions.
     notify: Arc<Notify>,
     sources: VecDeque<Source>,
     steps_left: usize,
 }
 
-/// One partition, as it was found.
+/// The result of looking up one partition.
 pub(crate) struct Source {
     pub(crate) wanted: Wanted,
     pub(crate) partition: FetchPartition,
-    /// It has no threshold.
+    /// A subscription without a byte threshold.
     pub(crate) subscription: Option<FetchSubscription>,
 }
 
-/// All that a look-up depends on beside the request's entry.
+/// Everything that a lookup depends on, apart from the request's entry.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Stamp {
     image_version: u64,
@@ -50,11 +51,12 @@ struct Stamp {
     isolation: Isolation,
 }
 
-// === impl Kept ===
+// === impl KeptLookups ===
 
-impl Kept {
-    /// What still holds for a Fetch of so many partitions, which has not looked up or read any yet. `None`
-    /// if nothing of that Fetch is to be kept.
+impl KeptLookups {
+    /// Takes the lookups that are still valid for a Fetch of `partitions` partitions. Must be
+    /// called before the Fetch looks up or reads any partition. Returns `None` if the lookups of
+    /// this Fetch are not to be kept.
     pub(crate) fn take(
         &self,
         broker: &KafkaBroker,
@@ -62,7 +64,7 @@ impl Kept {
         partitions: usize,
     ) -> Option<Sources> {
         let kept = self.0.lock().take();
-        // A gateway's partitions are tails, which cost their leaders something.
+        // A gateway's partitions are tails, and keeping a tail puts load on the leader.
         if !PARTITIONS.contains(&partitions) || broker.is_gateway() {
             return None;
         }
@@ -79,12 +81,12 @@ impl Kept {
             steps_left: 0,
         });
         kept.steps_left = kept.sources.len() * SEARCHES_MAX;
-        // The first read sees all that has happened so far.
+        // An earlier wake-up is discarded, because the first read sees all changes so far.
         let _ = kept.notify.notified().now_or_never();
         Some(kept)
     }
 
-    /// Keeps `sources` in the place of those that were `taken`.
+    /// Keeps `sources` in place of the `taken` ones.
     pub(crate) fn put(&self, mut taken: Sources, sources: impl Iterator<Item = Source>) {
         taken.sources.clear();
         taken.sources.extend(sources);
@@ -92,7 +94,7 @@ impl Kept {
         self.put_back(taken);
     }
 
-    /// Keeps what was `taken` as it is.
+    /// Keeps the `taken` sources unchanged.
     pub(crate) fn put_back(&self, taken: Sources) {
         *self.0.lock() = Some(taken);
     }
@@ -101,7 +103,9 @@ impl Kept {
         *self.0.lock() = None;
     }
 
-    /// Runs while the connection waits for a request. A deleted partition must not stay in memory for that long.
+    /// Drops the kept lookups after [`KEPT_FOR`], and never returns. Runs while the connection
+    /// waits for a request, so that a deleted partition does not stay in memory for that whole
+    /// wait.
     pub(crate) async fn expire(&self, env: &Env) -> Infallible {
         if self.0.lock().is_some() {
             env.sleep(KEPT_FOR).await;
@@ -114,7 +118,7 @@ impl Kept {
 // === impl Source ===
 
 impl Source {
-    /// Whether it was found for the same name and leader epoch.
+    /// Whether this lookup was made for the same partition and leader epoch as `wanted`.
     pub(crate) fn is_for(&self, wanted: &Wanted) -> bool {
         let known = &self.wanted;
         known.index == wanted.index
@@ -130,12 +134,16 @@ impl Sources {
         self.notify.clone()
     }
 
-    /// All partitions in the order in which they were kept, beginning with the one for `first`.
+    /// Iterates over all partitions in the kept order, beginning with `first`. `None` if `first` is
+    /// not kept.
     pub(crate) fn rotated_to(
         &self,
         first: &Wanted,
     ) -> Option<impl Iterator<Item = &Source> + Clone + use<'_>> {
-        let at = self.sources.iter().position(|it| it.is_for(first))?;
+        let at = self
+            .sources
+            .iter()
+            .position(|source| source.is_for(first))?;
         Some(self.sources.range(at..).chain(self.sources.range(..at)))
     }
 
@@ -143,7 +151,8 @@ impl Sources {
         self.sources.len()
     }
 
-    /// Takes out the partition that was found for the same name and leader epoch.
+    /// Removes and returns the lookup that was made for the same partition and leader epoch as
+    /// `wanted`.
     pub(crate) fn find(&mut self, wanted: &Wanted) -> Option<Source> {
         let found = self
             .sources

@@ -1,5 +1,5 @@
-//! Fetch without its handler: the sessions that clients keep (KIP-227) and the encoding of
-//! responses as chains of slices. Nothing here reads a log.
+//! The parts of Fetch that read no log: fetch sessions (KIP-227), the lookups kept between
+//! requests, and the encoding of responses as chains of slices.
 
 pub(crate) mod encode;
 pub(crate) mod kept;

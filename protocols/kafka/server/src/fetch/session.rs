@@ -1,9 +1,10 @@
-//! Incremental fetch sessions (KIP-227): the broker remembers what a client fetches, so that a
-//! request names only what changed and a response only what is news.
+//! Incremental fetch sessions (KIP-227). The broker remembers which partitions a client fetches, so
+//! that requests and responses name only the partitions that changed.
 //!
-//! A session is checked out for the time of a request and returned with what was told. Whoever
-//! comes with the same session meanwhile has the wrong epoch. Sessions are a bounded cache: when it
-//! is full, a client simply gets none and goes on with full requests.
+//! A session is checked out for the duration of a request, and returned with the state that the
+//! response reported. A concurrent request for the same session fails with a wrong epoch. Sessions
+//! form a bounded cache. When the cache is full, a client gets no session and continues with full
+//! requests.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -21,17 +22,17 @@ use uuid::Uuid;
 
 use super::encode::PartitionResponse;
 
-/// "No session": the id in requests and responses that use none.
+/// The session id of requests and responses that use no session.
 const NO_SESSION: i32 = 0;
-/// The epoch of a request that makes a session.
+/// The epoch of a request that creates a session.
 const EPOCH_INITIAL: i32 = 0;
-/// The epoch of a request that wants none.
+/// The epoch of a request that wants no session.
 const EPOCH_FINAL: i32 = -1;
 /// The most partitions that all sessions together remember (about 100 bytes each).
 const PARTITIONS_MAX: usize = 500_000;
-/// A session that was not used for this long may give way to a new one.
+/// A session that was not used for this long may be evicted for a new one.
 const EVICTABLE_AFTER: Duration = Duration::from_secs(120);
-/// How often an id is drawn before giving up; ids collide once in a billion.
+/// The most attempts to draw an unused id. Ids collide once in a billion.
 const ID_DRAWS_MAX: usize = 8;
 
 /// A topic as the request names it: by name up to version 12, by id from version 13.
@@ -39,7 +40,6 @@ const ID_DRAWS_MAX: usize = 8;
 pub(crate) enum TopicKey {
     /// The name, shared by the partitions of the topic.
     Name(Arc<str>),
-    /// The id.
     Id(Uuid),
 }
 
@@ -61,20 +61,20 @@ pub(crate) struct Wanted {
     pub(crate) offset: i64,
     /// The most bytes of this partition, except for a first batch that is larger.
     pub(crate) bytes_max: i32,
-    /// What the client thinks the leader epoch is; -1 if it does not say.
+    /// The leader epoch that the client knows; -1 if not given.
     pub(crate) current_epoch: i32,
-    /// The epoch of the last record that the client has; -1 if it does not say.
+    /// The epoch of the last record that the client has; -1 if not given.
     pub(crate) last_epoch: i32,
 }
 
-/// What a request says of its session.
+/// The session fields of a request.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionRequest {
     pub(crate) id: i32,
     pub(crate) epoch: i32,
-    /// Whether it names topics by id.
+    /// Whether the request names topics by id.
     pub(crate) by_id: bool,
-    /// Who asks. The sessions of other principals do not exist for it.
+    /// The requester, who cannot see the sessions of other principals.
     pub(crate) principal: Principal,
 }
 
@@ -91,19 +91,20 @@ pub(crate) struct FetchSessions {
 struct Cache {
     slots: HashMap<i32, Slot>,
     partitions: usize,
-    /// No session can be evicted before this time. Clients without one ask with every request.
+    /// No session can be evicted before this time. Avoids a search for each request, since clients
+    /// without a session ask for one every time.
     evictable_at: Duration,
 }
 
 struct Slot {
     owner: Principal,
-    /// `None` while a request has it.
+    /// `None` while a request has the session checked out.
     session: Option<Session>,
     used: Duration,
     partitions: usize,
 }
 
-/// What a client fetches, in the order in which it is served.
+/// The partitions that a client fetches, in the order in which they are served.
 #[derive(Debug, Default)]
 struct Session {
     epoch: i32,
@@ -116,24 +117,24 @@ struct Session {
 #[derive(Debug)]
 struct Entry {
     wanted: Wanted,
-    /// What the client was told last; -1 for nothing.
+    /// The high watermark that was last reported to the client; -1 for none.
     high_watermark: i64,
     log_start: i64,
 }
 
-/// A session for the time of one request. If it is dropped without [`Checkout::finish`], the
-/// session ends.
+/// A session that is checked out for one request. Dropping the checkout without
+/// [`Checkout::finish`] ends the session.
 pub(crate) struct Checkout {
     sessions: FetchSessions,
     id: i32,
-    /// Everything is told, not only news.
+    /// True if the response lists all partitions, not only the changed ones.
     full: bool,
     session: Session,
-    /// What a request without a session wants, unless it names a partition twice.
+    /// The partitions of a request without a session. Empty if the request names a partition twice.
     listed: Vec<Wanted>,
 }
 
-/// Whether no partition is named twice. It may err towards `false`.
+/// Whether no partition is named twice. May wrongly return `false`, but never `true`.
 fn are_distinct(wanted: &[Wanted]) -> bool {
     let mut keys = Vec::with_capacity(wanted.len());
     for run in wanted.chunk_by(|one, next| one.topic == next.topic) {
@@ -194,7 +195,8 @@ impl Session {
         place
     }
 
-    /// Records a partition's response. Returns whether an incremental response must carry it.
+    /// Records a partition's response. Returns whether an incremental response must include the
+    /// partition.
     fn record_response(&mut self, place: u64, response: &PartitionResponse) -> bool {
         let Some(entry) = self.entries.get_mut(&place) else {
             return true;
@@ -203,7 +205,7 @@ impl Session {
         let mut news =
             records || response.diverging.is_some() || response.preferred_replica.is_some();
         if response.error != 0 {
-            // The next success is news, whatever its watermark.
+            // The next success must be reported, whatever the watermark.
             entry.high_watermark = -1;
             news = true;
         } else {
@@ -212,8 +214,8 @@ impl Session {
             entry.high_watermark = response.high_watermark;
             entry.log_start = response.log_start;
         }
-        // Who had something, or has failed, goes to the end: nobody starves behind a busy partition, or
-        // behind one whose records other brokers are asked for in vain.
+        // A partition with records or an error moves to the end. So no partition starves behind a
+        // busy one, or behind one whose remote reads keep failing.
         let goes_last = records || response.error != 0;
         if goes_last && let Some(entry) = self.entries.remove(&place) {
             let place = self.take_place();
@@ -228,7 +230,7 @@ impl Session {
 // === impl FetchSessions ===
 
 impl FetchSessions {
-    /// An empty cache of at most `slots_max` sessions.
+    /// Creates an empty cache of at most `slots_max` sessions.
     pub(crate) fn new(env: Env, slots_max: usize, gauge: IntGauge) -> Self {
         Self {
             env,
@@ -238,7 +240,8 @@ impl FetchSessions {
         }
     }
 
-    /// Finds, makes or does without the session of a request.
+    /// Checks out the session of a request. Depending on the epoch, the session is resumed, created
+    /// or absent.
     pub(crate) fn open(
         &self,
         request: SessionRequest,
@@ -314,7 +317,8 @@ impl FetchSessions {
         })
     }
 
-    /// A slot for a session of this many partitions, or [`NO_SESSION`].
+    /// Allocates a slot for a session of `partitions` partitions. Returns the session id, or
+    /// [`NO_SESSION`].
     fn allot(&self, owner: Principal, partitions: usize) -> i32 {
         let mut cache = self.cache.lock();
         let now = self.env.now();
@@ -380,7 +384,7 @@ impl Cache {
         }
     }
 
-    /// Ends the session that was not used for longest, if it has been idle long enough.
+    /// Evicts the least recently used session, if that session has been idle long enough.
     fn evict(&mut self, now: Duration) {
         if now < self.evictable_at {
             return;
@@ -401,27 +405,28 @@ impl Cache {
 // === impl Checkout ===
 
 impl Checkout {
-    /// What is to be read, in this order, each with its place in the session.
+    /// The partitions to read, in order, each with its position in the session.
     pub(crate) fn wanted(&self) -> impl Iterator<Item = (u64, &Wanted)> {
         let entries = self.session.entries.iter();
         let entries = entries.map(|(place, entry)| (*place, &entry.wanted));
         entries.chain((0..).zip(&self.listed))
     }
 
-    /// How many partitions are to be read.
+    /// The number of partitions to read.
     pub(crate) fn count(&self) -> usize {
         self.session.entries.len() + self.listed.len()
     }
 
-    /// Without a session, nothing needs to be kept once the request's reads are set up.
+    /// Frees the partition list of a request without a session, once the request's reads are set
+    /// up.
     pub(crate) fn release_if_sessionless(&mut self) {
         if self.id == NO_SESSION {
             (self.session, self.listed) = Default::default();
         }
     }
 
-    /// Returns the session. Of `responses`, what the response has to carry is left, with the id of
-    /// the session.
+    /// Returns the session to the cache. The result is the session id, and the `responses` that the
+    /// client must get.
     pub(crate) fn finish(
         mut self,
         mut responses: Vec<(u64, TopicKey, PartitionResponse)>,

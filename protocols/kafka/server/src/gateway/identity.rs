@@ -1,7 +1,9 @@
-//! Keeps a channel with its user below feature level 3, where the opening has only the user's name.
+//! Below feature level 3, the opening of a channel carries only the user's name, which could by now
+//! belong to another user.
 //!
-//! The broker binds the channel to the user that has the name. The gateway then confirms that its client's
-//! user still exists, so the two are the same, and not a removed user and its successor.
+//! The broker binds the channel to the user that has the name. The gateway then confirms that the
+//! client's user still exists. That proves that both mean the same user, and not a removed user and
+//! a successor.
 
 use std::time::Duration;
 
@@ -14,19 +16,21 @@ use tokio::io::AsyncWriteExt;
 use super::upstream::receive;
 use crate::context::Context;
 
-/// How long each end waits for the present users. It outlasts a failover of their topic.
+/// The longest wait of each end for the current users. Long enough for a failover of the users'
+/// topic.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// A frame of ApiVersions v0 without a client id. A broker answers it only after it has bound the channel.
+/// An ApiVersions v0 frame without a client id. A broker answers only after binding the channel.
 const PROBE: [u8; 14] = [0, 0, 0, 10, 0, 18, 0, 0, 0, 0, 0, 0, 0, 0];
 
-/// The stored users, unless the caller's rights cannot depend on them.
+/// The stored users, or `None` if the caller's rights cannot depend on a stored user.
 fn users_for<'a>(context: &'a Context, caller: &Caller) -> Option<&'a Users> {
     let (security, principal) = (context.broker.security()?, &caller.principal);
     let is_exempt = principal.is_anonymous() || security.authorizer().is_super_user(principal);
     (!is_exempt).then(|| security.users())
 }
 
-/// At the broker. Returns whether the channel may be served.
+/// At the broker, binds a channel's caller to the current user of that name. Returns whether the
+/// channel may be served.
 pub(crate) async fn bind(context: &Context, caller: &mut Caller) -> bool {
     let Some(users) = users_for(context, caller) else {
         return true;
@@ -36,7 +40,8 @@ pub(crate) async fn bind(context: &Context, caller: &mut Caller) -> bool {
     caught_up.is_ok()
 }
 
-/// At the gateway, for a channel that it has opened at `level`. Returns whether the channel may be used.
+/// At the gateway, confirms the user of a channel that was opened at `level`. Returns whether the
+/// channel may be used.
 pub(super) async fn confirm(
     context: &Context,
     caller: &Caller,

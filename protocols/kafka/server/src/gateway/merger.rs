@@ -1,7 +1,7 @@
 //! The typed steps of a relayed request: decoding, splitting, merging and encoding.
 //!
-//! Some thirty APIs are relayed, and an async function that is generic over them would be compiled
-//! once for each. So the code that waits for brokers sees only bytes, through the trait [`Relay`].
+//! Some thirty APIs are relayed, and a generic async function would be compiled once for each API.
+//! So the code that waits for brokers sees only bytes, through the trait [`Relay`].
 
 use bytes::Bytes;
 
@@ -12,12 +12,12 @@ use super::{
 };
 use crate::{chain::Chain, connection::End, context::Call, handlers};
 
-/// One relayed request, from its body to the frame of its response.
+/// One relayed request, from the request's body to the response's frame.
 pub(super) trait Relay: Send {
-    /// Takes the request apart, and returns the encoded part for each broker.
+    /// Splits the request, and returns the encoded part for each broker.
     fn split(&mut self, call: &Call<'_>) -> Result<Parts<Bytes>, End>;
 
-    /// Adds the response to one part. `frame` is without its length.
+    /// Adds the response to one part. `frame` excludes the length prefix.
     fn merge(&mut self, call: &Call<'_>, frame: Bytes) -> Result<(), End>;
 
     /// Adds the API's response to a part that no broker has responded to. Returns `false` if the
@@ -30,7 +30,7 @@ pub(super) trait Relay: Send {
 
 /// The [`Relay`] of the API whose request is `R`.
 pub(super) struct Merger<R: Relayed> {
-    /// The request, until it is split.
+    /// The request; `None` after the split.
     request: Option<R>,
     /// The order of the request's items, or `None` if the request has only one part.
     ranks: Option<Ranks>,

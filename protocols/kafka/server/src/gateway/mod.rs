@@ -9,7 +9,7 @@
 //! Each row of the API table has a [`Route`]. A relayed request is [`split`] by the real leader or
 //! coordinator, and each part travels on a channel that the broker serves as a connection of the
 //! same client ([`upstream`]). So no API is implemented twice. A part that no broker responds to
-//! goes to the gateway's own handler, which rejects it as any node does that does not lead.
+//! goes to the gateway's own handler, which rejects the part like any node that is not the leader.
 //!
 //! ACLs are checked by the handler that serves a part. Quotas are charged at the gateway only.
 
@@ -46,14 +46,15 @@ use crate::{
 
 pub(crate) use self::{share_offsets::SHARE_OFFSETS, upstream::Upstreams};
 
-/// How a gateway serves an API.
+/// The way in which a gateway serves an API.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Route {
-    /// By its own handler: any node can. Nodes are named through the gateway's view.
+    /// The gateway's own handler serves the API, as any node can. Responses name nodes through the
+    /// gateway's view.
     Local,
-    /// By the leaders, with several requests in flight.
+    /// The leaders serve the API, with several requests in flight.
     Pipeline,
-    /// By leaders or coordinators; see [`relay`].
+    /// Leaders or coordinators serve the API; see [`relay`].
     Relay(for<'a> fn(&'a Job<'a>, Bytes) -> BoxFuture<'a, Result<Served, End>>),
 }
 
@@ -72,7 +73,8 @@ pub(crate) const fn relay<R: Relayed>() -> Route {
     Route::Relay(|job, body| Box::pin(serve_relayed(job, body, Merger::<R>::decode)))
 }
 
-/// Whether requests of the API wait for other clients. They end when their own client disconnects.
+/// Whether requests of the API wait for other clients. Such a request ends when its own client
+/// disconnects.
 pub(crate) fn waits(key: ApiKey) -> bool {
     matches!(
         key,
@@ -104,7 +106,7 @@ async fn serve_relayed(
     Ok(Served::ready(Outcome::Send(chain)))
 }
 
-/// Sends all parts before it awaits the first response, so that the brokers work at the same time.
+/// Sends all parts before awaiting the first response, so that the brokers work concurrently.
 async fn scatter(job: &Job<'_>, relay: &mut dyn Relay) -> Result<(), End> {
     let call = job.call;
     let mut sent = Vec::new();
@@ -139,7 +141,7 @@ async fn scatter(job: &Job<'_>, relay: &mut dyn Relay) -> Result<(), End> {
     Ok(())
 }
 
-/// The response of one of the gateway's own handlers, without its length.
+/// Returns the response frame of one of the gateway's own handlers, without the length prefix.
 async fn own_frame(served: Served) -> Result<Bytes, End> {
     let outcome = match served.answer {
         Answer::Ready(outcome) => outcome,
@@ -159,7 +161,8 @@ fn encode_body<R: Encodable>(version: i16, request: &R) -> Result<Bytes, End> {
     Ok(body.freeze())
 }
 
-/// Only nodes write these frames, so they need not pass the gate.
+/// Decodes a broker's response. Only nodes write these frames, so the frames need not pass the
+/// gate.
 fn decode_response<T: Decodable + HeaderVersion>(version: i16, mut frame: Bytes) -> Result<T, End> {
     use kafka_protocol::messages::ResponseHeader;
     ResponseHeader::decode(&mut frame, T::header_version(version))

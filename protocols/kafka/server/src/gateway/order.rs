@@ -1,12 +1,14 @@
-//! Keeps a client's batches in order when the way to their leader changes.
+//! Keeps a client's batches in order when the path to their leader changes.
 //!
-//! A client that talks to brokers has one connection to each leader. When it loses that connection
-//! or learns of a new leader, it decides itself which batch the new one gets first. Behind a gateway
-//! the client's connection stays, and later batches may be in it already. So, for each partition:
+//! A client that talks to brokers has one connection to each leader. After losing that connection
+//! or learning of a new leader, the client decides which batch the new leader gets first. Behind a
+//! gateway the client's connection stays open, and may already carry later batches. So, for each
+//! partition:
 //!
-//! 1. A batch is not sent on one channel while an earlier one is in flight on another.
-//! 2. After a retriable failure, another channel first gets the retry of the failed batch. If a later
-//!    batch comes first, the client's connection is closed, as the lost leader's would have been.
+//! 1. A batch is not sent on one channel while an earlier batch is in flight on another.
+//! 2. After a retriable failure, another channel first gets the retry of the failed batch. If a
+//!    later batch comes first, the client's connection is closed, as a connection to the lost
+//!    leader would have been.
 //!
 //! On one channel the broker keeps the order, as on any connection.
 
@@ -21,18 +23,19 @@ use mainstem_record::{BatchHeader, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// How long the retry of a failed batch is expected. A client that has given it up may go on then.
+/// The longest wait for the retry of a failed batch. After that, a client that has given up on the
+/// batch may continue.
 const RETRY_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// The way of a batch: its channel, or none if the gateway rejects it itself.
+/// The path of a batch: a channel, or `None` if the gateway itself rejects the batch.
 #[derive(Clone)]
-pub(super) struct Way(Option<Weak<Channel>>);
+pub(super) struct BatchPath(Option<Weak<Channel>>);
 
 /// One batch of a request, for a partition that exists.
 #[derive(Clone, Copy)]
 pub(super) struct Batch {
     pub(super) partition: PartitionId,
-    /// `None` if it is malformed.
+    /// `None` if the batch is malformed.
     pub(super) header: Option<BatchHeader>,
 }
 
@@ -43,33 +46,33 @@ pub(super) struct Overtakes;
 /// The partitions of one client connection that have a batch in flight or a recent failure.
 #[derive(Default)]
 pub(super) struct ProduceOrder {
-    partitions: Mutex<BTreeMap<PartitionId, Lane>>,
+    partitions: Mutex<BTreeMap<PartitionId, PartitionOrder>>,
     settled: Notify,
 }
 
-struct Lane {
-    /// The way of the batches in flight.
-    way: Way,
+struct PartitionOrder {
+    /// The path of the batches in flight.
+    way: BatchPath,
     in_flight: usize,
     failed: Option<Failure>,
 }
 
 /// The first batch that the client has to send again.
 struct Failure {
-    way: Way,
+    way: BatchPath,
     header: BatchHeader,
     until: Duration,
 }
 
-// === impl Way ===
+// === impl BatchPath ===
 
-impl Way {
+impl BatchPath {
     pub(super) fn of(channel: Option<&Arc<Channel>>) -> Self {
         Self(channel.map(Arc::downgrade))
     }
 }
 
-impl PartialEq for Way {
+impl PartialEq for BatchPath {
     fn eq(&self, other: &Self) -> bool {
         self.0.as_ref().map(Weak::as_ptr) == other.0.as_ref().map(Weak::as_ptr)
     }
@@ -92,9 +95,9 @@ impl Failure {
 // === impl ProduceOrder ===
 
 impl ProduceOrder {
-    /// Waits until no batch of the partition is in flight on another way.
-    pub(super) async fn turn(&self, partition: PartitionId, way: &Way) {
-        let is_blocked = |lane: &Lane| lane.in_flight > 0 && lane.way != *way;
+    /// Waits until no batch of the partition is in flight on another path.
+    pub(super) async fn turn(&self, partition: PartitionId, way: &BatchPath) {
+        let is_blocked = |lane: &PartitionOrder| lane.in_flight > 0 && lane.way != *way;
         let must_wait = || {
             self.partitions
                 .lock()
@@ -107,13 +110,20 @@ impl ProduceOrder {
     }
 
     /// Counts a batch as in flight, after its [`ProduceOrder::turn`].
-    pub(super) fn begin(&self, batch: &Batch, way: &Way, now: Duration) -> Result<(), Overtakes> {
+    pub(super) fn begin(
+        &self,
+        batch: &Batch,
+        way: &BatchPath,
+        now: Duration,
+    ) -> Result<(), Overtakes> {
         let mut partitions = self.partitions.lock();
-        let lane = partitions.entry(batch.partition).or_insert_with(|| Lane {
-            way: way.clone(),
-            in_flight: 0,
-            failed: None,
-        });
+        let lane = partitions
+            .entry(batch.partition)
+            .or_insert_with(|| PartitionOrder {
+                way: way.clone(),
+                in_flight: 0,
+                failed: None,
+            });
         lane.failed.take_if(|failed| failed.until <= now);
         if let (Some(failed), Some(header), Some(_)) = (&lane.failed, &batch.header, &way.0) {
             if failed.is_retried_by(header) {
@@ -127,7 +137,8 @@ impl ProduceOrder {
         Ok(())
     }
 
-    /// Takes the results of batches, in the order in which they began.
+    /// Records the result of a batch. Results must be passed in the order in which the batches
+    /// began.
     pub(super) fn end(&self, batch: &Batch, code: i16, now: Duration) {
         let mut partitions = self.partitions.lock();
         let Some(lane) = partitions.get_mut(&batch.partition) else {
@@ -141,7 +152,7 @@ impl ProduceOrder {
             let way = lane.way.clone();
             let until = now + RETRY_WAIT_MAX;
             let failed = lane.failed.get_or_insert(Failure { way, header, until });
-            // The client retries all of them, and the first one first.
+            // The client retries all failed batches, starting with the first.
             failed.until = until;
         }
         if lane.in_flight == 0 {
@@ -169,8 +180,8 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(100);
     const NOT_LEADER: i16 = ErrorCode::NotLeaderOrFollower.code();
-    const NO_LEADER: Way = Way(None);
-    const LEADER: Way = Way(Some(Weak::new()));
+    const NO_LEADER: BatchPath = BatchPath(None);
+    const LEADER: BatchPath = BatchPath(Some(Weak::new()));
 
     fn batch(producer: i64, number: u8) -> Batch {
         let mut builder = BatchBuilder::new(BatchOptions {

@@ -1,5 +1,5 @@
-//! Produce at a gateway: each leader gets its batches now, and the response follows when all have
-//! responded. No batch is sent twice; [`super::order`] keeps them in order.
+//! Produce at a gateway. Each leader gets its batches at once, and the response follows when all
+//! leaders have responded. No batch is sent twice, and [`super::order`] keeps the batches in order.
 
 use std::{collections::BTreeMap, pin::pin, sync::Arc};
 
@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use super::{
     Job, decode_response, encode_body,
-    order::{Batch, ProduceOrder, Way},
+    order::{Batch, BatchPath, ProduceOrder},
     own_frame,
     ranks::{Name, Ranks},
     upstream,
@@ -39,19 +39,19 @@ struct Part {
     batches: Vec<Option<Batch>>,
 }
 
-/// Where the response to a part comes from.
+/// The source of the response to a part.
 enum Source {
     Broker(Arc<Channel>),
     Gateway(Served),
 }
 
-/// What the response needs.
-struct Pending {
+/// A relayed Produce request that waits for the responses to its parts.
+struct RelayedProduce {
     context: Arc<Context>,
     order: Arc<ProduceOrder>,
     /// The gateway generation in which the client connected.
     generation: u64,
-    /// Closes the connection once its accepted requests are answered.
+    /// Closes the connection once the accepted requests are answered.
     drain: CancellationToken,
     api: usize,
     version: i16,
@@ -77,12 +77,13 @@ pub(super) async fn serve(job: &Job<'_>, body: Bytes) -> Result<Served, End> {
     })
 }
 
-async fn begin(job: &Job<'_>, body: Bytes) -> Result<Pending, End> {
+async fn begin(job: &Job<'_>, body: Bytes) -> Result<RelayedProduce, End> {
     let (call, order) = (job.call, &job.upstreams.order);
     let mut request: ProduceRequest = handlers::decode(call.version, body.clone())?;
     let is_acknowledged = request.acks != 0;
     if !is_acknowledged {
-        // The gateway must learn of an error, because it reports it by closing the connection.
+        // The gateway must learn of an error, in order to report the error by closing the
+        // connection.
         request.acks = 1;
     }
     let (mut ranks, mut routed) = (Ranks::default(), Vec::new());
@@ -90,17 +91,19 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<Pending, End> {
         let indexes = topic.partition_data.iter().map(|data| data.index);
         ranks.add(&name_of(&topic.name, topic.topic_id), indexes);
     }
-    // Read before the waits for channels, which must not outlast the memory of an earlier failure.
+    // The time is read before the waits for channels, so that an earlier failure does not expire
+    // during those waits.
     let now = job.context.env.now();
     for (leader, part) in split(call, std::mem::take(&mut request.topic_data)).await {
         let channel = job.upstreams.channel(call, leader, Traffic::Records).await;
-        let way = Way::of(channel.as_ref());
+        let way = BatchPath::of(channel.as_ref());
         for batch in part.batches.iter().flatten() {
             order.turn(batch.partition, &way).await;
         }
         routed.push((part, channel, way));
     }
-    // All are admitted before any is sent: a request that closes the connection has no effect.
+    // All batches are admitted before any is sent, so a request that closes the connection has no
+    // effect.
     for (part, _, way) in &routed {
         for batch in part.batches.iter().flatten() {
             order.begin(batch, way, now).map_err(|_| End::Overtaking)?;
@@ -115,7 +118,7 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<Pending, End> {
         part.topics = std::mem::take(&mut request.topic_data);
         parts.push((part, send(job, channel, body).await?));
     }
-    Ok(Pending {
+    Ok(RelayedProduce {
         context: job.context.clone(),
         order: order.clone(),
         generation: job.upstreams.generation,
@@ -129,7 +132,7 @@ async fn begin(job: &Job<'_>, body: Bytes) -> Result<Pending, End> {
     })
 }
 
-/// Each version has one of the two.
+/// Identifies a topic by name or by id. Each version has only one of the two.
 fn name_of(name: &TopicName, id: Uuid) -> Name {
     match id.is_nil() {
         true => Name::from(&name.0),
@@ -156,11 +159,13 @@ async fn split(call: &Call<'_>, topics: Vec<TopicProduceData>) -> BTreeMap<Optio
             if placement.is_none() && !std::mem::replace(&mut has_waited, true) {
                 placement = call.broker().placement_to_produce(&name, index).await;
             }
-            let leader = placement.and_then(|it| *leaders.entry(it.partition).or_insert(it.leader));
+            let leader =
+                placement.and_then(|place| *leaders.entry(place.partition).or_insert(place.leader));
             let part = parts.entry(leader).or_default();
             part.batches.push(placement.map(|placement| Batch {
                 partition: placement.partition,
-                header: (data.records.as_ref()).and_then(|it| BatchHeader::parse(it).ok()),
+                header:
+                    (data.records.as_ref()).and_then(|records| BatchHeader::parse(records).ok()),
             }));
             match part.topics.last_mut() {
                 Some(last) if last.name == topic.name && last.topic_id == topic.topic_id => {
@@ -175,22 +180,23 @@ async fn split(call: &Call<'_>, topics: Vec<TopicProduceData>) -> BTreeMap<Optio
     parts
 }
 
-/// Without a channel the gateway's own handler rejects the batches, after it has checked the ACLs.
+/// Sends a part to its leader. Without a channel, the gateway's own handler checks the ACLs and
+/// then rejects the batches.
 async fn send(job: &Job<'_>, channel: Option<Arc<Channel>>, body: Bytes) -> Result<Source, End> {
     if let Some(channel) = channel {
         upstream::send(job.call, &channel, body).await;
         return Ok(Source::Broker(channel));
     }
-    let (call, body) = (job.call.unmetered(), (body, job.frame_bytes));
-    let begun = handlers::produce::begin(job.context, &call, 0, body, job.began);
+    let call = job.call.unmetered();
+    let begun = handlers::produce::begin(job.context, &call, 0, body, job.frame_bytes, job.began);
     Ok(Source::Gateway(Box::pin(begun).await?.into_served(0)))
 }
 
-// === impl Pending ===
+// === impl RelayedProduce ===
 
-impl Pending {
-    /// A connection finishes its requests one at a time and in order. So the next response on each
-    /// channel is this request's.
+impl RelayedProduce {
+    /// Collects the responses to all parts. A connection finishes requests one at a time and in
+    /// order, so the next response on each channel belongs to this request.
     async fn finish(mut self, throttle_time_ms: i32) -> Result<Outcome, End> {
         let mut topics: Vec<TopicProduceResponse> = Vec::new();
         let mut places = BTreeMap::new();
@@ -204,7 +210,9 @@ impl Pending {
                 None => self.unknown_outcome(&part.topics),
             };
             let now = self.context.env.now();
-            let mut results = responses.iter().flat_map(|it| &it.partition_responses);
+            let mut results = responses
+                .iter()
+                .flat_map(|topic| &topic.partition_responses);
             for batch in &part.batches {
                 let code = results.next().map_or(-1, |result| result.error_code);
                 if let Some(batch) = batch {
@@ -224,12 +232,14 @@ impl Pending {
         if !self.is_acknowledged {
             return first_error(&topics).map_or(Ok(Outcome::Silent), Err);
         }
-        let (ranks, name) = (&self.ranks, |it: &TopicProduceResponse| {
-            name_of(&it.name, it.topic_id)
+        let (ranks, name) = (&self.ranks, |topic: &TopicProduceResponse| {
+            name_of(&topic.name, topic.topic_id)
         });
         ranks.sort(&mut topics, name);
         for topic in &mut topics {
-            ranks.sort_partitions(&name(topic), &mut topic.partition_responses, |it| it.index);
+            ranks.sort_partitions(&name(topic), &mut topic.partition_responses, |partition| {
+                partition.index
+            });
         }
         let response = ProduceResponse::default()
             .with_responses(topics)
@@ -237,7 +247,8 @@ impl Pending {
         handlers::encode(self.version, self.correlation, &response).map(Outcome::Send)
     }
 
-    /// A leader that has rejected a connection for its generation would do so for ever.
+    /// Closes the connection if a leader has rejected it for an old generation, because the leader
+    /// would do so forever.
     fn close_if_fenced(&self, batch: &Batch, code: i16) {
         if code == ErrorCode::NotLeaderOrFollower.code()
             && batch.header.is_some_and(|header| !header.has_producer())
@@ -247,7 +258,8 @@ impl Pending {
         }
     }
 
-    /// The code is one that all clients retry, and after which none assumes that nothing was stored.
+    /// Builds the responses for batches whose outcome is unknown. All clients retry after this
+    /// error code, and none assumes that nothing was stored.
     fn unknown_outcome(&self, topics: &[TopicProduceData]) -> Vec<TopicProduceResponse> {
         let code = ErrorCode::RequestTimedOut;
         let message = "the gateway lost its connection to the partition's leader";
@@ -269,7 +281,7 @@ impl Pending {
     }
 }
 
-/// Why a connection with acks=0 is closed, if it is.
+/// Returns the first error, which is the reason to close a connection with acks=0.
 fn first_error(topics: &[TopicProduceResponse]) -> Option<End> {
     topics.iter().find_map(|topic| {
         let mut partitions = topic.partition_responses.iter();

@@ -1,11 +1,12 @@
-//! The order of a request's items, so that a merged response has that order as a broker's has.
+//! Records the order of a request's items, so that a merged response lists the items in that order,
+//! as a broker's response does.
 
 use std::collections::BTreeMap;
 
 use kafka_protocol::protocol::StrBytes;
 use uuid::Uuid;
 
-/// What identifies a topic or a coordinator key in a request.
+/// The identifier of a topic or a coordinator key in a request.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Name {
     Text(StrBytes),
@@ -25,7 +26,7 @@ impl From<&StrBytes> for Name {
 // === impl Ranks ===
 
 impl Ranks {
-    /// Of names without partitions.
+    /// Ranks names that have no partitions.
     pub(super) fn of<'a>(names: impl Iterator<Item = &'a StrBytes>) -> Self {
         let mut ranks = Self::default();
         names.for_each(|name| ranks.add(&name.into(), []));

@@ -1,10 +1,11 @@
-//! Share sessions at a gateway. The client's session ends here, and the gateway has one of its own with
-//! each leader, on a channel of its own. So the leaders release the client's records when it disconnects.
+//! Share sessions at a gateway. The client's session ends at the gateway, which has a separate
+//! session with each leader, on a dedicated channel. So the leaders release the client's records
+//! when the client disconnects.
 //!
-//! Acknowledgements go to all leaders at once. For records they are asked in turn and without a wait, until
-//! one has some: so the limits hold, and no lock runs while another leader is slow. If
-//! none has records, each gets a **probe**: a fetch of no records, which is answered when there are some,
-//! or when the next request follows it.
+//! Acknowledgements go to all leaders at once. For records, the leaders are asked in turn and
+//! without a wait, until one has records. So the limits hold, and no lock runs while another leader
+//! is slow. If no leader has records, each gets a **probe**: a fetch of no records, which is
+//! answered when records are available or when the next request follows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,14 +31,16 @@ use crate::{
     api,
     connection::{End, Served},
     context::Call,
-    handlers::share::{Memory, read, respond},
+    handlers::share::{RecordMemory, read, respond},
     memory::RESERVE_BYTES,
     share::{RENEWALS_FROM, decode_response, encode_fetch},
 };
 
-/// What is asked of a leader at once. Its memory is reserved before the response shows its size.
+/// The most bytes that are requested from a leader at once. The memory is reserved before the
+/// response's size is known.
 const BYTES_MAX: i32 = 1 << 20;
-/// How long a leader may take: longer than it waits for the coordinator and for another broker.
+/// The timeout for a leader's response, which is longer than the leader waits for the coordinator
+/// and for another broker.
 const ANSWER_LIMIT: Duration = Duration::from_secs(15);
 /// The pause before a response that has only errors, since clients ask again at once.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
@@ -54,7 +57,7 @@ pub(super) struct Session {
 /// The gateway's session with one broker.
 struct Leader {
     channel: Arc<Channel>,
-    /// Those with which the broker serves the channel.
+    /// The rights with which the broker serves the channel.
     rights: Option<Arc<LoginRights>>,
     user_id: Option<i64>,
     epoch: i32,
@@ -70,13 +73,13 @@ struct Relay<'a> {
     /// The partitions that are fetched and have not failed.
     wanted: Vec<PartitionId>,
     response: ShareResponse,
-    memory: &'a mut Memory,
+    memory: &'a mut RecordMemory,
 }
 
-/// What has become of one part.
+/// The result of one part of a request.
 struct Reply {
     broker: BrokerId,
-    /// Its partitions, and whether it has acknowledged records of each.
+    /// The part's partitions, each with whether the part acknowledges records there.
     named: Vec<(PartitionId, bool)>,
     is_fetch: bool,
     /// After an error the gateway has no session with that broker.
@@ -89,7 +92,7 @@ type Parts = Vec<(BrokerId, ShareRequest)>;
 pub(crate) fn serve<'a>(job: &'a Job<'a>, body: Bytes) -> BoxFuture<'a, Result<Served, End>> {
     Box::pin(async move {
         let (call, request) = (job.call, read(job.call, &body)?);
-        let mut memory = Memory::default();
+        let mut memory = RecordMemory::default();
         let result = {
             let work = pin!(relay(job, &request, &mut memory));
             call.throttle.timed(&job.context.env, work).await
@@ -101,7 +104,7 @@ pub(crate) fn serve<'a>(job: &'a Job<'a>, body: Bytes) -> BoxFuture<'a, Result<S
 async fn relay(
     job: &Job<'_>,
     request: &ShareRequest,
-    memory: &mut Memory,
+    memory: &mut RecordMemory,
 ) -> Result<ShareResponse, ErrorCode> {
     let settings = job.call.broker().shares().check(job.call.caller, request)?;
     let key = (request.group.clone(), request.member.clone());
@@ -127,7 +130,7 @@ async fn relay(
         },
     };
     let relayed = relay.run(session).await;
-    // A client that gets this error opens a new session.
+    // A client that gets an error here opens a new session.
     if request.epoch == ShareSession::CLOSE || relayed.is_err() {
         sessions.remove(&key);
     }
@@ -149,31 +152,36 @@ async fn ask(
         .map(|(id, all)| (*id, !all.is_empty()))
         .collect();
     let is_fetch = part.limits().is_some();
-    let needs_session = named.iter().any(|it| it.1) || part.epoch == ShareSession::CLOSE;
+    let needs_session = named.iter().any(|entry| entry.1) || part.epoch == ShareSession::CLOSE;
     let exchange = async move {
-        // After a login with other rights the session moves to a new channel, before the old one closes.
-        let (mut leader, _old) = match known.filter(|it| !it.channel.ending().is_cancelled()) {
-            Some(leader)
-                if leader.rights == call.caller.login_rights
-                    && leader.user_id == call.caller.user_id =>
-            {
-                (leader, None)
-            }
-            // Its records were released with the last session.
-            None if needs_session => return Err(lost),
-            old => {
-                let channel = job.upstreams.open(call, broker, Traffic::Records).await;
-                let leader = Leader {
-                    channel: channel.ok_or(lost)?,
-                    rights: call.caller.login_rights.clone(),
-                    user_id: call.caller.user_id,
-                    epoch: old.as_ref().map_or(ShareSession::OPEN, |it| it.epoch),
-                    partitions: (old.iter().flat_map(|it| it.partitions.clone())).collect(),
-                    probe: None,
-                };
-                (leader, old)
-            }
-        };
+        // After a login with other rights, the session moves to a new channel before the old
+        // channel closes.
+        let (mut leader, _old) =
+            match known.filter(|session| !session.channel.ending().is_cancelled()) {
+                Some(leader)
+                    if leader.rights == call.caller.login_rights
+                        && leader.user_id == call.caller.user_id =>
+                {
+                    (leader, None)
+                }
+                // The member's records were released when the last session ended.
+                None if needs_session => return Err(lost),
+                old => {
+                    let channel = job.upstreams.open(call, broker, Traffic::Records).await;
+                    let leader = Leader {
+                        channel: channel.ok_or(lost)?,
+                        rights: call.caller.login_rights.clone(),
+                        user_id: call.caller.user_id,
+                        epoch: old
+                            .as_ref()
+                            .map_or(ShareSession::OPEN, |session| session.epoch),
+                        partitions: (old.iter().flat_map(|session| session.partitions.clone()))
+                            .collect(),
+                        probe: None,
+                    };
+                    (leader, old)
+                }
+            };
         let channel = leader.send(call, part, wanted).await.ok_or(lost)?;
         let frame = upstream::receive(&channel).await.ok_or(lost)?;
         let response = decode_response(&frame).map_err(|_| lost)??;
@@ -243,8 +251,8 @@ impl Relay<'_> {
         placement.leader.ok_or(ErrorCode::NotLeaderOrFollower)
     }
 
-    /// Splits the wanted partitions, and at first the acknowledgements, by leader. The leaders take turns
-    /// to go first, as the partitions do.
+    /// Splits the wanted partitions by leader, and with `is_first` the acknowledgements too. The
+    /// leaders take turns to go first, as the partitions do.
     fn split(&mut self, session: &Session, is_first: bool) -> Parts {
         let (request, mut parts) = (self.request, Parts::new());
         let part = || ShareRequest {
@@ -256,14 +264,14 @@ impl Relay<'_> {
         let acknowledged = request
             .partitions
             .iter()
-            .filter(|it| is_first && !it.1.is_empty());
+            .filter(|entry| is_first && !entry.1.is_empty());
         let wanted = self.wanted.iter().filter(|_| request.limits().is_some());
         let mut all: Vec<_> = wanted.map(|id| (*id, Vec::new())).collect();
         all.extend(acknowledged.map(|(id, all)| (*id, all.clone())));
         for (id, acknowledgements) in all {
             match self.leader_of(id) {
                 Ok(leader) => {
-                    let known = parts.iter().position(|it| it.0 == leader);
+                    let known = parts.iter().position(|entry| entry.0 == leader);
                     let at = known.unwrap_or_else(|| {
                         parts.push((leader, part()));
                         parts.len() - 1
@@ -276,13 +284,13 @@ impl Relay<'_> {
         self.drop_failed();
         if request.epoch == ShareSession::CLOSE {
             for leader in session.leaders.keys() {
-                if parts.iter().all(|it| it.0 != *leader) {
+                if parts.iter().all(|entry| entry.0 != *leader) {
                     parts.push((*leader, part()));
                 }
             }
             parts
                 .iter_mut()
-                .for_each(|it| it.1.epoch = ShareSession::CLOSE);
+                .for_each(|entry| entry.1.epoch = ShareSession::CLOSE);
         }
         parts
     }
@@ -297,7 +305,11 @@ impl Relay<'_> {
 
     fn drop_failed(&mut self) {
         let outcomes = &self.response.partitions;
-        (self.wanted).retain(|id| outcomes.get(id).is_none_or(|it| it.error.is_none()));
+        (self.wanted).retain(|id| {
+            outcomes
+                .get(id)
+                .is_none_or(|outcome| outcome.error.is_none())
+        });
     }
 
     /// Sends the acknowledgements of all parts, or closes their sessions, and fetches nothing.
@@ -317,7 +329,7 @@ impl Relay<'_> {
         }
     }
 
-    /// Asks the leaders until one has records. Returns whether one has.
+    /// Asks the leaders in turn until one returns records. Returns whether any leader did.
     async fn pass(
         &mut self,
         session: &mut Session,
@@ -345,14 +357,15 @@ impl Relay<'_> {
                 .response
                 .partitions
                 .values()
-                .any(|it| !it.batches.is_empty())
+                .any(|outcome| !outcome.batches.is_empty())
             {
                 return Ok(true);
             }
         }
         self.memory.resize(call, 0);
         self.drop_failed();
-        // With other leaders the session goes on, since it may hold their records.
+        // If other leaders remain, the client's session continues, because it may hold records of
+        // those leaders.
         match is_full && session.leaders.is_empty() {
             true => Err(ErrorCode::ShareSessionLimitReached),
             false => Ok(false),
@@ -378,7 +391,8 @@ impl Relay<'_> {
         }
     }
 
-    /// Waits until one of the leaders has records, or for `wait`. Returns whether there is a leader.
+    /// Waits until a leader has records, but at most for `wait`. Returns false if there is no
+    /// leader to ask.
     async fn probe(
         &mut self,
         session: &mut Session,
@@ -399,9 +413,13 @@ impl Relay<'_> {
             leader.probe = Some(Box::pin(async move { upstream::receive(&*channel?).await }));
         }
         let answered = poll_fn(|context| {
-            for (_, leader) in session.leaders.iter_mut().filter(|it| asked.contains(it.0)) {
+            for (_, leader) in session
+                .leaders
+                .iter_mut()
+                .filter(|entry| asked.contains(entry.0))
+            {
                 let probe = leader.probe.as_mut();
-                if probe.is_some_and(|it| it.as_mut().poll(context).is_ready()) {
+                if probe.is_some_and(|response| response.as_mut().poll(context).is_ready()) {
                     leader.probe = None;
                     return Poll::Ready(());
                 }
@@ -409,7 +427,7 @@ impl Relay<'_> {
             Poll::Pending
         });
         if !asked.is_empty() {
-            // The next pass finds out what has happened.
+            // The result is ignored, because the next pass finds out what has happened.
             let answered = self.job.context.env.timeout(wait, answered);
             self.job.call.drain.run_until_cancelled(answered).await;
         }
@@ -420,8 +438,8 @@ impl Relay<'_> {
 // === impl Leader ===
 
 impl Leader {
-    /// Sends a part, and leaves those of its partitions in the broker's session that are `wanted`. Returns
-    /// the channel once the response is the next one on it.
+    /// Sends a part, and keeps only the `wanted` partitions in the broker's session. Returns the
+    /// channel once the part's response is the next to be read.
     async fn send(
         &mut self,
         call: &Call<'_>,

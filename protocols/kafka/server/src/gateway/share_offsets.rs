@@ -1,5 +1,5 @@
-//! DescribeShareGroupOffsets at a gateway. The codec lacks its response, so the groups of the brokers'
-//! responses are joined as bytes.
+//! DescribeShareGroupOffsets at a gateway. The codec lacks this API's response, so the groups of
+//! the brokers' responses are concatenated as bytes.
 
 use std::pin::pin;
 
@@ -27,7 +27,7 @@ async fn serve(job: &Job<'_>, body: Bytes) -> Result<Served, End> {
     Ok(Served::ready(Outcome::Send(frame)))
 }
 
-/// Asks for one group after the other, which keeps their order.
+/// Asks for one group after the other, which keeps the groups in order.
 async fn gather(
     job: &Job<'_>,
     groups: &[DescribeShareGroupOffsetsRequestGroup],

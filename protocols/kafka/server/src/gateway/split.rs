@@ -1,4 +1,5 @@
-//! For each relayed API: which brokers get which part of a request, and how the responses are merged.
+//! A gateway splits a relayed request by broker and merges the responses. This module defines both
+//! steps for each relayed API.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,23 +17,23 @@ const FETCH_GROUPS_FROM: i16 = 8;
 /// The first version of AddPartitionsToTxn that names several transactions (KIP-890).
 const ADD_BATCHES_FROM: i16 = 4;
 
-/// The parts of a request in the order of their brokers. The part of `None` has no leader or coordinator.
+/// The parts of a request, ordered by broker. The part for `None` has no leader or coordinator.
 pub(super) type Parts<T> = Vec<(Option<BrokerId>, T)>;
 
-/// A request that a gateway passes on.
+/// A request that a gateway relays.
 pub(crate) trait Relayed: Request<Response: Default + Send> + Send + Sync + 'static {
-    /// At least one part.
+    /// Splits the request into at least one part.
     fn split(self, call: &Call<'_>) -> Parts<Self>;
 
     /// Adds the response to a further part. A request with one part needs none.
     fn merge(_merged: &mut Self::Response, _part: Self::Response) {}
 
-    /// The order of its items.
+    /// Returns the order of the request's items.
     fn ranks(&self) -> Ranks {
         Ranks::default()
     }
 
-    /// Puts the results of several parts into that order.
+    /// Sorts the merged results into the order of `ranks`.
     fn sort(_merged: &mut Self::Response, _ranks: &Ranks) {}
 
     /// The response to a part that no broker has responded to, unless the gateway's own handler
@@ -69,8 +70,9 @@ fn leader(call: &Call<'_>, topic: &str, index: i32) -> Option<BrokerId> {
     call.broker().placement(&topic, index)?.leader
 }
 
-/// Deals the list `items` of `whole` out to copies of `whole`. `place` turns an item into one or
-/// more, each with its broker. An empty list has no broker.
+/// Distributes the list `items` of `whole` over copies of `whole`, one for each broker. `place`
+/// turns an item into one or more items, each with a broker. An empty list gives one part without a
+/// broker.
 fn deal<W: Clone, T, P: IntoIterator<Item = (Option<BrokerId>, T)>>(
     mut whole: W,
     items: fn(&mut W) -> &mut Vec<T>,
@@ -91,7 +93,8 @@ fn deal<W: Clone, T, P: IntoIterator<Item = (Option<BrokerId>, T)>>(
     parts
 }
 
-/// Adds `part` to `merged`. An item whose key is there already is joined with that one.
+/// Adds the items of `part` to `merged`. An item whose key is already in `merged` is joined with
+/// the existing item.
 fn join<T, K: Ord>(merged: &mut Vec<T>, part: Vec<T>, key: fn(&T) -> K, join: fn(&mut T, T)) {
     let places: BTreeMap<K, usize> = merged.iter().map(key).zip(0..).collect();
     for item in part {
@@ -102,7 +105,8 @@ fn join<T, K: Ord>(merged: &mut Vec<T>, part: Vec<T>, key: fn(&T) -> K, join: fn
     }
 }
 
-/// Requests for one coordinator: the kind of coordinator, and the field with the key.
+/// Implements [`Relayed`] for requests to one coordinator. A row gives the kind of coordinator, and
+/// the field with the key.
 macro_rules! to_coordinator {
     ($($request:ident: $coordinator:ident($key:ident);)*) => {$(
         impl Relayed for m::$request {
@@ -130,13 +134,13 @@ to_coordinator! {
     EndTxnRequest: transaction(transactional_id);
 }
 
-/// Requests with a list of keys: the kind of coordinator, that list, the list of results, and
-/// the key of one.
+/// Implements [`Relayed`] for requests with a list of keys. A row gives the kind of coordinator,
+/// the list of keys, the list of results, and a result's key.
 macro_rules! to_coordinators {
     ($($request:ident: $coordinator:ident($keys:ident) -> $results:ident . $key:ident;)*) => {$(
         impl Relayed for m::$request {
             fn split(self, call: &Call<'_>) -> Parts<Self> {
-                deal(self, |it| &mut it.$keys, |key| [($coordinator(call, &key), key)])
+                deal(self, |request| &mut request.$keys, |key| [($coordinator(call, &key), key)])
             }
             fn merge(merged: &mut Self::Response, part: Self::Response) {
                 merged.$results.extend(part.$results);
@@ -145,7 +149,7 @@ macro_rules! to_coordinators {
                 Ranks::of(self.$keys.iter().map(|key| &key.0))
             }
             fn sort(merged: &mut Self::Response, ranks: &Ranks) {
-                ranks.sort(&mut merged.$results, |it| Name::from(&it.$key.0));
+                ranks.sort(&mut merged.$results, |result| Name::from(&result.$key.0));
             }
             set_throttle!();
         }
@@ -160,37 +164,37 @@ to_coordinators! {
     DescribeTransactionsRequest: transaction(transactional_ids) -> transaction_states.transactional_id;
 }
 
-/// Requests with partitions by topic: a topic's name and partitions, a partition's index, and the
-/// index of its result.
+/// Implements [`Relayed`] for requests with partitions by topic. A row gives a topic's name and
+/// partitions, a partition's index, and the index in the result.
 macro_rules! to_leaders {
     ($($request:ident: $name:ident, $partitions:ident $(. $index:ident)? -> $result:ident;)*) => {$(
         impl Relayed for m::$request {
             fn split(self, call: &Call<'_>) -> Parts<Self> {
-                deal(self, |it| &mut it.topics, |topic| {
+                deal(self, |request| &mut request.topics, |topic| {
                     let name = topic.$name.clone();
-                    deal(topic, |it| &mut it.$partitions, |partition| {
+                    deal(topic, |part| &mut part.$partitions, |partition| {
                         [(leader(call, &name, partition $(.$index)?), partition)]
                     })
                 })
             }
             fn merge(merged: &mut Self::Response, part: Self::Response) {
-                join(&mut merged.topics, part.topics, |it| it.$name.clone(), |known, topic| {
+                join(&mut merged.topics, part.topics, |row| row.$name.clone(), |known, topic| {
                     known.partitions.extend(topic.partitions);
                 });
             }
             fn ranks(&self) -> Ranks {
                 let mut ranks = Ranks::default();
                 for topic in &self.topics {
-                    let indexes = topic.$partitions.iter().cloned().map(|it| it $(.$index)?);
+                    let indexes = topic.$partitions.iter().cloned().map(|asked| asked $(.$index)?);
                     ranks.add(&Name::from(&topic.$name.0), indexes);
                 }
                 ranks
             }
             fn sort(merged: &mut Self::Response, ranks: &Ranks) {
-                ranks.sort(&mut merged.topics, |it| Name::from(&it.$name.0));
+                ranks.sort(&mut merged.topics, |result| Name::from(&result.$name.0));
                 for topic in &mut merged.topics {
                     let name = Name::from(&topic.$name.0);
-                    ranks.sort_partitions(&name, &mut topic.partitions, |it| it.$result);
+                    ranks.sort_partitions(&name, &mut topic.partitions, |answer| answer.$result);
                 }
             }
             set_throttle!();
@@ -205,8 +209,9 @@ to_leaders! {
     DescribeProducersRequest: name, partition_indexes -> partition_index;
 }
 
-/// Listings, which clients request from every node that they know: the list of results, and the key
-/// of one. A gateway asks all brokers, and reports the keys of which it is the advertised coordinator.
+/// Implements [`Relayed`] for listings, which clients request from every known node. A row gives
+/// the list of results, and a result's key. A gateway asks all brokers, and reports the keys for
+/// which that gateway is the advertised coordinator.
 macro_rules! to_all_brokers {
     ($($request:ident: $results:ident . $key:ident;)*) => {$(
         impl Relayed for m::$request {
@@ -225,16 +230,16 @@ macro_rules! to_all_brokers {
                     _ => {}
                 }
             }
-            // The only code after which clients retry both listings.
+            // This is the only code after which clients retry both listings.
             fn incomplete(call: &Call<'_>) -> Option<Self::Response> {
                 let code = call.code(ErrorCode::CoordinatorLoadInProgress);
                 Some(<Self::Response>::default().with_error_code(code))
             }
             fn finish(call: &Call<'_>, response: &mut Self::Response) {
-                // Two brokers may report a key while its coordinator moves.
+                // Two brokers may report a key while the key's coordinator moves.
                 let mut seen = BTreeSet::new();
                 let results = &mut response.$results;
-                results.retain(|it| is_own(call, &it.$key) && seen.insert(it.$key.clone()));
+                results.retain(|item| is_own(call, &item.$key) && seen.insert(item.$key.clone()));
             }
             set_throttle!();
         }
@@ -251,7 +256,7 @@ fn is_own(call: &Call<'_>, key: &str) -> bool {
     gateway.is_some_and(|gateway| gateway.id.0 == call.context.config.node_id)
 }
 
-/// Without a transactional id the gateway allocates the producer id itself.
+/// Without a transactional id, the gateway allocates the producer id itself.
 impl Relayed for m::InitProducerIdRequest {
     fn split(self, call: &Call<'_>) -> Parts<Self> {
         let id = self.transactional_id.as_ref();
@@ -268,8 +273,8 @@ impl Relayed for m::OffsetFetchRequest {
         }
         deal(
             self,
-            |it| &mut it.groups,
-            |it| [(group(call, &it.group_id), it)],
+            |request| &mut request.groups,
+            |asked| [(group(call, &asked.group_id), asked)],
         )
     }
 
@@ -278,11 +283,11 @@ impl Relayed for m::OffsetFetchRequest {
     }
 
     fn ranks(&self) -> Ranks {
-        Ranks::of(self.groups.iter().map(|it| &it.group_id.0))
+        Ranks::of(self.groups.iter().map(|asked| &asked.group_id.0))
     }
 
     fn sort(merged: &mut Self::Response, ranks: &Ranks) {
-        ranks.sort(&mut merged.groups, |it| Name::from(&it.group_id.0));
+        ranks.sort(&mut merged.groups, |result| Name::from(&result.group_id.0));
     }
 
     set_throttle!();
@@ -296,8 +301,8 @@ impl Relayed for m::AddPartitionsToTxnRequest {
         }
         deal(
             self,
-            |it| &mut it.transactions,
-            |it| [(transaction(call, &it.transactional_id), it)],
+            |request| &mut request.transactions,
+            |asked| [(transaction(call, &asked.transactional_id), asked)],
         )
     }
 
@@ -316,12 +321,12 @@ impl Relayed for m::WriteTxnMarkersRequest {
         let by_leader = |topic: WritableTxnMarkerTopic| {
             let name = topic.name.clone();
             let place = |index| [(leader(call, &name, index), index)];
-            deal(topic, |it| &mut it.partition_indexes, place)
+            deal(topic, |part| &mut part.partition_indexes, place)
         };
         deal(
             self,
-            |it| &mut it.markers,
-            |marker| deal(marker, |it| &mut it.topics, by_leader),
+            |request| &mut request.markers,
+            |marker| deal(marker, |part| &mut part.topics, by_leader),
         )
     }
 
@@ -329,12 +334,12 @@ impl Relayed for m::WriteTxnMarkersRequest {
         join(
             &mut merged.markers,
             part.markers,
-            |it| it.producer_id,
+            |result| result.producer_id,
             |known, marker| {
                 join(
                     &mut known.topics,
                     marker.topics,
-                    |it| it.name.clone(),
+                    |result| result.name.clone(),
                     |known, topic| {
                         known.partitions.extend(topic.partitions);
                     },
@@ -343,6 +348,6 @@ impl Relayed for m::WriteTxnMarkersRequest {
         );
     }
 
-    /// Its response has no throttle time.
+    /// The response of this API has no throttle time.
     fn set_throttle(_: &mut Self::Response, _: i32) {}
 }

@@ -12,11 +12,11 @@ use tokio::io::AsyncReadExt;
 use super::{identity, order::ProduceOrder, share::Sessions};
 use crate::{chain::Chain, context::Call, frame::LENGTH_BYTES};
 
-/// The most memory that is reserved for a response before its bytes arrive.
+/// The most memory that is reserved for a response before the bytes arrive.
 const RESERVED_BYTES_MAX: usize = 64 << 10;
 
-/// What a client connection at a gateway keeps. Dropping it closes its channels, which ends the
-/// waits at the brokers.
+/// The state of a client connection at a gateway. Dropping the value closes the channels, which
+/// ends the waits at the brokers.
 pub(crate) struct Upstreams {
     /// The gateway generation in which the client connected.
     pub(super) generation: u64,
@@ -37,12 +37,13 @@ impl Upstreams {
         }
     }
 
-    /// Later requests open new channels.
+    /// Drops all channels, so that later requests open new ones.
     pub(crate) fn close(&self) {
         self.channels.lock().clear();
     }
 
-    /// The open channel to `broker`, or a new one. `None` if there is no broker or it is unreachable.
+    /// Returns the open channel to `broker`, or opens one. `None` if there is no broker or the
+    /// broker is unreachable.
     pub(super) async fn channel(
         &self,
         call: &Call<'_>,
@@ -59,7 +60,7 @@ impl Upstreams {
         Some(channel)
     }
 
-    /// A new channel, which no other request uses.
+    /// Opens a channel that no other request uses.
     pub(super) async fn open(
         &self,
         call: &Call<'_>,
@@ -85,8 +86,8 @@ impl Upstreams {
     }
 }
 
-/// Sends a request of the call's API and version, with its client id. Waits while the broker does
-/// not read. A failure closes the channel, so [`receive`] reports it.
+/// Sends a request with the call's API, version and client id. Waits while the broker does not
+/// read. A failure closes the channel, so [`receive`] reports the failure.
 pub(super) async fn send(call: &Call<'_>, mut channel: &Channel, body: Bytes) {
     let (api, client_id) = (call.api(), call.caller.client_id.as_bytes());
     let mut header = vec![0; LENGTH_BYTES];
@@ -94,7 +95,7 @@ pub(super) async fn send(call: &Call<'_>, mut channel: &Channel, body: Bytes) {
     header.put_i16(call.version);
     // No correlation id is needed: a channel is ordered.
     header.put_i32(0);
-    // The connection has cut the client id to a length that fits.
+    // The connection has truncated the client id to a length that fits.
     header.put_i16(client_id.len() as i16);
     header.put_slice(client_id);
     if call.version >= api.flexible_from {
@@ -110,8 +111,8 @@ pub(super) async fn send(call: &Call<'_>, mut channel: &Channel, body: Bytes) {
     }
 }
 
-/// The next response, without its length. `None` if the channel has ended: the request may have been
-/// executed or not.
+/// Reads the next response, without the length prefix. Returns `None` if the channel has ended, in
+/// which case the request may or may not have been executed.
 pub(super) async fn receive(mut channel: &Channel) -> Option<Bytes> {
     let length = channel.read_u32().await.ok()? as usize;
     let mut frame = Vec::with_capacity(length.min(RESERVED_BYTES_MAX));

@@ -1,4 +1,5 @@
-//! ApiVersions: what is served, told in whatever version the client can read (KIP-35, KIP-511).
+//! ApiVersions, which advertises the served APIs in a version that the client can read (KIP-35,
+//! KIP-511).
 
 use kafka_protocol::messages::{
     ApiKey, ApiVersionsRequest, ApiVersionsResponse, api_versions_response::ApiVersion,
@@ -34,9 +35,9 @@ pub(crate) async fn handle(call: &Call<'_>, request: ApiVersionsRequest) -> ApiV
     response
 }
 
-/// The answer to a version of ApiVersions that is newer than ours: in version 0, with our own
-/// range, from which the client picks the highest that both know. `None` for every other API:
-/// there the connection is closed.
+/// Builds the response to an ApiVersions request of an unsupported version. The response is in
+/// version 0 and has the supported range, from which the client picks the highest common version.
+/// Returns `None` for every other API, whose connection is closed instead.
 pub(crate) fn fallback(api: &Api, correlation: i32) -> Option<Chain> {
     if api.key != ApiKey::ApiVersions {
         return None;
@@ -54,7 +55,8 @@ fn range(api: &Api) -> ApiVersion {
         .with_max_version(api.max)
 }
 
-/// KIP-511: letters, digits, `-` and `.`, beginning and ending with a letter or digit.
+/// Whether a software name or version is legal (KIP-511): letters, digits, `-` and `.`, beginning
+/// and ending with a letter or digit.
 fn is_legal_name(name: &str) -> bool {
     let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = name.as_bytes();

@@ -24,7 +24,7 @@ const ENDPOINT_BROKERS: i8 = 1;
 /// Controllers, as an endpoint type.
 const ENDPOINT_CONTROLLERS: i8 = 2;
 
-/// Where the coordinator of a key is.
+/// The result of looking up the coordinator of a key.
 struct Found {
     code: ErrorCode,
     message: Option<String>,
@@ -43,7 +43,7 @@ pub(crate) async fn find_coordinator(
         for key in request.coordinator_keys {
             let found = find(call, request.key_type, &key).await;
             let coordinator = Coordinator::default()
-                // A copy would be no better: the response is gone before its frame is.
+                // The key is not copied, because the response does not outlive the request's frame.
                 .with_key(key)
                 .with_node_id(BrokerId(found.node))
                 .with_host(text(found.host))
@@ -77,8 +77,8 @@ async fn find(call: &Call<'_>, key_type: i8, key: &str) -> Found {
             let authorized = call.authorize(Resource::Group(key));
             authorized.and_then(|()| groups.coordinator_of(key))
         }
-        // What librdkafka and the Java client take as final: the application is told at once and
-        // does not wait for a coordinator that never comes.
+        // librdkafka and the Java client treat this error as fatal, so the application does not
+        // wait for a coordinator that never comes.
         KEY_TYPE_TRANSACTION if !transactions.is_enabled() => {
             return rejected(
                 ErrorCode::TransactionalIdAuthorizationFailed,
@@ -147,7 +147,7 @@ pub(crate) async fn describe(
     response
 }
 
-/// Gives up a broker that is gone for good.
+/// Unregisters a broker that is permanently gone.
 pub(crate) async fn unregister(
     call: &Call<'_>,
     request: UnregisterBrokerRequest,

@@ -28,7 +28,7 @@ const RESOURCE_BROKER_LOGGER: i8 = 8;
 const RESOURCE_CLIENT_METRICS: i8 = 16;
 /// Groups, as a resource type.
 const RESOURCE_GROUP: i8 = 32;
-/// The types that ListConfigResources takes.
+/// The resource types that ListConfigResources accepts.
 const LISTED_TYPES: [i8; 5] = [
     RESOURCE_TOPIC,
     RESOURCE_BROKER_LOGGER,
@@ -40,7 +40,7 @@ const LISTED_TYPES: [i8; 5] = [
 /// A change of one config.
 type Change = (String, AlterOp, Option<String>);
 
-/// Describes every config of each resource, with where its value comes from.
+/// Describes every config of each resource, with the source of each value.
 pub(crate) async fn describe(
     call: &Call<'_>,
     request: DescribeConfigsRequest,
@@ -74,7 +74,7 @@ fn described(
     let keys: Option<Vec<String>> = asked
         .configuration_keys
         .as_ref()
-        // As in Kafka, no keys are all keys.
+        // As in Kafka, an empty list of keys means all keys.
         .filter(|keys| !keys.is_empty())
         .map(|keys| keys.iter().map(owned).collect());
     call.broker()
@@ -115,7 +115,7 @@ pub(crate) async fn alter_incrementally(
 ) -> IncrementalAlterConfigsResponse {
     let mut responses = Vec::with_capacity(request.resources.len());
     let resources = request.resources.iter();
-    let twice = repeated(resources.map(|it| (it.resource_type, it.resource_name.clone())));
+    let twice = repeated(resources.map(|asked| (asked.resource_type, asked.resource_name.clone())));
     for asked in request.resources {
         let result = match twice.contains(&(asked.resource_type, asked.resource_name.clone())) {
             true => Err(duplicate_resource()),
@@ -162,12 +162,12 @@ fn operation(number: i8) -> Result<AlterOp, TopicError> {
     }
 }
 
-/// Replaces all configs of each resource: what is not named goes back to its default. Old clients
-/// know no other way.
+/// Replaces all configs of each resource, so a config that is not named reverts to its default. Old
+/// clients know no other way.
 pub(crate) async fn alter(call: &Call<'_>, request: AlterConfigsRequest) -> AlterConfigsResponse {
     let mut responses = Vec::with_capacity(request.resources.len());
     let resources = request.resources.iter();
-    let twice = repeated(resources.map(|it| (it.resource_type, it.resource_name.clone())));
+    let twice = repeated(resources.map(|asked| (asked.resource_type, asked.resource_name.clone())));
     for asked in request.resources {
         let result = match twice.contains(&(asked.resource_type, asked.resource_name.clone())) {
             true => Err(duplicate_resource()),
@@ -231,7 +231,10 @@ fn resource_names(call: &Call<'_>, kind: i8) -> Vec<String> {
         RESOURCE_TOPIC => call.broker().image().topics.keys().cloned().collect(),
         RESOURCE_BROKER | RESOURCE_BROKER_LOGGER => {
             let brokers = call.cluster().brokers;
-            brokers.iter().map(|it| it.id.0.to_string()).collect()
+            brokers
+                .iter()
+                .map(|broker| broker.id.0.to_string())
+                .collect()
         }
         RESOURCE_GROUP => call
             .broker()
@@ -244,7 +247,7 @@ fn resource_names(call: &Call<'_>, kind: i8) -> Vec<String> {
     }
 }
 
-/// The resource, if the caller may describe or alter its configs.
+/// Resolves a resource, and checks that the caller may describe or alter the resource's configs.
 fn resource(call: &Call<'_>, kind: i8, name: &str) -> Result<ConfigResource, TopicError> {
     let authorized = |resource: ConfigResource| {
         call.authorize(resource.governing())?;

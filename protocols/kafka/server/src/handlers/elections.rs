@@ -18,10 +18,11 @@ const ERROR_CODE_FROM: i16 = 1;
 /// The bounds of the request's timeout.
 const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 const TIMEOUT_MAX: Duration = Duration::from_secs(300);
-/// The most partitions that a request may name. Each takes 4 bytes there, and a text in the response.
+/// The most partitions that a request may name. Each takes 4 bytes in the request, but a message
+/// text in the response.
 pub(super) const NAMED_PARTITIONS_MAX: usize = 200_000;
 
-/// Elects the leaders of the named partitions, or of all.
+/// Elects the leaders of the named partitions, or of all partitions.
 pub(crate) async fn elect(call: &Call<'_>, request: ElectLeadersRequest) -> ElectLeadersResponse {
     let mut response = ElectLeadersResponse::default();
     let topics = request.topic_partitions.iter().flatten();
@@ -79,7 +80,12 @@ async fn elected(
     };
     let mut ids = Vec::new();
     for topic in &asked {
-        ids.extend(topic.partitions.iter().filter_map(|it| id_of(topic, *it)));
+        ids.extend(
+            topic
+                .partitions
+                .iter()
+                .filter_map(|index| id_of(topic, *index)),
+        );
     }
     ids.sort_unstable();
     ids.dedup();
@@ -90,7 +96,8 @@ async fn elected(
         let results = topic.partitions.iter().filter_map(|index| {
             let outcome = id_of(topic, *index).and_then(|id| outcomes.get(&id));
             let error = outcome.unwrap_or(&unknown).as_ref().err();
-            let is_needless = error.is_some_and(|it| it.code == ErrorCode::ElectionNotNeeded);
+            let is_needless =
+                error.is_some_and(|failure| failure.code == ErrorCode::ElectionNotNeeded);
             (!(is_all && is_needless)).then(|| partition_result(call, *index, error))
         });
         topic_result(topic, results.collect())

@@ -1,6 +1,6 @@
-//! Features (KIP-584): those that ApiVersions reports, and UpdateFeatures.
+//! Features (KIP-584), as reported by ApiVersions and changed by UpdateFeatures.
 //!
-//! Every feature follows from the cluster's feature level, which rises by itself. So an update
+//! Every feature follows from the cluster's feature level, which rises automatically. So an update
 //! succeeds only if it changes nothing.
 
 use kafka_protocol::messages::{
@@ -37,8 +37,8 @@ const FEATURES: &[Feature] = &[
         name: "mainstem.version",
         levels: [1, 2, 3, 4],
     },
-    // Kafka's 4.0-IV3. Consoles choose their features by it, and know only the levels of releases
-    // before their own.
+    // Level 25 is Kafka's 4.0-IV3. Consoles choose their features by this level, and know only the
+    // levels of older releases.
     Feature {
         name: "metadata.version",
         levels: [25, 25, 25, 25],

@@ -1,12 +1,12 @@
-//! Whom to ask instead (KIP-951): a client that asked the wrong broker is told the leader and its
-//! address in the same answer.
+//! Leader hints (KIP-951). A client that asked the wrong broker gets the leader's id and address in
+//! the same response.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use mainstem_broker_kafka::{BrokerEndpoint, ErrorCode, KafkaBroker, TopicRef};
 use mainstem_record::PartitionIndex;
 
-/// The leaders that a response names, and their addresses.
+/// The leaders that a response names, with their addresses.
 #[derive(Debug)]
 pub(crate) struct Hints {
     listener: Arc<str>,
@@ -16,27 +16,22 @@ pub(crate) struct Hints {
 /// A leader, as partitions of a response name it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CurrentLeader {
-    /// The broker.
     pub(crate) id: i32,
-    /// Its leader epoch.
     pub(crate) epoch: i32,
 }
 
 /// A broker that a response names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Node {
-    /// Its id.
     pub(crate) id: i32,
-    /// Host to connect to.
     pub(crate) host: String,
-    /// Port to connect to.
     pub(crate) port: i32,
 }
 
 // === impl Hints ===
 
 impl Hints {
-    /// None yet, for clients of this listener.
+    /// Creates an empty set of hints for clients of `listener`.
     pub(crate) fn new(listener: Arc<str>) -> Self {
         Self {
             listener,
@@ -44,12 +39,13 @@ impl Hints {
         }
     }
 
-    /// The leader of a partition for which a request got `code`, if that sends the client elsewhere
-    /// and there is one.
+    /// Returns the leader hint for a partition that failed with `code`. `None` unless the code
+    /// redirects the client and a leader is known.
     pub(crate) fn leader(
         &mut self,
         broker: &KafkaBroker,
-        (topic, index): (&TopicRef<'_>, i32),
+        topic: &TopicRef<'_>,
+        index: i32,
         code: i16,
     ) -> Option<CurrentLeader> {
         let leader_moved = [ErrorCode::NotLeaderOrFollower, ErrorCode::FencedLeaderEpoch];
@@ -58,7 +54,7 @@ impl Hints {
             return None;
         }
         let hint = broker.leader_hint(topic, PartitionIndex(index))?;
-        // A leader that has lost the cluster still finds itself in its image.
+        // A leader that has lost contact with the cluster still finds itself in its image.
         let elsewhere = |id: &_| code != leader_moved[0].code() || *id != broker.core().node_id();
         let leader = broker.endpoint(&self.listener, hint.leader.filter(elsewhere)?)?;
         let id = leader.id.0;

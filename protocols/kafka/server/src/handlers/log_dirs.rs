@@ -1,4 +1,4 @@
-//! DescribeLogDirs: the sizes of this broker's replicas, and the space of its disk.
+//! DescribeLogDirs, which reports the sizes of this broker's replicas and the disk's space.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,7 @@ pub(crate) async fn describe(
 ) -> DescribeLogDirsResponse {
     let response = DescribeLogDirsResponse::default();
     if let Err(code) = call.authorize(Resource::Cluster) {
-        // Versions 1 and 2 have no error code. Their clients take an empty result for a denial.
+        // Versions 1 and 2 have no error code, and clients interpret an empty result as a denial.
         return response.with_error_code(call.code(code));
     }
     let dir = call.broker().log_dir().await;

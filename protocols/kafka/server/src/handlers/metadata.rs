@@ -1,5 +1,5 @@
-//! Metadata: brokers, topics and who leads what. The first request of every client, and the one
-//! that makes topics on the way (`auto.create.topics.enable`).
+//! Metadata, which reports brokers, topics and leaders. This is the first request of every client,
+//! and it can create topics (`auto.create.topics.enable`).
 
 use std::collections::BTreeSet;
 
@@ -19,13 +19,14 @@ use crate::context::Call;
 
 /// The first version in which null, not an empty list, asks for all topics.
 const NULL_IS_ALL_FROM: i16 = 1;
-/// The first version that says whether topics may be made; before, they may.
+/// The first version that says whether topics may be created. Earlier versions always allow
+/// creation.
 const MAY_CREATE_FROM: i16 = 4;
-/// The first version that says that a leader lacks the listener of the client.
+/// The first version that can report that a leader lacks the client's listener.
 const LISTENER_NOT_FOUND_FROM: i16 = 6;
 /// The first version that looks topics up by id (KIP-516).
 const BY_ID_FROM: i16 = 12;
-/// The versions that may ask for the operations that are allowed on the cluster.
+/// The versions that may ask for the authorized operations on the cluster.
 const CLUSTER_OPERATIONS: std::ops::RangeInclusive<i16> = 8..=10;
 /// The most characters of a topic name.
 const TOPIC_NAME_CHARS_MAX: usize = 249;
@@ -35,17 +36,17 @@ const TOPIC_NAME_CHARS_MAX: usize = 249;
 enum Asked {
     Name(String),
     Id(TopicId),
-    /// Neither.
+    /// The request has neither a name nor an id.
     Nothing,
 }
 
-/// What becomes of a topic that the request names.
+/// The result of looking up a topic that the request names.
 enum Lookup {
     Answer(MetadataResponseTopic),
     Create(String),
 }
 
-/// What is told of a topic.
+/// The reported metadata of a topic.
 struct TopicFacts {
     id: TopicId,
     name: String,
@@ -53,18 +54,19 @@ struct TopicFacts {
     partitions: Vec<PartitionFacts>,
 }
 
-/// What is told of a partition: of its open segment, which is where it is written.
+/// The reported metadata of a partition, taken from the open segment.
 pub(super) struct PartitionFacts {
-    /// Nobody while the segment is being sealed, nor for clients of a listener that the leader lacks.
+    /// An error while the segment is being sealed, and for clients of a listener that the leader
+    /// lacks.
     pub(super) leader: Result<record::BrokerId, ErrorCode>,
     pub(super) epoch: LeaderEpoch,
-    /// The preferred leader is first.
+    /// The replicas, with the preferred leader first.
     pub(super) replicas: Vec<record::BrokerId>,
     pub(super) in_sync: Vec<record::BrokerId>,
     pub(super) offline: Vec<record::BrokerId>,
 }
 
-/// Answers with the brokers, and with the topics that are asked for.
+/// Answers with the brokers and the requested topics.
 pub(crate) async fn handle(call: &Call<'_>, request: MetadataRequest) -> MetadataResponse {
     if let Some(response) = too_early_by_id(call, &request) {
         return response;
@@ -116,7 +118,8 @@ pub(crate) async fn handle(call: &Call<'_>, request: MetadataRequest) -> Metadat
     response
 }
 
-/// Describes the topics that the request names. Those that are to be created are created together.
+/// Describes the topics that the request names. Missing topics that may be created are created
+/// together.
 async fn look_up_all(
     call: &Call<'_>,
     named: Vec<Asked>,
@@ -157,7 +160,8 @@ async fn look_up_all(
     topics
 }
 
-/// A denial is the same whether the name exists or not, and does not reveal the name of an id.
+/// Looks up one topic. A denial is the same whether the name exists or not, and does not reveal the
+/// name behind an id.
 fn look_up(call: &Call<'_>, asked: Asked, may_create: bool) -> Lookup {
     let found = find(call, &asked);
     let name = match &asked {
@@ -176,7 +180,8 @@ fn look_up(call: &Call<'_>, asked: Asked, may_create: bool) -> Lookup {
     }
 }
 
-/// Versions 10 and 11 have a field for topic ids, but a request that uses it is rejected as a whole.
+/// Rejects a whole request that names topics by id before version 12. Versions 10 and 11 have the
+/// field but do not support it.
 fn too_early_by_id(call: &Call<'_>, request: &MetadataRequest) -> Option<MetadataResponse> {
     let topics = request
         .topics
@@ -197,7 +202,7 @@ fn too_early_by_id(call: &Call<'_>, request: &MetadataRequest) -> Option<Metadat
     Some(MetadataResponse::default().with_topics(rejected.collect()))
 }
 
-/// A topic as the metadata has it now.
+/// Looks up a topic in the current metadata.
 fn find(call: &Call<'_>, asked: &Asked) -> Option<TopicFacts> {
     let image = call.broker().image();
     let topic = match asked {
@@ -215,7 +220,7 @@ fn find(call: &Call<'_>, asked: &Asked) -> Option<TopicFacts> {
     })
 }
 
-/// A partition of `topic`; `None` if there is none with that index.
+/// Returns the metadata of a partition of `topic`, or `None` if the index does not exist.
 pub(super) fn partition_facts(
     call: &Call<'_>,
     image: &Image,
@@ -228,7 +233,8 @@ pub(super) fn partition_facts(
             topic: topic.id,
             index: PartitionIndex(i32::try_from(index).ok()?),
         };
-        // The gateway is the only replica: clients and tools look up each replica among the brokers.
+        // The gateway is reported as the only replica, because clients and tools look up each
+        // replica among the brokers.
         let gateway = view.leader(id).map(|gateway| gateway.id);
         let leader = leader_of(image, partition).and(gateway);
         return Some(PartitionFacts {
@@ -290,13 +296,14 @@ fn described(call: &Call<'_>, topic: TopicFacts) -> MetadataResponseTopic {
         .with_partitions(partitions)
 }
 
-/// What is asked for; `None` is everything.
+/// Returns the distinct requested topics. `None` means all topics.
 fn asked(call: &Call<'_>, request: MetadataRequest) -> Option<Vec<Asked>> {
     let topics = request.topics?;
     if topics.is_empty() && call.version < NULL_IS_ALL_FROM {
         return None;
     }
-    // As in Kafka, ids make names void: the Java admin client sends an empty name with each id.
+    // As in Kafka, names are ignored if there are ids, because the Java admin client sends an empty
+    // name with each id.
     let by_id = topics.iter().any(|topic| !topic.topic_id.is_nil());
     let asked = topics.into_iter().filter_map(|topic| match topic.name {
         _ if by_id => (!topic.topic_id.is_nil()).then_some(Asked::Id(TopicId(topic.topic_id))),
@@ -307,7 +314,7 @@ fn asked(call: &Call<'_>, request: MetadataRequest) -> Option<Vec<Asked>> {
     Some(asked.filter(|asked| seen.insert(asked.clone())).collect())
 }
 
-/// The name of a missing topic, if it may be created.
+/// Returns the name of a missing topic, if the topic may be created.
 fn creatable<'a>(
     call: &Call<'_>,
     asked: &'a Asked,
@@ -345,7 +352,7 @@ fn absent(call: &Call<'_>, asked: Asked, code: ErrorCode) -> MetadataResponseTop
     }
 }
 
-/// Kafka's rule for topic names.
+/// Whether `name` is legal under Kafka's rule for topic names.
 pub(super) fn is_legal_topic_name(name: &str) -> bool {
     let legal = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     (1..=TOPIC_NAME_CHARS_MAX).contains(&name.len())

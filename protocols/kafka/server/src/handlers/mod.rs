@@ -1,5 +1,5 @@
-//! Requests to responses: one file per API family. Handlers translate; what is decided is decided
-//! by the broker.
+//! The request handlers, in one file per API family. Handlers only translate requests and
+//! responses, and the broker makes the decisions.
 
 pub(crate) mod api_versions;
 mod cluster;
@@ -105,7 +105,7 @@ macro_rules! for_each_api {
     };
 }
 
-/// Answers one request that is not Produce. `body` has passed the gate.
+/// Answers one request other than Produce. `body` has passed the gate.
 pub(crate) async fn serve(call: &Call<'_>, correlation: i32, body: Bytes) -> Result<Served, End> {
     let env = &call.context.env;
     macro_rules! dispatch {
@@ -165,7 +165,7 @@ pub(crate) async fn serve(call: &Call<'_>, correlation: i32, body: Bytes) -> Res
     for_each_api!(dispatch)
 }
 
-/// Everything that happens to a frame before a handler sees it.
+/// Runs every step that precedes a handler: the header, the gate and decoding.
 pub(crate) fn decode_only(frame: Bytes) -> Result<(), DecodeError> {
     let Prefix { key, version, .. } = Prefix::parse(&frame)?;
     let unsupported = DecodeError::Unsupported { key, version };
@@ -207,7 +207,7 @@ pub(crate) fn decode<T: Decodable>(version: i16, mut body: Bytes) -> Result<T, D
     T::decode(&mut body, version).map_err(|error| DecodeError::Codec(format!("{error:#}")))
 }
 
-/// A whole response frame: length, header, body.
+/// Encodes a whole response frame: length, header and body.
 pub(crate) fn encode<T: Encodable + HeaderVersion>(
     version: i16,
     correlation: i32,
@@ -241,20 +241,20 @@ fn text(text: impl Into<String>) -> StrBytes {
     StrBytes::from_string(text.into())
 }
 
-/// A sentence for people, cut where it is longer than anybody reads: what a client sent may be in
-/// it, and old versions take no more than 32,767 bytes.
+/// Converts an error message for a response, truncated to [`MESSAGE_BYTES_MAX`]. The message may
+/// quote client input, and old versions allow at most 32,767 bytes.
 fn message(text: impl Into<String>) -> StrBytes {
     let mut text = text.into();
     text.truncate(text.floor_char_boundary(MESSAGE_BYTES_MAX));
     StrBytes::from_string(text)
 }
 
-/// A string of a request as the broker takes it, detached from the frame.
+/// Copies a string of a request, so that the broker does not keep the frame alive.
 fn owned(text: &StrBytes) -> String {
     text.as_str().to_owned()
 }
 
-/// An INVALID_REQUEST that explains itself.
+/// An INVALID_REQUEST error with a specific message.
 fn invalid(message: impl Into<String>) -> TopicError {
     TopicError {
         code: ErrorCode::InvalidRequest,
@@ -270,14 +270,14 @@ fn error_fields(call: &Call<'_>, error: Option<&TopicError>) -> (i16, Option<Str
     }
 }
 
-/// The keys that are there more than once.
+/// Returns the keys that occur more than once.
 fn repeated<K: Ord + Clone>(keys: impl Iterator<Item = K>) -> BTreeSet<K> {
     let mut seen = BTreeSet::new();
     keys.filter(|key| !seen.insert(key.clone())).collect()
 }
 
-/// The keys that are there more than once, and the items with other keys. Kafka rejects a repeated
-/// topic, and answers once for it.
+/// Returns the keys that occur more than once, and the items with the other keys. Kafka rejects a
+/// repeated topic with a single answer.
 fn split_repeated<T, K: Ord + Clone>(
     mut items: Vec<T>,
     key: impl Fn(&T) -> K,

@@ -19,10 +19,11 @@ use crate::context::Call;
 /// The first version whose responses carry leader epochs.
 const LIST_EPOCH_FROM: i16 = 4;
 
-/// Partitions of one request that are looked up at once: each may wait for the object store.
+/// The most partitions of one request that are looked up at once. Each lookup may wait for the
+/// object store.
 const LOOKUPS_AT_ONCE: usize = 32;
 
-/// Offsets by time, or at the ends.
+/// Looks up offsets by timestamp, or at the start or end of partitions.
 pub(crate) async fn list(call: &Call<'_>, request: ListOffsetsRequest) -> ListOffsetsResponse {
     let isolation = match request.isolation_level {
         1 => Isolation::ReadCommitted,
@@ -61,7 +62,7 @@ pub(crate) async fn list(call: &Call<'_>, request: ListOffsetsRequest) -> ListOf
                     Ok(permit) => list_one(call, permit, asked, isolation).await,
                     Err(code) => Err(code),
                 };
-                (at, listed(call, (topic, asked.partition_index), result))
+                (at, listed(call, topic, asked.partition_index, result))
             });
         }
         for (at, answer) in join_all(pending).await {
@@ -88,7 +89,8 @@ async fn list_one(
 
 fn listed(
     call: &Call<'_>,
-    (topic, index): (&str, i32),
+    topic: &str,
+    index: i32,
     result: Result<FoundOffset, ErrorCode>,
 ) -> ListOffsetsPartitionResponse {
     let response = ListOffsetsPartitionResponse::default().with_partition_index(index);
@@ -109,7 +111,8 @@ fn listed(
     }
 }
 
-/// What a timestamp asks for; negative ones have meanings that came with the versions.
+/// Translates a request's timestamp. Negative values have special meanings, depending on the
+/// version.
 fn query(version: i16, timestamp: i64) -> Option<OffsetQuery> {
     match timestamp {
         0.. => Some(OffsetQuery::Timestamp(TimestampMs(timestamp))),
@@ -122,7 +125,8 @@ fn query(version: i16, timestamp: i64) -> Option<OffsetQuery> {
     }
 }
 
-/// Up to where what was read of a leader epoch still holds (KIP-320).
+/// Returns the end offset of a leader epoch in each partition, from which a consumer detects
+/// truncation (KIP-320).
 pub(crate) async fn for_leader_epoch(
     call: &Call<'_>,
     request: OffsetForLeaderEpochRequest,
@@ -152,7 +156,7 @@ pub(crate) async fn for_leader_epoch(
     OffsetForLeaderEpochResponse::default().with_topics(topics.collect())
 }
 
-/// Cuts the front of partitions.
+/// Deletes the records before an offset in each partition.
 pub(crate) async fn delete_records(
     call: &Call<'_>,
     request: DeleteRecordsRequest,

@@ -1,4 +1,5 @@
-//! Produce: batches take their places in the logs now, the response follows when they are safe.
+//! The Produce handler. Batches are enqueued in the logs at once, and the response follows when the
+//! batches are as durable as `acks` requires.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,32 +29,34 @@ use crate::{
 
 /// The first version that knows zstd (KIP-110).
 const ZSTD_FROM: i16 = 7;
-/// The first version whose answer says who leads instead (KIP-951).
+/// The first version whose response names the current leader (KIP-951).
 const HINTS_FROM: i16 = 10;
-/// The first version that adds its partitions to the transaction (KIP-890).
+/// The first version that implicitly adds partitions to the transaction (KIP-890).
 const ADDS_FROM: i16 = 12;
-/// A client may ask for less, but a disk needs its time: with one replica Kafka does not apply the
-/// client's timeout at all. Where others must have the batch first, the client's own limit holds.
+/// The least timeout for batches that wait only for the local disk. With one replica, Kafka does
+/// not apply the client's timeout at all. If a batch waits for other replicas, the client's own
+/// timeout applies.
 const TIMEOUT_MIN: Duration = Duration::from_secs(5);
-/// How often a request that has waited for a session timeout checks whether the controller is lost.
+/// The interval at which a request checks whether the controller is lost, after waiting for a
+/// session timeout.
 const CUT_OFF_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A batch that has its place, or none.
-struct Begun {
+/// A batch that was enqueued or rejected.
+struct EnqueuedBatch {
     index: i32,
     bytes: usize,
     records: i32,
     ticket: Result<ProduceTicket, ProduceError>,
 }
 
-/// What the response needs when the tickets are done.
-pub(crate) struct Pending {
+/// A Produce request that waits for its tickets.
+pub(crate) struct PendingProduce {
     context: Arc<Context>,
     caller: Caller,
     errors: ErrorLog,
-    /// Closes the connection; only if a batch waits for other replicas.
+    /// The token that closes the connection. `None` unless a batch waits for other replicas.
     drain: Option<tokio_util::sync::CancellationToken>,
-    /// With acks=0: the first rejection, which ends the connection.
+    /// The first rejection of a request with acks=0, which ends the connection.
     end: Option<End>,
     api: usize,
     version: i16,
@@ -61,13 +64,13 @@ pub(crate) struct Pending {
     acks: Acks,
     timeout: Duration,
     began: Duration,
-    topics: Vec<(TopicData, Vec<Begun>)>,
+    topics: Vec<(TopicData, Vec<EnqueuedBatch>)>,
     hints: Hints,
     throttle_time_ms: i32,
 }
 
 /// Whether any batch waits for other replicas.
-fn is_replicated(topics: &[(TopicData, Vec<Begun>)]) -> bool {
+fn is_replicated(topics: &[(TopicData, Vec<EnqueuedBatch>)]) -> bool {
     let mut begun = topics.iter().flat_map(|(_, partitions)| partitions);
     begun.any(|begun| {
         begun
@@ -77,15 +80,16 @@ fn is_replicated(topics: &[(TopicData, Vec<Begun>)]) -> bool {
     })
 }
 
-/// Appends every batch of the request in its order. Returns when all have their places; the answer
-/// is on its way. `body` comes with the size of its frame.
+/// Appends the batches of the request in order. Returns when all batches are enqueued, before they
+/// are durable. `frame_bytes` is the size of the request's frame.
 pub(crate) async fn begin(
     context: &Arc<Context>,
     call: &Call<'_>,
     correlation: i32,
-    (body, frame_bytes): (Bytes, usize),
+    body: Bytes,
+    frame_bytes: usize,
     began: Duration,
-) -> Result<Pending, End> {
+) -> Result<PendingProduce, End> {
     let mut request = ProduceRequest::decode(call.version, &body)?;
     drop(body);
     name_topics(call, &mut request).await;
@@ -111,8 +115,7 @@ pub(crate) async fn begin(
         let batches = std::mem::take(&mut topic.partitions);
         let admitted = authorized.and_then(|()| Ok((authorize(call, &topic)?, acks?)));
         for data in batches {
-            let data = (data, frame_bytes);
-            let mut begun = append(call, data, admitted, verified.as_ref()).await;
+            let mut begun = append(call, data, frame_bytes, admitted, verified.as_ref()).await;
             if let Err(error) = &mut begun.ticket {
                 error.code = for_version(call, error.code);
                 error.record_errors.truncate(record_errors_left);
@@ -124,7 +127,7 @@ pub(crate) async fn begin(
         topics.push((topic, partitions));
     }
     let timeout = Duration::from_millis(u64::try_from(request.timeout_ms).unwrap_or(0));
-    Ok(Pending {
+    Ok(PendingProduce {
         context: context.clone(),
         caller: call.caller.clone(),
         errors: ErrorLog::default(),
@@ -133,7 +136,7 @@ pub(crate) async fn begin(
         api: call.api,
         version: call.version,
         correlation,
-        // A wrong value gets a response, so that the client is told.
+        // An invalid `acks` gets a response, so that the client sees the error.
         acks: acks.unwrap_or(Acks::Leader),
         timeout: match is_replicated(&topics) {
             true => timeout,
@@ -146,9 +149,10 @@ pub(crate) async fn begin(
     })
 }
 
-/// Fills in the names of the topics that the request names by id. An unknown one keeps an empty name.
+/// Fills in the names of the topics that the request names by id. An unknown topic keeps an empty
+/// name.
 async fn name_topics(call: &Call<'_>, request: &mut ProduceRequest) {
-    // The first unknown id waits for the newest metadata, which serves the others too.
+    // The first unknown id waits for the newest metadata, which serves the other ids too.
     let mut has_waited = false;
     for topic in &mut request.topics {
         let Some(id) = topic.id.map(TopicId) else {
@@ -175,7 +179,7 @@ fn authorize<'a>(call: &Call<'_>, topic: &'a TopicData) -> Checked<op::Write, To
     }
 }
 
-/// An id never reaches a later topic of the same name.
+/// Refers to a topic by id if possible, because an id never reaches a later topic of the same name.
 fn topic_ref(topic: &TopicData) -> TopicRef<'_> {
     match topic.id {
         Some(id) => TopicRef::Id(TopicId(id)),
@@ -230,13 +234,14 @@ async fn verify(
     Ok(Some(verified.await))
 }
 
-/// `admitted` is an error if the whole topic is rejected.
+/// Validates and enqueues one batch. `admitted` is an error if the whole topic is rejected.
 async fn append(
     call: &Call<'_>,
-    (mut data, frame_bytes): (PartitionData, usize),
+    mut data: PartitionData,
+    frame_bytes: usize,
     admitted: Result<(Permit<op::Write, TopicRef<'_>>, Acks), ErrorCode>,
     verified: Option<&Verified>,
-) -> Begun {
+) -> EnqueuedBatch {
     let index = data.index;
     let batch = data.take_batch(frame_bytes).unwrap_or_default();
     let bytes = batch.len();
@@ -248,16 +253,16 @@ async fn append(
         (_, Err(error)) => Err(error),
         (Ok((topic, acks)), Ok(header)) => {
             let (core, index) = (call.broker().core(), PartitionIndex(index));
-            // The sequences of an idempotent producer keep its order.
+            // An idempotent producer needs no fence, because sequence numbers keep the order.
             match call.origin.filter(|_| !header.has_producer()) {
                 Some(origin) => {
-                    Box::pin(produce_fenced(call, origin, (topic, index), batch, acks)).await
+                    Box::pin(produce_fenced(call, origin, topic, index, batch, acks)).await
                 }
                 None => core.produce(verified, topic, index, batch, acks).await,
             }
         }
     };
-    Begun {
+    EnqueuedBatch {
         index,
         bytes,
         records,
@@ -265,11 +270,13 @@ async fn append(
     }
 }
 
-/// Appends a relayed batch, unless a later one of its producer has come through another gateway.
+/// Appends a relayed batch, unless a later batch of the same producer has come through another
+/// gateway.
 async fn produce_fenced(
     call: &Call<'_>,
     origin: &Origin,
-    (topic, index): (Permit<op::Write, TopicRef<'_>>, PartitionIndex),
+    topic: Permit<op::Write, TopicRef<'_>>,
+    index: PartitionIndex,
     batch: Bytes,
     acks: Acks,
 ) -> Result<ProduceTicket, ProduceError> {
@@ -281,7 +288,8 @@ async fn produce_fenced(
     Ok(ticket)
 }
 
-/// What Kafka checks before it looks at the partition: exactly one batch, which fits the request.
+/// Runs Kafka's checks before the partition is looked up: the records must be exactly one batch,
+/// which the request's version allows.
 fn check_framing(version: i16, batch: &[u8]) -> Result<BatchHeader, ProduceError> {
     let header = BatchHeader::parse(batch).map_err(|error| {
         let code = match error {
@@ -306,24 +314,26 @@ fn check_framing(version: i16, batch: &[u8]) -> Result<BatchHeader, ProduceError
     Err(ProduceError::with_message(code, why))
 }
 
-/// Why the wait for batches is over.
+/// The reason why the wait for batches ended early.
 #[derive(Clone, Copy)]
-enum GivenUp {
+enum GiveUpReason {
     Timeout,
     CutOff,
 }
 
-/// Waits for the request's timeout. Batches that wait for other replicas are given up sooner if this
-/// node has lost the controller: another one probably leads by then. The connection is closed after the
-/// response, or the client would ask this node for the leader again.
+/// Waits for the request's timeout. The wait for other replicas ends sooner if this node has lost
+/// the controller, because another node probably leads by then. The connection is then closed after
+/// the response, so that the client does not ask this node for the leader again.
 async fn give_up(
     context: &Context,
-    (began, timeout): (Duration, Duration),
+    began: Duration,
+    timeout: Duration,
     drain: Option<tokio_util::sync::CancellationToken>,
-) -> GivenUp {
+) -> GiveUpReason {
     let session_timeout = Duration::from_millis(context.config.cluster.session_timeout_ms);
     let mut pause = match drain {
-        // From its arrival, or pipelined requests would each wait that long in turn.
+        // The pause counts from the request's arrival. Otherwise pipelined requests would each wait
+        // that long in turn.
         Some(_) => (began + session_timeout).saturating_sub(context.env.now()),
         None => timeout,
     };
@@ -333,22 +343,22 @@ async fn give_up(
         context.env.sleep(pause).await;
         left -= pause;
         if left.is_zero() {
-            return GivenUp::Timeout;
+            return GiveUpReason::Timeout;
         }
         if let Some(drain) = &drain
             && context.broker.core().has_lost_controller()
         {
             drain.cancel();
-            return GivenUp::CutOff;
+            return GiveUpReason::CutOff;
         }
         pause = CUT_OFF_CHECK_INTERVAL;
     }
 }
 
-// === impl Pending ===
+// === impl PendingProduce ===
 
-impl Pending {
-    /// The answer, which follows when the batches are safe.
+impl PendingProduce {
+    /// Returns the pending answer, which completes when the batches are acknowledged.
     pub(crate) fn into_served(mut self, throttle_time_ms: i32) -> Served {
         self.throttle_time_ms = throttle_time_ms;
         Served {
@@ -359,13 +369,13 @@ impl Pending {
 
     async fn finish(mut self) -> Outcome {
         let (context, drain) = (self.context.clone(), self.drain.take());
-        let mut late = std::pin::pin!(give_up(&context, (self.began, self.timeout), drain));
+        let mut late = std::pin::pin!(give_up(&context, self.began, self.timeout, drain));
         let mut given_up = None;
         let mut responses = Vec::with_capacity(self.topics.len());
         for (topic, partitions) in std::mem::take(&mut self.topics) {
             let mut answers = Vec::with_capacity(partitions.len());
             for begun in partitions {
-                let Begun {
+                let EnqueuedBatch {
                     index,
                     bytes,
                     records,
@@ -373,7 +383,8 @@ impl Pending {
                 } = begun;
                 let result = match ticket {
                     Ok(mut ticket) => {
-                        // Once the time is over, what is done still counts.
+                        // After the timeout, a batch that is already done still counts as a
+                        // success.
                         let expiry = async {
                             match given_up {
                                 Some(why) => why,
@@ -384,8 +395,8 @@ impl Pending {
                             biased;
                             result = &mut ticket => result,
                             why = expiry => Err(match *given_up.insert(why) {
-                                GivenUp::Timeout => ticket.timed_out().into(),
-                                GivenUp::CutOff => ProduceError::with_message(
+                                GiveUpReason::Timeout => ticket.timed_out().into(),
+                                GiveUpReason::CutOff => ProduceError::with_message(
                                     ErrorCode::NotLeaderOrFollower,
                                     "this broker has lost contact with the cluster",
                                 ),
@@ -397,7 +408,7 @@ impl Pending {
                 if result.is_ok() {
                     self.count(bytes, records);
                 }
-                answers.push(self.partition((&topic, index), result));
+                answers.push(self.partition(&topic, index, result));
             }
             let response = TopicProduceResponse::default()
                 .with_name(TopicName(topic.name))
@@ -416,7 +427,7 @@ impl Pending {
             .inc_by(u64::try_from(records).unwrap_or(0));
     }
 
-    /// Counts and logs a rejection. With acks=0 it is logged with the end of the connection.
+    /// Counts and logs a rejection. With acks=0, the rejection is logged when the connection ends.
     fn report(&mut self, partition: String, error: &ProduceError) {
         self.context.metrics.error(self.api, error.code);
         let cause = error.message.as_deref().unwrap_or(error.code.text());
@@ -436,7 +447,8 @@ impl Pending {
 
     fn partition(
         &mut self,
-        (topic, index): (&TopicData, i32),
+        topic: &TopicData,
+        index: i32,
         result: Result<Produced, ProduceError>,
     ) -> PartitionProduceResponse {
         let response = PartitionProduceResponse::default().with_index(index);
@@ -456,11 +468,13 @@ impl Pending {
                         .with_batch_index(index)
                         .with_batch_index_error_message(Some(super::message(message)))
                 });
-                let place = (&topic_ref(topic), index);
                 let leader = match self.version >= HINTS_FROM {
-                    true => self
-                        .hints
-                        .leader(&self.context.broker, place, error.code.code()),
+                    true => self.hints.leader(
+                        &self.context.broker,
+                        &topic_ref(topic),
+                        index,
+                        error.code.code(),
+                    ),
                     false => None,
                 };
                 let leader = leader.map(|leader| {

@@ -11,12 +11,12 @@ use crate::context::Call;
 
 /// The topic that clients ask for.
 const METADATA_TOPIC: &str = "__cluster_metadata";
-/// The name given to the port that nodes reach each other on.
+/// The listener name that is reported for the port between nodes.
 const LISTENER: &str = "CONTROLLER";
 /// The first version with directory ids and the nodes' addresses (KIP-853).
 const NODES_FROM: i16 = 2;
 
-/// Describes the quorum as its leader sees it.
+/// Describes the quorum as the quorum's leader sees it.
 pub(crate) async fn describe(
     call: &Call<'_>,
     request: DescribeQuorumRequest,
@@ -70,7 +70,7 @@ fn described(call: &Call<'_>, quorum: &Quorum) -> PartitionData {
         let broker = broker.filter(|_| call.version >= NODES_FROM);
         ReplicaState::default()
             .with_replica_id(BrokerId(replica.id.0))
-            .with_replica_directory_id(broker.map(|it| it.directory_id).unwrap_or_default())
+            .with_replica_directory_id(broker.map(|node| node.directory_id).unwrap_or_default())
             .with_log_end_offset(replica.log_end.map_or(-1, offset))
             .with_last_fetch_timestamp(replica.answered_ms.unwrap_or(-1))
             .with_last_caught_up_timestamp(replica.caught_up_ms.unwrap_or(-1))
@@ -89,7 +89,7 @@ fn described(call: &Call<'_>, quorum: &Quorum) -> PartitionData {
         .with_observers(states(false))
 }
 
-/// A node that takes no connections from others has no listener.
+/// Describes a voter. A node that accepts no peer connections has no listener.
 fn node(replica: &QuorumReplica) -> Node {
     let listener = replica.address.rsplit_once(':').and_then(|(host, port)| {
         let listener = Listener::default()

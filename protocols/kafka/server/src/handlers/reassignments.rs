@@ -42,13 +42,19 @@ async fn altered(
     request: &AlterPartitionReassignmentsRequest,
 ) -> Result<Vec<ReassignableTopicResponse>, TopicError> {
     call.authorize(Resource::Cluster)?;
-    check_count(request.topics.iter().map(|it| it.partitions.len()).sum())?;
+    check_count(
+        request
+            .topics
+            .iter()
+            .map(|topic| topic.partitions.len())
+            .sum(),
+    )?;
     let image = call.broker().newest_image().await?;
     let may_resize = request.allow_replication_factor_change;
     let (mut checked, mut targets) = (Vec::new(), Vec::new());
     for topic in &request.topics {
         for partition in &topic.partitions {
-            let target = target(&image, (topic.name.as_str(), partition), may_resize);
+            let target = target(&image, topic.name.as_str(), partition, may_resize);
             checked.push(target.map(|target| targets.push(target)));
         }
     }
@@ -81,10 +87,11 @@ fn check_count(named: usize) -> Result<(), TopicError> {
     }
 }
 
-/// A partition and the replicas that it is to have; none to cancel.
+/// Resolves a partition and its target replicas. `None` cancels the reassignment.
 fn target(
     image: &Image,
-    (topic, partition): (&str, &ReassignablePartition),
+    topic: &str,
+    partition: &ReassignablePartition,
     may_resize: bool,
 ) -> Result<(PartitionId, Option<Vec<BrokerId>>), TopicError> {
     let index = PartitionIndex(partition.partition_index);
@@ -114,7 +121,7 @@ fn target(
     Ok((id, Some(replicas.collect())))
 }
 
-/// Lists the reassignments in progress, of the named partitions or of all.
+/// Lists the reassignments in progress, of the named partitions or of all partitions.
 pub(crate) async fn list(
     call: &Call<'_>,
     request: ListPartitionReassignmentsRequest,
@@ -133,14 +140,14 @@ async fn listed(
 ) -> Result<Vec<OngoingTopicReassignment>, TopicError> {
     call.authorize(Resource::Cluster)?;
     let named = request.topics.iter().flatten();
-    check_count(named.map(|it| it.partition_indexes.len()).sum())?;
+    check_count(named.map(|topic| topic.partition_indexes.len()).sum())?;
     let image = call.broker().newest_image().await?;
     Ok(match &request.topics {
         Some(named) => named
             .iter()
-            .filter_map(|it| {
-                let indexes = it.partition_indexes.iter().copied();
-                ongoing(image.topic(it.name.as_str())?, indexes)
+            .filter_map(|asked| {
+                let indexes = asked.partition_indexes.iter().copied();
+                ongoing(image.topic(asked.name.as_str())?, indexes)
             })
             .collect(),
         None => (image.topics.keys())
@@ -151,7 +158,7 @@ async fn listed(
 }
 
 fn ongoing(topic: &Topic, indexes: impl Iterator<Item = i32>) -> Option<OngoingTopicReassignment> {
-    let ids = |brokers: &[BrokerId]| brokers.iter().map(|it| WireId(it.0)).collect();
+    let ids = |brokers: &[BrokerId]| brokers.iter().map(|broker| WireId(broker.0)).collect();
     let partitions = indexes.filter_map(|index| {
         let found = Reassignment::of(topic.partitions.get(usize::try_from(index).ok()?)?)?;
         let partition = OngoingPartitionReassignment::default()

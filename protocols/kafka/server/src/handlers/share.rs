@@ -23,9 +23,9 @@ const WAIT_MS_MAX: i32 = 60_000;
 
 /// The memory of a response's records.
 #[derive(Default)]
-pub(crate) struct Memory(Option<ByteLease>);
+pub(crate) struct RecordMemory(Option<ByteLease>);
 
-/// `hurry` ends the wait for records.
+/// Serves a ShareFetch or ShareAcknowledge. Cancelling `hurry` ends the wait for records.
 pub(crate) async fn handle(
     call: &Call<'_>,
     hurry: &CancellationToken,
@@ -33,7 +33,7 @@ pub(crate) async fn handle(
     body: Bytes,
 ) -> Result<Served, End> {
     let request = read(call, &body)?;
-    let mut memory = Memory::default();
+    let mut memory = RecordMemory::default();
     let mut reserve = |bytes| memory.resize(call, bytes);
     let share_call = ShareCall {
         caller: call.caller,
@@ -51,7 +51,7 @@ pub(crate) async fn handle(
     Ok(respond(call, correlation, &request, result, memory).await)
 }
 
-/// Decodes a request, and cuts its limits to those of the node and of the client's quota.
+/// Decodes a request, and caps its limits by the node's limits and the client's quota.
 pub(crate) fn read(call: &Call<'_>, body: &Bytes) -> Result<ShareRequest, End> {
     let mut request = decode_request(call.api().key, call.version, body)?;
     if !request.is_renewal
@@ -62,7 +62,8 @@ pub(crate) fn read(call: &Call<'_>, body: &Bytes) -> Result<ShareRequest, End> {
         let configured = call.context.config.kafka.fetch_bytes_max;
         limits.bytes_max = limits.bytes_max.min(configured).min(quota);
         limits.wait_ms = limits.wait_ms.min(i32::from(call.may_park) * WAIT_MS_MAX);
-        // A connection is muted after the response that exceeds the quota. A new one must not escape that.
+        // A connection is muted after the response that exceeds the quota. Reconnecting must not
+        // escape that pause.
         if !call.has_fetched && call.throttle.is_exceeded(Rate::ConsumedBytes) {
             *limits = ShareLimits::default();
         }
@@ -70,10 +71,10 @@ pub(crate) fn read(call: &Call<'_>, body: &Bytes) -> Result<ShareRequest, End> {
     Ok(request)
 }
 
-/// Counts what a leader sends. A gateway that relays it does not count it again.
+/// Counts the records that a leader sends. A relaying gateway does not count them again.
 fn count(call: &Call<'_>, response: &ShareResponse) {
     let all = response.partitions.iter();
-    for (id, outcome) in all.filter(|it| !it.1.batches.is_empty()) {
+    for (id, outcome) in all.filter(|entry| !entry.1.batches.is_empty()) {
         let (records, bytes) = (outcome.records() as u64, outcome.bytes() as u64);
         call.context.metrics.fetched_records.inc_by(records);
         call.context.metrics.fetched_bytes.inc_by(bytes);
@@ -87,7 +88,7 @@ pub(crate) async fn respond(
     correlation: i32,
     request: &ShareRequest,
     result: Result<ShareResponse, ErrorCode>,
-    memory: Memory,
+    memory: RecordMemory,
 ) -> Served {
     let mut envelope = Envelope::default();
     match result {
@@ -97,7 +98,7 @@ pub(crate) async fn respond(
             envelope.error = Some(code);
         }
     }
-    // As in Kafka: the client would ask again at once.
+    // As in Kafka, this error is delayed, because the client would retry at once.
     if let (Some(ErrorCode::ShareSessionLimitReached), Some(limits)) =
         (envelope.error, request.fetch)
     {
@@ -105,9 +106,12 @@ pub(crate) async fn respond(
         let sleep = call.context.env.sleep(wait);
         call.drain.run_until_cancelled(sleep).await;
     }
-    // Only the first response of a session lists the partitions of which there is nothing to say.
+    // Only the first response of a session lists the partitions that have nothing to report.
     envelope.response.partitions.retain(|id, outcome| {
-        let is_acknowledged = request.partitions.get(id).is_some_and(|it| !it.is_empty());
+        let is_acknowledged = request
+            .partitions
+            .get(id)
+            .is_some_and(|acks| !acks.is_empty());
         is_acknowledged
             || request.epoch == ShareSession::OPEN
             || *outcome != ShareOutcome::default()
@@ -117,8 +121,7 @@ pub(crate) async fn respond(
         bytes += outcome.bytes();
         for code in outcome.error.into_iter().chain(outcome.acknowledge_error) {
             let code = call.code_for(&request.group, code);
-            let place = (&TopicRef::Id(id.topic), id.index.0);
-            let leader = hints.leader(call.broker(), place, code);
+            let leader = hints.leader(call.broker(), &TopicRef::Id(id.topic), id.index.0, code);
             envelope.leaders.extend(leader.map(|leader| (*id, leader)));
         }
     }
@@ -134,10 +137,11 @@ pub(crate) async fn respond(
     }
 }
 
-// === impl Memory ===
+// === impl RecordMemory ===
 
-impl Memory {
-    /// Holds about `bytes` of the node's memory for records. If there is not so much, it keeps what it has.
+impl RecordMemory {
+    /// Reserves about `bytes` of the node's memory for records. Returns false, and keeps the
+    /// present lease, if that much is not available.
     pub(crate) fn resize(&mut self, call: &Call<'_>, bytes: usize) -> bool {
         if bytes <= RESERVE_BYTES {
             self.0 = None;

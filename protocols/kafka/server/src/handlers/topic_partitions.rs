@@ -30,9 +30,13 @@ pub(crate) async fn describe(
     request: DescribeTopicPartitionsRequest,
 ) -> DescribeTopicPartitionsResponse {
     let image = call.broker().image();
-    let named: BTreeSet<&str> = request.topics.iter().map(|it| it.name.as_str()).collect();
+    let named: BTreeSet<&str> = request
+        .topics
+        .iter()
+        .map(|topic| topic.name.as_str())
+        .collect();
     let cursor = request.cursor.as_ref();
-    let (first, index) = cursor.map_or(("", 0), |it| (it.topic_name.as_str(), it.partition_index));
+    let (first, index) = cursor.map_or(("", 0), |at| (at.topic_name.as_str(), at.partition_index));
     let is_named = cursor.is_none() || named.is_empty() || named.contains(first);
     let Some(index) = usize::try_from(index).ok().filter(|_| is_named) else {
         let topics = named.iter();
@@ -45,7 +49,7 @@ pub(crate) async fn describe(
         let names = image.topics.range(first.to_owned()..);
         let names = names.map(|(name, _)| name.as_str());
         let visible = names.filter(|name| call.allows(Operation::Describe, Resource::Topic(name)));
-        return page(call, &image, visible, (first, index), limit);
+        return page(call, &image, visible, first, index, limit);
     }
     let (mut allowed, mut denied) = (Vec::new(), Vec::new());
     for name in named.range(first..) {
@@ -54,17 +58,19 @@ pub(crate) async fn describe(
             Err(code) => denied.push(failed(call, name, code)),
         }
     }
-    let mut response = page(call, &image, allowed.into_iter(), (first, index), limit);
+    let mut response = page(call, &image, allowed.into_iter(), first, index, limit);
     response.topics.extend(denied);
     response
 }
 
-/// Up to `left` partitions of these topics. The cursor's topic begins at its index.
+/// Builds a page of up to `left` partitions of the topics in `names`. The cursor's topic begins at
+/// the cursor's index.
 fn page<'a>(
     call: &Call<'_>,
     image: &Image,
     names: impl Iterator<Item = &'a str>,
-    (cursor_topic, cursor_index): (&str, usize),
+    cursor_topic: &str,
+    cursor_index: usize,
     mut left: usize,
 ) -> DescribeTopicPartitionsResponse {
     let mut response = DescribeTopicPartitionsResponse::default().with_next_cursor(None);
@@ -118,8 +124,10 @@ fn partition(
 ) -> Option<ResponsePartition> {
     let facts = partition_facts(call, image, topic, index)?;
     let open = topic.partitions.get(index)?.active()?;
-    let eligible = image.current(&open.elr).map(|it| BrokerId(it.broker.0));
-    let lost = open.lost.iter().map(|it| BrokerId(it.broker.0));
+    let eligible = image
+        .current(&open.elr)
+        .map(|member| BrokerId(member.broker.0));
+    let lost = open.lost.iter().map(|member| BrokerId(member.broker.0));
     let names_brokers = call.view().is_none();
     let (eligible, lost) = (
         eligible.filter(|_| names_brokers),

@@ -24,22 +24,22 @@ use crate::context::Call;
 const DELETE_BY_ID_FROM: i16 = 6;
 /// The first version of CreateTopics that knows THROTTLING_QUOTA_EXCEEDED (KIP-599).
 const CREATE_STRICT_FROM: i16 = 6;
-/// The same for DeleteTopics.
+/// The first version of DeleteTopics that knows THROTTLING_QUOTA_EXCEEDED.
 const DELETE_STRICT_FROM: i16 = 5;
-/// The same for CreatePartitions.
+/// The first version of CreatePartitions that knows THROTTLING_QUOTA_EXCEEDED.
 const GROW_STRICT_FROM: i16 = 3;
 
-/// The `controller_mutation_rate` of a request. Over the quota, a version that knows the error is
-/// rejected, and an older one is served and then paused.
+/// Applies `controller_mutation_rate` to a request. Over the quota, a version that knows the error
+/// is rejected, and an older version is served and then paused.
 struct Mutations<'a> {
     call: &'a Call<'a>,
     is_strict: bool,
 }
 
-/// A topic as DeleteTopics names it: by one of the two, if the request is valid.
+/// A topic's name and id in DeleteTopics. A valid request sets exactly one of the two.
 type Named = (Option<TopicName>, Uuid);
 
-/// Creates topics; one rejection does not touch the others.
+/// Creates topics. The rejection of one topic does not affect the others.
 pub(crate) async fn create(call: &Call<'_>, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let (twice, unique) = split_repeated(request.topics, |topic| topic.name.clone());
     let twice = twice.into_iter();
@@ -161,7 +161,7 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> Del
                 .with_name(Some(TopicName(text(&topic.name))))
                 .with_topic_id(topic.id.0),
             Err(error) => response
-                // The name is nullable from version 6 on, where ids are.
+                // The name is nullable from version 6 on, which introduces ids.
                 .with_name(name)
                 .with_topic_id(id)
                 .with_error_code(call.code_of(&error))
@@ -171,7 +171,8 @@ pub(crate) async fn delete(call: &Call<'_>, request: DeleteTopicsRequest) -> Del
     DeleteTopicsResponse::default().with_responses(responses)
 }
 
-/// Only a caller who may describe a topic learns that it does not exist.
+/// Checks a deletion by name. Only a caller who may describe a topic learns that the topic does not
+/// exist.
 fn deletion_by_name<'a>(call: &Call<'_>, name: &'a str) -> Result<TopicRef<'a>, TopicError> {
     let allows = |operation| call.allows(operation, Resource::Topic(name));
     let is_absent = call.broker().image().topic(name).is_none();
@@ -181,8 +182,8 @@ fn deletion_by_name<'a>(call: &Call<'_>, name: &'a str) -> Result<TopicRef<'a>, 
     Ok(TopicRef::Name(name))
 }
 
-/// Removes the topics that are there by name and also by id, and returns each once, with both.
-/// A topic that the caller may not describe stays, so that nothing links its name to its id.
+/// Removes the topics that are named both by name and by id, and returns each once, with name and
+/// id. A topic that the caller may not describe stays, so that nothing links the name to the id.
 fn take_named_both_ways(call: &Call<'_>, asked: &mut Vec<Named>) -> Vec<Named> {
     let image = call.broker().image();
     let resolved = |(name, id): &Named| match name {
@@ -191,16 +192,16 @@ fn take_named_both_ways(call: &Call<'_>, asked: &mut Vec<Named>) -> Vec<Named> {
         None => image.topic_by_id(TopicId(*id)),
     };
     let both = |topic: &Named| {
-        let found = resolved(topic).map(|it| (it.name.as_str(), it.id.0));
+        let found = resolved(topic).map(|known| (known.name.as_str(), known.id.0));
         found.filter(|(name, _)| call.allows(Operation::Describe, Resource::Topic(name)))
     };
     let twice = repeated(asked.iter().filter_map(both));
-    asked.retain(|topic| both(topic).is_none_or(|it| !twice.contains(&it)));
+    asked.retain(|topic| both(topic).is_none_or(|key| !twice.contains(&key)));
     let named = |(name, id)| (Some(TopicName(text(name))), id);
     twice.into_iter().map(named).collect()
 }
 
-/// Grows topics.
+/// Adds partitions to topics.
 pub(crate) async fn create_partitions(
     call: &Call<'_>,
     request: CreatePartitionsRequest,

@@ -10,8 +10,8 @@ use crate::wire::{DecodeError, Reader};
 const FLEXIBLE_FROM: i16 = 9;
 /// The first version that names topics by id (KIP-516).
 pub(crate) const TOPIC_IDS_FROM: i16 = 13;
-/// A batch is copied if more than one byte in so many of its frame is not its own: the log keeps batches,
-/// and counts them without their frames.
+/// A batch is copied if more than `1 / FRAME_REST` of the frame is not part of the batch. The log
+/// keeps batches, and accounts for their memory without the frames.
 const FRAME_REST: usize = 8;
 
 /// A Produce request, version 3 to 13.
@@ -19,38 +19,36 @@ const FRAME_REST: usize = 8;
 pub(crate) struct ProduceRequest {
     /// Set by a transactional producer.
     pub(crate) transactional_id: Option<StrBytes>,
-    /// -1 all, 0 none, 1 the leader.
+    /// The required acknowledgement: -1 for all replicas, 0 for none, 1 for the leader.
     pub(crate) acks: i16,
-    /// How long the client wants to wait for the acknowledgement, in milliseconds.
+    /// The client's timeout for the acknowledgement, in milliseconds.
     pub(crate) timeout_ms: i32,
-    /// What to append where, in the order of the request.
+    /// The batches by topic, in the order of the request.
     pub(crate) topics: Vec<TopicData>,
 }
 
 /// The batches for one topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TopicData {
-    /// The topic's name; empty as decoded if the request names it by id.
+    /// The topic's name. Empty after decoding if the request names the topic by id.
     pub(crate) name: StrBytes,
     /// The topic's id, from version 13 on.
     pub(crate) id: Option<Uuid>,
-    /// Its partitions.
     pub(crate) partitions: Vec<PartitionData>,
 }
 
 /// The batch for one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PartitionData {
-    /// The partition.
     pub(crate) index: i32,
-    /// What claims to be one batch; `None` if null.
+    /// The unvalidated bytes of one batch; `None` if null.
     pub(crate) records: Option<Bytes>,
 }
 
 // === impl ProduceRequest ===
 
 impl ProduceRequest {
-    /// Decodes a body that has passed the gate. Nothing is reserved by a claimed count.
+    /// Decodes a body that has passed the gate. No memory is reserved by a claimed count.
     pub(crate) fn decode(version: i16, body: &Bytes) -> Result<Self, DecodeError> {
         let compact = version >= FLEXIBLE_FROM;
         let mut reader = Reader::new(body);
@@ -76,7 +74,8 @@ impl ProduceRequest {
 // === impl PartitionData ===
 
 impl PartitionData {
-    /// The batch, detached from its frame of `frame_bytes` unless it is nearly all of it.
+    /// Takes the batch. The batch is copied out of the frame of `frame_bytes`, unless the batch is
+    /// nearly the whole frame.
     pub(crate) fn take_batch(&mut self, frame_bytes: usize) -> Option<Bytes> {
         let records = self.records.take()?;
         if records.len() < frame_bytes - frame_bytes / FRAME_REST {
@@ -86,7 +85,8 @@ impl PartitionData {
     }
 }
 
-/// A copy: a slice would keep the frame shared, and the log would have to copy the batch instead.
+/// Reads a string as a copy. A slice would keep the frame shared, and the log would have to copy
+/// the batch instead.
 fn string(
     reader: &mut Reader<'_>,
     body: &Bytes,

@@ -1,5 +1,6 @@
-//! ShareFetch and ShareAcknowledge, versions 1 and 2. The message codec lacks version 2, and would copy
-//! records, so both are read and written by hand. A gateway also writes requests and reads responses.
+//! The wire format of ShareFetch and ShareAcknowledge, versions 1 and 2. The message codec lacks
+//! version 2 and would copy records, so both APIs are read and written by hand. A gateway also
+//! writes requests and reads responses.
 
 mod request;
 mod response;
@@ -26,7 +27,7 @@ fn fixed<const N: usize>(reader: &mut Reader<'_>) -> Result<[u8; N], DecodeError
         .map_err(|_| DecodeError::Truncated)
 }
 
-/// A nullable string; null is empty.
+/// Reads a nullable string. Null becomes the empty string.
 fn text<'a>(reader: &mut Reader<'a>) -> Result<&'a str, DecodeError> {
     let length = reader.string_length(true)?.unwrap_or(0);
     std::str::from_utf8(reader.take(length)?).map_err(|_| DecodeError::Utf8)
@@ -52,7 +53,7 @@ fn read_topics(
     Ok(())
 }
 
-/// The length of a compact array, string or byte field.
+/// Writes the length of a compact array, string or byte field.
 fn put_count(out: &mut BytesMut, count: usize) {
     put_varint(out, count as u32 + 1);
 }

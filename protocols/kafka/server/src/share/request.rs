@@ -1,4 +1,4 @@
-//! The requests.
+//! Decoding and encoding of ShareFetch and ShareAcknowledge requests.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use kafka_protocol::messages::ApiKey;
@@ -66,7 +66,7 @@ pub(crate) fn decode_request(
     Ok(request)
 }
 
-/// The body of a ShareFetch of version 2.
+/// Encodes the body of a ShareFetch of version 2.
 pub(crate) fn encode_fetch(request: &ShareRequest) -> Bytes {
     let (mut out, limits) = (BytesMut::new(), request.fetch.unwrap_or_default());
     put_text(&mut out, &request.group);
@@ -75,7 +75,7 @@ pub(crate) fn encode_fetch(request: &ShareRequest) -> Bytes {
     out.put_i32(limits.wait_ms);
     out.put_i32(limits.bytes_min);
     out.put_i32(limits.bytes_max);
-    // Once as `max_records`, and once as `batch_size`.
+    // The limit is written once as `max_records`, and once as `batch_size`.
     out.put_i32(limits.records_max);
     out.put_i32(limits.records_max);
     out.put_u8(limits.is_exact.into());

@@ -1,4 +1,5 @@
-//! The responses, as chains of slices: records are never copied.
+//! ShareFetch and ShareAcknowledge responses. A response is a chain of slices, so records are never
+//! copied.
 
 use std::collections::BTreeMap;
 
@@ -15,22 +16,22 @@ use crate::{
     wire::{DecodeError, Reader},
 };
 
-/// Clients would take 0 for a broker.
+/// The value for an absent leader hint. Clients would mistake 0 for a broker id.
 const NO_LEADER: CurrentLeader = CurrentLeader { id: -1, epoch: -1 };
 
-/// A response with all that goes on the wire.
+/// A response with all the fields that go on the wire.
 #[derive(Debug, Default)]
 pub(crate) struct Envelope {
     pub(crate) throttle_time_ms: i32,
     /// The error of the whole request.
     pub(crate) error: Option<ErrorCode>,
     pub(crate) response: ShareResponse,
-    /// Who leads, where that is another broker.
+    /// The current leaders of the partitions that another broker leads.
     pub(crate) leaders: BTreeMap<PartitionId, CurrentLeader>,
     pub(crate) nodes: Vec<Node>,
 }
 
-/// An error code and its message.
+/// Writes an error code and its message.
 fn put_error(out: &mut BytesMut, error: Option<ErrorCode>) {
     out.put_i16(error.map_or(0, ErrorCode::code));
     match error {
@@ -45,7 +46,8 @@ fn read_error(reader: &mut Reader<'_>) -> Result<Option<ErrorCode>, DecodeError>
     Ok((!code.is_ok()).then_some(code))
 }
 
-/// Decodes a broker's response to a ShareFetch, without its length. The outer error is that of the frame.
+/// Decodes a broker's response to a ShareFetch. `frame` excludes the length prefix. The outer error
+/// means a malformed frame, and the inner error is the response's error code.
 pub(crate) fn decode_response(
     frame: &Bytes,
 ) -> Result<Result<ShareResponse, ErrorCode>, DecodeError> {
@@ -87,12 +89,12 @@ pub(crate) fn decode_response(
 // === impl Envelope ===
 
 impl Envelope {
-    /// The whole frame of a response to ShareFetch or ShareAcknowledge.
+    /// Encodes the whole frame of a response to ShareFetch or ShareAcknowledge.
     pub(crate) fn encode(&self, key: ApiKey, version: i16, correlation: i32) -> Chain {
         let is_fetch = key == ApiKey::ShareFetch;
         let partitions = &self.response.partitions;
         let mut out = BytesMut::with_capacity(64 + 80 * partitions.len());
-        // The length, when it is known.
+        // The length is filled in at the end.
         out.put_i32(0);
         out.put_i32(correlation);
         out.put_u8(0);
@@ -130,7 +132,7 @@ impl Envelope {
             out.put_i32(node.id);
             put_text(&mut out, &node.host);
             out.put_i32(node.port);
-            // No rack, and no tags.
+            // The node has no rack and no tags.
             out.put_slice(&[0, 0]);
         }
         out.put_u8(0);
@@ -140,7 +142,7 @@ impl Envelope {
 
 /// Sets the length of the frame, and puts each partition's batches at their position among the fields.
 fn interleave(mut fields: BytesMut, inserts: &[(usize, &ShareOutcome)]) -> Chain {
-    let records: usize = inserts.iter().map(|it| it.1.bytes()).sum();
+    let records: usize = inserts.iter().map(|insert| insert.1.bytes()).sum();
     let length = u32::try_from(fields.len() - LENGTH_BYTES + records).unwrap_or(u32::MAX);
     fields[..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
     let (fields, mut chain, mut from) = (fields.freeze(), Chain::default(), 0);

@@ -1,7 +1,7 @@
-//! The wait of a fetch that finds nothing new in the partitions that its connection has kept.
+//! The wait of a fetch that finds nothing new in the partitions that the connection has kept.
 //!
-//! Most fetches of most consumers are like that, and they stay for their whole wait. So until something happens,
-//! a fetch holds three offsets for each partition, and no [`Reading`](super::reading::Reading).
+//! Most fetches of most consumers are idle for their whole wait. So until something happens, a
+//! fetch holds only three offsets for each partition, and no [`Reading`](super::reading::Reading).
 
 use mainstem_broker_kafka::{Isolation, charge_work};
 use mainstem_record::{LeaderEpoch, Offset};
@@ -19,15 +19,15 @@ use crate::{
     },
 };
 
-/// What a response says of a partition without new records.
+/// The offsets that a response reports for a partition without new records.
 struct Marks {
     high_watermark: Offset,
     last_stable_offset: Offset,
     log_start: Offset,
 }
 
-/// The responses, if nothing has happened for the whole wait. Otherwise the fetch is to be read, and `limits`
-/// has what is left of its wait.
+/// Waits as an idle fetch. Returns the responses if nothing happened for the whole wait. Returns
+/// `None` if the fetch must be read, and `limits` then has the remaining wait.
 pub(super) async fn wait(
     call: &Call<'_>,
     limits: &mut Limits,
@@ -57,7 +57,8 @@ pub(super) async fn wait(
     if is_woken {
         metrics.fetch_wakeups.inc();
         limits.wait = limits.wait.saturating_sub(env.now().saturating_sub(began));
-        // Without new records, a partition may have lost its leader: all are then looked up anew.
+        // A wake-up without new records may mean that a partition has lost its leader. The kept
+        // lookups are then dropped.
         if look(&kept, checkout, check).is_none() {
             call.kept.put_back(kept);
         }
@@ -79,8 +80,8 @@ pub(super) async fn wait(
     Some(responses)
 }
 
-/// The marks of the fetch's partitions, if each of them is kept with a subscription, may be read by the caller,
-/// and has nothing new.
+/// Returns the marks of the fetch's partitions, if every partition is kept with a subscription, is
+/// readable by the caller, and has nothing new.
 fn look(kept: &Sources, checkout: &Checkout, check: &mut ReadCheck<'_>) -> Option<Vec<Marks>> {
     let (_, first) = checkout.wanted().next()?;
     let sources = kept.rotated_to(first)?;

@@ -1,4 +1,5 @@
-//! Fetch: reads what is there and waits, on the partitions' own wake-ups, for what is not.
+//! The Fetch handler, which reads the available records and waits on the partitions' wake-ups for
+//! more.
 
 mod idle;
 mod poll;
@@ -25,26 +26,26 @@ use crate::{
 
 /// The first version that names topics by id.
 const TOPIC_IDS_FROM: i16 = 13;
-/// The first version whose answer says who leads instead (KIP-951).
+/// The first version whose response names the current leader (KIP-951).
 const HINTS_FROM: i16 = 16;
-/// A reader is told that nothing is there after this time at the latest: a client that is gone is
-/// noticed only when it is answered.
+/// The longest wait of a fetch. A client that is gone is noticed only when the response is written.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Checks the right to read, once for each run of partitions of one topic.
 struct ReadCheck<'a> {
     call: &'a Call<'a>,
-    /// The verdict on the request as a whole.
+    /// The result of authorizing the request as a whole.
     request: Result<(), ErrorCode>,
     last: Option<(TopicKey, Checked<op::Read, TopicKey>)>,
 }
 
-/// Answers a fetch. The lease holds the memory of the records until they are written.
+/// Answers a fetch. The lease holds the memory of the records until the response is written.
 pub(crate) async fn handle(
     call: &Call<'_>,
     request: FetchRequest,
 ) -> (FetchResponse, Option<ByteLease>) {
-    // A connection is muted after the response that exceeds the quota. A new one must not escape that.
+    // A connection is muted after the response that exceeds the quota. Reconnecting must not escape
+    // that pause.
     if !call.has_fetched && call.throttle.is_exceeded(Rate::ConsumedBytes) {
         return (FetchResponse::default(), None);
     }
@@ -83,7 +84,8 @@ pub(crate) async fn handle(
             poll.into_responses()
         }
     };
-    // Not only after a change of ACLs: a new route can bring denied records into the overflow topic.
+    // The check is needed even without a change of ACLs, because a new route can bring denied
+    // records into the overflow topic.
     if call.authorizer().is_some() {
         check.again(&mut partitions);
     }
@@ -93,7 +95,8 @@ pub(crate) async fn handle(
 
 fn limits(call: &Call<'_>, request: &FetchRequest) -> Limits {
     let configured = call.context.config.kafka.fetch_bytes_max;
-    // At most what the quota allows in one second. The first batch comes whatever its size.
+    // A response has at most one second of the quota. The first batch is returned whatever its
+    // size.
     let quota = call.throttle.limit(Rate::ConsumedBytes);
     let quota = quota.map_or(i32::MAX, |bytes| (bytes as i32).max(1));
     let bytes_max = request.max_bytes.min(configured).min(quota);
@@ -111,11 +114,11 @@ fn limits(call: &Call<'_>, request: &FetchRequest) -> Limits {
     }
 }
 
-/// What a request wants and no longer wants.
+/// Returns the partitions that a request wants, and the partitions that it forgets.
 fn named(request: FetchRequest, by_id: bool) -> (Vec<Wanted>, Vec<(TopicKey, i32)>) {
     let key = |name: &TopicName, id: Uuid| match by_id {
         true => TopicKey::Id(id),
-        // A copy: the session outlives the frame.
+        // The name is copied, because the session outlives the frame.
         false => TopicKey::Name(Arc::from(name.as_str())),
     };
     let mut wanted = Vec::new();
@@ -156,8 +159,9 @@ fn response(
     let mut hints = Hints::new(call.listener.clone());
     for (_, key, mut partition) in partitions {
         if call.version >= HINTS_FROM {
-            let place = (&key.topic_ref(), partition.index);
-            partition.current_leader = hints.leader(call.broker(), place, partition.error);
+            let topic = key.topic_ref();
+            partition.current_leader =
+                hints.leader(call.broker(), &topic, partition.index, partition.error);
         }
         bytes += partition.bytes();
         let records = count_records(&partition.records);
@@ -198,7 +202,7 @@ fn response(
     }
 }
 
-/// The records that batch headers claim; markers are none.
+/// Sums the record counts of the batch headers. Markers do not count.
 fn count_records(runs: &[Bytes]) -> u64 {
     let mut count = 0;
     for run in runs {
@@ -226,10 +230,12 @@ impl ReadCheck<'_> {
         verdict
     }
 
-    /// Withholds what the caller has lost the right to while the fetch waited.
+    /// Withholds the partitions that the caller has lost the right to read while the fetch waited.
     fn again(&mut self, partitions: &mut [(u64, TopicKey, PartitionResponse)]) {
         self.last = None;
-        let served = partitions.iter_mut().filter(|(_, _, it)| it.error == 0);
+        let served = partitions
+            .iter_mut()
+            .filter(|(_, _, answer)| answer.error == 0);
         for (_, topic, response) in served {
             if let Err(code) = self.topic(topic) {
                 *response = PartitionResponse::failed(response.index, self.call.code(code));

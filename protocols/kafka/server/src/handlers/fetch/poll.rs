@@ -1,4 +1,4 @@
-//! The reads of one fetch, and its wait for more.
+//! The reads of one fetch, and the long poll for more records.
 
 use std::{collections::VecDeque, mem::take, sync::Arc, time::Duration};
 
@@ -24,18 +24,19 @@ use crate::{
     memory::RESERVE_BYTES,
 };
 
-/// Reading so many partitions counts as so many bytes of work, besides their records.
+/// Reading [`PARTITIONS_PER_CHARGE`] partitions counts as [`CHARGE_BYTES`] of work, in addition to
+/// the records.
 pub(super) const PARTITIONS_PER_CHARGE: usize = 32;
 pub(super) const CHARGE_BYTES: usize = 32 << 10;
 
 /// The most partitions of one fetch that are read from files at a time.
 const CONCURRENT_READS_MAX: usize = 8;
 
-/// What one read from another broker counts for at least when it is decided how many are begun: it
-/// brings one batch, however little was asked for.
+/// The least size that a remote read counts for when deciding how many reads to start. A remote
+/// read returns a whole batch, however few bytes were requested.
 const REMOTE_READ_BYTES_MIN: usize = 1 << 20;
 
-/// What bounds a fetch.
+/// The limits of a fetch.
 pub(super) struct Limits {
     pub(super) bytes_min: usize,
     pub(super) bytes_max: usize,
@@ -45,24 +46,25 @@ pub(super) struct Limits {
     pub(super) rack: Option<Arc<str>>,
 }
 
-/// One fetch.
+/// The state of one fetch.
 pub(super) struct Poll<'a> {
     call: &'a Call<'a>,
     limits: Limits,
     readings: Vec<Reading>,
     lease: Option<ByteLease>,
-    /// The last read got no lease, so it was cut to the connection's reserve.
+    /// True if the last read got no lease, and so was limited to the connection's reserve.
     is_short_of_memory: bool,
-    /// What the connection had kept; `None` if this fetch is to leave nothing.
+    /// The lookups that the connection had kept. `None` if this fetch is to keep nothing.
     kept: Option<Sources>,
-    /// One place for each reading, unless the fetch is waiting.
+    /// One entry for each reading. Empty while the fetch waits.
     subscriptions: Vec<Option<FetchSubscription>>,
 }
 
 // === impl Poll ===
 
 impl<'a> Poll<'a> {
-    /// A partition that fails `check` is never looked up, and its error ends the wait at once.
+    /// Sets up the readings. A partition that fails `check` is never looked up, and its error ends
+    /// the wait at once.
     pub(super) fn new(
         call: &'a Call<'a>,
         limits: Limits,
@@ -102,7 +104,7 @@ impl<'a> Poll<'a> {
         }
     }
 
-    /// Reads, and if that is not enough, waits for more until the client's time is over.
+    /// Reads, and waits for more records until there are enough or the client's wait is over.
     pub(super) async fn run(&mut self) {
         self.read_all().await;
         if self.limits.wait.is_zero() || self.is_enough() {
@@ -117,7 +119,8 @@ impl<'a> Poll<'a> {
                 break;
             }
             look = true;
-            // A parked fetch must not keep the node's memory for records from those that can be answered.
+            // A parked fetch must not withhold the node's record memory from fetches that can be
+            // answered.
             if self.lease.take().is_some() || self.is_short_of_memory {
                 self.readings.iter_mut().for_each(Reading::discard);
                 self.kept = None;
@@ -129,8 +132,8 @@ impl<'a> Poll<'a> {
                 () = self.call.drain.cancelled() => break,
                 () = notify.notified() => metrics.fetch_wakeups.inc(),
                 () = &mut deadline => {
-                    // Less than was asked for is better than nothing. While its partitions are to be kept,
-                    // it has no thresholds, and any record would have woken it.
+                    // Fewer bytes than requested are better than none. A fetch whose lookups are
+                    // kept has no thresholds, so any record would have woken it.
                     if self.kept.is_none() && self.readings.iter().any(Reading::moved) {
                         self.read_all().await;
                     }
@@ -141,8 +144,8 @@ impl<'a> Poll<'a> {
         self.subscriptions = subscriptions;
     }
 
-    /// Subscribes to the partitions that have no subscription yet. Returns whether one of them has moved
-    /// since it was read.
+    /// Subscribes to the partitions that have no subscription yet. Returns whether any of those
+    /// partitions has moved since the last read.
     fn subscribe(&mut self, notify: &Arc<Notify>) -> bool {
         let mut has_moved = false;
         for (reading, subscription) in self.readings.iter().zip(&mut self.subscriptions) {
@@ -156,16 +159,18 @@ impl<'a> Poll<'a> {
         has_moved
     }
 
-    /// Returns whether the wait is over. `subscriptions` has a place for each reading.
+    /// Checks the partitions after a wake-up. Returns whether the wait is over. `subscriptions` has
+    /// an entry for each reading.
     async fn look(&mut self, subscriptions: &[Option<FetchSubscription>]) -> bool {
-        // Before the look, so that what is appended during it wakes the fetch again.
+        // The thresholds are reset first, so that an append during this check wakes the fetch
+        // again.
         let reset = |subscription: &FetchSubscription| {
             subscription.set_threshold(Progress::START);
             subscription.progress()
         };
         let before: Vec<_> = subscriptions
             .iter()
-            .map(|it| it.as_ref().map(reset))
+            .map(|entry| entry.as_ref().map(reset))
             .collect();
         if self.is_worth_reading() {
             self.read_all().await;
@@ -183,8 +188,9 @@ impl<'a> Poll<'a> {
         false
     }
 
-    /// For each partition, the bytes that it must grow by to be worth a wake-up. The missing bytes
-    /// are split evenly: before they are all there, one partition has its share.
+    /// Returns the bytes by which each partition must grow to be worth a wake-up. The missing bytes
+    /// are split evenly, so at least one partition reaches its share by the time that all bytes are
+    /// there.
     fn shares(&self) -> Vec<u64> {
         let (mut missing, mut have_room) = (self.limits.bytes_min, Vec::new());
         for reading in &self.readings {
@@ -201,8 +207,8 @@ impl<'a> Poll<'a> {
         have_room.into_iter().map(share).collect()
     }
 
-    /// How far a partition must come to wake the fetch, so that an append does not cost a wake-up
-    /// for every fetch that is parked on it.
+    /// Returns the progress at which a partition wakes the fetch, so that an append does not wake
+    /// every parked fetch.
     fn threshold(&self, before: Progress, share: u64) -> Progress {
         Progress {
             written_bytes: before.written_bytes.saturating_add(share),
@@ -213,7 +219,7 @@ impl<'a> Poll<'a> {
         }
     }
 
-    /// Whether a read would end the wait, as far as can be told without one.
+    /// Estimates whether a read would end the wait.
     fn is_worth_reading(&mut self) -> bool {
         let (call, isolation) = (self.call, self.limits.isolation);
         if self.readings.iter().any(Reading::moved) {
@@ -226,12 +232,13 @@ impl<'a> Poll<'a> {
             if self
                 .readings
                 .iter()
-                .all(|it| it.look_up(call, isolation).is_ok())
+                .all(|reading| reading.look_up(call, isolation).is_ok())
             {
                 return false;
             }
         }
-        // Not woken by new data: a partition was cut, failed or is gone. Look anew.
+        // The wake-up was not for new data, so a partition was truncated, failed or is gone. All
+        // partitions are looked up again.
         self.kept = None;
         for reading in &mut self.readings {
             reading.resolve(call, isolation);
@@ -240,8 +247,8 @@ impl<'a> Poll<'a> {
     }
 
     fn is_enough(&self) -> bool {
-        // Where others have the records and none answers, the client waits as it would for new ones:
-        // told at once, it would ask again at once.
+        // If the records are remote and no replica answers, the client waits as it would for new
+        // records. An immediate error would cause an immediate retry.
         let failed = |reading: &Reading| {
             let error = reading.response.error;
             let passes = reading.remote == RemoteRead::Failed
@@ -254,11 +261,13 @@ impl<'a> Poll<'a> {
         if self.readings.is_empty() || self.limits.bytes_min == 0 || readings().any(failed) {
             return true;
         }
-        // The client has waited for the store, and its next fetch finds the download further on.
+        // The client has waited for the object store, and the next fetch finds the download further
+        // along.
         if readings().any(|reading| reading.remote == RemoteRead::Late) {
             return true;
         }
-        // A read that was cut for lack of memory does not show that a partition's limit is reached.
+        // A read that was limited for lack of memory does not show that a partition's limit is
+        // reached.
         let count = match self.is_short_of_memory {
             true => Reading::available,
             false => Reading::counted,
@@ -278,15 +287,16 @@ impl<'a> Poll<'a> {
         let bytes_max = self.lease_memory();
         self.read_here(bytes_max, true).await;
         if self.read_remote(bytes_max).await {
-            // What was kept free for those who have failed is for those behind them.
+            // The room that was reserved for failed remote reads goes to the partitions after them.
             self.read_here(bytes_max, false).await;
         }
     }
 
-    /// Reads what is here. For what is not, room is kept free in its place if `keeps_room`.
+    /// Reads the local records. If `keeps_room`, a partition that needs a remote read reserves room
+    /// in the response.
     ///
     /// Partitions with a backlog are read concurrently while their limits fit into the response
-    /// together, so each gets the limit that it would get in sequence.
+    /// together, so each partition gets the same limit as in sequence.
     async fn read_here(&mut self, bytes_max: usize, keeps_room: bool) {
         let call = self.call;
         let aborted_list = self.limits.isolation == Isolation::ReadCommitted;
@@ -322,8 +332,8 @@ impl<'a> Poll<'a> {
         join_all(concurrent).await;
     }
 
-    /// Reads what is not here, after all that is: together, so that the one is not kept waiting by
-    /// the broker that is asked for the other. Returns whether something was in vain.
+    /// Runs the remote reads, after all local reads. The reads run concurrently, so that one slow
+    /// broker does not delay the others. Returns whether any read failed or was late.
     async fn read_remote(&mut self, bytes_max: usize) -> bool {
         let env = &self.call.context.env;
         let (mut asked, mut room) = (VecDeque::new(), bytes_max);
@@ -334,7 +344,7 @@ impl<'a> Poll<'a> {
                 continue;
             };
             if room == 0 && !asked.is_empty() {
-                // It goes before others next time.
+                // The remaining partitions go first in the next fetch.
                 break;
             }
             room = room.saturating_sub(bytes_max.max(REMOTE_READ_BYTES_MIN));
@@ -352,7 +362,7 @@ impl<'a> Poll<'a> {
                 break;
             };
             let read = answer.await;
-            // The node stops.
+            // The task is dropped only when the node stops.
             let read = read.unwrap_or(Err(FetchError::from(ErrorCode::NotLeaderOrFollower)));
             reading.take(self.call, read);
             is_in_vain |= matches!(reading.remote, RemoteRead::Late | RemoteRead::Failed);
@@ -360,11 +370,12 @@ impl<'a> Poll<'a> {
         is_in_vain
     }
 
-    /// Takes memory for about what will be read. Returns how much may be read: if slow readers hold the
-    /// node's memory, the others go on in steps of their connection's reserve.
+    /// Leases memory for the estimated size of the read, and returns the bytes that may be read. If
+    /// slow readers hold the node's memory, other fetches continue in steps of the connection's
+    /// reserve.
     fn lease_memory(&mut self) -> usize {
         (self.lease, self.is_short_of_memory) = (None, false);
-        let unread = self.readings.iter().filter(|it| !it.is_caught_up);
+        let unread = self.readings.iter().filter(|reading| !reading.is_caught_up);
         let wanted = unread
             .map(Reading::available)
             .fold(0, usize::saturating_add)

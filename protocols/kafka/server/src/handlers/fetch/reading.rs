@@ -14,23 +14,23 @@ use crate::{
 /// A smaller backlog is usually in the tail cache, whose reads do not wait.
 const BACKLOG_BYTES_MIN: u64 = 64 << 10;
 
-/// Records that this broker lacks, and gets from others or from the object store.
+/// The state of a read of records that this broker lacks, from another broker or the object store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RemoteRead {
-    /// What is wanted is here.
+    /// The records are local.
     No,
-    /// It is not, and was not asked for yet.
+    /// A remote read is needed and has not started.
     Wanted {
-        /// How much of the response is kept free for it.
+        /// The bytes that are reserved in the response.
         bytes_max: usize,
-        /// The first batch comes whatever its size.
+        /// True if the first batch is returned whatever its size.
         first: bool,
     },
-    /// They are in the response. What is sealed does not change, so they are not read again.
+    /// The records are in the response. Sealed segments do not change, so the read is not repeated.
     Read,
-    /// The store has not sent them in time. Their download goes on.
+    /// The object store has not sent the records in time. The download continues.
     Late,
-    /// Nobody gave them.
+    /// The remote read failed.
     Failed,
 }
 
@@ -44,12 +44,13 @@ pub(super) struct Reading {
     pub(super) source: Result<FetchPartition, ErrorCode>,
     /// The high watermark before the last read.
     seen: Offset,
-    /// The end of what the isolation level could see then.
+    /// The end of the offsets that the isolation level could see before the last read.
     readable_end: Offset,
     /// The offset after the records in the response.
     next: Offset,
     pub(super) remote: RemoteRead,
-    /// [`Reading::answer_if_caught_up`] has made the response, so there is nothing to read.
+    /// True if [`Reading::answer_if_caught_up`] has built the response, so there is nothing to
+    /// read.
     pub(super) is_caught_up: bool,
     pub(super) response: PartitionResponse,
 }
@@ -105,7 +106,7 @@ impl Reading {
         usize::try_from(self.wanted.bytes_max).unwrap_or(0)
     }
 
-    /// About how many bytes a read would give.
+    /// Estimates the bytes that a read would return.
     pub(super) fn available(&self) -> usize {
         let source = match (&self.source, self.remote) {
             (_, RemoteRead::Read) => return self.response.bytes(),
@@ -118,7 +119,7 @@ impl Reading {
             .min(self.partition_bytes_max())
     }
 
-    /// At most how many bytes a read would give if all that is written were readable.
+    /// An upper bound on the bytes that a read would return if all written records were readable.
     pub(super) fn written(&self) -> usize {
         let from = Offset(self.wanted.offset);
         let bytes = self
@@ -129,7 +130,8 @@ impl Reading {
         bytes.min(self.partition_bytes_max()).max(self.available())
     }
 
-    /// Frees the records that it has read here. It then counts as moved, and so is read again.
+    /// Frees the records that were read locally. The partition then counts as moved, and so is read
+    /// again.
     pub(super) fn discard(&mut self) {
         if self.remote == RemoteRead::No && self.response.bytes() > 0 {
             self.response.records.clear();
@@ -138,8 +140,8 @@ impl Reading {
         }
     }
 
-    /// What it counts for `fetch.min.bytes`: the bytes available, up to the partition's limit. A read
-    /// of whole batches stops short of that limit, however much more there is.
+    /// The bytes that count towards `fetch.min.bytes`: the available bytes, up to the partition's
+    /// limit. A read of whole batches stops short of that limit, however many more bytes there are.
     pub(super) fn counted(&self) -> usize {
         let bytes = self.response.bytes();
         match self.response.error == 0 && self.next < self.readable_end {
@@ -148,14 +150,15 @@ impl Reading {
         }
     }
 
-    /// Whether it reads a sealed segment, to which waiting adds nothing. Kafka does not wait either.
+    /// Whether the fetch offset is in a sealed segment, to which waiting adds nothing. Kafka does
+    /// not wait either.
     pub(super) fn is_behind(&self) -> bool {
         let from = Offset(self.wanted.offset);
         let source = self.source.as_ref();
         self.response.error == 0 && source.is_ok_and(|source| source.is_before_open_segment(from))
     }
 
-    /// Whether it is so far behind that its read is likely to come from a file.
+    /// Whether the consumer is so far behind that the read is likely to come from a file.
     pub(super) fn has_backlog(&self) -> bool {
         let from = Offset(self.wanted.offset);
         let is_far = |source: &FetchPartition| {
@@ -164,7 +167,8 @@ impl Reading {
         self.remote == RemoteRead::No && self.source.as_ref().is_ok_and(is_far)
     }
 
-    /// The bytes of the response that it takes, with those for a remote read if `keeps_room`.
+    /// The bytes that the partition takes in the response, including the room for a remote read if
+    /// `keeps_room`.
     pub(super) fn room(&self, keeps_room: bool) -> usize {
         match self.remote {
             RemoteRead::Wanted { bytes_max, .. } if keeps_room => bytes_max,
@@ -178,8 +182,8 @@ impl Reading {
         })
     }
 
-    /// Answers for a consumer that has all there is, with one look at the partition. Most partitions of
-    /// most fetches are like that.
+    /// Builds the response for a consumer that is caught up, with one look at the partition. That
+    /// is the case for most partitions of most fetches.
     pub(super) fn answer_if_caught_up(&mut self, aborted_list: bool) {
         let (from, last_epoch) = (Offset(self.wanted.offset), self.wanted.last_epoch);
         let is_plain = self.remote == RemoteRead::No && self.rack.is_none();
@@ -198,7 +202,7 @@ impl Reading {
         };
     }
 
-    /// Whether the caller has the right to read it.
+    /// Whether the caller has the right to read the partition.
     pub(super) fn is_permitted(&self) -> bool {
         self.permit.is_ok()
     }
@@ -248,7 +252,7 @@ impl Reading {
                 }
             }
         }
-        // In this order, so that the first is never above the second.
+        // The last stable offset is read first, so that it is never above the high watermark.
         response.last_stable_offset = source.last_stable_offset().0;
         response.high_watermark = source.high_watermark().0;
         response.log_start = source.log_start().0;
@@ -257,8 +261,8 @@ impl Reading {
         self.cover_records();
     }
 
-    /// A gateway's ends fall back when its tail moves to another leader, also during a read. They must
-    /// not be below the records of the same response.
+    /// Raises the reported offsets to cover the records of the same response. A gateway's end
+    /// offsets fall back when its tail moves to another leader, even during a read.
     fn cover_records(&mut self) {
         let response = &mut self.response;
         if response.records.is_empty() {
@@ -275,7 +279,7 @@ impl Reading {
         matches!(self.remote, RemoteRead::Wanted { .. })
     }
 
-    /// Takes what another broker gave, if it fits.
+    /// Adds the result of a remote read to the response, if the records fit.
     pub(super) fn take(&mut self, call: &Call<'_>, read: Result<Chunk, FetchError>) {
         let RemoteRead::Wanted { bytes_max, first } = self.remote else {
             return;
@@ -287,7 +291,8 @@ impl Reading {
                 if let Some(aborted) = &mut self.response.aborted {
                     *aborted = chunk.aborted;
                 }
-                // They may have moved since the response was begun, and the records with them.
+                // The offsets may have moved since the response was begun, and the records may be
+                // newer too.
                 if let Ok(source) = &self.source {
                     self.response.last_stable_offset = source.last_stable_offset().0;
                     self.response.high_watermark = source.high_watermark().0;
@@ -296,7 +301,7 @@ impl Reading {
                 self.cover_records();
                 self.remote = RemoteRead::Read;
             }
-            // The next fetch asks for it again.
+            // The chunk does not fit, so the next fetch reads it again.
             Ok(_) => self.remote = RemoteRead::No,
             Err(error) => {
                 let code = call.code(error.code);

@@ -14,11 +14,11 @@ use mainstem_broker_kafka::{ErrorCode, security::Resource};
 use super::{owned, text};
 use crate::context::Call;
 
-/// The first version of DescribeGroups that says that a group is not there (KIP-1043).
+/// The first version of DescribeGroups that reports a missing group as an error (KIP-1043).
 const NOT_FOUND_FROM: i16 = 6;
 /// The first version of DescribeGroups with instance ids (KIP-345).
 const INSTANCE_IDS_FROM: i16 = 4;
-/// The first version of DescribeGroups that may ask for the operations that are allowed.
+/// The first version of DescribeGroups that may ask for the authorized operations.
 const OPERATIONS_FROM: i16 = 3;
 
 /// Lists groups, by state and type if asked.

@@ -22,9 +22,9 @@ use crate::context::Call;
 
 /// The first version of OffsetFetch that asks for many groups at once (KIP-709).
 const FETCH_GROUPS_FROM: i16 = 8;
-/// The first version of OffsetFetch with an error of its own.
+/// The first version of OffsetFetch with a top-level error code.
 const FETCH_ERROR_FROM: i16 = 2;
-/// The first version of OffsetFetch that says who asks.
+/// The first version of OffsetFetch that names the requesting member.
 const FETCH_MEMBER_FROM: i16 = 9;
 
 /// The first version of OffsetCommit that can say that a group does not exist.
@@ -32,10 +32,10 @@ const COMMIT_NOT_FOUND_FROM: i16 = 9;
 /// The first version of OffsetCommit that members of the consumer protocol may use.
 const COMMIT_EPOCH_FROM: i16 = 9;
 
-/// What is asked of one group: topics with partitions; `None` is all that is committed.
+/// The requested partitions of one group, by topic. `None` asks for all committed offsets.
 type Asked = Option<Vec<(String, Vec<PartitionIndex>)>>;
 
-/// Commits offsets. Answered when they are durable.
+/// Commits offsets, and responds when the offsets are durable.
 pub(crate) async fn commit(call: &Call<'_>, request: OffsetCommitRequest) -> OffsetCommitResponse {
     let topics = request.topics.iter().map(|topic| CommitTopic {
         name: owned(&topic.name),
@@ -59,7 +59,11 @@ pub(crate) async fn commit(call: &Call<'_>, request: OffsetCommitRequest) -> Off
     };
     let answers = match check_version(call, &request) {
         Ok(()) => call.broker().groups().commit(call.caller, commit).await,
-        Err(code) => commit.topics.iter().map(|it| rejected(it, code)).collect(),
+        Err(code) => commit
+            .topics
+            .iter()
+            .map(|topic| rejected(topic, code))
+            .collect(),
     };
     let topics = answers.into_iter().map(|topic| {
         let partitions = topic.partitions.into_iter().map(|(index, code)| {
@@ -85,7 +89,7 @@ fn check_version(call: &Call<'_>, request: &OffsetCommitRequest) -> Result<(), E
     if call.version < COMMIT_EPOCH_FROM
         && groups.is_consumer_protocol_member(&request.group_id, &request.member_id)
     {
-        // A denial comes first, and does not reveal the member.
+        // The authorization error comes first, so that the response does not reveal the member.
         call.authorize(Resource::Group(&request.group_id))?;
         return Err(ErrorCode::UnsupportedVersion);
     }
@@ -95,11 +99,15 @@ fn check_version(call: &Call<'_>, request: &OffsetCommitRequest) -> Result<(), E
 fn rejected(topic: &CommitTopic, code: ErrorCode) -> CommitTopicAnswer {
     CommitTopicAnswer {
         name: topic.name.clone(),
-        partitions: topic.partitions.iter().map(|it| (it.index, code)).collect(),
+        partitions: topic
+            .partitions
+            .iter()
+            .map(|partition| (partition.index, code))
+            .collect(),
     }
 }
 
-/// Tells what is committed. A group that is not there has committed nothing, which is no error.
+/// Returns committed offsets. An unknown group has no commits, which is not an error.
 pub(crate) async fn fetch_offsets(
     call: &Call<'_>,
     request: OffsetFetchRequest,
@@ -221,7 +229,7 @@ fn new_topic(call: &Call<'_>, topic: OffsetTopic) -> OffsetFetchResponseTopics {
         .with_partitions(partitions.collect())
 }
 
-/// Deletes committed offsets of topics that nobody in the group reads.
+/// Deletes the committed offsets of topics that no member subscribes to.
 pub(crate) async fn delete_offsets(
     call: &Call<'_>,
     request: OffsetDeleteRequest,

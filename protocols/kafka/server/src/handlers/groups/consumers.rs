@@ -23,17 +23,17 @@ use crate::{
 /// The first version of ConsumerGroupHeartbeat in which the client chooses its member id (KIP-1082).
 const CLIENT_MEMBER_ID_FROM: i16 = 1;
 
-/// The rebalance timeout of a heartbeat that does not change it.
+/// The value with which a heartbeat leaves the rebalance timeout unchanged.
 const UNCHANGED: i32 = -1;
 
 /// The most partitions that a heartbeat may report as owned.
 const OWNED_MAX: usize = 1_000_000;
 
-/// How many topic names a regular expression is matched against in one turn, so that a costly one
-/// delays others only briefly.
+/// The number of topic names that a regular expression is matched against in one turn, so that a
+/// costly expression delays others only briefly.
 const NAMES_PER_TURN: usize = 128;
 
-/// Joins or leaves a consumer group, or keeps a member in it.
+/// Handles ConsumerGroupHeartbeat, by which a member joins, stays in or leaves a group.
 pub(crate) async fn heartbeat(
     call: &Call<'_>,
     request: ConsumerGroupHeartbeatRequest,
@@ -52,7 +52,7 @@ pub(crate) async fn heartbeat(
         let topics = topics.map(|partitions| {
             answered::TopicPartitions::default()
                 .with_topic_id(partitions[0].topic.0)
-                .with_partitions(partitions.iter().map(|it| it.index.0).collect())
+                .with_partitions(partitions.iter().map(|id| id.index.0).collect())
         });
         answered::Assignment::default().with_topic_partitions(topics.collect())
     });
@@ -107,7 +107,7 @@ fn translated(call: &Call<'_>, request: &ConsumerGroupHeartbeatRequest) -> Consu
         epoch: request.member_epoch,
         instance_id: request.instance_id.as_ref().map(owned),
         rack_id: request.rack_id.as_ref().map(owned),
-        rebalance_timeout_ms: Some(request.rebalance_timeout_ms).filter(|it| *it != UNCHANGED),
+        rebalance_timeout_ms: Some(request.rebalance_timeout_ms).filter(|ms| *ms != UNCHANGED),
         topics: names.map(|names| names.iter().map(|name| owned(name)).collect()),
         regex: request.subscribed_topic_regex.as_ref().map(owned),
         assignor: request.server_assignor.as_ref().map(owned),
@@ -118,7 +118,8 @@ fn translated(call: &Call<'_>, request: &ConsumerGroupHeartbeatRequest) -> Consu
     }
 }
 
-/// Changes when a topic is created or deleted, or an ACL changes. Topic ids are random.
+/// Returns a number that changes when a topic is created or deleted, or an ACL changes. A sum
+/// suffices, because topic ids are random.
 fn stamp(call: &Call<'_>) -> u64 {
     let acls = call.authorizer().map_or(0, |acls| acls.version());
     let image = call.broker().image();
@@ -128,9 +129,11 @@ fn stamp(call: &Call<'_>) -> u64 {
     })
 }
 
-/// The topics that match and that the caller may describe, without those of MQTT and of the users.
+/// Finds the topics that match `regex` and that the caller may describe, without the protected
+/// topics of MQTT and of the users.
 async fn resolve(call: &Call<'_>, regex: String) -> Result<ResolvedRegex, GroupError> {
-    // Taken first: if the topics change meanwhile, the next heartbeat resolves them again.
+    // The stamp is taken first, so that the next heartbeat resolves again if the topics change
+    // meanwhile.
     let stamp = stamp(call);
     let source = regex.clone();
     let compiled = in_turn(call, move || Pattern::new(&source)).await?;
@@ -167,7 +170,7 @@ async fn in_turn<T: Send + 'static>(
 ) -> Result<T, ErrorCode> {
     let turn = call.context.matching.clone().lock_owned().await;
     let work = move || {
-        // Held by the work, which goes on if the client leaves.
+        // The work holds the lock, because the work continues if the client leaves.
         let _turn = turn;
         work()
     };

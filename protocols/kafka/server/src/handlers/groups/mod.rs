@@ -28,7 +28,7 @@ pub(crate) use self::{
     commits::{commit, delete_offsets, fetch_offsets},
 };
 
-/// The first version of JoinGroup that can be asked to come again with an id (KIP-394).
+/// The first version of JoinGroup whose client can be asked to rejoin with a member id (KIP-394).
 const MEMBER_ID_REQUIRED_FROM: i16 = 4;
 /// The first version of JoinGroup in which the protocol's name may be null.
 const NULL_PROTOCOL_FROM: i16 = 7;
@@ -53,7 +53,7 @@ pub(crate) async fn join(call: &Call<'_>, request: JoinGroupRequest) -> JoinGrou
         protocols: request
             .protocols
             .into_iter()
-            // Slices of the frame: what the group keeps, it copies.
+            // The metadata is a slice of the frame, and the group copies the bytes that it keeps.
             .map(|protocol| (owned(&protocol.name), protocol.metadata))
             .collect(),
         require_member_id: call.version >= MEMBER_ID_REQUIRED_FROM,
@@ -65,7 +65,7 @@ pub(crate) async fn join(call: &Call<'_>, request: JoinGroupRequest) -> JoinGrou
     let answer = tokio::select! {
         biased;
         answer = call.broker().groups().join(call.caller, request) => answer,
-        // The client comes again, to whoever is the coordinator then.
+        // The client rejoins at the next coordinator.
         () = call.drain.cancelled() => not_joined(ErrorCode::NotCoordinator, member_id),
     };
     joined(call, &group, answer)
@@ -106,7 +106,8 @@ fn joined(call: &Call<'_>, group: &str, answer: JoinAnswer) -> JoinGroupResponse
         .with_members(members.collect())
 }
 
-/// Fetches a member's assignment; the leader brings everybody's. Waits for the leader.
+/// Returns a member's assignment. The leader's request supplies all assignments, and the other
+/// members wait for the leader.
 pub(crate) async fn sync(call: &Call<'_>, request: SyncGroupRequest) -> SyncGroupResponse {
     let group = request.group_id.clone();
     if call.version >= SYNC_PROTOCOL_FROM
@@ -145,7 +146,7 @@ pub(crate) async fn sync(call: &Call<'_>, request: SyncGroupRequest) -> SyncGrou
         .with_assignment(answer.assignment)
 }
 
-/// Keeps a member alive, and tells it of a rebalance.
+/// Keeps a member alive, and reports a rebalance.
 pub(crate) async fn heartbeat(call: &Call<'_>, request: HeartbeatRequest) -> HeartbeatResponse {
     let instance_id = request.group_instance_id.as_ref().map(StrBytes::as_str);
     let code = call
@@ -162,7 +163,7 @@ pub(crate) async fn heartbeat(call: &Call<'_>, request: HeartbeatRequest) -> Hea
     HeartbeatResponse::default().with_error_code(call.code_for(&request.group_id, code))
 }
 
-/// Takes members out of a group.
+/// Removes members from a group.
 pub(crate) async fn leave(call: &Call<'_>, request: LeaveGroupRequest) -> LeaveGroupResponse {
     let members = if call.version >= LEAVE_MANY_FROM {
         let members = request.members.iter().map(|member| LeaveMember {

@@ -35,12 +35,13 @@ const LAG_FROM: i16 = 1;
 /// A start offset, leader epoch or lag that is not known.
 const UNKNOWN: i8 = -1;
 
-/// The most partitions that a request may name. Each takes many more bytes in the response.
+/// The most partitions that a request may name. Each partition takes many more bytes in the
+/// response.
 const PARTITIONS_MAX: usize = 200_000;
 
-/// How many leaders are asked at once for the end of a partition.
+/// The most concurrent requests to leaders for the end of a partition.
 const END_REQUESTS_MAX: usize = 16;
-/// How long they have. A partition whose leader is slower has no lag.
+/// The longest wait for the leaders. A partition whose leader is slower reports an unknown lag.
 const ENDS_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The encoded groups of a response.
@@ -53,13 +54,13 @@ pub(crate) struct Described {
 /// One topic of a response.
 struct Topic<'a> {
     name: &'a str,
-    /// `None` if it does not exist, or with an error.
+    /// `None` if the topic does not exist, or with an error.
     id: Option<TopicId>,
     error: ErrorCode,
     partitions: Vec<i32>,
 }
 
-/// The groups of a request, each once.
+/// Decodes a request into its distinct groups.
 pub(crate) fn decode(
     body: Bytes,
 ) -> Result<Vec<DescribeShareGroupOffsetsRequestGroup>, DecodeError> {
@@ -120,7 +121,7 @@ async fn put_topics(
             name,
             id: image
                 .topic(name)
-                .map(|it| it.id)
+                .map(|topic| topic.id)
                 .filter(|_| denial.is_none()),
             error: denial.unwrap_or(ErrorCode::None),
             partitions: asked.partitions.clone(),
@@ -156,10 +157,10 @@ async fn put_topics(
         for index in topic.partitions {
             let offset = stored(topic.id, index);
             out.put_i32(index);
-            out.put_i64(offset.map_or(UNKNOWN.into(), |it| it.start.0));
+            out.put_i64(offset.map_or(UNKNOWN.into(), |stored| stored.start.0));
             out.put_i32(UNKNOWN.into());
             if call.version >= LAG_FROM {
-                let lag = offset.and_then(|it| lags.get(&it.partition).copied());
+                let lag = offset.and_then(|stored| lags.get(&stored.partition).copied());
                 out.put_i64(lag.unwrap_or(UNKNOWN.into()));
             }
             let error = (!topic.error.is_ok()).then(|| topic.error.into());
@@ -169,7 +170,7 @@ async fn put_topics(
     }
 }
 
-/// The lag in those partitions whose leaders respond in time.
+/// Returns the lag of the partitions whose leaders respond in time.
 async fn lags(call: &Call<'_>, offsets: Vec<ShareOffset>) -> BTreeMap<PartitionId, i64> {
     let (core, mut lags, mut asked) = (call.broker().core(), BTreeMap::new(), Vec::new());
     for offset in offsets {
@@ -196,7 +197,7 @@ fn put_text(out: &mut BytesMut, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
-/// The error code, its message, and no tagged fields.
+/// Writes the error code, the error message, and an empty list of tagged fields.
 fn end_struct(call: &Call<'_>, out: &mut BytesMut, resource: &str, error: Option<GroupError>) {
     match error {
         Some(error) => {
@@ -211,17 +212,17 @@ fn end_struct(call: &Call<'_>, out: &mut BytesMut, resource: &str, error: Option
 // === impl Described ===
 
 impl Described {
-    /// The groups of a broker's response, which comes without its length.
+    /// Extracts the groups from a broker's response. `frame` excludes the length prefix.
     pub(crate) fn of_frame(frame: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(frame);
-        // The correlation id, no tagged fields, and the throttle time.
+        // This skips the correlation id, the empty tagged fields and the throttle time.
         reader.take(4 + 1 + 4)?;
         let count = reader.count(true)?.ok_or(DecodeError::Null)?;
         let groups = reader.take(reader.remaining().saturating_sub(1))?.into();
         Ok(Self { count, groups })
     }
 
-    /// The whole response frame.
+    /// Builds the whole response frame.
     pub(crate) fn into_frame(mut self, correlation: i32, throttle_ms: i32) -> Chain {
         let mut head = BytesMut::new();
         head.put_i32(correlation);

@@ -21,7 +21,7 @@ use crate::{
     handlers::{message, owned, text},
 };
 
-/// Joins or leaves a share group, or keeps a member in it.
+/// Handles ShareGroupHeartbeat, by which a member joins, stays in or leaves a group.
 pub(crate) async fn heartbeat(
     call: &Call<'_>,
     request: m::ShareGroupHeartbeatRequest,
@@ -53,7 +53,7 @@ pub(crate) async fn heartbeat(
         let topics = topics.map(|partitions| {
             answered::TopicPartitions::default()
                 .with_topic_id(partitions[0].topic.0)
-                .with_partitions(partitions.iter().map(|it| it.index.0).collect())
+                .with_partitions(partitions.iter().map(|id| id.index.0).collect())
         });
         answered::Assignment::default().with_topic_partitions(topics.collect())
     });
@@ -115,7 +115,7 @@ fn member(member: DescribedConsumer) -> described::Member {
         .with_assignment(described::Assignment::default().with_topic_partitions(assigned.collect()))
 }
 
-/// Nil for a topic that does not exist.
+/// The id of a topic, or nil if the topic does not exist.
 fn topic_id(call: &Call<'_>, name: &str) -> Uuid {
     let image = call.broker().image();
     image.topic(name).map_or(Uuid::nil(), |topic| topic.id.0)
@@ -157,11 +157,11 @@ pub(crate) async fn alter_offsets(
                 .with_error_code(call.code_for(&topic.name, *code))
                 .with_error_message((!code.is_ok()).then(|| text(code.text())))
         });
-        // Only a partition that was reached shows that the caller may know the topic.
+        // The topic id is revealed only if a partition passed authorization.
         let is_allowed = topic
             .partitions
             .iter()
-            .any(|it| it.1 != ErrorCode::TopicAuthorizationFailed);
+            .any(|result| result.1 != ErrorCode::TopicAuthorizationFailed);
         let id = is_allowed.then(|| topic_id(call, &topic.name));
         altered::AlterShareGroupOffsetsResponseTopic::default()
             .with_partitions(partitions.collect())
@@ -180,7 +180,7 @@ pub(crate) async fn delete_offsets(
     let names: Vec<_> = request
         .topics
         .iter()
-        .map(|it| owned(&it.topic_name))
+        .map(|topic| owned(&topic.topic_name))
         .collect();
     let (groups, response) = (
         call.broker().groups(),

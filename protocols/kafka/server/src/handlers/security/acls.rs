@@ -24,9 +24,9 @@ use crate::{
     handlers::{error_fields, invalid, owned, text},
 };
 
-/// In a filter: any resource type, pattern type, operation or permission.
+/// The filter value for any resource type, pattern type, operation or permission.
 const ANY: i8 = 1;
-/// As a filter's pattern type: every ACL that applies to the resource of that name.
+/// The filter pattern type that matches every ACL that applies to the named resource.
 const MATCH: i8 = 2;
 
 /// Lists the ACLs that match a filter, by resource.
@@ -112,7 +112,7 @@ fn acl(creation: &AclCreation) -> Result<Acl, TopicError> {
     Ok(acl)
 }
 
-/// Deletes what the valid filters of a request match, in one change.
+/// Deletes, in one change, the ACLs that match the valid filters of a request.
 pub(crate) async fn delete(call: &Call<'_>, request: DeleteAclsRequest) -> DeleteAclsResponse {
     let security = authorized(call);
     let mut valid = Vec::new();

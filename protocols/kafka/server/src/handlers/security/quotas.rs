@@ -22,14 +22,14 @@ const USER: &str = "user";
 const CLIENT_ID: &str = "client-id";
 const IP: &str = "ip";
 
-/// A component of a filter matches the entity of its name,
+/// The match type for the entity with the given name.
 const MATCH_EXACT: i8 = 0;
-/// the default entity,
+/// The match type for the default entity.
 const MATCH_DEFAULT: i8 = 1;
-/// or any entity of its type.
+/// The match type for any entity of the component's type.
 const MATCH_ANY: i8 = 2;
 
-/// The parts that an entity must have, by type; `None` is any name.
+/// The parts that an entity must have, by type. `None` matches any name.
 type Filter<'a> = BTreeMap<&'a str, Option<EntityName>>;
 
 /// Lists the entities that match a filter, with their quotas.
@@ -56,7 +56,7 @@ fn filter(components: &[ComponentData]) -> Result<Filter<'_>, TopicError> {
     for component in components {
         let kind = component.entity_type.as_str();
         if ![USER, CLIENT_ID, IP].contains(&kind) {
-            // Kafka takes it for a type that a later version has.
+            // Kafka assumes that a later version has this type.
             let code = match kind.is_empty() {
                 true => ErrorCode::InvalidRequest,
                 false => ErrorCode::UnsupportedVersion,

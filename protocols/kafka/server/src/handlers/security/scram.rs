@@ -25,11 +25,12 @@ use crate::{
     handlers::{error_fields, owned, split_repeated, text},
 };
 
-/// How many users of a request are changed at a time. They share their writes to disk.
+/// The most users of a request that are changed concurrently. Concurrent changes share disk writes.
 const USERS_IN_FLIGHT_MAX: usize = 256;
 
-/// Lists the credentials of the named users, or of all. Without security there are none, which is
-/// no error: `kafka-configs` asks for them whenever it describes users' quotas.
+/// Lists the credentials of the named users, or of all users. Without security the list is empty,
+/// which is not an error, because `kafka-configs` asks for credentials whenever it describes users'
+/// quotas.
 pub(crate) async fn describe(
     call: &Call<'_>,
     request: DescribeUserScramCredentialsRequest,
@@ -54,7 +55,7 @@ async fn describe_all(
     let Some(users) = call.broker().security().map(|on| on.users().clone()) else {
         return Ok(Vec::new());
     };
-    // There may be a million.
+    // There may be a million users, so the listing runs on a blocking thread.
     let list = move || {
         let all = users.list(None, usize::MAX).into_iter();
         all.filter_map(described).collect()
@@ -88,7 +89,7 @@ fn describe_named(
     twice.chain(unique).collect()
 }
 
-/// `None` for a user without SCRAM credentials.
+/// Describes a user's credentials. Returns `None` for a user without SCRAM credentials.
 fn described(user: UserInfo) -> Option<DescribeUserScramCredentialsResult> {
     let credentials = user.scram.iter().map(|(mechanism, iterations)| {
         CredentialInfo::default()

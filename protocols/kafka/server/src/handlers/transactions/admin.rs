@@ -79,19 +79,19 @@ pub(crate) async fn list(
         Ok(found) => found.into_iter(),
         Err(code) => return response.with_error_code(call.code(code)),
     };
-    let states = found.map(|it| {
+    let states = found.map(|transaction| {
         listed::TransactionState::default()
-            .with_transactional_id(TransactionalId(text(&*it.id)))
-            .with_producer_id(ProducerId(it.producer.id.0))
-            .with_transaction_state(text(it.state))
+            .with_transactional_id(TransactionalId(text(&*transaction.id)))
+            .with_producer_id(ProducerId(transaction.producer.id.0))
+            .with_transaction_state(text(transaction.state))
     });
     response
         .with_unknown_state_filters(unknown)
         .with_transaction_states(states.collect())
 }
 
-/// Those that the caller may describe. An empty pattern accepts all ids (KIP-1152). Any other runs
-/// off the async workers, one at a time.
+/// Lists the transactions that match and that the caller may describe. An empty pattern accepts all
+/// ids (KIP-1152). Any other pattern runs off the async workers, one at a time.
 async fn matching(
     call: &Call<'_>,
     filter: &TransactionFilter,
@@ -99,7 +99,8 @@ async fn matching(
 ) -> Result<Vec<DescribedTransaction>, ErrorCode> {
     let visible = || {
         let mut listed = call.broker().transactions().list(filter)?;
-        listed.retain(|it| call.allows(Operation::Describe, Resource::TransactionalId(&it.id)));
+        listed
+            .retain(|found| call.allows(Operation::Describe, Resource::TransactionalId(&found.id)));
         Ok(listed)
     };
     let Some(pattern) = pattern.filter(|pattern| !pattern.is_empty()) else {
@@ -108,10 +109,10 @@ async fn matching(
     let turn = call.context.matching.clone().lock_owned().await;
     let mut listed = visible()?;
     let work = move || {
-        // Held by the work, which goes on if the client leaves.
+        // The work holds the lock, because the work continues if the client leaves.
         let _turn = turn;
         let pattern = Pattern::new(&pattern).map_err(|_| ErrorCode::InvalidRegularExpression)?;
-        listed.retain(|it| pattern.matches(&it.id));
+        listed.retain(|found| pattern.matches(&found.id));
         Ok(listed)
     };
     let matched = call.context.env.blocking("list transactions", work).await;
@@ -155,14 +156,14 @@ fn producers_of(
                 .with_error_message(Some(text(code.text())));
         }
     };
-    let producers = producers.map(|it| {
+    let producers = producers.map(|producer| {
         ProducerState::default()
-            .with_producer_id(ProducerId(it.id.0))
-            .with_producer_epoch(it.epoch.0.into())
-            .with_last_sequence(it.last_sequence.0)
-            .with_last_timestamp(it.last_timestamp.0)
-            .with_coordinator_epoch(it.coordinator_epoch)
-            .with_current_txn_start_offset(it.transaction_start.map_or(-1, |start| start.0))
+            .with_producer_id(ProducerId(producer.id.0))
+            .with_producer_epoch(producer.epoch.0.into())
+            .with_last_sequence(producer.last_sequence.0)
+            .with_last_timestamp(producer.last_timestamp.0)
+            .with_coordinator_epoch(producer.coordinator_epoch)
+            .with_current_txn_start_offset(producer.transaction_start.map_or(-1, |start| start.0))
     });
     response.with_active_producers(producers.collect())
 }

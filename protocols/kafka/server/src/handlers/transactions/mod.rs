@@ -1,4 +1,4 @@
-//! The requests of a transactional producer; those of operators are in [`admin`].
+//! The requests of a transactional producer. The requests of operators are in [`admin`].
 
 pub(super) mod admin;
 
@@ -34,7 +34,8 @@ use crate::context::Call;
 const ADD_BATCHES_FROM: i16 = 4;
 /// The first version of EndTxn that bumps the epoch (KIP-890).
 const END_BUMPS_FROM: i16 = 5;
-/// The first version of TxnOffsetCommit that adds its group to the transaction (KIP-890).
+/// The first version of TxnOffsetCommit that implicitly adds the group to the transaction
+/// (KIP-890).
 const COMMIT_ADDS_FROM: i16 = 5;
 
 fn producer(id: m::ProducerId, epoch: i16) -> Producer {
@@ -44,7 +45,7 @@ fn producer(id: m::ProducerId, epoch: i16) -> Producer {
     }
 }
 
-/// The code that a client of this version understands.
+/// Translates an error to a code that a client of this version understands.
 pub(super) fn for_version(call: &Call<'_>, code: ErrorCode) -> ErrorCode {
     use ApiKey::{AddOffsetsToTxn, AddPartitionsToTxn, EndTxn, Produce, TxnOffsetCommit};
     match (code, call.api().key, call.version) {
@@ -54,7 +55,7 @@ pub(super) fn for_version(call: &Call<'_>, code: ErrorCode) -> ErrorCode {
         }
         (ErrorCode::TransactionAbortable, Produce, ..11)
         | (ErrorCode::TransactionAbortable, TxnOffsetCommit, ..4) => ErrorCode::InvalidTxnState,
-        // Java clients before 2.0 treat it as fatal (KAFKA-7296).
+        // Java clients before 2.0 treat the original code as fatal (KAFKA-7296).
         (ErrorCode::CoordinatorLoadInProgress, TxnOffsetCommit, ..2) => {
             ErrorCode::CoordinatorNotAvailable
         }
@@ -75,7 +76,7 @@ fn code<T>(call: &Call<'_>, id: &str, result: &Result<T, ErrorCode>) -> i16 {
     }
 }
 
-/// Gives an idempotent or transactional producer its id and epoch.
+/// Assigns the id and epoch of an idempotent or transactional producer.
 pub(crate) async fn init_producer_id(
     call: &Call<'_>,
     request: InitProducerIdRequest,
@@ -118,8 +119,8 @@ async fn init(
     transactions.init_producer(id, timeout_ms, current).await
 }
 
-/// Adds all of the partitions to the transaction, or none. From version 4 on, it does so for each of
-/// several transactions, or only verifies that they were added (KIP-890).
+/// Adds all of the partitions to the transaction, or none. From version 4 on, a request has several
+/// transactions, and may only verify that the partitions were added (KIP-890).
 pub(crate) async fn add_partitions(
     call: &Call<'_>,
     request: AddPartitionsToTxnRequest,
@@ -190,7 +191,7 @@ async fn add_for_broker(
             let codes = transactions.verify_partitions(id, producer, ids).await;
             let results = codes
                 .into_iter()
-                .map(|it| it.is_ok().then_some(()).ok_or(it));
+                .map(|code| code.is_ok().then_some(()).ok_or(code));
             return by_topic(call, id, &asked.topics, results);
         }
         Ok(ids) => transactions.add_partitions(id, producer, ids).await,
@@ -239,7 +240,8 @@ pub(crate) async fn add_offsets(
     AddOffsetsToTxnResponse::default().with_error_code(code(call, id, &added))
 }
 
-/// Commits or aborts the transaction. Answered when the outcome is durable; the markers follow.
+/// Commits or aborts the transaction. The response is sent when the outcome is durable, and the
+/// markers follow.
 pub(crate) async fn end(call: &Call<'_>, request: EndTxnRequest) -> EndTxnResponse {
     let (id, bump) = (
         request.transactional_id.as_str(),
