@@ -1,4 +1,8 @@
-//! Admits logins, and revokes live connections whose user is removed or that are banned.
+//! Admits logins, and revokes live connections after a ban or the removal of a user.
+//!
+//! Credentials are checked only at the login, but a connection can last for months. So every
+//! admitted connection is registered here, and a task checks all of them again whenever the users
+//! or the bans change.
 
 use std::{
     collections::BTreeMap,
@@ -15,43 +19,46 @@ use parking_lot::Mutex;
 
 use crate::{Audit, Bans, Login, LoginError, Users};
 
-/// After a pass over all connections the task rests this many times as long, so that a stream of
-/// changes takes a bounded share of one core.
+/// The ratio of the pause after a pass over all connections to the pass itself. This keeps a stream
+/// of changes to a bounded share of one core.
 const REST_FACTOR: u32 = 3;
 
-/// Why a live connection must close.
+/// The reason that a live connection must close.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Revocation {
-    /// Its user was removed; or the login service has admitted it, and its name is now a stored user's.
+    /// The user was removed. Or the login service admitted the user, and a stored user has since
+    /// taken the name.
     Removed,
-    /// Its user, client id or address was banned.
+    /// The user, client id or address was banned.
     Banned,
 }
 
 /// The connections that are logged in at this node. Cheap to clone.
 #[derive(Clone)]
-pub struct Admission(Arc<Shared>);
+pub struct Admission(Arc<AdmissionShared>);
 
-/// A connection that is logged in, until this is dropped.
+/// A guard that keeps a logged-in connection registered until dropped.
 pub struct Admitted {
-    shared: Arc<Shared>,
+    shared: Arc<AdmissionShared>,
     number: u64,
-    live: Arc<Live>,
+    live: Arc<LiveLogin>,
 }
 
-struct Shared {
+struct AdmissionShared {
     users: Users,
     bans: Bans,
     audit: Audit,
     numbers: AtomicU64,
-    connections: Mutex<BTreeMap<u64, Arc<Live>>>,
+    connections: Mutex<BTreeMap<u64, Arc<LiveLogin>>>,
 }
 
-struct Live {
+struct LiveLogin {
     caller: Mutex<Caller>,
-    /// Set later for a token or certificate user that is stored while it is connected.
+    /// The stored user's id. Set later if a token or certificate user becomes stored while
+    /// connected.
     user_id: OnceLock<UserId>,
-    /// Whether the login service has admitted it, which holds only while the name is no stored user's.
+    /// Whether the login service admitted the user. Such a login holds only while no stored user
+    /// has the name.
     is_of_service: bool,
     revocation: OnceLock<Revocation>,
     waker: Mutex<Option<Waker>>,
@@ -61,7 +68,7 @@ struct Live {
 
 impl Admission {
     pub(crate) fn start(core: &Arc<Core>, users: &Users, bans: &Bans, audit: &Audit) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(AdmissionShared {
             users: users.clone(),
             bans: bans.clone(),
             audit: audit.clone(),
@@ -76,16 +83,17 @@ impl Admission {
         Self(shared)
     }
 
-    /// The last step of every login and re-authentication, with `caller.principal` set to the login's.
-    /// It counts or audits the result, and does not delay a failure.
+    /// Registers a connection, as the last step of every login and re-authentication.
+    /// `caller.principal` must be the login's principal. The result is counted or audited, but a
+    /// failure is not delayed.
     ///
     /// # Errors
-    /// The caller is banned, or its user was removed since its credentials were checked.
+    /// The caller is banned, or the user was removed after the credentials were checked.
     pub fn admit(&self, caller: &Caller, login: &Login) -> Result<Admitted, LoginError> {
         let admitted = Admitted {
             shared: self.0.clone(),
             number: self.0.numbers.fetch_add(1, Ordering::Relaxed),
-            live: Arc::new(Live {
+            live: Arc::new(LiveLogin {
                 caller: Mutex::new(caller.clone()),
                 user_id: login.user_id.map(OnceLock::from).unwrap_or_default(),
                 is_of_service: login.is_of_service,
@@ -93,7 +101,8 @@ impl Admission {
                 waker: Mutex::default(),
             }),
         };
-        // Registered first: a change that the check misses is then seen by the next pass.
+        // The connection is registered before the check, so that the next pass sees any change that
+        // the check misses.
         let live = admitted.live.clone();
         self.0.connections.lock().insert(admitted.number, live);
         let (reason, error) = match self.0.check(&admitted.live) {
@@ -109,9 +118,9 @@ impl Admission {
     }
 }
 
-// === impl Shared ===
+// === impl AdmissionShared ===
 
-impl Shared {
+impl AdmissionShared {
     async fn revoke_on_changes(self: Arc<Self>, core: Arc<Core>) {
         let (mut users, mut metadata) = (self.users.changes(), core.metadata.changes());
         let mut seen = None;
@@ -140,8 +149,8 @@ impl Shared {
         }
     }
 
-    /// Revokes the connection if it must be.
-    fn check(&self, live: &Live) -> Option<Revocation> {
+    /// Revokes the connection if the user is removed or a ban applies, and returns the reason.
+    fn check(&self, live: &LiveLogin) -> Option<Revocation> {
         let revocation = {
             let caller = live.caller.lock();
             let name = caller.principal.name();
@@ -174,7 +183,8 @@ impl Shared {
 // === impl Admitted ===
 
 impl Admitted {
-    /// Ready once the user is removed or the connection is banned. One task may wait.
+    /// Returns `Ready` once the user is removed or the connection is banned. Only one task may
+    /// wait.
     pub fn poll_revoked(&self, context: &mut Context<'_>) -> Poll<Revocation> {
         let mut waker = self.live.waker.lock();
         if let Some(revocation) = self.revocation() {
@@ -192,17 +202,19 @@ impl Admitted {
         std::future::poll_fn(|context| self.poll_revoked(context))
     }
 
-    /// Why it is revoked, if it is.
+    /// The reason for the revocation, if the connection is revoked.
     pub fn revocation(&self) -> Option<Revocation> {
         self.live.revocation.get().copied()
     }
 
-    /// As [`Self::revocation`], but it looks at the users and bans itself instead of waiting to be told.
+    /// Like [`Self::revocation`], but checks the users and bans directly instead of waiting for the
+    /// next pass.
     pub fn check(&self) -> Option<Revocation> {
         self.revocation().or_else(|| self.shared.check(&self.live))
     }
 
-    /// A Kafka client has changed its client id. If that one is banned, it is revoked at once.
+    /// Sets the connection's client id, which a Kafka client may change. A banned id revokes the
+    /// connection at once.
     pub fn set_client_id(&self, client_id: &Arc<str>) {
         self.live.caller.lock().client_id = client_id.clone();
         self.shared.check(&self.live);

@@ -10,19 +10,20 @@ use mainstem_metadata::{Command, security::SecurityState};
 
 use crate::{AdminError, Audit, BanTarget, check_may_change};
 
-/// Bytes of a banned name: the most that MQTT allows in a user name or a client id.
+/// The maximum length of a banned name, which is the most that MQTT allows in a user name or a
+/// client id.
 const NAME_BYTES_MAX: usize = 65_535;
 
 /// One ban.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ban {
-    /// Who is banned.
     pub target: BanTarget,
-    /// The wall time in milliseconds at which it ends; `None`: when it is removed.
+    /// The wall time in milliseconds at which the ban ends. `None` if the ban lasts until it is
+    /// removed.
     pub until_ms: Option<i64>,
 }
 
-/// The cluster's bans. None applies to the bootstrap user, who must be able to lift them.
+/// The cluster's bans. No ban applies to the bootstrap user, who must be able to lift bans.
 #[derive(Clone)]
 pub struct Bans {
     core: Arc<Core>,
@@ -81,7 +82,8 @@ impl Bans {
             .collect()
     }
 
-    /// Bans `target` for `duration`, or until the ban is removed. It replaces a ban of the same target.
+    /// Bans `target` for `duration`, or until the ban is removed. An existing ban of the same
+    /// target is replaced.
     ///
     /// # Errors
     /// The name or the duration is invalid, or the caller may not change that user.

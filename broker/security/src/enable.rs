@@ -10,11 +10,12 @@ use mainstem_metadata::{ApplyError, Command, Metadata, ProposeError, Unavailabil
 /// The pause between two attempts to record that security is on.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Compares `mainstem.security.enable` with the metadata, and records it if it is on. A node calls this
-/// before it registers as a broker, so no client is sent to a node that will not start.
+/// Compares `mainstem.security.enable` with the metadata, and records that security is on if the
+/// key says so. A node calls this before registering as a broker, so no client is sent to a node
+/// that will not start.
 ///
-/// Recording waits, without a limit, for a metadata leader and for feature level 2. A gateway records
-/// nothing, and waits until a broker has.
+/// Recording waits without a timeout for a metadata leader and for feature level 2. A gateway
+/// records nothing, and waits until a broker has recorded the setting.
 ///
 /// # Errors
 /// The cluster has run with security and the key is not set; or the metadata has failed.

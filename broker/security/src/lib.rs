@@ -1,4 +1,5 @@
-//! Who a client is, and what it may do: one set of users and rules for Kafka, MQTT and admin HTTP.
+//! Authentication and authorization, with one set of users and rules for Kafka, MQTT and admin
+//! HTTP.
 //!
 //! ```text
 //! credentials ─► Authenticator ─► Login ─► Admission ─► Caller ─► Authorizer ─► allowed or denied
@@ -9,12 +10,12 @@
 //!
 //! - [`Authenticator`] turns a password, a SCRAM exchange, a token or a certificate into a [`Login`].
 //! - [`Admission`] admits a login unless it is banned, and revokes live connections.
-//! - [`Authorizer`] decides by the ACLs; [`MqttRights`] are those of one MQTT session, compiled.
-//! - [`Quotas`] slow clients down. They also work without security.
+//! - [`Authorizer`] decides by the ACLs. [`MqttRights`] are the compiled rules of one MQTT session.
+//! - [`Quotas`] slow clients down, and also work without security.
 //! - [`Audit`] records failed logins, denials and changes.
 //!
 //! The decisions are pure functions of stored state and the time. Each part has a thin task that
-//! follows its state, and reaches the outside only through `Env`.
+//! follows the stored state, and reaches the outside only through `Env`.
 //!
 //! The methods that change ACLs, users or bans check that their
 //! [`Caller`](mainstem_broker_core::Caller) may Alter the cluster. The Kafka handler or the admin HTTP
@@ -66,7 +67,7 @@ pub use self::{
     },
 };
 
-/// Why a change of users, ACLs, quotas or bans was rejected: Kafka's code and a message.
+/// The rejection of a change of users, ACLs, quotas or bans, as Kafka's error code and a message.
 pub type AdminError = mainstem_broker_core::TopicError;
 
 /// Authentication and authorization on one node. Cheap to clone.
@@ -85,7 +86,8 @@ struct Parts {
 // === impl Security ===
 
 impl Security {
-    /// Returns once the users are loaded; `None` without `secrets`, which means without security.
+    /// Starts all parts, and returns once the users are loaded. Returns `None` without `secrets`,
+    /// which means that security is off.
     pub fn start(
         core: &Arc<Core>,
         secrets: Option<LoginSecrets>,
@@ -119,7 +121,7 @@ impl Security {
         &self.0.admission
     }
 
-    /// Decides by the ACLs, and changes them.
+    /// Makes decisions by the ACLs, and changes the ACLs.
     pub fn authorizer(&self) -> &Authorizer {
         &self.0.authorizer
     }

@@ -1,4 +1,4 @@
-//! Super users: no ACL restricts them, and only they change each other.
+//! Super users, whom no ACL restricts, and whom only a super user may change.
 
 use mainstem_broker_core::{Caller, ErrorCode};
 use mainstem_config::SecurityConfig;
@@ -11,7 +11,8 @@ pub(crate) fn is_super_user(config: &SecurityConfig, name: &str) -> bool {
     name == config.bootstrap_user || others.any(|one| one.strip_prefix("User:") == Some(name))
 }
 
-/// Denies a change of a super user, such as its password, ban or quota, to all others.
+/// Fails if `name` is a super user and the caller is not. This protects a super user's password,
+/// ban and quota.
 pub(crate) fn check_may_change(
     config: &SecurityConfig,
     audit: &Audit,

@@ -1,4 +1,4 @@
-//! Audit events that wait to be written, with their repeats folded. Pure.
+//! Collects audit events until they are written, and folds repeated events into one line.
 
 use std::{
     collections::HashMap,
@@ -9,12 +9,12 @@ use std::{
 use mainstem_broker_core::{Caller, Protocol};
 use serde::Serialize;
 
-/// Distinct failed logins, and distinct denials, per write. Further ones are only counted, so that
-/// clients cannot fill the disk. Changes are never left out.
+/// The maximum number of distinct failed logins, and of distinct denials, in one write. Further
+/// events are only counted, so that clients cannot fill the disk. Changes are never omitted.
 const DISTINCT_MAX: usize = 1000;
-/// Bytes that are kept of a text that a client without rights has chosen.
+/// The maximum length that is kept of a text chosen by an unauthorized client.
 const TEXT_BYTES_MAX: usize = 1024;
-/// Stands for the fields of events that were only counted.
+/// The placeholder in the fields of events that were only counted.
 const MANY: &str = "*";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
@@ -33,14 +33,14 @@ pub(super) struct Event {
     protocol: Protocol,
     operation: &'static str,
     resource: String,
-    /// Keeps equal changes apart, whose order matters.
+    /// A number that keeps equal changes apart, because the order of changes matters.
     sequence: usize,
 }
 
 #[derive(Default)]
-pub(super) struct Pending {
+pub(super) struct PendingEvents {
     events: HashMap<Event, Repeats>,
-    /// How many there are of each kind.
+    /// The number of distinct events of each kind.
     distinct: [usize; 3],
 }
 
@@ -91,9 +91,9 @@ impl Event {
     }
 }
 
-// === impl Pending ===
+// === impl PendingEvents ===
 
-impl Pending {
+impl PendingEvents {
     pub(super) fn add(&mut self, mut event: Event, now_ms: i64) {
         let position = self.events.len();
         let distinct = &mut self.distinct[event.kind as usize];
@@ -115,7 +115,7 @@ impl Pending {
         seen.count += 1;
     }
 
-    /// One line for each event, in the order in which they were first seen.
+    /// Formats one line for each event, in order of first occurrence.
     pub(super) fn into_lines(self) -> String {
         let mut events: Vec<_> = self.events.into_iter().collect();
         events.sort_unstable_by_key(|(_, seen)| seen.position);
@@ -151,13 +151,14 @@ fn push_ascii(text: &mut String, json: &str) {
     }
 }
 
-/// A wall time in UTC, as `2026-01-31T12:00:00.000Z`.
+/// Formats a wall time in UTC, as `2026-01-31T12:00:00.000Z`.
 pub fn rfc3339(wall_ms: i64) -> String {
     let (days, ms) = (
         wall_ms.div_euclid(86_400_000),
         wall_ms.rem_euclid(86_400_000),
     );
-    // Counted in eras of 400 years and in years that begin on 1 March, so leap days come last.
+    // The date is counted in eras of 400 years and in years that begin on 1 March, so leap days
+    // come last.
     let days = days + 719_468;
     let (era, day_of_era) = (days.div_euclid(146_097), days.rem_euclid(146_097));
     let leap_days = day_of_era / 1460 - day_of_era / 36_524 + day_of_era / 146_096;
@@ -183,7 +184,7 @@ mod tests {
         Event::new(kind, &caller, "write", &resource)
     }
 
-    fn parsed(pending: Pending) -> Vec<Value> {
+    fn parsed(pending: PendingEvents) -> Vec<Value> {
         let text = pending.into_lines();
         assert!(text.is_ascii());
         let lines = text.lines();
@@ -194,7 +195,7 @@ mod tests {
 
     #[test]
     fn repeats_fold_into_a_count_and_text_stays_text() {
-        let mut pending = Pending::default();
+        let mut pending = PendingEvents::default();
         let topic = "a\n\"\u{202e}\u{1f600}";
         for port in 1..=3 {
             pending.add(event(Kind::Denied, port, topic), i64::from(port));
@@ -209,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_flood_is_counted_and_pushes_out_no_change() {
-        let mut pending = Pending::default();
+        let mut pending = PendingEvents::default();
         for number in 0..DISTINCT_MAX + 50 {
             pending.add(event(Kind::Denied, 1, &number.to_string()), 0);
         }

@@ -22,24 +22,24 @@ use tokio::sync::Notify;
 
 pub use self::{events::rfc3339, recent::Denial};
 use self::{
-    events::{Event, Kind, Pending},
-    recent::Recent,
+    events::{Event, Kind, PendingEvents},
+    recent::RecentDenials,
 };
 
-/// The `tracing` target of events that go to the node's log. Their message is the JSON line.
+/// The `tracing` target of events that go to the node's log. The log message is the JSON line.
 pub const AUDIT_TARGET: &str = "mainstem::audit";
 
-/// How long events wait for their repeats.
+/// The time for which events are collected before a write, so that repeats can be folded.
 const GATHER: Duration = Duration::from_millis(500);
 
 /// Records security events. Cheap to clone; no method blocks.
 #[derive(Clone)]
-pub struct Audit(Arc<Shared>);
+pub struct Audit(Arc<AuditShared>);
 
-struct Shared {
+struct AuditShared {
     env: Env,
-    pending: Mutex<Pending>,
-    recent: Mutex<Recent>,
+    pending: Mutex<PendingEvents>,
+    recent: Mutex<RecentDenials>,
     recorded: Notify,
     logins: IntCounterVec,
     denied: IntCounterVec,
@@ -76,10 +76,10 @@ impl Audit {
                 logins.with_label_values(&[protocol.name(), result]);
             }
         }
-        let audit = Self(Arc::new(Shared {
+        let audit = Self(Arc::new(AuditShared {
             env: core.env.clone(),
             pending: Mutex::default(),
-            recent: Mutex::new(Recent::new(core.node_id().0)),
+            recent: Mutex::new(RecentDenials::new(core.node_id().0)),
             recorded: Notify::new(),
             skipped_deliveries: denied.with_label_values(&[Protocol::Mqtt.name(), "deliver"]),
             logins,
@@ -95,8 +95,8 @@ impl Audit {
         self.0.logins.with_label_values(&labels).inc();
     }
 
-    /// Records and counts a failed login, with `caller.principal` as claimed. `method` says how it
-    /// was tried, and `reason` is a short label.
+    /// Records and counts a failed login. `caller.principal` is the claimed user, `method` is the
+    /// login method, and `reason` is a short label.
     pub fn login_failed(&self, caller: &Caller, method: &'static str, reason: &'static str) {
         let labels = [caller.protocol.name(), "failed"];
         self.0.logins.with_label_values(&labels).inc();
@@ -118,7 +118,8 @@ impl Audit {
         self.0.recent.lock().list()
     }
 
-    /// Counts MQTT deliveries that were withheld. They are no events: the subscriber did nothing.
+    /// Counts MQTT deliveries that were withheld. No event is recorded, because the subscriber did
+    /// nothing.
     pub fn skipped_deliveries(&self, count: u64) {
         self.0.skipped_deliveries.inc_by(count);
     }
@@ -152,7 +153,7 @@ impl Audit {
     }
 }
 
-fn write(env: &Env, file: Option<&Path>, pending: Pending) {
+fn write(env: &Env, file: Option<&Path>, pending: PendingEvents) {
     let lines = pending.into_lines();
     if lines.is_empty() {
         return;
@@ -169,7 +170,8 @@ fn write(env: &Env, file: Option<&Path>, pending: Pending) {
     }
 }
 
-/// Opens the file anew each time, so that it may be rotated by renaming or by truncating.
+/// Appends to the audit file. The file is reopened each time, so that it can be rotated by renaming
+/// or truncating.
 fn append(env: &Env, path: &Path, lines: &str) -> io::Result<()> {
     let file = env.fs.open(path, OpenMode::Create)?;
     if lines.is_empty() {

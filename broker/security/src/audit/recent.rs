@@ -1,4 +1,4 @@
-//! The last denials of this node, for the question "why was this denied". Pure.
+//! Keeps this node's last denials, so that an operator can find out why a request was denied.
 
 use std::collections::VecDeque;
 
@@ -7,39 +7,38 @@ use serde::{Deserialize, Serialize};
 
 use super::events::bounded;
 
-/// The distinct denials that are kept.
+/// The number of distinct denials that are kept.
 const DENIALS_MAX: usize = 100;
 
-/// An operation that the ACLs have denied, with its repeats.
+/// An operation that the ACLs have denied, with a count of repeats.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Denial {
-    /// The time of the last one.
+    /// The time of the last repeat, in milliseconds since the Unix epoch.
     pub time_ms: i64,
     /// The node that decided.
     pub node: i32,
-    /// Who asked.
     pub principal: String,
-    /// From which IP address.
+    /// The client's IP address.
     pub host: String,
-    /// With which client id; empty if it had none.
+    /// Empty if the client had no id.
     pub client_id: String,
     /// `kafka`, `mqtt` or `admin`.
     pub protocol: String,
-    /// As in the audit log.
+    /// The operation's name, as in the audit log.
     pub operation: String,
-    /// As in the audit log, such as `topic orders` or `mqtt:sensors/a`.
+    /// The resource as in the audit log, such as `topic orders` or `mqtt:sensors/a`.
     pub resource: String,
-    /// How often.
+    /// The number of times that the operation was denied.
     pub count: u64,
 }
 
-/// Newest first, with repeats folded.
-pub(super) struct Recent {
+/// The last denials, newest first and with repeats folded.
+pub(super) struct RecentDenials {
     node: i32,
     denials: VecDeque<Denial>,
 }
 
-impl Recent {
+impl RecentDenials {
     pub(super) fn new(node: i32) -> Self {
         let denials = VecDeque::new();
         Self { node, denials }
@@ -57,7 +56,8 @@ impl Recent {
             resource: bounded(resource),
             count: 1,
         };
-        // A client that reconnects with a new id each time must not push all others out.
+        // The client id is not compared, so that a client that reconnects with new ids does not
+        // push all other denials out.
         let is_repeat = |old: &Denial| {
             (&old.resource, &old.principal, &old.host) == (&new.resource, &new.principal, &new.host)
                 && (&old.operation, &old.protocol) == (&new.operation, &new.protocol)
@@ -83,7 +83,7 @@ mod tests {
     #[test]
     fn repeats_are_folded_and_the_oldest_go() {
         let caller = Caller::anonymous(Protocol::Mqtt, ([10, 0, 0, 1], 1).into(), "c");
-        let mut recent = Recent::new(1);
+        let mut recent = RecentDenials::new(1);
         for number in 0..=DENIALS_MAX {
             recent.add(&caller, "write", &format!("mqtt:{number}"), 1);
             recent.add(&caller, "read", "mqtt:often", 2);

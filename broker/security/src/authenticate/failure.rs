@@ -1,4 +1,4 @@
-//! Why a login fails. The audit log has the reason; the client never learns it.
+//! The reasons for which a login fails. The audit log gets the reason, and the client never does.
 
 use super::LoginError;
 
@@ -6,9 +6,9 @@ use super::LoginError;
 pub(super) enum Failure {
     /// A SASL message or a token cannot be parsed.
     Malformed,
-    /// A name is missing or illegal, or is the bootstrap user's in a token or certificate.
+    /// The name is missing or illegal, or a token or certificate names the bootstrap user.
     BadName,
-    /// The authorization id, or the user name beside a token, is another user's.
+    /// The authorization id, or the user name sent with a token, names another user.
     NameMismatch,
     UnknownUser,
     /// The user is stored, but has no credential for this SCRAM mechanism.
@@ -36,7 +36,7 @@ pub(super) enum Failure {
     DeniedByService,
     /// The login service cannot be reached, or its answer is not understood.
     ServiceFailed,
-    /// The time of the login ended before its call did.
+    /// The login timed out before the call to the login service ended.
     ServiceSlow,
     /// The login has rights, which the cluster cannot store yet.
     FeatureLevel,
@@ -79,7 +79,7 @@ impl Failure {
         }
     }
 
-    /// What the client is told.
+    /// The error that the client is told.
     pub(super) fn error(self) -> LoginError {
         match self {
             Self::QueueFull | Self::UsersNotLoaded | Self::JwksNotLoaded => LoginError::Busy,

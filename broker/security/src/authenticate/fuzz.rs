@@ -17,7 +17,8 @@ use crate::{
     users::{credential::ScramCredential, record::Record},
 };
 
-/// Both client messages of a SCRAM exchange whose server nonce is `server`. No proof may pass.
+/// Feeds both client messages to a SCRAM exchange whose server nonce is `server`. No proof may
+/// pass.
 pub fn scram(first: &[u8], last: &[u8]) -> &'static str {
     let Some(first) = ClientFirst::parse(first) else {
         return "malformed client-first";
@@ -34,7 +35,7 @@ pub fn scram(first: &[u8], last: &[u8]) -> &'static str {
     }
 }
 
-/// The first message of PLAIN or of OAUTHBEARER.
+/// Parses the first message of PLAIN or of OAUTHBEARER.
 pub fn sasl_message(message: &[u8]) -> &'static str {
     if let Some(plain) = Plain::parse(message) {
         let authzid = plain.authzid.unwrap_or_default().as_bytes();
@@ -51,8 +52,8 @@ pub fn sasl_message(message: &[u8]) -> &'static str {
     bearer.authzid.map_or("bearer", |_| "bearer with authzid")
 }
 
-/// A key set, and a token that none of its keys has signed: the outcomes of its signature and of
-/// its claims, for the issuer `i` and the audience `a` at second 1,000.
+/// Checks a token against a key set that has not signed it. Returns the outcomes of the signature
+/// check and of the claims check, for the issuer `i` and the audience `a` at second 1,000.
 pub fn token(key_set: &[u8], token: &[u8]) -> Result<[&'static str; 2], String> {
     let keys = KeySet::parse(key_set)?;
     let token = Jwt::parse(token).ok_or("malformed token")?;
@@ -77,8 +78,8 @@ pub fn token(key_set: &[u8], token: &[u8]) -> Result<[&'static str; 2], String> 
     ])
 }
 
-/// The body of a login service's response with status 200. Only the word `allow` admits, and the
-/// rights survive being stored and can be compiled for any names.
+/// Parses the body of a login service's response with status 200. Asserts that only the word
+/// `allow` admits, and that the rights survive being stored and compile for any names.
 pub fn login_answer(body: &[u8]) -> Result<&'static str, String> {
     let Answer::Allow { rights, .. } = Answer::parse(ResponseMode::Emqx, 200, body)? else {
         return Ok("deny");
@@ -103,7 +104,7 @@ pub fn login_answer(body: &[u8]) -> Result<&'static str, String> {
     )
 }
 
-/// The value of a user's record; returns how many credentials and roles it has.
+/// Decodes the value of a user's record, and returns the numbers of credentials and roles.
 pub fn user_record(value: &[u8]) -> Option<(usize, usize)> {
     let record = Record::decode(value)?;
     assert!(Record::decode(&record.encode()).as_ref() == Some(&record));

@@ -1,7 +1,7 @@
-//! A JSON Web Key Set (RFC 7517). Pure.
+//! Parses a JSON Web Key Set (RFC 7517).
 //!
 //! Keys for other uses or algorithms are skipped, as the RFC asks, and so are malformed and weak
-//! ones. A set without a usable key is still a set: it withdraws all keys.
+//! keys. A set without a usable key is still valid, and withdraws all keys.
 
 use std::ops::RangeInclusive;
 
@@ -14,9 +14,10 @@ use super::{
     signature::{Algorithm, P521_BYTES, PublicKey},
 };
 
-/// Usable keys in one set. A token without a `kid` may be tried against all of them.
+/// The maximum number of usable keys in one set. A token without a `kid` may be tried against every
+/// key.
 const KEYS_MAX: usize = 100;
-/// Bytes of an RSA modulus: 2,048 to 8,192 bits.
+/// The allowed sizes of an RSA modulus in bytes, which are 2,048 to 8,192 bits.
 const MODULUS_BYTES: RangeInclusive<usize> = 256..=1024;
 const P256_BYTES: usize = 32;
 const P384_BYTES: usize = 48;
@@ -25,13 +26,13 @@ const ED25519_BYTES: usize = 32;
 /// The usable keys of a set.
 pub(super) struct KeySet {
     keys: Vec<Key>,
-    /// What is wrong with the first signing key that is unusable.
+    /// The problem with the first unusable signing key.
     skipped: Option<String>,
 }
 
 pub(super) struct Key {
     id: Option<String>,
-    /// The only algorithm that it may be used with, if it names one.
+    /// The only algorithm that the key may be used with, if the key names one.
     algorithm: Option<Algorithm>,
     public: PublicKey,
 }
@@ -39,7 +40,7 @@ pub(super) struct Key {
 // === impl KeySet ===
 
 impl KeySet {
-    /// The error holds nothing of the document.
+    /// Parses a key set. The error quotes nothing from the document.
     pub(super) fn parse(document: &[u8]) -> Result<Self, String> {
         let set: Value = serde_json::from_slice(without_bom(document))
             .map_err(|error| format!("invalid JSON: {error}"))?;
@@ -65,14 +66,14 @@ impl KeySet {
         self.keys.len()
     }
 
-    /// What the operator should know: a key is unusable, or there is none.
+    /// A warning for the operator, if a key is unusable or the set has no key.
     pub(super) fn problem(&self) -> Option<&str> {
         let none = "no signing key of the types RSA, P-256, P-384, P-521 or Ed25519";
         let none = self.keys.is_empty().then_some(none);
         self.skipped.as_deref().or(none)
     }
 
-    /// The keys with this id or with none; without an id, all keys.
+    /// The keys that have this id or no id. If `id` is `None`, all keys.
     pub(super) fn candidates(&self, id: Option<&str>) -> impl Iterator<Item = &Key> {
         self.keys
             .iter()
@@ -83,7 +84,7 @@ impl KeySet {
 // === impl Key ===
 
 impl Key {
-    /// `None` for a key that is not meant for us.
+    /// Parses one key. Returns `None` for a key with another use, type or algorithm.
     fn parse(key: &Value) -> Result<Option<Self>, String> {
         let algorithm = key["alg"].as_str().map(Algorithm::from_name);
         let verifies = |operations: &Vec<Value>| operations.iter().any(|one| one == "verify");
@@ -122,14 +123,15 @@ impl Key {
         }))
     }
 
-    /// False also if the key is not one for `algorithm`.
+    /// Whether `signature` is valid. Also false if the key is not meant for `algorithm`.
     pub(super) fn verifies(&self, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> bool {
         self.algorithm.is_none_or(|only| only == algorithm)
             && self.public.verifies(algorithm, message, signature)
     }
 }
 
-/// Also from the padding and the alphabet of plain base64, which some issuers write.
+/// Decodes a base64url member. Also accepts the padding and the alphabet of plain base64, which
+/// some issuers write.
 fn bytes(key: &Value, member: &str) -> Result<Vec<u8>, String> {
     let text = key[member].as_str().filter(|text| !text.is_empty());
     let text = text.map(|text| text.replace('+', "-").replace('/', "_"));
@@ -137,13 +139,13 @@ fn bytes(key: &Value, member: &str) -> Result<Vec<u8>, String> {
     bytes.ok_or_else(|| format!("`{member}` is missing or is not base64url"))
 }
 
-/// Without the leading zeros that some issuers write.
+/// Decodes an integer member, without the leading zeros that some issuers write.
 fn integer(key: &Value, member: &str) -> Result<Vec<u8>, String> {
     let bytes = bytes(key, member)?.into_iter();
     Ok(bytes.skip_while(|byte| *byte == 0).collect())
 }
 
-/// With the leading zeros that some issuers leave out.
+/// Decodes a coordinate of `size` bytes, and restores the leading zeros that some issuers omit.
 fn coordinate(key: &Value, member: &str, size: usize) -> Result<Vec<u8>, String> {
     let digits = integer(key, member)?;
     let zeros = size.checked_sub(digits.len());

@@ -1,4 +1,4 @@
-//! A JSON Web Token (RFC 7519) in the compact form of a signature (RFC 7515). Pure.
+//! Parses and verifies a JSON Web Token (RFC 7519) in the compact form of a signature (RFC 7515).
 //!
 //! Keys come from the configured set only: `jwk`, `jku` and `x5u` in a header are ignored.
 
@@ -8,22 +8,23 @@ use serde_json::Value;
 
 use super::{Failure, jwks::KeySet, signature::Algorithm};
 
-/// Bytes of a token: the most that MQTT carries.
+/// The maximum size of a token, which is the most that MQTT carries.
 const TOKEN_BYTES_MAX: usize = 65_535;
-/// Google's tokens name their issuer in either way.
+/// The two spellings of the issuer in Google's tokens.
 const GOOGLE: [&str; 2] = ["https://accounts.google.com", "accounts.google.com"];
 
-/// What a token must say.
+/// The claims that a token must have.
 pub(super) struct Expected {
-    /// `None` only without a JWKS: a secret has one issuer.
+    /// The required issuer. `None` is allowed only without a JWKS, because a secret has only one
+    /// issuer.
     pub(super) issuer: Option<String>,
-    /// It must name one of them, unless there are none.
+    /// The audiences, of which a token must name one. Empty accepts any audience.
     pub(super) audiences: Vec<String>,
     pub(super) user_claim: String,
     pub(super) clock_skew_ms: i64,
 }
 
-/// A token that is parsed, and not verified.
+/// A token that is parsed but not verified.
 pub(super) struct Jwt<'a> {
     header: Value,
     claims: Value,
@@ -31,8 +32,8 @@ pub(super) struct Jwt<'a> {
     signature: Vec<u8>,
 }
 
-/// Whether a password is to be taken for a token. `eyJ` is `{"` in base64; a header with white
-/// space begins otherwise.
+/// Whether a password should be treated as a token. `eyJ` is `{"` in base64, but a header with
+/// white space begins differently.
 pub(super) fn looks_like_token(password: &[u8]) -> bool {
     password.iter().filter(|byte| **byte == b'.').count() == 2
         && (password.starts_with(b"eyJ") || Jwt::parse(password).is_some())
@@ -59,22 +60,23 @@ impl<'a> Jwt<'a> {
         })
     }
 
-    /// The user that it claims to be of.
+    /// The user that the token claims.
     pub(super) fn user(&self, expected: &Expected) -> Option<&str> {
         self.claims[&expected.user_claim].as_str()
     }
 
-    /// Null if there is no such claim, or no name.
+    /// The value of the claim `name`. Null if the claim is missing or `name` is `None`.
     pub(super) fn claim(&self, name: Option<&str>) -> &Value {
         name.map_or(&Value::Null, |name| &self.claims[name])
     }
 
-    /// Whether it claims to be signed with a secret.
+    /// Whether the token claims to be signed with a secret.
     pub(super) fn is_hs256(&self) -> bool {
         self.header["alg"] == "HS256"
     }
 
-    /// The secret verifies HS256 and nothing else, and no key of a set verifies that.
+    /// Verifies an HS256 signature. The secret verifies no other algorithm, and no key of a set
+    /// verifies HS256.
     pub(super) fn verify_mac(&self, secret: &hmac::Key) -> Result<(), Failure> {
         if !self.is_hs256() {
             return Err(Failure::BadAlgorithm);
@@ -106,8 +108,8 @@ impl<'a> Jwt<'a> {
         }
     }
 
-    /// Returns the wall time at which a login with it ends: its `exp`, or for a token that only the
-    /// clock skew admits, the end of that allowance.
+    /// Checks the claims, and returns the wall time at which the login ends. That is the token's
+    /// `exp`, or the end of the allowed clock skew if only the skew admits the token.
     pub(super) fn verify_claims(&self, expected: &Expected, now_ms: i64) -> Result<i64, Failure> {
         if let Some(ours) = expected.issuer.as_deref() {
             let is_ours =
@@ -119,7 +121,8 @@ impl<'a> Jwt<'a> {
         let audiences = match self.claims.get("aud") {
             Some(Value::Array(audiences)) => audiences.as_slice(),
             Some(audience) => std::slice::from_ref(audience),
-            // Cognito's access tokens. Beside an `aud`, this claim only says who asked for the token.
+            // Cognito's access tokens have `client_id` instead of `aud`. Next to an `aud`, that
+            // claim only names the requester of the token.
             None => std::slice::from_ref(&self.claims["client_id"]),
         };
         if !expected.audiences.is_empty()

@@ -1,7 +1,7 @@
-//! The first messages of SASL clients: PLAIN (RFC 4616), OAUTHBEARER (RFC 7628), and the GS2 header
-//! (RFC 5801) that OAUTHBEARER shares with SCRAM. Pure.
+//! Parses the first messages of SASL clients: PLAIN (RFC 4616), OAUTHBEARER (RFC 7628), and the GS2
+//! header (RFC 5801) that OAUTHBEARER shares with SCRAM.
 
-/// What separates the pairs of an OAUTHBEARER message.
+/// The separator between the pairs of an OAUTHBEARER message.
 const SEPARATOR: char = '\x01';
 
 /// `[authzid] NUL authcid NUL passwd`
@@ -62,9 +62,10 @@ impl<'a> Bearer<'a> {
 // === impl Gs2Header ===
 
 impl<'a> Gs2Header<'a> {
-    /// The header of a message, and the rest.
+    /// Splits a message into the header and the rest.
     pub(super) fn split(message: &'a str) -> Option<(Self, &'a str)> {
-        // With `y` the client could bind to the channel, and rightly thinks that the server cannot.
+        // `y` means that the client supports channel binding, and rightly assumes that the server
+        // does not.
         let rest = message.strip_prefix(['n', 'y'])?.strip_prefix(',')?;
         let (authzid, rest) = rest.split_once(',')?;
         let authzid = match authzid {
@@ -76,7 +77,7 @@ impl<'a> Gs2Header<'a> {
     }
 }
 
-/// A `saslname`, in which `=2C` is a comma and `=3D` an equals sign.
+/// Decodes a `saslname`, in which `=2C` is a comma and `=3D` an equals sign.
 pub(super) fn decode_name(text: &str) -> Option<String> {
     let mut parts = text.split('=');
     let mut name = parts.next()?.to_owned();

@@ -1,9 +1,9 @@
 //! Authentication: turns a password, a SASL exchange, a token or a certificate into a [`Login`].
 //!
-//! The parsers and the cryptography ([`messages`], [`scram`], [`jwt`], [`jwks`], [`signature`]) are
-//! pure. Around them, [`password`] and [`sasl`] look users up, [`queue`] runs the slow hashes, and
-//! [`tokens`] reloads the issuer's keys. [`external`] leaves the passwords of other users to the login
-//! [`service`], whose answer, like a token, may bring [`rights`].
+//! The parsers and the cryptography ([`messages`], [`scram`], [`jwt`], [`jwks`], [`signature`]) do
+//! no I/O. [`password`] and [`sasl`] look users up, [`queue`] runs the slow hashes, and [`tokens`]
+//! reloads the issuer's keys. [`external`] passes the passwords of users that are not stored to the
+//! login [`service`]. The service's answer, like a token, may bring [`rights`].
 
 mod external;
 mod failure;
@@ -51,34 +51,36 @@ use self::{
 };
 use crate::{Audit, Users, users::check_name};
 
-/// Bytes of a claimed name that reach the audit log.
+/// The maximum length of a claimed name in the audit log.
 const CLAIMED_BYTES_MAX: usize = 256;
 
-/// Gets the body of an `https:` URL, or of an `http:` URL on loopback, bounded in size and time; the
-/// error is for people.
+/// A function that downloads an `https:` URL, or an `http:` URL on loopback, within limits of size
+/// and time. The error is a human-readable message.
 pub type HttpsGet = Arc<dyn Fn(String) -> BoxFuture<'static, Result<Bytes, String>> + Send + Sync>;
 
-/// Who a client has proved to be.
+/// The identity that a client has proved.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Login {
     /// `User:NAME`.
     pub principal: Principal,
     /// `None` if the user is not stored: bootstrap, anonymous, or a token or certificate without roles.
     pub user_id: Option<UserId>,
-    /// The wall time at which it ends, as its token or the login service says.
+    /// The wall time at which the login ends, as set by the token or the login service. `None` if
+    /// it does not expire.
     pub expires_at_ms: Option<i64>,
-    /// The rules and roles that its token or the login service adds to the ACLs.
+    /// The rules and roles that the token or the login service adds to the ACLs.
     pub rights: Option<Arc<LoginRights>>,
-    /// Whether the login service has checked it.
+    /// Whether the login service checked the credentials.
     pub is_of_service: bool,
-    /// The id that the login service gives an MQTT client in place of its own.
+    /// The client id that the login service assigns to an MQTT client, replacing the client's own.
     pub client_id: Option<Arc<str>>,
 }
 
-/// Why a login has failed, as far as the client may know.
+/// The reason for a failed login, as far as the client may know it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LoginError {
-    /// A bad password, token, certificate name or message, or an unknown user: one text for all.
+    /// A bad password, token, certificate name or message, or an unknown user. All get the same
+    /// text.
     #[error("invalid user name or password")]
     BadCredentials,
     /// The user, the client id or the address is banned.
@@ -88,21 +90,22 @@ pub enum LoginError {
     /// client should try again.
     #[error("too many logins are waiting")]
     Busy,
-    /// The login service has given no usable answer, or the login is the service's or has rights before the
-    /// cluster has reached feature level 3. The client should try again.
+    /// The login service gave no usable answer. Or the login comes from the service or has rights,
+    /// and the cluster is below feature level 3. The client should try again.
     #[error("the login cannot be checked now")]
     Unavailable,
 }
 
 /// Checks credentials. Cheap to clone.
 ///
-/// `caller` is still anonymous (at a re-authentication: the present user). Every failure is audited
-/// here, and returned no sooner than `connection.failed.authentication.delay.ms` after the call (or
-/// step) began. After a success, call `Admission::admit`. Dropping a future cancels its hashing.
+/// The `caller` passed to each method is still anonymous, or the current user at a
+/// re-authentication. Every failure is audited here, and is returned no sooner than
+/// `connection.failed.authentication.delay.ms` after the call or step began. After a success, call
+/// `Admission::admit`. Dropping a future cancels the hashing.
 #[derive(Clone)]
-pub struct Authenticator(Arc<Shared>);
+pub struct Authenticator(Arc<AuthenticatorShared>);
 
-struct Shared {
+struct AuthenticatorShared {
     core: Arc<Core>,
     users: Users,
     audit: Audit,
@@ -112,7 +115,7 @@ struct Shared {
     service: Option<Service>,
 }
 
-/// Makes `caller` what it claims to be, for the audit log.
+/// Sets the caller's principal to the claimed name, for the audit log.
 fn claim(caller: &mut Caller, name: &str) {
     caller.principal = Principal::user(&name[..name.floor_char_boundary(CLAIMED_BYTES_MAX)]);
 }
@@ -150,7 +153,7 @@ impl Login {
         }
     }
 
-    /// Makes `caller` its user, with its rights and no earlier login's.
+    /// Gives `caller` this login's user and rights, replacing the rights of any earlier login.
     pub fn apply(&self, caller: &mut Caller) {
         caller.principal = self.principal.clone();
         caller.user_id = self.user_id.map(|id| id.0);
@@ -170,7 +173,7 @@ impl Authenticator {
         if let Some(tokens) = &secrets.tokens {
             tokens.start_refreshing(core);
         }
-        Ok(Self(Arc::new(Shared {
+        Ok(Self(Arc::new(AuthenticatorShared {
             core: core.clone(),
             users: users.clone(),
             audit: audit.clone(),
@@ -181,8 +184,9 @@ impl Authenticator {
         })))
     }
 
-    /// MQTT's CONNECT and HTTP Basic. Where tokens are accepted, a password that looks like a JWT is one, and
-    /// `name` is absent, empty or its user.
+    /// Checks the password of an MQTT CONNECT or of HTTP Basic. If tokens are accepted, a password
+    /// that looks like a JWT is checked as a token, and `name` must be absent, empty or the token's
+    /// user.
     pub fn password<'a>(
         &'a self,
         caller: &'a Caller,
@@ -192,7 +196,7 @@ impl Authenticator {
         self.password_with(caller, name, password, None)
     }
 
-    /// As [`Self::password`]. The login service is told of the client's `certificate`.
+    /// Like [`Self::password`], and also passes the client's `certificate` to the login service.
     pub fn password_with<'a>(
         &'a self,
         caller: &'a Caller,
@@ -227,7 +231,7 @@ impl Authenticator {
         })
     }
 
-    /// HTTP Bearer.
+    /// Checks the token of HTTP Bearer.
     pub fn token<'a>(
         &'a self,
         caller: &'a Caller,
@@ -240,7 +244,8 @@ impl Authenticator {
         })
     }
 
-    /// `name` is a verified certificate's mapped subject; empty if no mapping rule matched.
+    /// Logs in the user of a verified certificate. `name` is the mapped subject, or empty if no
+    /// mapping rule matched.
     pub fn certificate<'a>(
         &'a self,
         caller: &'a Caller,
@@ -256,7 +261,7 @@ impl Authenticator {
         })
     }
 
-    /// Begins an exchange. The protocol has checked that it offers the mechanism.
+    /// Begins a SASL exchange. The caller must have checked that the mechanism is offered.
     pub fn sasl(&self, caller: &Caller, mechanism: SaslMechanism) -> SaslExchange {
         SaslExchange::new(self.clone(), caller.clone(), mechanism)
     }
@@ -268,7 +273,7 @@ impl Authenticator {
         self.delay_failure(began).await;
     }
 
-    /// Only the delay: after `Admission::admit` has failed.
+    /// Waits for the failure delay without auditing, for use after `Admission::admit` has failed.
     pub async fn delay_failure(&self, began: Duration) {
         let delay = Duration::from_millis(self.0.core.config.security.failed_login_delay_ms);
         let left = (began + delay).saturating_sub(self.now());
@@ -277,7 +282,8 @@ impl Authenticator {
         }
     }
 
-    /// `caller` becomes the user that the token claims. `name`, if given, must be that user.
+    /// Verifies a token, and sets `caller` to the user that the token claims. `name`, if given,
+    /// must be that user.
     async fn check_token(
         &self,
         caller: &mut Caller,
@@ -297,8 +303,9 @@ impl Authenticator {
         let [acl, roles] = [&config.jwt_acl_claim, &config.jwt_roles_claim];
         let [acl, roles] = [acl, roles].map(|claim| token.claim(claim.as_deref()));
         let rights = rights::parse(acl, roles, token.claim(Some("client_attrs")));
-        let rights =
-            rights.and_then(|it| rights::check_prefixes(&it, &self.0.core.config).map(|()| it));
+        let rights = rights.and_then(|rights| {
+            rights::check_prefixes(&rights, &self.0.core.config).map(|()| rights)
+        });
         let rights = rights.map_err(|error| {
             let (client_id, reason) = (&*caller.client_id, "token_rights");
             tracing::warn!(client_id, reason, %error, "the rights of a token are not understood");
@@ -322,7 +329,7 @@ impl Authenticator {
         if check_name(name).is_err() || self.is_bootstrap(name) {
             return Err(Failure::BadName);
         }
-        // Without its roles, the user would escape their Deny rules.
+        // The users must be loaded, or the user would escape the Deny rules of its roles.
         self.check_loaded()?;
         Ok(login_of(name, self.0.users.id_of(name)))
     }

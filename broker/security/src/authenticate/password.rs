@@ -1,7 +1,7 @@
 //! Checks passwords: by one HMAC where that is possible, and otherwise in the hashing queue.
 //!
-//! Every wrong password takes the slow way, also for an unknown user, so that neither the time nor
-//! a full queue reveals who exists.
+//! Every wrong password goes through the queue, even for an unknown user, so that neither the
+//! timing nor a full queue reveals which users exist.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -20,16 +20,18 @@ use crate::{
     },
 };
 
-/// How often a password is checked against a user that changes while it is hashed.
+/// The maximum number of checks of a password whose user keeps changing during the hash.
 const CHECKS_MAX: usize = 3;
-/// Imported hashes that are being replaced at a time. Others are replaced at a later login.
+/// The maximum number of imported hashes that are being replaced at a time. Other hashes are
+/// replaced at a later login.
 const UPGRADES_MAX: usize = 1024;
-/// How long a login waits for that, so that SCRAM usually works as soon as it has returned.
+/// The time that a login waits for the replacement of its hash, so that SCRAM usually works as soon
+/// as the login returns.
 const UPGRADE_WAIT: Duration = Duration::from_millis(250);
 
-/// What this process keeps for checking passwords.
+/// The process's state for checking passwords.
 pub(super) struct Passwords {
-    /// Random, and never stored.
+    /// A random key that is never stored.
     key: hmac::Key,
     bootstrap_tag: Tag,
     pub(super) bootstrap_credentials: Credentials,
@@ -40,7 +42,7 @@ pub(super) struct Passwords {
 enum Hashed {
     Wrong,
     Right,
-    /// Right for an imported hash, which these credentials are to replace.
+    /// The password matches an imported hash, which these credentials must replace.
     Upgrade(Credentials, OwnedSemaphorePermit),
 }
 
@@ -68,7 +70,8 @@ impl Passwords {
     }
 }
 
-/// With the name, so that two users with one password have different tags.
+/// Computes a password's tag. The name is included, so that two users with the same password have
+/// different tags.
 fn tag_of(key: &hmac::Key, name: &str, password: &[u8]) -> Tag {
     tag(key, &[&name.len().to_be_bytes(), name.as_bytes(), password])
 }
@@ -84,8 +87,8 @@ pub(super) fn login_of(name: &str, user_id: Option<UserId>) -> Login {
     }
 }
 
-/// Records a check that its client did not wait for. A right password is usually confirmed at once,
-/// so a client could otherwise guess without a trace by leaving early.
+/// A guard that audits a check which the client did not wait for. A right password is usually
+/// confirmed at once, so a client could otherwise guess without a trace by leaving early.
 struct Abandoned<'a> {
     authenticator: &'a Authenticator,
     claimed: &'a Caller,
@@ -102,7 +105,8 @@ impl Drop for Abandoned<'_> {
 // === impl Authenticator ===
 
 impl Authenticator {
-    /// `method` is for the audit log, and the attempt's caller is who it claims to be.
+    /// Checks a password against the stored user or the login service. `method` is for the audit
+    /// log, and the attempt's caller has the claimed principal.
     pub(super) async fn check_password(
         &self,
         method: &'static str,
@@ -155,7 +159,7 @@ impl Authenticator {
             }
             match hashed {
                 Hashed::Wrong => return Err(Failure::BadPassword),
-                // Not remembered, so that the next login tries the upgrade.
+                // The password is not remembered, so that the next login tries the upgrade.
                 Hashed::Right if credentials.imported.is_some() => {}
                 Hashed::Right => users.remember(name, user.offset, tag),
                 Hashed::Upgrade(new, permit) => self.upgrade(name, user.record, new, permit).await,
@@ -192,7 +196,8 @@ impl Authenticator {
         hashed.ok_or(Failure::QueueFull)
     }
 
-    /// Goes on in the background if the topic is slow or unavailable.
+    /// Replaces an imported hash with `credentials`. The write continues in the background if the
+    /// users topic is slow or unavailable.
     async fn upgrade(
         &self,
         name: &str,

@@ -1,8 +1,8 @@
-//! The queue for slow password hashes, and the threads that work it off.
+//! The queue for slow password hashes, and the threads that serve it.
 //!
-//! Hashing has threads of its own, so a storm of logins takes nothing else from connected clients
-//! than these threads' cores. Jobs run in the order of their arrival, but those of addresses with a
-//! recent failure come last. They still get a share of the turns, so nobody is locked out.
+//! Hashing has its own threads, so a storm of logins takes only those threads' cores from connected
+//! clients. Jobs run in order of arrival, but jobs from addresses with a recent failure come last.
+//! Such jobs still get a share of the turns, so no address is locked out.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -18,33 +18,33 @@ use prometheus::IntGauge;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// Jobs that wait.
+/// The maximum number of waiting jobs.
 const JOBS_MAX: usize = 10_000;
-/// Bytes of the passwords of the jobs that wait.
+/// The maximum total size of the passwords of waiting jobs.
 const BYTES_MAX: usize = 32 << 20;
 /// A failure counts for at least this long, and for at most twice as long.
 const FAILURE_PERIOD: Duration = Duration::from_secs(30);
-/// Addresses with failures in one period. More end the period early.
+/// The maximum number of failed addresses in one period. Reaching it ends the period early.
 const FAILED_ADDRESSES_MAX: usize = 50_000;
-/// One turn in so many goes to an address with failures, even while others wait.
+/// Every Nth turn goes to an address with failures, even while other jobs wait.
 const SUSPECT_TURN: u64 = 8;
 
-/// The queue. Cheap to clone.
+/// The queue of hash jobs. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct HashQueue(Arc<Shared>);
+pub(super) struct HashQueue(Arc<HashQueueShared>);
 
-struct Shared {
+struct HashQueueShared {
     env: Env,
-    state: Mutex<State>,
+    state: Mutex<HashJobs>,
     has_work: Notify,
     length: IntGauge,
     stop: CancellationToken,
 }
 
-/// The order of the jobs, sans I/O.
+/// The waiting jobs and their order, without I/O.
 #[derive(Default)]
-struct State {
-    /// By number, which is the order of arrival.
+struct HashJobs {
+    /// The jobs from addresses without a recent failure, by arrival number.
     ordinary: BTreeMap<u64, Job>,
     suspect: BTreeMap<u64, Job>,
     bytes: usize,
@@ -69,7 +69,7 @@ struct Failures {
 
 /// Removes a job from the queue when its caller goes away.
 struct Cancel<'a> {
-    shared: &'a Shared,
+    shared: &'a HashQueueShared,
     number: u64,
 }
 
@@ -83,7 +83,7 @@ impl HashQueue {
         length: IntGauge,
         stop: &CancellationToken,
     ) -> io::Result<Self> {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(HashQueueShared {
             env: env.clone(),
             state: Mutex::default(),
             has_work: Notify::new(),
@@ -100,8 +100,8 @@ impl HashQueue {
         Ok(Self(shared))
     }
 
-    /// Runs `work`, which holds `bytes` bytes, when it is the turn of `address`. `None` if the queue
-    /// is full or the node stops.
+    /// Queues `work`, which holds `bytes` bytes, and returns its result. Returns `None` if the
+    /// queue is full or the node stops.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         address: IpAddr,
@@ -127,10 +127,10 @@ impl HashQueue {
     }
 }
 
-// === impl Shared ===
+// === impl HashQueueShared ===
 
-impl Shared {
-    fn update<T>(&self, change: impl FnOnce(&mut State, Duration) -> T) -> T {
+impl HashQueueShared {
+    fn update<T>(&self, change: impl FnOnce(&mut HashJobs, Duration) -> T) -> T {
         let now = self.env.now();
         let mut state = self.state.lock();
         let result = change(&mut state, now);
@@ -140,7 +140,7 @@ impl Shared {
 
     async fn work(&self) {
         loop {
-            match self.update(State::pop) {
+            match self.update(HashJobs::pop) {
                 Some(job) => {
                     // Another thread may take the next job meanwhile.
                     self.has_work.notify_one();
@@ -159,14 +159,15 @@ impl Drop for Cancel<'_> {
     }
 }
 
-// === impl State ===
+// === impl HashJobs ===
 
-impl State {
+impl HashJobs {
     fn len(&self) -> usize {
         self.ordinary.len() + self.suspect.len()
     }
 
-    /// Returns the job's number. In a full queue, an ordinary job displaces the newest suspect ones.
+    /// Adds a job and returns its number, or `None` if the queue is full. In a full queue, an
+    /// ordinary job displaces the newest suspect jobs.
     fn push(&mut self, job: Job, now: Duration) -> Option<u64> {
         let is_suspect = self.failures.contains(job.address, now);
         while self.len() >= JOBS_MAX || self.bytes + job.bytes > BYTES_MAX {
@@ -185,7 +186,7 @@ impl State {
     }
 
     fn pop(&mut self, now: Duration) -> Option<Job> {
-        // A flood arrives before its first failure is known.
+        // A flood is queued before its first failure is known, so jobs are classified again here.
         while let Some(first) = self.ordinary.first_entry()
             && self.failures.contains(first.get().address, now)
         {
@@ -235,7 +236,7 @@ impl Failures {
     }
 }
 
-/// One IPv6 host usually has a whole /64.
+/// The network by which failures are counted. One IPv6 host usually has a whole /64.
 fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -264,7 +265,7 @@ mod tests {
 
     #[test]
     fn an_address_that_fails_goes_last_but_is_not_starved() {
-        let mut state = State::default();
+        let mut state = HashJobs::default();
         for address in [[BAD; 3].as_slice(), &[GOOD; 9]].concat() {
             state.push(job(address, 1), NOW);
         }
@@ -279,7 +280,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_makes_room_only_at_the_cost_of_addresses_that_fail() {
-        let mut state = State::default();
+        let mut state = HashJobs::default();
         state.failures.add(BAD, NOW);
         state.push(job(BAD, 1), NOW);
         assert!((1..JOBS_MAX).all(|_| state.push(job(GOOD, 1), NOW).is_some()));

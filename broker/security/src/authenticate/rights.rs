@@ -1,6 +1,7 @@
-//! The rules and roles in a service's answer or a token's claims, in EMQX's forms. Pure.
+//! Parses the rules and roles in a service's answer or a token's claims, in EMQX's formats.
 //!
-//! Nothing is skipped: a rule that is not understood may be the one that restricts.
+//! An unknown rule is an error and is never skipped, because it might be the rule that restricts
+//! access.
 
 use mainstem_broker_core::{LoginRights, LoginRule};
 use mainstem_broker_mapping::{filter, topic};
@@ -13,20 +14,22 @@ use crate::{
     users::check_roles,
 };
 
-/// Rules of one login.
+/// The maximum number of rules of one login.
 const RULES_MAX: usize = 1000;
 const RULE_KEYS: [&str; 6] = ["permission", "action", "topic", "topics", "qos", "retain"];
 /// The columns of a database's row that cannot narrow a rule. Any other key might, as `ipaddr` does in EMQX.
 const IGNORED_KEYS: &str = "id _id uuid rule_id name comment description note \
                             created created_at updated updated_at createdAt updatedAt";
-/// What the placeholder of an attribute in `client_attrs` begins with.
+/// The prefix of the placeholder for an attribute in `client_attrs`.
 const ATTRIBUTE: &str = "${client_attrs.";
-/// What stands before a filter in SUBSCRIBE. Rules are about the filter behind it.
+/// The prefixes that can precede a filter in SUBSCRIBE. Rules apply to the filter after the prefix.
 const PREFIXES: [&str; 2] = ["$share", "$replay"];
-/// The same with `mqtt.emqx.topics`; without it these are ordinary first levels.
+/// The further prefixes under `mqtt.emqx.topics`. Without that setting, these are ordinary first
+/// levels.
 const EMQX_PREFIXES: [&str; 2] = ["$queue", "$delayed"];
 
-/// Rejects rules that could never match, because their topics are checked without their prefix.
+/// Rejects rules that name an EMQX prefix. Such a rule could never match, because topics are
+/// checked without the prefix.
 pub(super) fn check_prefixes(rights: &LoginRights, config: &Config) -> Result<(), String> {
     let mut levels = (rights.rules.iter()).map(|rule| topic::split_first_level(&rule.topic).0);
     match levels.find(|level| config.mqtt.emqx_topics && EMQX_PREFIXES.contains(level)) {
@@ -37,8 +40,8 @@ pub(super) fn check_prefixes(rights: &LoginRights, config: &Config) -> Result<()
     }
 }
 
-/// The rights of `acl` and `roles`, with the `attributes` of `client_attrs` filled in. Each may be null.
-/// The error quotes nothing of them.
+/// Parses `acl` and `roles`, and fills in the `attributes` of `client_attrs`. Each argument may be
+/// null. The error quotes nothing from the input.
 pub(crate) fn parse(acl: &Value, roles: &Value, attributes: &Value) -> Result<LoginRights, String> {
     let rules = match acl {
         Value::Null => Vec::new(),
@@ -68,7 +71,8 @@ pub(crate) fn parse(acl: &Value, roles: &Value, attributes: &Value) -> Result<Lo
     })
 }
 
-/// A boolean, also as a number or a text, as services that read it from a database send it.
+/// Parses a boolean, which may also be a number or a text, as services send it that read a
+/// database.
 pub(super) fn boolean(value: &Value) -> Option<bool> {
     match (value.as_str(), value.as_u64()) {
         (Some("true" | "1"), _) | (_, Some(1)) => Some(true),
@@ -101,8 +105,8 @@ fn list(rules: &[Value]) -> Result<Vec<LoginRule>, String> {
     Ok(parsed)
 }
 
-/// An attribute that is missing or unusable never gains anything: an allow is left out, and a deny covers all
-/// from that level on.
+/// Fills the attributes into a rule's topic. A missing or unusable attribute never grants more: an
+/// allow is dropped, and a deny covers everything from that level on.
 fn with_attributes(mut rule: LoginRule, attributes: &Value) -> Option<LoginRule> {
     let mut from = 0;
     while !rule.is_exact
@@ -141,7 +145,7 @@ fn older_list(topics: &Map<String, Value>) -> Result<Vec<LoginRule>, String> {
     Ok(rules)
 }
 
-/// Whether it is about publishing, and whether about subscribing.
+/// Parses an action into whether it covers publishing, and whether it covers subscribing.
 fn actions(name: &str) -> Option<(bool, bool)> {
     match name {
         "publish" | "pub" => Some((true, false)),
@@ -151,11 +155,12 @@ fn actions(name: &str) -> Option<(bool, bool)> {
     }
 }
 
-/// One rule for each topic that `value` names.
+/// Parses one entry of `acl` into one rule for each topic that the entry names.
 fn rule(value: &Value) -> Result<Vec<LoginRule>, &'static str> {
     let mut keys = value.as_object().ok_or("it is not an object")?.keys();
-    let is_known =
-        |key: &str| RULE_KEYS.contains(&key) || IGNORED_KEYS.split(' ').any(|it| it == key);
+    let is_known = |key: &str| {
+        RULE_KEYS.contains(&key) || IGNORED_KEYS.split(' ').any(|ignored| ignored == key)
+    };
     if !keys.all(|key| is_known(key)) {
         return Err(
             "it has a key that might narrow it, other than `permission`, `action`, `topic`, `topics`, \
@@ -191,7 +196,7 @@ fn rule(value: &Value) -> Result<Vec<LoginRule>, &'static str> {
     topics.into_iter().map(of_topic).collect()
 }
 
-/// The bits of `[0, 1]`, `["0", "1"]`, `1` or `"0,1"`.
+/// Parses QoS levels such as `[0, 1]`, `["0", "1"]`, `1` or `"0,1"` into bits.
 fn levels(qos: &Value) -> Option<u8> {
     let add = |bits: u8, level: Option<u64>| Some(bits | 1 << level.filter(|level| *level <= 2)?);
     let bits = match qos {

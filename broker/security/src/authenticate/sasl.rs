@@ -16,18 +16,17 @@ use super::{
 };
 use crate::{ScramMechanism, users::credential::ScramCredential};
 
-/// Random bytes in a server's nonce.
+/// The number of random bytes in a server's nonce.
 const NONCE_BYTES: usize = 24;
 /// The error challenge of RFC 7628, section 3.2.2.
 const INVALID_TOKEN: &[u8] = br#"{"status":"invalid_token"}"#;
 
-/// What a client is sent next.
+/// The result of one step of a SASL exchange.
 pub enum SaslStep {
-    /// Send this, and give the client's next message to [`SaslExchange::step`].
+    /// Send this challenge, and pass the client's next message to [`SaslExchange::step`].
     Challenge(Bytes),
     /// The client has logged in.
     Done {
-        /// Who it is.
         login: Login,
         /// The last message to send: SCRAM's server-final, and otherwise empty.
         response: Bytes,
@@ -37,13 +36,13 @@ pub enum SaslStep {
 /// One SASL exchange.
 pub struct SaslExchange {
     authenticator: Authenticator,
-    /// Its principal is as claimed, once there is a claim.
+    /// The caller, whose principal is the claimed user once the client has named one.
     caller: Caller,
     mechanism: SaslMechanism,
-    state: State,
+    state: SaslState,
 }
 
-enum State {
+enum SaslState {
     New,
     /// SCRAM's server-first is sent.
     Challenged(Box<Scram>),
@@ -55,7 +54,7 @@ enum State {
 struct Scram {
     name: String,
     challenge: Challenge,
-    /// Whose credential the challenge has; `None` if it is a decoy.
+    /// The user whose credential the challenge uses. `None` if the challenge is a decoy.
     owner: Option<Owner>,
 }
 
@@ -74,7 +73,7 @@ impl SaslExchange {
             authenticator,
             caller,
             mechanism,
-            state: State::New,
+            state: SaslState::New,
         }
     }
 
@@ -89,22 +88,22 @@ impl SaslExchange {
     ) -> BoxFuture<'a, Result<SaslStep, LoginError>> {
         Box::pin(async move {
             let began = self.authenticator.now();
-            let state = std::mem::replace(&mut self.state, State::Ended);
+            let state = std::mem::replace(&mut self.state, SaslState::Ended);
             let step = match (state, self.mechanism) {
-                (State::New, SaslMechanism::Plain) => self.plain(message).await,
-                (State::New, SaslMechanism::ScramSha256) => {
+                (SaslState::New, SaslMechanism::Plain) => self.plain(message).await,
+                (SaslState::New, SaslMechanism::ScramSha256) => {
                     self.challenge(ScramMechanism::Sha256, message)
                 }
-                (State::New, SaslMechanism::ScramSha512) => {
+                (SaslState::New, SaslMechanism::ScramSha512) => {
                     self.challenge(ScramMechanism::Sha512, message)
                 }
-                (State::New, SaslMechanism::OauthBearer) => self.bearer(message).await,
-                (State::Challenged(scram), _) => self.verify(&scram, message),
-                (State::TokenRejected, _) => {
+                (SaslState::New, SaslMechanism::OauthBearer) => self.bearer(message).await,
+                (SaslState::Challenged(scram), _) => self.verify(&scram, message),
+                (SaslState::TokenRejected, _) => {
                     self.authenticator.delay_failure(began).await;
                     return Err(LoginError::BadCredentials);
                 }
-                (State::Ended, _) => Err(Failure::Malformed),
+                (SaslState::Ended, _) => Err(Failure::Malformed),
             };
             let failure = match step {
                 Ok(step) => return Ok(step),
@@ -116,7 +115,9 @@ impl SaslExchange {
                 .fail(&self.caller, method, failure, began)
                 .await;
             match self.state {
-                State::TokenRejected => Ok(SaslStep::Challenge(Bytes::from_static(INVALID_TOKEN))),
+                SaslState::TokenRejected => {
+                    Ok(SaslStep::Challenge(Bytes::from_static(INVALID_TOKEN)))
+                }
                 _ => Err(error),
             }
         })
@@ -144,7 +145,7 @@ impl SaslExchange {
             .check_token(&mut self.caller, name, token)
             .await;
         if matches!(&login, Err(failure) if failure.error() == LoginError::BadCredentials) {
-            self.state = State::TokenRejected;
+            self.state = SaslState::TokenRejected;
         }
         Ok(done(login?, String::new()))
     }
@@ -160,7 +161,7 @@ impl SaslExchange {
             return Err(Failure::DelegationToken);
         }
         let shared = &self.authenticator.0;
-        // Derived for every user, so that the time is the same.
+        // The false salt is derived for every user, so that the timing is the same.
         let false_salt = shared.users.false_salt(mechanism, &first.name);
         let (owner, credential) = match self.credential(mechanism, &first.name)? {
             Some((owner, credential)) => (Some(owner), credential),
@@ -170,7 +171,7 @@ impl SaslExchange {
         shared.core.env.random.fill(&mut nonce);
         let challenge = Challenge::new(&first, credential, &BASE64_URL_SAFE_NO_PAD.encode(nonce));
         let server_first = challenge.server_first.clone().into();
-        self.state = State::Challenged(Box::new(Scram {
+        self.state = SaslState::Challenged(Box::new(Scram {
             name: first.name,
             challenge,
             owner,
@@ -211,7 +212,8 @@ impl SaslExchange {
         Ok(user.and_then(|user| Some((user.id, user.credentials.scram(mechanism)?.clone()))))
     }
 
-    /// Nobody may act as somebody else.
+    /// Records the claimed name. Rejects an authzid that differs, because no user may act as
+    /// another.
     fn claim(&mut self, name: &str, authzid: Option<&str>) -> Result<(), Failure> {
         super::claim(&mut self.caller, name);
         match authzid {

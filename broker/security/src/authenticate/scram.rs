@@ -16,7 +16,8 @@ use super::{
 };
 use crate::users::credential::{ScramCredential, are_equal};
 
-/// Bytes of a client's message: enough for the longest name, escaped, as user and as authzid.
+/// The maximum size of a client's message, which fits the longest escaped name as both user and
+/// authzid.
 const MESSAGE_BYTES_MAX: usize = 8192;
 
 /// The header `n,,` in base64.
@@ -41,7 +42,7 @@ pub(super) struct Challenge {
     /// The header in base64, which client-final must repeat.
     channel_binding: String,
     client_nonce: String,
-    /// The client's nonce and the server's.
+    /// The client's nonce followed by the server's.
     nonce: String,
 }
 
@@ -51,7 +52,8 @@ fn text_of(message: &[u8]) -> Option<&str> {
         .filter(|text| text.len() <= MESSAGE_BYTES_MAX)
 }
 
-/// An optional extension. Kafka's have names of several letters; `m` would be a mandatory one.
+/// Whether `attribute` is an optional extension. Kafka's extensions have names of several letters,
+/// and `m` would be a mandatory extension.
 fn is_extension(attribute: &str) -> bool {
     attribute.split_once('=').is_some_and(|(key, _)| {
         !key.is_empty() && key != "m" && key.bytes().all(|byte| byte.is_ascii_alphabetic())
@@ -81,7 +83,8 @@ impl<'a> ClientFirst<'a> {
 // === impl Challenge ===
 
 impl Challenge {
-    /// `server_nonce` is fresh, random and printable, and has no comma.
+    /// Creates the challenge. `server_nonce` must be fresh, random and printable, and have no
+    /// comma.
     pub(super) fn new(
         first: &ClientFirst<'_>,
         credential: ScramCredential,
@@ -123,7 +126,7 @@ impl Challenge {
         Ok(format!("v={}", BASE64_STANDARD.encode(signature)))
     }
 
-    /// The message without its proof, the nonce and the proof.
+    /// Parses client-final into the message without the proof, the nonce, and the proof.
     fn parse_final<'a>(&self, message: &'a [u8]) -> Option<(&'a str, &'a str, Vec<u8>)> {
         let (signed, proof) = text_of(message)?.rsplit_once(",p=")?;
         let proof = BASE64_STANDARD.decode(proof).ok()?;

@@ -1,4 +1,5 @@
-//! What logins need from outside the cluster: the bootstrap password and the token keys.
+//! Loads the secrets that logins need from outside the cluster: the bootstrap password and the
+//! token keys.
 
 use std::path::Path;
 
@@ -11,14 +12,16 @@ use zeroize::Zeroizing;
 use super::{HttpsGet, HttpsPost, tokens::Tokens};
 use crate::PASSWORD_BYTES_MAX;
 
-/// Bytes of the password file and of a JWKS file.
+/// The maximum size of the password file and of a JWKS file.
 const FILE_BYTES_MAX: usize = 1 << 20;
-/// RFC 7518, section 3.2. Anyone with a token can search for a shorter secret.
+/// The minimum length of the JWT secret (RFC 7518, section 3.2). Anyone with a token could search
+/// for a shorter secret.
 const JWT_SECRET_BYTES_MIN: usize = 32;
-/// What some editors put at the start of a file.
+/// The byte order mark that some editors put at the start of a file.
 const BOM: &[u8] = b"\xef\xbb\xbf";
 
-/// The bootstrap password and the token keys: read first, so that a bad file ends the start early.
+/// The bootstrap password and the token keys. These are read first, so that a bad file fails the
+/// start early.
 pub struct LoginSecrets {
     pub(super) bootstrap_password: Zeroizing<Vec<u8>>,
     pub(super) tokens: Option<Tokens>,
@@ -28,7 +31,7 @@ pub struct LoginSecrets {
 // === impl LoginSecrets ===
 
 impl LoginSecrets {
-    /// `None` without security.
+    /// Loads the secrets. Returns `None` without security.
     ///
     /// # Errors
     /// The password file or a JWKS file cannot be used.
@@ -48,7 +51,7 @@ impl LoginSecrets {
         }))
     }
 
-    /// Has `post` call the login service, if there is one.
+    /// Sets the function that calls the login service, if there is one.
     #[must_use]
     pub fn with_service(self, post: Option<HttpsPost>) -> Self {
         Self {
@@ -60,7 +63,7 @@ impl LoginSecrets {
     /// Reads only the bootstrap password and the JWT secret, if security is on.
     ///
     /// # Errors
-    /// One of their files cannot be used.
+    /// The password file or the secret file cannot be used.
     pub async fn check_password_file(env: &Env, config: &Config) -> Result<(), SecurityError> {
         if config.security.enable {
             bootstrap_password(env, &config.security).await?;

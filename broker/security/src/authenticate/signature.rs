@@ -1,4 +1,4 @@
-//! The signature algorithms of tokens (RFC 7518), and the public keys that verify them. Pure.
+//! The signature algorithms of tokens (RFC 7518), and the public keys that verify signatures.
 
 use openssl::{
     bn::BigNum,
@@ -13,7 +13,7 @@ use ring::{
     signature::{self, RsaPublicKeyComponents, UnparsedPublicKey},
 };
 
-/// Bytes of a P-521 coordinate, and of each half of an ES512 signature.
+/// The size of a P-521 coordinate, and of each half of an ES512 signature.
 pub(super) const P521_BYTES: usize = 66;
 
 /// The signature algorithms. None is symmetric, so a public key can never serve as a secret.
@@ -37,7 +37,7 @@ pub(super) enum PublicKey {
     P256(Vec<u8>),
     /// An uncompressed point.
     P384(Vec<u8>),
-    /// OpenSSL's, because ring lacks this curve.
+    /// An OpenSSL key, because ring lacks this curve.
     P521(EcKey<Public>),
     Ed25519(Vec<u8>),
 }
@@ -77,14 +77,14 @@ impl Algorithm {
 // === impl PublicKey ===
 
 impl PublicKey {
-    /// Fails for a point that is not on the curve.
+    /// Creates a P-521 key. Fails for a point that is not on the curve.
     pub(super) fn p521(x: &[u8], y: &[u8]) -> Result<Self, ErrorStack> {
         let curve = EcGroup::from_curve_name(Nid::SECP521R1)?;
         let (x, y) = (BigNum::from_slice(x)?, BigNum::from_slice(y)?);
         EcKey::from_public_key_affine_coordinates(&curve, &x, &y).map(Self::P521)
     }
 
-    /// False also if the key is not one for `algorithm`.
+    /// Whether `signature` is valid. Also false if the key's type does not fit `algorithm`.
     pub(super) fn verifies(&self, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> bool {
         let verify = |scheme: &'static dyn signature::VerificationAlgorithm, point: &[u8]| {
             UnparsedPublicKey::new(scheme, point)

@@ -1,7 +1,8 @@
 //! Verifies tokens, and keeps the issuer's keys up to date.
 //!
-//! A file is read at the start, which fails if it has no usable key. A server is asked in the
-//! background, so that the node does not depend on it. Any set that can be parsed replaces the keys.
+//! A JWKS file is read at startup, which fails if the file has no usable key. A JWKS server is
+//! asked in the background, so that the start does not depend on the server. Any set that can be
+//! parsed replaces the keys.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -21,29 +22,30 @@ use super::{
     secrets::{jwt_secret, read_file},
 };
 
-/// The shortest time between two reloads that tokens of unknown keys cause, and the longest until a
-/// failed refresh is repeated.
+/// The shortest interval between reloads caused by tokens with unknown keys. Also the longest pause
+/// before a failed refresh is retried.
 const RELOAD_PAUSE: Duration = Duration::from_secs(10);
 /// The longest time between two reads of a file.
 const FILE_PERIOD: Duration = Duration::from_secs(1);
 
-/// The issuer's keys and what its tokens must say. Cheap to clone.
+/// The issuer's keys and the claims that tokens must have. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Tokens(Arc<Shared>);
+pub(super) struct Tokens(Arc<TokensShared>);
 
-struct Shared {
+struct TokensShared {
     source: Source,
     expected: Expected,
     /// The key of HS256.
     secret: Option<hmac::Key>,
     /// Empty until a set has been read.
     keys: ArcSwapOption<KeySet>,
-    /// Fires once there are keys, or the first attempt to get them has ended without them.
+    /// Cancelled once there are keys, or the first attempt to load keys has failed.
     attempted: CancellationToken,
     /// The document or the error of the last reload, so that only changes are parsed and logged.
     /// Held during a reload, so that an older set never replaces a newer one.
     last: tokio::sync::Mutex<Option<Result<Bytes, String>>>,
-    /// When a token of an unknown key last caused a reload, and the end of that reload.
+    /// The time of the last reload caused by an unknown key, and a token that is cancelled when
+    /// that reload ends.
     demanded: Mutex<Option<(Duration, CancellationToken)>>,
 }
 
@@ -57,7 +59,7 @@ struct Source {
 // === impl Tokens ===
 
 impl Tokens {
-    /// `None` without a JWKS and without a secret.
+    /// Loads the token settings. Returns `None` if there is neither a JWKS nor a secret.
     pub(super) async fn load(
         env: &Env,
         config: &SecurityConfig,
@@ -92,7 +94,7 @@ impl Tokens {
             keys.store(Some(Arc::new(set)));
             attempted.cancel();
         }
-        Ok(Some(Self(Arc::new(Shared {
+        Ok(Some(Self(Arc::new(TokensShared {
             keys,
             attempted,
             source,
@@ -128,7 +130,7 @@ impl Tokens {
         &self.0.expected
     }
 
-    /// Returns the wall time at which a login with the token ends.
+    /// Verifies a token, and returns the wall time at which the login ends.
     pub(super) async fn verify(&self, token: &Jwt<'_>) -> Result<i64, Failure> {
         match &self.0.secret {
             Some(secret) if token.is_hs256() || self.0.source.url.is_empty() => {
@@ -145,7 +147,7 @@ impl Tokens {
             |keys: Option<&KeySet>| token.verify_signature(keys.ok_or(Failure::JwksNotLoaded)?);
         let keys = self.0.keys.load_full();
         match verify(keys.as_deref()) {
-            // A new key need not have a new id, or any.
+            // A bad signature also causes a reload, because a new key may have an old id or none.
             Err(
                 failure @ (Failure::JwksNotLoaded | Failure::UnknownKey | Failure::BadSignature),
             ) => {
@@ -160,7 +162,8 @@ impl Tokens {
         }
     }
 
-    /// Starts a reload unless one was demanded a moment ago. The result fires when that one has ended.
+    /// Starts a reload, unless a recent one was already demanded. Returns a token that is cancelled
+    /// when the reload has ended.
     fn demand_reload(&self) -> CancellationToken {
         let env = &self.0.source.env;
         let mut demanded = self.0.demanded.lock();
@@ -172,7 +175,8 @@ impl Tokens {
         let ended = CancellationToken::new();
         *demanded = Some((env.now(), ended.clone()));
         let (tokens, guard) = (self.clone(), ended.clone().drop_guard());
-        // A task of its own: the client that caused it may leave, and others wait for it.
+        // The reload runs in its own task, because the client that caused it may leave while other
+        // clients wait.
         env.spawn("reload jwks", async move {
             tokens.reload().await;
             drop(guard);
@@ -191,7 +195,7 @@ impl Tokens {
         }
     }
 
-    /// Whether there is a set with a usable key.
+    /// Reloads the keys. Returns whether the reload succeeded and the set has a usable key.
     async fn reload(&self) -> bool {
         let mut last = self.0.last.lock().await;
         let mut outcome = self.0.source.read().await;
@@ -233,7 +237,7 @@ impl Source {
         self.url.starts_with("file:")
     }
 
-    /// The URL for the log: without its query, which can hold a secret.
+    /// The URL for the log, without the query, which can hold a secret.
     fn shown(&self) -> &str {
         self.url.split('?').next().unwrap_or_default()
     }
@@ -250,7 +254,7 @@ impl Source {
     }
 }
 
-/// The path in what follows `file:` (RFC 8089). It may also be relative.
+/// Extracts the path from the text after `file:` (RFC 8089). The path may be relative.
 fn file_path(url: &str) -> Option<PathBuf> {
     let path = match url.strip_prefix("//") {
         Some(rest) => Some(rest.strip_prefix("localhost").unwrap_or(rest))

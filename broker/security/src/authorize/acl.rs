@@ -1,4 +1,4 @@
-//! ACLs as clients state them: which are valid, and which a filter selects. Pure.
+//! Validates ACLs as clients state them, and selects ACLs by a filter.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -9,53 +9,51 @@ use mainstem_metadata::security::SecurityState;
 
 use crate::{Acl, AdminError, Operation, PatternType, Permission, ResourceType};
 
-/// What the name of a filter rule begins with.
+/// The prefix of a filter rule's name.
 pub const FILTER_PREFIX: &str = "mqtt:";
-/// Bytes of the user or role name in an ACL.
+/// The maximum length of the user or role name in an ACL.
 pub const ACL_PRINCIPAL_BYTES_MAX: usize = 1024;
-/// Bytes of an ACL's resource name, with the `mqtt:` of a filter rule.
+/// The maximum length of an ACL's resource name, including the `mqtt:` of a filter rule.
 pub const ACL_NAME_BYTES_MAX: usize = 4096;
-/// Levels of a filter rule: as many as Mosquitto accepts in a topic.
+/// The maximum number of levels in a filter rule, which is as many as Mosquitto accepts in a topic.
 pub const FILTER_LEVELS_MAX: usize = 201;
 
-/// Every name, host or user.
+/// The wildcard for every name, host or user.
 pub(super) const WILDCARD: &str = "*";
 pub(super) const USER_PREFIX: &str = "User:";
 pub(super) const ROLE_PREFIX: &str = "Role:";
 
-/// The filter of DescribeAcls and DeleteAcls; `None` is any.
+/// The filter of DescribeAcls and DeleteAcls. A field that is `None` matches any value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AclFilter {
-    /// The principal as the ACL has it: `User:*` selects only the ACLs of `User:*`.
+    /// The principal exactly as written in the ACL: `User:*` selects only the ACLs of `User:*`.
     pub principal: Option<String>,
-    /// The type of resource.
     pub resource: Option<ResourceType>,
     /// The resource's name, compared as `pattern` says.
     pub name: Option<String>,
-    /// How `name` is compared, and which pattern types are selected.
+    /// The comparison for `name`, which also selects the pattern types.
     pub pattern: PatternFilter,
     /// `*`, or an address in any spelling.
     pub host: Option<String>,
-    /// The operation as the ACL has it: All selects only ACLs with All.
+    /// The operation exactly as written in the ACL: All selects only ACLs with All.
     pub operation: Option<Operation>,
-    /// Allow or Deny.
     pub permission: Option<Permission>,
 }
 
 /// Kafka's pattern type filter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum PatternFilter {
-    /// ACLs with this very name, literal or prefixed.
+    /// ACLs with exactly this name, literal or prefixed.
     #[default]
     Any,
     /// ACLs that apply to a resource of this name: literal, `*` and prefixed ones.
     Match,
-    /// ACLs with this very name and this pattern type.
+    /// ACLs with exactly this name and this pattern type.
     Exactly(PatternType),
 }
 
 impl AclFilter {
-    /// Whether it selects `acl`.
+    /// Whether the filter selects `acl`.
     pub fn matches(&self, acl: &Acl) -> bool {
         let is_name = |name: &str| match (self.pattern, acl.pattern) {
             (PatternFilter::Match, PatternType::Prefixed) => name.starts_with(&acl.name),
@@ -74,8 +72,8 @@ impl AclFilter {
             && self.host.as_deref().is_none_or(is_host)
     }
 
-    /// The ACLs that it may select, in order. They are sorted by principal, type and name, so a
-    /// filter that has these examines few.
+    /// The ACLs that the filter may select, in order. ACLs are sorted by principal, type and name,
+    /// so a filter that sets these fields examines few.
     pub(super) fn candidates<'a>(
         &self,
         state: &'a SecurityState,
@@ -84,7 +82,7 @@ impl AclFilter {
         let resource = principal.and(self.resource);
         let name = resource.and(self.name.as_ref());
         let name = name.filter(|_| self.pattern != PatternFilter::Match);
-        // The other fields have their lowest values.
+        // The remaining fields are set to the lowest values.
         let first = Arc::new(Acl {
             principal: principal.cloned().unwrap_or_default(),
             resource: resource.unwrap_or(ResourceType::Topic),
@@ -103,23 +101,24 @@ impl AclFilter {
     }
 }
 
-/// The filter, if it is a filter rule.
+/// The MQTT filter of `acl`, if the ACL is a filter rule.
 pub(super) fn filter_of(acl: &Acl) -> Option<&str> {
     let filter = acl.name.strip_prefix(FILTER_PREFIX)?;
     (acl.resource == ResourceType::Topic).then_some(filter)
 }
 
-/// Whether nodes below feature level 3 would ignore it.
+/// Whether a level of the rule mixes a placeholder with text. Nodes below feature level 3 would
+/// ignore such a rule.
 pub(super) fn has_mixed_level(acl: &Acl) -> bool {
     filter_of(acl).is_some_and(|text| text.split('/').any(filter::is_mixed))
 }
 
-/// Whether it is on every resource of its type.
+/// Whether `acl` applies to every resource of its type.
 pub(super) fn is_on_all(acl: &Acl) -> bool {
     acl.pattern == PatternType::Literal && acl.name == WILDCARD
 }
 
-/// An IPv4 address that is mapped into IPv6 is the IPv4 address.
+/// Parses a host. An IPv4 address that is mapped into IPv6 counts as the IPv4 address.
 pub(super) fn address(host: &str) -> Option<IpAddr> {
     Some(host.parse::<IpAddr>().ok()?.to_canonical())
 }
@@ -128,7 +127,8 @@ pub(super) fn invalid(message: impl Into<String>) -> AdminError {
     AdminError::new(ErrorCode::InvalidRequest, message)
 }
 
-/// Kafka's checks, and ours for what could never match: such a Deny would protect nothing.
+/// Applies Kafka's checks, and also rejects ACLs that could never match, because such a Deny would
+/// protect nothing.
 pub(super) fn validate(acl: &Acl) -> Result<(), AdminError> {
     if acl.resource == ResourceType::Cluster && acl.name == METRICS_NAME {
         // A Deny would not hold against Describe on the cluster.
@@ -194,7 +194,8 @@ fn validate_principal(principal: &str) -> Result<(), AdminError> {
 }
 
 fn validate_filter_rule(acl: &Acl, text: &str) -> Result<(), AdminError> {
-    // The Kafka topics that a Deny closes, and the topics of `$`, are looked up by their first level.
+    // The first level must be plain where it is used for a lookup: of the Kafka topics that a Deny
+    // closes, and of `$` topics.
     let (first, _) = topic::split_first_level(text);
     let needs_plain_level = acl.permission == Permission::Deny || first.starts_with('$');
     let problem = if acl.pattern != PatternType::Literal {

@@ -17,18 +17,19 @@ use super::{
 };
 use crate::{Acl, AdminError, Permission};
 
-/// Bytes of JSON in one metadata command, about 14,000 usual ACLs. A command may have 8 MiB, but
-/// one that large delays the others.
+/// The maximum size of the JSON in one metadata command, about 14,000 typical ACLs. A command may
+/// have 8 MiB, but such a command delays other commands.
 pub(super) const COMMAND_BYTES_MAX: usize = 2 * 1024 * 1024;
-/// ACLs that the filters of one deletion examine together.
+/// The maximum number of ACLs that all filters of one deletion may examine.
 const EXAMINED_MAX: usize = 200 * ACLS_MAX;
-/// ACLs that they match together; several filters may match the same one.
+/// The maximum number of matches of all filters of one deletion. Several filters may match the same
+/// ACL.
 const MATCHED_MAX: usize = 4 * ACLS_MAX;
 
 impl Authorizer {
     /// The ACLs that `filter` selects, sorted by principal and then by resource.
     pub fn acls(&self, filter: &AclFilter) -> Vec<Arc<Acl>> {
-        // What is listed is in force.
+        // The refresh ensures that every listed ACL is in force.
         self.refresh();
         let state = self.0.state.load();
         let candidates = filter.candidates(&state.image.security);
@@ -36,29 +37,30 @@ impl Authorizer {
         selected.cloned().collect()
     }
 
-    /// Whether `acl` may be created. Pure.
+    /// Checks that `acl` may be created, without I/O.
     ///
     /// # Errors
-    /// 42 with a reason.
+    /// `INVALID_REQUEST` (42) with a reason.
     pub fn validate(acl: &Acl) -> Result<(), AdminError> {
         acl::validate(acl)
     }
 
-    /// As [`Self::validate`], and a topic rule must be able to match a topic. Kafka's API does not
-    /// ask for that. Pure.
+    /// Like [`Self::validate`], but a topic rule must also be able to match a topic. Kafka's API
+    /// does not require that.
     ///
     /// # Errors
-    /// 42 with a reason.
+    /// `INVALID_REQUEST` (42) with a reason.
     pub fn validate_strictly(acl: &Acl) -> Result<(), AdminError> {
         acl::validate(acl)?;
         acl::validate_topic_name(acl)
     }
 
-    /// Validates all before it adds any; audited. Returns how many were new.
+    /// Validates all ACLs, then adds and audits the new ones. Returns the number of new ACLs.
     ///
     /// # Errors
-    /// 42 for an invalid ACL or beyond [`ACLS_MAX`]. 41 without a metadata quorum: some may have been
-    /// created, Denies before Allows, and the call can be repeated.
+    /// `INVALID_REQUEST` (42) for an invalid ACL or beyond [`ACLS_MAX`]. `NOT_CONTROLLER` (41)
+    /// without a metadata quorum: some ACLs may then have been created, Denies before Allows, and
+    /// the call can be repeated.
     pub fn create_acls<'a>(
         &'a self,
         caller: &'a Caller,
@@ -90,11 +92,13 @@ impl Authorizer {
         })
     }
 
-    /// Audited. Returns what each filter matched.
+    /// Deletes and audits the ACLs that `filters` select. Returns the ACLs that each filter
+    /// matched.
     ///
     /// # Errors
-    /// 42 for too many broad filters. 41 without a metadata quorum: some may have been deleted, Allows
-    /// before Denies, and the call can be repeated.
+    /// `INVALID_REQUEST` (42) for too many broad filters. `NOT_CONTROLLER` (41) without a metadata
+    /// quorum: some ACLs may then have been deleted, Allows before Denies, and the call can be
+    /// repeated.
     pub fn delete_acls<'a>(
         &'a self,
         caller: &'a Caller,
@@ -127,7 +131,8 @@ impl Authorizer {
         })
     }
 
-    /// In a task of its own, so that a caller who disconnects does not escape the audit log.
+    /// Commits a change in a separate task, so that a caller who disconnects does not escape the
+    /// audit log.
     async fn commit(
         &self,
         _: MayAlterCluster,
@@ -170,7 +175,8 @@ impl Authorizer {
     }
 }
 
-/// The ACLs of each command. No state in between allows what both the first and the last deny.
+/// Splits a change into the ACLs of each command. The order ensures that no intermediate state
+/// allows an operation that both the first and the last state deny.
 pub(super) fn batches(change: Change, acls: BTreeSet<Arc<Acl>>) -> Vec<Vec<Arc<Acl>>> {
     let mut acls = Vec::from_iter(acls);
     acls.sort_by_key(|acl| (acl.permission == Permission::Allow) == (change == Change::Add));

@@ -11,7 +11,7 @@ use mainstem_config::{MqttAccess, OVERFLOW_TOPIC};
 use super::{ANY_QOS, Authorizer, MqttRights, Resource, Subject, rights::Verdict, routing::SYS};
 use crate::{Acl, Operation};
 
-/// What `mainstem acl check` asks about.
+/// The target of a `mainstem acl check`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CheckTarget<'a> {
     /// A resource, over Kafka or admin HTTP.
@@ -29,7 +29,8 @@ pub struct Decision {
     pub is_partial: bool,
     /// The deciding rule, if one decided.
     pub acl: Option<Arc<Acl>>,
-    /// For people: "super user", "no ACL allows it", "internal topic", the rule…
+    /// A human-readable cause, such as "super user", "no ACL allows it", "internal topic" or the
+    /// rule.
     pub reason: String,
 }
 
@@ -66,7 +67,7 @@ impl Decision {
         }
     }
 
-    /// Marks a subscription as partial unless `whole` allows all of its filter.
+    /// Marks a subscription as partial unless `whole` allows the entire filter.
     fn limited_by(mut self, whole: Verdict<'_>) -> Self {
         self.is_partial = self.is_allowed && !whole.is_allowed();
         if self.is_partial {
@@ -83,7 +84,7 @@ impl Decision {
 // === impl Authorizer ===
 
 impl Authorizer {
-    /// What would be decided, and why. Nothing is audited.
+    /// Returns the decision that an operation would get, with the cause. Nothing is audited.
     pub fn check(
         &self,
         subject: &Subject,
@@ -179,7 +180,7 @@ impl Authorizer {
         }
     }
 
-    /// `None` if the topic does not exist.
+    /// The MQTT access of the Kafka topic `name`. `None` if the topic does not exist.
     fn access(&self, name: &str) -> Option<MqttAccess> {
         let image = self.0.core.image();
         let topic = image.topic(name)?;

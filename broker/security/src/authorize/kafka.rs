@@ -1,5 +1,5 @@
-//! Decisions over Kafka and admin HTTP: those of Kafka's StandardAuthorizer, with the protection of
-//! internal topics and with filter Denies. Pure.
+//! Decides on operations over Kafka and admin HTTP. The rules follow Kafka's StandardAuthorizer,
+//! and add the protection of internal topics and filter Denies.
 
 use mainstem_broker_core::{Principal, rights::is_protected_topic};
 use mainstem_broker_mapping::{
@@ -74,10 +74,10 @@ impl Rights {
                 .is_some()
     }
 
-    /// A filter Deny that the MQTT topic of some record of `topic` could match.
+    /// Finds a filter Deny that could match the MQTT topic of some record in `topic`.
     fn closing(&self, routing: &Routing, operation: Operation, topic: &str) -> Option<&Rule> {
         let values = Values {
-            // A Kafka client chooses its id anew with each request.
+            // A Kafka client may choose another id with each request.
             client: Value::Any,
             ..self.values(Deny)
         };
@@ -106,7 +106,8 @@ impl Rights {
             }
             let mut under =
                 |level: &str| search.run(trie, level, Some(routing.overflowing_rest(level)?));
-            // The level of its own name is always there, and every leading wildcard matches it.
+            // The level `OVERFLOW_TOPIC` always overflows, and every leading wildcard matches that
+            // level.
             under(OVERFLOW_TOPIC)
                 .or_else(|| match values.user {
                     Value::Level(user) => under(user),
@@ -154,7 +155,7 @@ pub(super) fn topics_closed_by(routing: &Routing, acl: &Acl) -> Vec<String> {
     with_routed(routing, closed, &denied)
 }
 
-/// `topics`, and after them those of the routes whose filters overlap `denied`.
+/// Returns `topics`, followed by the topics of the routes whose filters overlap `denied`.
 fn with_routed<'a>(
     routing: &Routing,
     topics: impl IntoIterator<Item = &'a str>,

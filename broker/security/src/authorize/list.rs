@@ -1,4 +1,5 @@
-//! The rules of one login, with its names filled in. The first match decides. Pure.
+//! The rules of one login, with the user name and client id filled in. The first matching rule
+//! decides.
 //!
 //! A rule may hold for only some *kinds* of an action: QoS levels, and for publishes the RETAIN flag.
 //! Kinds are bits, so one pass over the list decides all that are asked for.
@@ -9,13 +10,13 @@ use mainstem_broker_mapping::{QoS, filter, topic};
 use super::narrowing::{NARROWED_BYTES_MAX, NARROWED_FILTERS_MAX};
 use crate::{Operation, USER_NAME_BYTES_MAX};
 
-/// What stands for the client id in a rule.
+/// The placeholder for the client id in a rule.
 pub(crate) const CLIENT_ID: &str = "${clientid}";
-/// What stands for the user's name in a rule.
+/// The placeholder for the user's name in a rule.
 pub(crate) const USER_NAME: &str = "${username}";
 /// The bits of all three QoS levels.
 pub(crate) const ANY_QOS: u8 = 0b111;
-/// How far the bits of retained publishes lie above the others.
+/// The distance in bits between the kinds of retained publishes and of other publishes.
 const RETAINED_SHIFT: u8 = 3;
 
 /// The QoS and the RETAIN flag of a publish, on which the rules of a login may depend.
@@ -31,11 +32,11 @@ struct Entry {
     is_exact: bool,
     publishes: u8,
     subscriptions: u8,
-    /// `None`: every topic, also those that begin with `$`.
+    /// `None` matches every topic, including topics that begin with `$`.
     filter: Option<Box<str>>,
 }
 
-/// The kinds that the list allows, those that it denies, and those that it leaves to the stored ACLs.
+/// The kinds that the list allows, denies, and leaves to the stored ACLs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Outcome {
     allowed: u8,
@@ -43,9 +44,9 @@ pub(super) struct Outcome {
     open: u8,
 }
 
-/// What the list grants of a subscription.
+/// The part of a subscription that the list grants.
 pub(super) struct Granted {
-    /// They may overlap.
+    /// The granted filters, which may overlap.
     pub(super) filters: Vec<String>,
     /// Whether the stored Allows can add nothing.
     pub(super) is_final: bool,
@@ -56,13 +57,13 @@ pub(super) fn only(qos: QoS) -> u8 {
     1 << qos as u8
 }
 
-/// The levels of the subscriptions that can deliver a message at `qos`.
+/// The QoS bits of the subscriptions that can deliver a message at `qos`.
 pub(super) fn at_least(qos: QoS) -> u8 {
     (ANY_QOS << qos as u8) & ANY_QOS
 }
 
-/// `level` with its placeholders replaced; `None` if one has no usable value. Values are not searched
-/// for placeholders.
+/// Replaces the placeholders in `level`. Returns `None` if a placeholder has no usable value. The
+/// values are not searched for further placeholders.
 fn fill(mut level: &str, user: Option<&str>, client: Option<&str>) -> Option<String> {
     let mut filled = String::new();
     while let Some(at) = level.find("${") {
@@ -77,7 +78,8 @@ fn fill(mut level: &str, user: Option<&str>, client: Option<&str>) -> Option<Str
     Some(filled + level)
 }
 
-/// For fuzzing: whatever the names are, every filter is legal, and no name widens an allow.
+/// Asserts for the fuzzer that, for any names, every compiled filter is legal and no name widens an
+/// allow.
 pub(crate) fn check_compiled(rights: &LoginRights) {
     let wildcards = |text: &str| text.matches(['+', '#']).count();
     let allows = rights.rules.iter().filter(|rule| rule.is_allow);
@@ -96,7 +98,7 @@ pub(crate) fn check_compiled(rights: &LoginRights) {
 // === impl PublishKind ===
 
 impl PublishKind {
-    /// A publish of which nothing is known. It is allowed only if every kind is.
+    /// A publish of unknown kind, which is allowed only if every kind is.
     pub const UNKNOWN: Self = Self(ANY_QOS | ANY_QOS << RETAINED_SHIFT);
 
     /// The kind of one publish.
@@ -109,12 +111,12 @@ impl PublishKind {
 // === impl Outcome ===
 
 impl Outcome {
-    /// Allowed if one kind is, and denied if all are.
+    /// The verdict if one allowed kind suffices. `None` if the stored ACLs must decide.
     pub(super) fn for_any(self) -> Option<bool> {
         (self.allowed != 0 || self.open == 0).then_some(self.allowed != 0)
     }
 
-    /// Denied if one kind is, and allowed if all are.
+    /// The verdict if all kinds must be allowed. `None` if the stored ACLs must decide.
     pub(super) fn for_all(self) -> Option<bool> {
         (self.denied != 0 || self.open == 0).then_some(self.denied == 0)
     }
@@ -133,7 +135,8 @@ impl Entry {
         }
     }
 
-    /// An unusable name never gains anything: an allow is left out, and a deny covers all from that level on.
+    /// Compiles one rule. An unusable name never grants more: an allow is dropped, and a deny
+    /// covers everything from that level on.
     fn of(rule: &LoginRule, user: Option<&str>, client: Option<&str>) -> Option<Self> {
         let levels = rule.topic.split('/');
         // As in EMQX, `eq` fills no placeholder.
@@ -174,7 +177,7 @@ impl Entry {
         }
     }
 
-    /// Whether it matches all of a topic or filter.
+    /// Whether the entry matches all of a topic or filter.
     fn covers(&self, asked: &str) -> bool {
         self.filter
             .as_deref()
@@ -184,7 +187,8 @@ impl Entry {
             })
     }
 
-    /// Whether it matches a topic of `asked`, or as an exact rule `asked` itself.
+    /// Whether the entry matches some topic of `asked`. An exact rule with a wildcard matches only
+    /// `asked` itself.
     fn touches(&self, asked: &str) -> bool {
         self.filter
             .as_deref()
@@ -209,13 +213,13 @@ impl List {
         Self(first.into_iter().chain(rules).chain(last).collect())
     }
 
-    /// Whether it begins by allowing everything.
+    /// Whether the list begins by allowing everything.
     pub(super) fn allows_all(&self) -> bool {
         let first = self.0.first();
         first.is_some_and(|first| first.is_allow && first.filter.is_none())
     }
 
-    /// Whether a subscription's QoS can change what it grants.
+    /// Whether a subscription's QoS can change what the list grants.
     pub(super) fn depends_on_qos(&self) -> bool {
         let mut entries = self.0.iter();
         entries.any(|entry| !matches!(entry.subscriptions, 0 | ANY_QOS))
@@ -244,14 +248,14 @@ impl List {
         outcome
     }
 
-    /// Whether it allows a publish; `None` if that is left to the stored ACLs.
+    /// Whether the list allows a publish. `None` leaves the decision to the stored ACLs.
     pub(super) fn publish(&self, topic: &str, kind: PublishKind) -> Option<bool> {
         let matches = |entry: &Entry| entry.covers(topic);
         self.decide(Operation::Write, kind.0, matches).for_all()
     }
 
-    /// The same for a delivery to a subscription of one of these `levels`. An exact allow admits all
-    /// that its filter delivers.
+    /// Like [`Self::publish`], for a delivery to a subscription at one of the QoS `levels`. An
+    /// exact allow admits every message that its filter delivers.
     pub(super) fn deliver(&self, topic: &str, levels: u8) -> Option<bool> {
         let matches = |entry: &Entry| match &entry.filter {
             Some(own) if entry.is_allow => filter::covers(own, topic),
@@ -260,7 +264,7 @@ impl List {
         self.decide(Operation::Read, levels, matches).for_any()
     }
 
-    /// A filter as a whole: an allow must cover it before a deny touches it.
+    /// Decides on a filter as a whole: an allow must cover the filter before a deny overlaps it.
     pub(super) fn whole(&self, operation: Operation, asked: &str, kinds: u8) -> Outcome {
         self.decide(operation, kinds, |entry| match entry.is_allow {
             true => entry.covers(asked),
@@ -274,8 +278,9 @@ impl List {
         entries.any(|entry| !entry.is_allow && entry.kinds(operation) != 0)
     }
 
-    /// What it grants of a subscription at one of these `levels`. A deny of only a part is left to
-    /// [`Self::deliver`], and so is everything if the parts are too many.
+    /// Returns the part of a subscription that the list grants at one of the QoS `levels`. A
+    /// partial deny is left to [`Self::deliver`], and so is the whole decision if there are too
+    /// many parts.
     pub(super) fn subscribe(&self, asked: &str, mut levels: u8) -> Granted {
         let (mut filters, mut bytes) = (Vec::new(), 0);
         let finally = |filters| Granted {

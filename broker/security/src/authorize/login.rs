@@ -1,4 +1,5 @@
-//! Where the rules of a login stand among the ACLs: after a stored Deny, and before a stored Allow. Pure.
+//! Combines the rules of a login with the stored ACLs. A login's rules rank after a stored Deny,
+//! and before a stored Allow.
 
 use std::borrow::Cow;
 
@@ -18,7 +19,8 @@ use crate::Operation::{self, Read, Write};
 // === impl MqttRights ===
 
 impl MqttRights {
-    /// These rights for publishes of one kind. Without this, a publish is allowed only if every kind is.
+    /// Restricts these rights to publishes of one kind. By default, a publish is allowed only if
+    /// every kind is.
     #[must_use]
     pub fn of_publishes(mut self, kind: PublishKind) -> Self {
         self.publish_kind = kind;
@@ -34,7 +36,7 @@ impl MqttRights {
         }
     }
 
-    /// As [`Self::may_write`] of [`Self::for_publish`], without a copy.
+    /// Like [`Self::may_write`] on [`Self::for_publish`], without a copy.
     #[inline]
     pub fn may_publish(&self, topic: &str, stored_in: &str, kind: PublishKind) -> bool {
         let listed = |list: &List| list.publish(topic, kind);
@@ -49,8 +51,8 @@ impl MqttRights {
         self.record_by(Read, topic, stored_in, listed).is_allowed()
     }
 
-    /// What is granted of a subscription at `qos`, as by [`Self::narrow`] or in a `group` by
-    /// [`Self::may_share`].
+    /// Returns the granted filters of a subscription at `qos`. [`Self::narrow`] decides for an
+    /// ordinary subscription, and [`Self::may_share`] for one in a `group`.
     pub fn grant(&self, filter: &str, group: Option<&str>, qos: QoS) -> Vec<String> {
         match group {
             Some(group) if self.may_share_at(group, filter, list::only(qos)) => {
@@ -66,8 +68,9 @@ impl MqttRights {
         self.list.as_deref().is_some_and(List::depends_on_qos)
     }
 
-    /// What a retained or delayed message keeps of its publisher's login, for later checks of its Write:
-    /// the roles, whether the list has allowed it, and whether the login is the service's.
+    /// Returns the part of the publisher's login that a retained or delayed message stores for
+    /// later checks of Write: the roles, whether the list allowed the publish, and whether the
+    /// login came from the service.
     pub fn retained_note(&self, topic: &str, kind: PublishKind) -> Option<LoginRights> {
         let login = self.rights.login()?;
         let listed = self
@@ -83,10 +86,12 @@ impl MqttRights {
         (note.is_of_service || note.has_any()).then_some(note)
     }
 
-    /// What the list grants of a subscription that no stored Deny covers, with what the `stored` Allows add.
+    /// The filters that the list and the `stored` Allows grant of a subscription that no stored
+    /// Deny covers.
     pub(super) fn listed_filters(
         list: &List,
-        (asked, levels): (&str, u8),
+        asked: &str,
+        levels: u8,
         stored: impl FnOnce() -> Vec<String>,
     ) -> Vec<String> {
         let mut granted = list.subscribe(asked, levels);
@@ -96,8 +101,9 @@ impl MqttRights {
         filter::without_covered(granted.filters)
     }
 
-    /// What the list says of a shared subscription that no stored Deny touches. A member takes
-    /// messages away from the others, so an allowed filter still needs the right to the group.
+    /// The list's verdict on a shared subscription that no stored Deny overlaps. A member takes
+    /// messages away from the other members, so an allowed filter still needs the right to the
+    /// group.
     pub(super) fn listed_share(&self, group: &str, asked: &str, levels: u8) -> Option<Verdict<'_>> {
         let outcome = self.list.as_ref()?.whole(Read, asked, levels);
         Some(match outcome.for_any()? {
@@ -110,7 +116,8 @@ impl MqttRights {
 // === impl Rights ===
 
 impl Rights {
-    /// The login's list; `None` if it has none, or if no rule binds the subject.
+    /// Compiles the login's list. Returns `None` if the login has no list, or the subject is a
+    /// super user.
     pub(super) fn list(&self, client_id: Option<&str>) -> Option<List> {
         let login = self.login().filter(|login| login.has_list())?;
         // An empty name fills no placeholder.
@@ -123,8 +130,8 @@ impl Rights {
         (!self.is_super_user).then(|| List::compile(login, user, client_id))
     }
 
-    /// Whether the list could deny some record of a Kafka topic. Like a filter Deny, that closes it over
-    /// Kafka, where the list allows nothing.
+    /// Whether the list could deny some record of a Kafka topic. Like a filter Deny, that closes
+    /// the topic over Kafka, where the list never allows anything.
     pub(super) fn is_closed_by_list(
         &self,
         routing: &Routing,
@@ -136,7 +143,7 @@ impl Rights {
             Write => PublishKind::UNKNOWN.0,
             _ => return false,
         };
-        // A Kafka client chooses its id anew with each request.
+        // A Kafka client may choose another id with each request.
         let Some(list) = self.list(None) else {
             return false;
         };

@@ -1,22 +1,23 @@
-//! A persistent map with text keys: a clone is cheap, and an edit copies only its own path.
+//! A persistent map with text keys: a clone is cheap, and an edit copies only the path to the
+//! entry.
 //!
-//! Most maps of a rule set have one or two entries, and a few have thousands. This one is a short
-//! list until it grows, so small maps cost little memory and no hashing.
+//! Most maps of a rule set have one or two entries, and a few have thousands. So a map starts as a
+//! short list, which costs little memory and no hashing, and becomes a hash trie as it grows.
 
 use std::sync::Arc;
 
-/// Entries of a list before it is split.
+/// The maximum number of entries in a list before the list is split.
 const LIST_MAX: usize = 8;
-/// Bits of the hash that select a child.
+/// The number of hash bits that select a child.
 const BITS: u32 = 4;
 const CHILDREN: usize = 1 << BITS;
 
-/// A value that is removed from its map once it holds nothing.
+/// A value that is removed from the map once it is empty.
 pub(super) trait Container: Clone + Default {
     fn is_empty(&self) -> bool;
 }
 
-/// A hash trie. Its order is arbitrary, but the same for the same edits.
+/// A hash trie. The iteration order is arbitrary, but the same for the same edits.
 #[derive(Debug, Clone)]
 pub(super) enum Map<V> {
     List(Vec<(Arc<str>, Arc<V>)>),
@@ -100,8 +101,8 @@ fn slot(hash: u64, depth: u32) -> usize {
     (hash >> (depth * BITS)) as usize % CHILDREN
 }
 
-/// FNV-1a, with the high bits folded into the low ones. Only those who may change ACLs choose the
-/// keys, so it needs no secret.
+/// FNV-1a, with the high bits folded into the low bits. Only users who may change ACLs choose the
+/// keys, so the hash needs no secret.
 fn hash(key: &str) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     let hash = key.bytes().fold(0xcbf2_9ce4_8422_2325, step);

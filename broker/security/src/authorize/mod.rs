@@ -10,14 +10,14 @@
 //!
 //! The rules that come with a login ([`list`], [`login`]) stand between these two columns.
 //!
-//! No ACL binds a super user, so those who may change ACLs cannot lock one out.
+//! No ACL applies to a super user, so a user who may change ACLs cannot lock a super user out.
 //!
 //! ```text
-//! Image ─► State ─┬─ RuleSet ─► PrincipalRules (NameIndex, FilterTrie) ─► Rights ─┬─► kafka
-//!                 └─ Routing ─────────────────────────────────────────────────────┴─► MqttRights
+//! Image ─► CompiledAcls ─┬─ RuleSet ─► PrincipalRules (NameIndex, FilterTrie) ─► Rights ─┬─► kafka
+//!                        └─ Routing ─────────────────────────────────────────────────────┴─► MqttRights
 //! ```
 //!
-//! Everything but [`Authorizer`] is pure and immutable. The authorizer swaps the `State` when the
+//! Everything but [`Authorizer`] is pure and immutable. The authorizer swaps the `CompiledAcls` when the
 //! metadata changes, at a cost that depends on the change and not on the number of ACLs.
 
 mod acl;
@@ -68,34 +68,35 @@ pub use self::{
     list::PublishKind,
     mqtt::MqttRights,
 };
-use self::{rights::Rights, state::State};
+use self::{rights::Rights, state::CompiledAcls};
 use crate::{Acl, Audit, Operation, ResourceType, UserId, Users, super_users::is_super_user};
 
-/// Whose rights are asked for.
+/// The client whose rights are checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subject {
-    /// The user.
     pub principal: Principal,
-    /// `None`: hosts are ignored (an Allow for any one host counts, a Deny only with `*`).
+    /// The client's address. With `None`, hosts are ignored: an Allow for any host counts, and a
+    /// Deny only with `*`.
     pub host: Option<IpAddr>,
-    /// For `%c`. `None`: unknown, so an Allow reads `+` and a Deny with `%c` matches nothing.
+    /// The value of `%c`. With `None`, an Allow reads `%c` as `+`, and a Deny with `%c` matches
+    /// nothing.
     pub client_id: Option<Arc<str>>,
-    /// The rules and roles that came with its login.
+    /// The rules and roles that came with the login.
     pub login_rights: Option<Arc<LoginRights>>,
-    /// The stored user that has logged in. `None`: the one that has the name now.
+    /// The stored user that has logged in. `None` means the user that currently has the name.
     pub user_id: Option<UserId>,
 }
 
-/// Decides by the ACLs, and changes them. Cheap to clone.
+/// Makes decisions by the ACLs, and changes the ACLs. Cheap to clone.
 #[derive(Clone)]
-pub struct Authorizer(Arc<Shared>);
+pub struct Authorizer(Arc<AuthorizerShared>);
 
-struct Shared {
+struct AuthorizerShared {
     core: Arc<Core>,
     users: Users,
     audit: Audit,
-    state: ArcSwap<State>,
-    /// The version of `state`, stored after it.
+    state: ArcSwap<CompiledAcls>,
+    /// The version of `state`, which is stored after `state`.
     state_version: AtomicU64,
     /// Held while the next state is compiled.
     refreshing: Mutex<()>,
@@ -105,7 +106,7 @@ struct Shared {
 // === impl Subject ===
 
 impl Subject {
-    /// The caller, with its address and client id.
+    /// The subject for `caller`, including the address and client id.
     pub fn of(caller: &Caller) -> Self {
         Self {
             principal: caller.principal.clone(),
@@ -117,9 +118,9 @@ impl Subject {
     }
 }
 
-// === impl Shared ===
+// === impl AuthorizerShared ===
 
-impl Authorize for Shared {
+impl Authorize for AuthorizerShared {
     fn allows(
         self: Arc<Self>,
         caller: &Caller,
@@ -139,7 +140,7 @@ impl Authorize for Shared {
 impl Authorizer {
     /// Compiles the present ACLs, and follows the metadata until the node stops.
     pub(crate) fn start(core: &Arc<Core>, users: &Users, audit: &Audit) -> Self {
-        let this = Self(Arc::new(Shared {
+        let this = Self(Arc::new(AuthorizerShared {
             core: core.clone(),
             users: users.clone(),
             audit: audit.clone(),
@@ -149,25 +150,28 @@ impl Authorizer {
             changes: watch::channel(0).0,
         }));
         this.refresh();
-        set_authorizer(core, Arc::<Shared>::downgrade(&this.0));
+        set_authorizer(core, Arc::<AuthorizerShared>::downgrade(&this.0));
         core.spawn("authorizer", this.clone().follow());
         this
     }
 
-    /// Over Kafka or admin HTTP, with Kafka's implied operations, filter Denies that close a topic,
-    /// and the protection of `__mqtt_*` and `__mainstem_users`. A denial is audited and counted.
+    /// Whether an operation over Kafka or admin HTTP is allowed. A denial is audited and counted.
+    ///
+    /// The check includes Kafka's implied operations, filter Denies that close a topic, and the
+    /// protection of `__mqtt_*` and `__mainstem_users`.
     pub fn authorize(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) -> bool {
         let rights = self.0.core.rights(caller);
         rights.check(operation, resource).is_ok()
     }
 
-    /// The same without audit: for filtering lists and for a first try.
+    /// Like [`Self::authorize`] without an audit, for filtering lists and for a first attempt.
     pub fn allows(&self, caller: &Caller, operation: Operation, resource: Resource<'_>) -> bool {
         if let Resource::Topic(name) = resource
             && (name == OVERFLOW_TOPIC
                 || !self.0.core.image().mqtt_routes.to_topic(name).is_empty())
         {
-            // The first record of a level or a route can arrive there before the task has seen it.
+            // The first record of a level or a route can reach this topic before the background
+            // task has seen the metadata change.
             self.refresh();
         }
         let state = self.0.state.load();
@@ -193,26 +197,30 @@ impl Authorizer {
         allowed.fold(0, |bits, operation| bits | (1 << operation.code()))
     }
 
-    /// Whether it is the bootstrap user or one of `super.users`.
+    /// Whether `principal` is the bootstrap user or one of `super.users`.
     pub fn is_super_user(&self, principal: &Principal) -> bool {
         is_super_user(&self.0.core.config.security, principal.name())
     }
 
-    /// Moves when ACLs or roles change, and with routes that can change a decision over MQTT: two
-    /// atomic loads. It has moved when `create_acls`, `delete_acls` or a change of roles returns on
-    /// this node.
+    /// A number that grows when ACLs or roles change, and with routes that can change a decision
+    /// over MQTT. Reading it costs two atomic loads.
+    ///
+    /// The number has already grown when `create_acls`, `delete_acls` or a change of roles returns
+    /// on this node.
     pub fn version(&self) -> u64 {
         self.0.state_version.load(Ordering::Acquire) + self.0.users.version()
     }
 
-    /// Wakes after [`Self::version`] has moved.
+    /// Returns a receiver that wakes after [`Self::version`] has changed.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.0.changes.subscribe()
     }
 
-    /// The subject's present rules. It costs a lookup for the user and each role, and copies no rule.
+    /// Returns the subject's current rules. This costs a lookup for the user and for each role, and
+    /// copies no rule.
     pub fn mqtt_rights(&self, subject: &Subject) -> MqttRights {
-        // The version first: rules that are newer than it are only compiled once more.
+        // The version is read first. Rules that are newer than the version are only compiled once
+        // more.
         let version = self.version();
         let state = self.0.state.load();
         let rights = self.rights(&state, subject.clone());
@@ -227,23 +235,24 @@ impl Authorizer {
         kafka::topics_closed_by(&self.0.state.load().routing, acl)
     }
 
-    fn rights(&self, state: &State, subject: Subject) -> Rights {
+    fn rights(&self, state: &CompiledAcls, subject: Subject) -> Rights {
         let (principal, id) = (subject.principal.clone(), subject.user_id);
         let (users, name) = (&self.0.users, principal.name());
         let roles = || users.roles_of(name, id);
         let rights = Rights::new(&state.rules, subject, self.is_super_user(&principal), roles);
-        // Read after the roles, which are gone with their Denies once the user is.
+        // The removal is checked after the roles are read, because a removed user loses the roles
+        // and their Denies.
         match id.is_some_and(|id| users.is_removed(name, id)) {
             true => rights.of_removed_user(),
             false => rights,
         }
     }
 
-    /// Brings the state up to the present image.
+    /// Updates the compiled state to the current image.
     pub fn refresh(&self) {
-        let Shared { core, state, .. } = &*self.0;
+        let AuthorizerShared { core, state, .. } = &*self.0;
         let is_current = || {
-            // The version is stored last, and belongs to the refresh.
+            // The version is stored last, so a refresh is complete only when the version matches.
             let held = state.load();
             Arc::ptr_eq(&held.image, &core.image())
                 && held.version == self.0.state_version.load(Ordering::Acquire)

@@ -1,4 +1,4 @@
-//! Decisions over MQTT. Pure.
+//! Decides on operations over MQTT, without I/O.
 
 use std::sync::Arc;
 
@@ -22,21 +22,23 @@ use crate::{
     ResourceType::{Cluster, Group, Topic},
 };
 
-/// One subject's rules over MQTT at one version: immutable, Send + Sync, pure. Nothing here audits.
-/// `topic` is the MQTT topic, `stored_in` the name of the Kafka topic of its record. No method that
-/// returns `bool` for a topic allocates, except for an alias of presence.
+/// One subject's rules over MQTT at one version. The value is immutable, and no method audits or
+/// does I/O.
+///
+/// In the methods, `topic` is the MQTT topic, and `stored_in` is the Kafka topic of its record. No
+/// method that returns `bool` for a topic allocates, except for an alias of presence.
 #[derive(Debug, Clone)]
 pub struct MqttRights {
     version: u64,
     pub(super) rights: Rights,
-    /// The rules of its login.
+    /// The rules of the subject's login.
     pub(super) list: Option<Arc<List>>,
-    /// What the list takes a publish for.
+    /// The kind of publish that the login's rules are checked for.
     pub(super) publish_kind: PublishKind,
     routing: Arc<Routing>,
-    /// Whether what no rule denies is allowed.
+    /// Whether everything that no rule denies is allowed.
     is_open: bool,
-    /// Whether a subscription is granted whatever the subject may read of it.
+    /// Whether a subscription is granted regardless of the topics that the subject may read.
     grants_any_filter: bool,
     /// Whether the subject's own filter Allows override the filter Denies of `User:*`.
     has_exceptions: bool,
@@ -67,19 +69,20 @@ impl MqttRights {
         }
     }
 
-    /// These rights without what the `mqtt.allow.*` keys add, which is for MQTT clients only.
+    /// Returns these rights without the effect of the `mqtt.allow.*` keys, which apply only to MQTT
+    /// clients.
     #[must_use]
     pub fn by_acls_alone(self) -> Self {
         Self::new(self.version, self.rights, self.routing)
     }
 
-    /// The `Authorizer::version` that it was compiled at.
+    /// The `Authorizer::version` at which the rights were compiled.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// Whether every method is known to give what it gives on `other`: the version has moved because
-    /// of somebody else's rules. It compares a few pointers.
+    /// Whether every method is known to give the same result as on `other`, as when only another
+    /// principal's rules have changed. This compares a few pointers.
     pub fn decides_like(&self, other: &Self) -> bool {
         self.rights.is_same(&other.rights)
             && (Arc::ptr_eq(&self.routing, &other.routing)
@@ -91,18 +94,18 @@ impl MqttRights {
         self.record(Write, topic, Some(stored_in)).is_allowed()
     }
 
-    /// Whether a publish to `topic`, which it may write, may also create `stored_in`.
+    /// Whether an allowed publish to `topic` may also create `stored_in`.
     pub fn may_create(&self, topic: &str, stored_in: &str) -> bool {
         self.create(topic, stored_in).is_allowed()
     }
 
-    /// `stored_in` is `None` for `$SYS`.
+    /// Whether the subject may read `topic`. `stored_in` is `None` for `$SYS`.
     pub fn may_read(&self, topic: &str, stored_in: Option<&str>) -> bool {
         self.record(Read, topic, stored_in).is_allowed()
     }
 
-    /// Whether listings may name a topic or a filter: the subject may read or write it, or describe
-    /// `stored_in` with no filter Deny against reading it.
+    /// Whether listings may show a topic or filter. The subject must be allowed to read or write
+    /// the topic, or to describe `stored_in` with no filter Deny against reading the topic.
     pub fn may_describe(&self, topic: &str, stored_in: Option<&str>) -> bool {
         let may = |operation| self.record(operation, topic, stored_in).is_allowed();
         let levels = split_first_level(topic);
@@ -116,15 +119,18 @@ impl MqttRights {
         may(Read) || may(Write) || (may(Describe) && !is_denied())
     }
 
-    /// Whether no rule binds the subject.
+    /// Whether the subject is a super user, to whom no rule applies.
     pub fn is_super_user(&self) -> bool {
         self.rights.is_super_user
     }
 
-    /// What goes into the trie for a subscription: its intersection with the Allows, without filters
-    /// that another one covers (they may still overlap). Empty: denied. A super user gets `[filter]`,
-    /// and so does a subject whose Allows are too many or cannot be written as filters. With
-    /// `mqtt.allow.denied.subscription` so does one that may read nothing of it.
+    /// Returns the filters to put into the trie for a subscription. An empty result means that the
+    /// subscription is denied.
+    ///
+    /// The result is the intersection of `filter` with the Allows, without filters that another one
+    /// covers. The filters may still overlap. A super user gets `[filter]`, and so does a subject
+    /// whose Allows are too many or cannot be written as filters. With
+    /// `mqtt.allow.denied.subscription`, so does a subject that may read no topic of the filter.
     pub fn narrow(&self, filter: &str) -> Vec<String> {
         self.narrow_at(filter, ANY_QOS)
     }
@@ -134,7 +140,7 @@ impl MqttRights {
         let granted = match &self.list {
             None => stored(),
             Some(_) if self.deny_covering(filter).is_some() => Vec::new(),
-            Some(list) => Self::listed_filters(list, (filter, levels), stored),
+            Some(list) => Self::listed_filters(list, filter, levels, stored),
         };
         match granted.is_empty() && self.grants_any_filter {
             true => vec![filter.to_owned()],
@@ -142,7 +148,7 @@ impl MqttRights {
         }
     }
 
-    /// `$share/group/filter`.
+    /// Whether the subject may subscribe to `$share/group/filter`.
     pub fn may_share(&self, group: &str, filter: &str) -> bool {
         self.may_share_at(group, filter, ANY_QOS)
     }
@@ -155,7 +161,7 @@ impl MqttRights {
         verdict.is_allowed()
     }
 
-    /// What holds where no rule decides.
+    /// The verdict if no rule decides.
     pub(super) fn without_rule(&self) -> Verdict<'static> {
         match (self.rights.is_super_user, self.is_open) {
             (true, _) => Verdict::SuperUser,
@@ -183,7 +189,8 @@ impl MqttRights {
         })
     }
 
-    /// `listed` asks the login's list, if there is one and no stored Deny decides.
+    /// Decides on one record. `listed` asks the login's list, and is called only if there is a list
+    /// and no stored Deny decides.
     pub(super) fn record_by(
         &self,
         operation: Operation,
@@ -217,7 +224,7 @@ impl MqttRights {
         {
             return Verdict::Login(is_allowed);
         }
-        // Without a rule of its own, an alias is denied for every reason for which its own name is.
+        // An alias without a rule of its own is denied whenever the record's own name is.
         if let Some(verdict) = of_own_name
             && !verdict.is_allowed()
             && first.is_none()
@@ -233,8 +240,9 @@ impl MqttRights {
         self.verdict(rule)
     }
 
-    /// An Allow that overrides the filter Deny `deny` for some topic of `asked`. The rules of `User:*`
-    /// are searched last, so if `deny` is one of them, the subject has no such Deny of its own.
+    /// Finds an Allow that overrides the filter Deny `deny` for some topic of `asked`. The rules of
+    /// `User:*` are searched last, so if `deny` is for `User:*`, the subject has no such Deny of
+    /// its own.
     fn exception(&self, deny: &Rule, operation: Operation, asked: &str) -> Option<&Rule> {
         if !self.has_exceptions || !deny.is_for_everyone() {
             return None;
@@ -264,14 +272,15 @@ impl MqttRights {
         self.verdict(rule)
     }
 
-    /// A stored Deny of all of a subscription.
+    /// Finds a stored Deny that covers the whole subscription.
     fn deny_covering(&self, asked: &str) -> Option<&Rule> {
         let deny = self.filter_rule(Deny, asked, filter::covers);
         let deny = deny.filter(|deny| self.exception(deny, Read, asked).is_none());
         deny.or_else(|| self.topic_denies_covering(asked))
     }
 
-    /// By the stored ACLs: the deciding rule, if one decides, and the narrowed filters.
+    /// Decides on a subscription by the stored ACLs. Returns the deciding rule, if any, and the
+    /// narrowed filters.
     pub(super) fn subscribe(&self, asked: &str) -> (Option<Rule>, Vec<String>) {
         if self.rights.is_super_user {
             return (None, vec![asked.to_owned()]);
@@ -308,7 +317,8 @@ impl MqttRights {
             self.rights
                 .on_filter(Allow, Read, split_first_level(asked), add);
         }
-        // The level may be routed there at any moment, before the subscription is narrowed again.
+        // The level may be routed to the overflow topic at any moment, before the subscription is
+        // narrowed again.
         narrowing.is_whole |= level != SYS && self.open_topic(OVERFLOW_TOPIC).is_some();
         narrowing.finish()
     }
@@ -340,7 +350,7 @@ impl MqttRights {
         }))
     }
 
-    /// What denies, under `$presence`, a record that has an alias in `asked`.
+    /// Finds a denial under `$presence` of a record that has an alias in `asked`.
     fn denial_behind_alias(&self, asked: &str) -> Option<Verdict<'_>> {
         if presence::is_name(asked) || !self.routing.overlaps_presence(asked) {
             return None;
@@ -353,20 +363,22 @@ impl MqttRights {
         (stored.map(Verdict::Rule)).or_else(|| listed.then_some(Verdict::Login(false)))
     }
 
-    /// Whether every topic of `asked` is readable: one Allow covers it, and no Deny overlaps it.
+    /// Decides whether every topic of `asked` is readable: one Allow must cover the filter, and no
+    /// Deny may overlap it.
     pub(super) fn read_all(&self, asked: &str) -> Verdict<'_> {
         if self.rights.is_super_user {
             return Verdict::SuperUser;
         }
         let allow = self.filter_rule(Allow, asked, filter::covers);
-        let is_exception = self.has_exceptions && allow.is_some_and(|it| !it.is_for_everyone());
+        let is_exception =
+            self.has_exceptions && allow.is_some_and(|allow| !allow.is_for_everyone());
         let deny = self.filter_rule(Deny, asked, filter::overlaps);
         let deny = deny.filter(|deny| !(is_exception && deny.is_for_everyone()));
         let rule = deny.or_else(|| self.topic_denies_overlapping(asked));
         self.verdict(rule.or(allow).or_else(|| self.topic_allows_covering(asked)))
     }
 
-    /// The right to a share group, whatever its filter is.
+    /// Decides on the right to join a shared subscription's group, regardless of the filter.
     pub(super) fn join(&self, group: &str) -> Verdict<'_> {
         let group = format!("{FILTER_PREFIX}{group}");
         let on_group = |permission| self.rights.on(permission, Read, Group, &group);
@@ -402,7 +414,7 @@ impl MqttRights {
         rule.filter(|_| has_own_topic_name(level))
     }
 
-    /// The Allow on a Kafka topic that is not denied.
+    /// The Allow on the Kafka topic `name`, unless the topic is also denied.
     fn open_topic(&self, name: &str) -> Option<&Rule> {
         let allow = self.topic_rule(Allow, name)?;
         self.topic_rule(Deny, name).is_none().then_some(allow)
@@ -458,7 +470,7 @@ impl MqttRights {
         allow
     }
 
-    /// An Allow on the topic of a route counts as the route's filter.
+    /// Adds the Allows on the topics of routes. Each counts as an Allow on the route's filter.
     fn add_route_allows(&self, narrowing: &mut Narrowing<'_>) {
         for route in self.routing.routes_of(narrowing.asked) {
             if narrowing.is_whole {
@@ -483,7 +495,7 @@ impl MqttRights {
         match self.routing.placement(level) {
             Placement::Undecided | Placement::Own => own(),
             Placement::Moved | Placement::Both => overflow().and(own()),
-            // Its own topic may still be created.
+            // The level's own Kafka topic may still be created.
             Placement::Overflow if self.own_topic_rule(Allow, level).is_some() => {
                 overflow().and(own())
             }
@@ -519,7 +531,8 @@ impl MqttRights {
         }
     }
 
-    /// An Allow on K counts as `K/#` whether or not K exists.
+    /// Adds the topic Allows for the first level. An Allow on K counts as `K/#`, whether or not K
+    /// exists.
     fn add_topic_allows(&self, level: &str, narrowing: &mut Narrowing<'_>) {
         if filter::is_wildcard(level) {
             self.rights.on_any(Allow, Read, Topic, |allow| {

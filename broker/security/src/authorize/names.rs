@@ -9,16 +9,17 @@ use super::{
 };
 use crate::{PatternType, Permission};
 
-/// A lookup costs one probe for the name, and one for each length that a prefix has.
+/// An index of rules by resource name. A lookup costs one probe for the name, and one for each
+/// distinct prefix length.
 #[derive(Debug, Clone, Default)]
 pub(super) struct NameIndex {
     /// The rules on `*`.
     wildcard: Rules,
     literal: Map<Rules>,
     prefixed: Map<Rules>,
-    /// The number of prefixed rules by the length of their prefix.
+    /// The number of prefixed rules for each prefix length.
     prefix_lengths: BTreeMap<usize, u32>,
-    /// The number of Denies. Most principals have none, and skip that lookup.
+    /// The number of Denies. Most principals have none, and skip the lookup of a Deny.
     denies: u32,
 }
 
@@ -47,7 +48,7 @@ impl NameIndex {
         self.wildcard.is_empty() && !self.has_names()
     }
 
-    /// Whether it has rules other than those on `*`.
+    /// Whether the index has rules other than the rules on `*`.
     pub(super) fn has_names(&self) -> bool {
         !self.literal.is_empty() || !self.prefixed.is_empty()
     }
@@ -78,7 +79,7 @@ impl NameIndex {
         prefixed.or_else(|| self.wildcard.find(permission, request))
     }
 
-    /// A rule that `accept` takes, whatever its name. It is offered one rule for each pattern.
+    /// Finds a rule on any name that `accept` takes. `accept` is offered one rule for each pattern.
     pub(super) fn find(
         &self,
         permission: Permission,

@@ -1,4 +1,4 @@
-//! Narrows a subscription to what the Allows grant of it. Pure.
+//! Narrows a subscription's filter to the part that the Allows grant.
 
 use std::collections::BTreeSet;
 
@@ -6,9 +6,10 @@ use mainstem_broker_mapping::filter;
 
 use super::rule::Rule;
 
-/// Filters that one subscription is narrowed to. Beyond them it keeps the filter that was asked for.
+/// The maximum number of filters that one subscription is narrowed to. Above this limit, the
+/// subscription keeps the requested filter.
 pub(super) const NARROWED_FILTERS_MAX: usize = 256;
-/// The same for their bytes together.
+/// Like [`NARROWED_FILTERS_MAX`], for the total length of the filters.
 pub(super) const NARROWED_BYTES_MAX: usize = 32 * 1024;
 
 /// The intersections of a subscription's filter with the Allows.
@@ -35,7 +36,8 @@ impl<'a> Narrowing<'a> {
         }
     }
 
-    /// Adds what `allow` allows. Returns whether further Allows can change nothing.
+    /// Adds the part of the subscription that `allow` grants through the filter `allowed`. Returns
+    /// whether further Allows can change nothing.
     pub(super) fn add(&mut self, allow: &Rule, allowed: &str) -> bool {
         let Some(common) = filter::intersection(self.asked, allowed) else {
             return false;

@@ -1,4 +1,5 @@
-//! The rules that bind one subject, and the lookups that both protocols' decisions are made of. Pure.
+//! The rules that apply to one subject, and the lookups from which the decisions of both protocols
+//! are built.
 
 use std::sync::Arc;
 
@@ -22,16 +23,16 @@ pub(super) enum Verdict<'a> {
     Rule(&'a Rule),
     /// This filter Deny closes the topic over Kafka.
     Closed(&'a Rule),
-    /// The rules of the login allow or deny it.
+    /// The rules of the login decide. True means allowed.
     Login(bool),
     /// No ACL opens this internal topic.
     Protected,
-    /// No rule denies it, and `mqtt.allow.without.acl` is set.
+    /// No rule denies the operation, and `mqtt.allow.without.acl` is set.
     Open,
     NoRule,
 }
 
-/// It shares all rules with the rule set, and holds no copy of any.
+/// The rules that apply to one subject. The rules are shared with the rule set, and are not copied.
 #[derive(Debug, Clone)]
 pub(super) struct Rights {
     subject: Subject,
@@ -39,7 +40,7 @@ pub(super) struct Rights {
     pub(super) is_removed: bool,
     is_user_safe: bool,
     is_client_safe: bool,
-    /// Those of the user, its roles and `User:*`; none for a super user.
+    /// The rules of the user, of the user's roles and of `User:*`. Empty for a super user.
     parts: Box<[Arc<PrincipalRules>]>,
 }
 
@@ -74,7 +75,8 @@ impl Rights {
         let roles = || {
             match subject.login_rights.as_deref() {
                 None => roles(),
-                // A user that was stored under its name since has not logged in here.
+                // A stored user that has since taken the name is a different user, whose roles do
+                // not apply.
                 Some(login) if login.is_of_service => login.roles.clone(),
                 Some(login) => roles()
                     .into_iter()
@@ -95,7 +97,7 @@ impl Rights {
         }
     }
 
-    /// What is left to a connection between the removal of its user and its own end: no rule allows anything.
+    /// Removes all rights, for a connection whose user is removed and that has yet to close.
     pub(super) fn of_removed_user(mut self) -> Self {
         self.subject.login_rights = None;
         self.parts = Box::default();
@@ -111,7 +113,8 @@ impl Rights {
         self.subject.login_rights.as_deref()
     }
 
-    /// Whether both are the same subject with the same rules. It compares addresses, not rules.
+    /// Whether both values have the same subject and the same rules. This compares pointers, not
+    /// the rules' contents.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         let mut pairs = self.parts.iter().zip(&other.parts);
         self.subject == other.subject
@@ -172,7 +175,8 @@ impl Rights {
             .find_map(|names| names.find(permission, request, &mut accept))
     }
 
-    /// A filter rule that `accept` takes, of those that overlap the filter of `level` and `rest`.
+    /// Finds a filter rule that overlaps the filter made of `level` and `rest`, and that `accept`
+    /// takes.
     pub(super) fn on_filter(
         &self,
         permission: Permission,
@@ -192,7 +196,8 @@ impl Rights {
         tries.find_map(|trie| search.run(trie, level, rest))
     }
 
-    /// An unsafe value never gains anything: an Allow matches nothing, and a Deny reads `+`.
+    /// The values of the placeholders. An unsafe value never grants more: an Allow matches nothing,
+    /// and a Deny reads it as `+`.
     pub(super) fn values(&self, permission: Permission) -> Values<'_> {
         let (if_unsafe, if_unknown) = match permission {
             Permission::Allow => (Value::Nothing, Value::Any),

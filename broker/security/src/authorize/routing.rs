@@ -1,8 +1,10 @@
-//! Which Kafka topics can hold the records of a first level, as far as rules depend on it. Pure.
+//! Tracks the Kafka topics that can hold the records of each first level, because topic rules apply
+//! through those topics.
 //!
-//! A record in a Kafka topic K has the first level K, whatever its key and headers say. The exceptions
-//! are the overflow topic, which can hold any level that is, was or will be sent there, and the topics
-//! of routes, which also hold what their filters match, after a removal too.
+//! A record in a Kafka topic K has the first level K, regardless of key and headers. There are two
+//! exceptions. The overflow topic can hold any level that is, was or will be sent there. The topic
+//! of a route also holds the MQTT topics that the route's filter matches, even after the route's
+//! removal.
 
 use std::sync::Arc;
 
@@ -18,21 +20,24 @@ use mainstem_metadata::{
 
 /// The first level of the broker's statistics.
 pub(super) const SYS: &str = "$SYS";
-/// What follows `$SYS` in the state topics of bridges, the only ones of it that are stored.
+/// The filter after `$SYS` for the state topics of bridges, which are the only stored topics under
+/// `$SYS`.
 const BRIDGE_STATES: &str = "broker/connection/+/+/#";
 
-/// Where the records of a first level are.
+/// The Kafka topics that hold the records of a first level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Placement {
-    /// Nowhere yet. The first publish creates its topic, unless a limit is reached by then.
+    /// No topic yet. The first publish creates the level's topic, unless a limit is reached by
+    /// then.
     Undecided,
-    /// In the topic of its name.
+    /// The topic with the level's name.
     Own,
-    /// In the topic of its name; older ones may be in the overflow topic.
+    /// The topic with the level's name. Older records may be in the overflow topic.
     Moved,
-    /// In the overflow topic.
+    /// The overflow topic.
     Overflow,
-    /// Publishes are in the overflow topic, and Kafka producers' records in the topic of its name.
+    /// Publishes are in the overflow topic, and Kafka producers' records in the topic with the
+    /// level's name.
     Both,
 }
 
@@ -40,7 +45,7 @@ pub(super) enum Placement {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Routing {
     pub(super) levels: OrdMap<String, Placement>,
-    /// Those of `levels` that subscriptions treat differently from a level without an entry.
+    /// The entries of `levels` that subscriptions treat differently from a level without an entry.
     exceptions: OrdMap<String, Placement>,
     /// Whether publishes to a level without a topic go to the overflow topic.
     pub(super) is_full: bool,
@@ -67,18 +72,20 @@ impl Placement {
 // === impl Routing ===
 
 impl Routing {
-    /// The routing of `image`, given that this is the one of `before`. It looks only at the levels whose topic
-    /// or decision has changed. `access` gives a topic's `mqtt.access`.
+    /// Derives the routing of `image` from this routing, which must belong to `before`. Only the
+    /// levels whose topic or decision has changed are examined. `access` gives a topic's
+    /// `mqtt.access`.
     pub(super) fn advance(
         &self,
         before: &Image,
         image: &Image,
         access: impl Fn(&Topic) -> MqttAccess,
     ) -> Self {
-        // A route of the overflow topic's name marks that levels overflow before it is recorded.
+        // A route with the overflow topic's name marks that levels overflow before their own routes
+        // are recorded.
         let mark = image.routes.get(OVERFLOW_TOPIC);
         let is_full = mark.is_some() || image.routes.len() >= ROUTES_MAX;
-        // Every placement depends on these two.
+        // Every placement depends on `is_full` and the mark.
         let is_alike = is_full == self.is_full && mark == before.routes.get(OVERFLOW_TOPIC);
         let (mut next, changed) = match is_alike {
             true => (self.clone(), changed_levels(before, image)),
@@ -105,7 +112,7 @@ impl Routing {
         next
     }
 
-    /// The entry of `level` in `levels`.
+    /// Computes the entry of `level` in `levels`.
     fn decide(
         &self,
         image: &Image,
@@ -140,13 +147,14 @@ impl Routing {
         self.has_presence && (presence::is_name(asked) || filter::covers(presence::ALIASES, asked))
     }
 
-    /// Whether it has some of them.
+    /// Whether `mqtt.presence` has some topics of the filter `asked`.
     pub(super) fn overlaps_presence(&self, asked: &str) -> bool {
         self.has_presence
             && (presence::is_name(asked) || filter::overlaps(presence::ALIASES, asked))
     }
 
-    /// Whether subscriptions are decided alike. To them, an undecided level has its own topic.
+    /// Whether both routings decide subscriptions alike. For a subscription, an undecided level
+    /// counts as having its own topic.
     pub(super) fn decides_like(&self, other: &Self) -> bool {
         self.is_full == other.is_full
             && self.has_presence == other.has_presence
@@ -161,7 +169,8 @@ impl Routing {
         let all = self.routes.all().iter().map(|route| &**route);
         all.filter(move |&route| {
             let own = route.pattern.plain();
-            // Behind a route that covers `asked`, only a wider one has had its topics: before it was added.
+            // After a route that covers `asked`, only a wider route can have stored such topics,
+            // before the covering route was added.
             let is_reached = cover.is_none_or(|cover| cover != own && filter::covers(own, cover))
                 && mapping::shares_first_level(route, asked);
             if is_reached && cover.is_none() && route.is_active() && filter::covers(own, asked) {
@@ -171,13 +180,15 @@ impl Routing {
         })
     }
 
-    /// The active route that leaves no topic of `asked` to its first level's Kafka topic.
+    /// The active route that covers `asked`, so that no topic of `asked` goes to the first level's
+    /// Kafka topic.
     pub(super) fn route_covering(&self, asked: &str) -> Option<&MqttRoute> {
         let mut active = self.routes.active().map(|route| &**route);
         active.find(|route| filter::covers(route.pattern.plain(), asked))
     }
 
-    /// Whether the Kafka topics of its first level hold nothing of `asked`, not even older records.
+    /// Whether the Kafka topics of the filter's first level hold no record of `asked`, not even an
+    /// older one.
     pub(super) fn is_only_routed(&self, asked: &str) -> bool {
         self.route_covering(asked)
             .is_some_and(|route| !route.from_now)
@@ -216,7 +227,7 @@ fn changed_levels(before: &Image, image: &Image) -> Vec<String> {
     levels
 }
 
-/// Whether the records of a Kafka topic of this name would have it as their first level. Internal
+/// Whether the records of a Kafka topic called `name` have that name as the first level. Internal
 /// topics are never accessible over MQTT.
 pub(super) fn has_own_topic_name(name: &str) -> bool {
     is_legal_topic_name(name)

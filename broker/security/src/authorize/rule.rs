@@ -1,4 +1,4 @@
-//! One compiled ACL, and the list of those that share a resource.
+//! One compiled ACL, and the list of the ACLs that share a resource.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -13,7 +13,7 @@ pub(super) enum Change {
 }
 
 impl Change {
-    /// Keeps a count of rules.
+    /// Applies the change to a count of rules.
     pub(super) fn count(self, count: &mut u32) {
         match self {
             Self::Add => *count += 1,
@@ -22,33 +22,34 @@ impl Change {
     }
 }
 
-/// An ACL, with what every check reads of it beside the pointer.
+/// An ACL, with inline copies of the fields that every check reads.
 #[derive(Debug, Clone)]
 pub(super) struct Rule {
     pub(super) acl: Arc<Acl>,
     operation: Operation,
     permission: Permission,
-    /// `None`: every host.
+    /// `None` matches every host.
     host: Option<IpAddr>,
 }
 
-/// What is asked of a rule, apart from its principal and its resource.
+/// The operation and host to check against a rule.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Request {
     pub(super) operation: Operation,
-    /// `None`: an Allow for any one host counts, a Deny only if it is for all.
+    /// The client's address. With `None`, an Allow for any host counts, and a Deny only if it is
+    /// for all hosts.
     pub(super) host: Option<IpAddr>,
 }
 
-/// The rules of one principal on one resource pattern, in the order of their ACLs, so that every
-/// node names the same deciding rule.
+/// The rules of one principal on one resource pattern. They are sorted by ACL, so that every node
+/// names the same deciding rule.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Rules(Vec<Rule>);
 
 // === impl Rule ===
 
 impl Rule {
-    /// `None` for a host that no client can have.
+    /// Compiles an ACL. Returns `None` for a host that no client can have.
     pub(super) fn new(acl: &Arc<Acl>) -> Option<Self> {
         let host = match acl.host.as_str() {
             acl::WILDCARD => None,
@@ -66,7 +67,7 @@ impl Rule {
         self.permission == Permission::Allow
     }
 
-    /// Whether its principal is `User:*`.
+    /// Whether the rule's principal is `User:*`.
     pub(super) fn is_for_everyone(&self) -> bool {
         self.acl.principal.strip_prefix(acl::USER_PREFIX) == Some(acl::WILDCARD)
     }
@@ -76,7 +77,8 @@ impl Rule {
         acl::filter_of(&self.acl).unwrap_or_default()
     }
 
-    /// As in Kafka, an Allow also implies Describe or DescribeConfigs, and a Deny implies nothing.
+    /// Whether the rule concerns `operation`. As in Kafka, an Allow also implies Describe or
+    /// DescribeConfigs, and a Deny implies nothing.
     pub(super) fn is_about(&self, operation: Operation) -> bool {
         use Operation::{All, Alter, AlterConfigs, Delete, Describe, DescribeConfigs, Read, Write};
         match (self.operation, operation) {

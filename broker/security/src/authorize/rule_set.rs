@@ -1,5 +1,7 @@
-//! All ACLs, compiled and indexed by principal, then by resource. Pure and persistent: a clone is
-//! cheap, a change copies one path, and the rules of other principals keep their address.
+//! All ACLs, compiled and indexed by principal and then by resource.
+//!
+//! The set is a persistent data structure: a clone is cheap, a change copies one path, and the
+//! rules of other principals stay at the same address.
 
 use std::sync::Arc;
 
@@ -14,7 +16,7 @@ use crate::{Acl, Operation, Permission, ResourceType};
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct RuleSet {
-    /// By the user's name; `*` is everyone.
+    /// The rules by user name. `*` means every user.
     users: Map<PrincipalRules>,
     roles: Map<PrincipalRules>,
     /// The number of topic rules about Read that are not on `*`.
@@ -24,7 +26,8 @@ pub(super) struct RuleSet {
 /// The rules that name one principal.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PrincipalRules {
-    /// Filter rules are not among them, so they are never rules on a Kafka topic.
+    /// The rules by resource type. Filter rules are kept apart, so they never count as rules on a
+    /// Kafka topic.
     names: Vec<(ResourceType, NameIndex)>,
     allowed_filters: FilterTrie,
     denied_filters: FilterTrie,
@@ -33,8 +36,8 @@ pub(super) struct PrincipalRules {
 // === impl RuleSet ===
 
 impl RuleSet {
-    /// Adds an ACL that it does not have, or removes one that it has. An invalid one, which no API
-    /// stores, has no effect.
+    /// Adds an ACL that the set lacks, or removes one that the set has. An invalid ACL, which no
+    /// API stores, has no effect.
     pub(super) fn change(&mut self, change: Change, acl: &Arc<Acl>) {
         let Some(rule) = Rule::new(acl).filter(|_| acl::validate(acl).is_ok()) else {
             return;
@@ -56,7 +59,7 @@ impl RuleSet {
         self.named_topic_reads > 0
     }
 
-    /// The rules that bind a user. `roles` is called only if some rule names a role.
+    /// The rules that apply to a user. `roles` is called only if some rule names a role.
     pub(super) fn of(
         &self,
         user: &str,

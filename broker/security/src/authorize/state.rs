@@ -1,4 +1,4 @@
-//! What is compiled from one metadata image, and how it follows the next. Pure.
+//! The rules and routing compiled from one metadata image, and their update to the next image.
 
 use std::sync::Arc;
 
@@ -9,22 +9,22 @@ use mainstem_metadata::{Image, Topic};
 use super::{routing::Routing, rule::Change, rule_set::RuleSet};
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct State {
+pub(super) struct CompiledAcls {
     pub(super) image: Arc<Image>,
     pub(super) rules: RuleSet,
     pub(super) routing: Arc<Routing>,
     /// The oldest routing that decides subscriptions like `routing`. Connections share it.
     pub(super) subscription_routing: Arc<Routing>,
-    /// Moves when ACLs change, and when a change of routes can change a decision over MQTT.
+    /// Grows when ACLs change, and when a change of routes can change a decision over MQTT.
     pub(super) version: u64,
 }
 
-impl State {
+impl CompiledAcls {
     /// The state at a later image. `access` gives a topic's `mqtt.access`.
     pub(super) fn advance(&self, image: Arc<Image>, access: impl Fn(&Topic) -> MqttAccess) -> Self {
         let mut next = self.clone();
         let mut has_changed = false;
-        // The difference skips what the two sets share.
+        // The diff skips the parts that the two sets share.
         for item in self.image.security.acls.diff(&image.security.acls) {
             match item {
                 DiffItem::Add(acl) => next.rules.change(Change::Add, acl),

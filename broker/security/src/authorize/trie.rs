@@ -16,33 +16,33 @@ use super::{
 };
 use crate::{Operation, Permission};
 
-/// A node; the root stands for the trie. Its depth is at most `FILTER_LEVELS_MAX`.
+/// A node of the trie, or the whole trie at the root. The depth is at most `FILTER_LEVELS_MAX`.
 #[derive(Debug, Clone, Default)]
 pub(super) struct FilterTrie {
     /// The number of rules about Read here and below.
     reads: u32,
-    /// The same for Write.
+    /// The number of rules about Write here and below.
     writes: u32,
     /// The rules whose filter ends here.
     exact: Rules,
-    /// The rules whose filter goes on with `#`.
+    /// The rules whose filter continues with `#`.
     below: Rules,
     named: Map<Self>,
     /// The child for `+`.
     any: Option<Arc<Self>>,
     user: Option<Arc<Self>>,
     client: Option<Arc<Self>>,
-    /// The children for levels such as `dev-%u`. A search tries each.
+    /// The children for levels such as `dev-%u`. A search tries every such child.
     mixed: Map<Self>,
 }
 
 /// A search for a rule that overlaps a filter. A topic is a filter without wildcards.
 pub(super) struct Search<'v, F> {
     pub(super) permission: Permission,
-    /// For Read or Write.
+    /// The request, whose operation is Read or Write.
     pub(super) request: Request,
     pub(super) values: Values<'v>,
-    /// Is offered one rule for each filter, until it takes one.
+    /// The predicate that is offered one rule for each filter, until it accepts one.
     pub(super) accept: F,
 }
 
@@ -76,7 +76,7 @@ impl FilterTrie {
         child.take_if(|child| child.is_empty());
     }
 
-    /// Whether it has a rule about `operation`.
+    /// Whether the trie has a rule about `operation`.
     pub(super) fn has(&self, operation: Operation) -> bool {
         match operation {
             Operation::Read => self.reads > 0,
@@ -113,7 +113,7 @@ impl<F: FnMut(&Rule) -> bool> Search<'_, F> {
         if !root.has(self.request.operation) {
             None
         } else if level.starts_with('$') {
-            // No wildcard and no placeholder matches it.
+            // No wildcard and no placeholder matches a first level that begins with `$`.
             self.enter(root.named.get(level)?, rest)
         } else {
             self.step(root, level, rest, true)

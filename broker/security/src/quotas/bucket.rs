@@ -1,15 +1,15 @@
-//! A token bucket that holds some seconds' worth, and may go into debt. Pure.
+//! A token bucket that holds a few seconds of its rate, and may go into debt.
 
 use std::time::Duration;
 
-/// The longest pause: what fits into Kafka's `throttle_time_ms`.
+/// The longest pause, which is the most that fits into Kafka's `throttle_time_ms`.
 const PAUSE_MAX: Duration = Duration::from_millis(i32::MAX as u64);
 
-/// It counts what is used rather than what is left, so a new one is full at any rate, and a changed
-/// rate applies to the debt too.
+/// A token bucket that counts the tokens used rather than the tokens left. So a new bucket is full
+/// at any rate, and a changed rate also applies to the debt.
 #[derive(Debug)]
 pub(super) struct Bucket {
-    /// How many seconds' worth it holds.
+    /// The capacity, in seconds of the rate.
     burst_s: f64,
     used: f64,
     per_second: f64,
@@ -28,7 +28,7 @@ impl Bucket {
         }
     }
 
-    /// Takes `amount`, and returns how long it takes until there is no debt.
+    /// Takes `amount`, and returns the time until the bucket has no debt.
     pub(super) fn charge(&mut self, per_second: f64, amount: f64, now: Duration) -> Duration {
         self.used = self.used_at(now) + amount;
         self.per_second = per_second;

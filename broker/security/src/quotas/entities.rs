@@ -1,4 +1,4 @@
-//! Which quota applies to a client, and which quotas are valid: Kafka's rules. Pure.
+//! Kafka's rules for finding the quota that applies to a client, and for validating quotas.
 
 use std::net::IpAddr;
 
@@ -7,11 +7,12 @@ use mainstem_metadata::security::SecurityState;
 
 use crate::{AdminError, EntityName, QuotaChange, QuotaEntity, QuotaKey};
 
-/// Bytes of an entity's name.
+/// The maximum length of an entity's name.
 const NAME_BYTES_MAX: usize = 1024;
 
-/// The limit on a user and client id, and its owner: those who share it. The most specific entity that
-/// has the key decides. A default gives each user or client id a limit of its own.
+/// Finds the limit on a caller's user and client id, and the owner: the entity whose clients share
+/// the limit. The most specific entity that has `key` decides. A default gives each user or client
+/// id a separate limit.
 pub(super) fn of_client(
     state: &SecurityState,
     caller: &Caller,
@@ -63,7 +64,7 @@ fn limit(state: &SecurityState, entity: &QuotaEntity, key: QuotaKey) -> Option<f
     state.quotas.get(entity)?.get(&key).copied()
 }
 
-/// Spells an address as [`of_address`] does.
+/// Rewrites an address in the canonical form that [`of_address`] uses.
 pub(super) fn normalize(entity: &mut QuotaEntity) {
     if let Some(EntityName::Named(name)) = &mut entity.ip
         && let Ok(address) = name.parse::<IpAddr>()

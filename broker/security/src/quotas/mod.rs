@@ -1,8 +1,8 @@
 //! Client quotas, for both protocols together.
 //!
-//! The limits are metadata ([`entities`]). Each node keeps a token bucket per owner and
-//! rate ([`bucket`]), which outlives connections, and counts connections ([`slots`]). A connection's
-//! [`Meter`] finds its buckets again whenever the limits have changed.
+//! The limits are metadata ([`entities`]). Each node keeps a token bucket per owner and rate
+//! ([`bucket`]), which outlives connections, and counts connections ([`slots`]). A connection's
+//! [`Meter`] looks up the buckets again whenever the limits have changed.
 
 mod bucket;
 mod entities;
@@ -28,14 +28,15 @@ use parking_lot::Mutex;
 use self::{bucket::Bucket, slots::Slots};
 use crate::{AdminError, Audit, EntityName, QuotaChange, QuotaEntity, QuotaKey, check_may_change};
 
-/// How often buckets that are full and unused are forgotten.
+/// The interval at which full and unused buckets are dropped.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(10);
-/// A new connection that would have to wait longer is closed, as in Kafka.
+/// The longest wait for a new connection. A connection that would wait longer is closed, as in
+/// Kafka.
 const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Microseconds of one second that make one percent.
 const MICROS_PER_PERCENT: f64 = 10_000.0;
 
-/// What a client is charged.
+/// A kind of usage that a client is charged for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rate {
     /// Bytes produced or published.
@@ -57,12 +58,13 @@ pub struct TooManyConnections;
 
 /// The quotas at one node. Cheap to clone.
 #[derive(Clone)]
-pub struct Quotas(Arc<Shared>);
+pub struct Quotas(Arc<QuotasShared>);
 
-/// The quotas of one connection, which counts against them until this is dropped.
+/// The quotas of one connection. The connection counts against `max_connections` until the meter is
+/// dropped.
 pub struct Meter {
-    shared: Arc<Shared>,
-    /// Its number in [`Slots`].
+    shared: Arc<QuotasShared>,
+    /// The connection's number in [`Slots`].
     number: usize,
     /// The version of the limits that `limits` is from.
     version: AtomicU64,
@@ -71,17 +73,17 @@ pub struct Meter {
     limits: Mutex<Vec<Limit>>,
 }
 
-struct Shared {
+struct QuotasShared {
     core: Arc<Core>,
     audit: Option<Audit>,
-    /// Rises when the limits change; 0 until there has been one.
+    /// Grows when the limits change. 0 until the first quota is set.
     version: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<QuotaState>,
 }
 
 #[derive(Default)]
-struct State {
-    /// What the metadata held at the last change of quotas.
+struct QuotaState {
+    /// The metadata as of the last change of quotas.
     stored: SecurityState,
     buckets: HashMap<(QuotaEntity, QuotaKey), Arc<Mutex<Bucket>>>,
     slots: Slots,
@@ -104,7 +106,7 @@ impl Rate {
         Self::MqttMessages,
     ];
 
-    /// Its key, and how many of its units one of the key's is.
+    /// The rate's quota key, and the number of the rate's units in one unit of the key.
     fn key(self) -> (QuotaKey, f64) {
         match self {
             Self::ProducedBytes => (QuotaKey::ProducerByteRate, 1.0),
@@ -125,7 +127,7 @@ impl Rate {
 impl Quotas {
     /// Follows the limits in the metadata until the node stops.
     pub fn start(core: &Arc<Core>, audit: Option<Audit>) -> Self {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(QuotasShared {
             core: core.clone(),
             audit,
             version: AtomicU64::new(0),
@@ -136,8 +138,8 @@ impl Quotas {
         Self(shared)
     }
 
-    /// Charges a new connection to `connection_creation_rate`. Returns how long it must wait before it
-    /// is served, or `None` if it is to be closed.
+    /// Charges a new connection to `connection_creation_rate`. Returns the time to wait before
+    /// serving the connection, or `None` if the connection must be closed.
     pub fn accept(&self, address: IpAddr) -> Option<Duration> {
         if self.0.version.load(Ordering::Acquire) == 0 {
             return Some(Duration::ZERO);
@@ -158,11 +160,11 @@ impl Quotas {
         Some(wait)
     }
 
-    /// Counts a connection once its user and client id are known. An MQTT connection that takes over
-    /// the same client id of the same user does not count twice.
+    /// Counts a connection once the user and client id are known. An MQTT connection that takes
+    /// over the same client id of the same user does not count twice.
     ///
     /// # Errors
-    /// Its user, client id or address has as many connections as it may.
+    /// The user, client id or address has reached the `max_connections` quota.
     pub fn connect(&self, caller: &Caller) -> Result<Meter, TooManyConnections> {
         let state = &mut *self.0.state.lock();
         // A default or an address's limit must not lock the bootstrap user out.
@@ -196,7 +198,7 @@ impl Quotas {
             .unwrap_or_default()
     }
 
-    /// Kafka's checks of an entity, a key and a value.
+    /// Applies Kafka's checks to the entity, key and value of a change.
     ///
     /// # Errors
     /// INVALID_REQUEST, with the reason.
@@ -204,17 +206,17 @@ impl Quotas {
         entities::validate(change)
     }
 
-    /// Applies all changes or none. They hold at this node when it returns.
+    /// Applies all changes or none. The changes are in force at this node when the call returns.
     ///
     /// # Errors
-    /// The caller may not alter the cluster or its configs. A change is invalid, or concerns a user
-    /// that the caller may not change.
+    /// The caller may not alter the cluster or the cluster's configs. Or a change is invalid, or
+    /// concerns a user that the caller may not change.
     pub async fn alter(
         &self,
         caller: &Caller,
         mut changes: Vec<QuotaChange>,
     ) -> Result<(), AdminError> {
-        let Shared { core, audit, .. } = &*self.0;
+        let QuotasShared { core, audit, .. } = &*self.0;
         let permit = core.rights(caller).cluster(op::AlterQuotas)?;
         for change in &mut changes {
             entities::validate(change)?;
@@ -238,10 +240,10 @@ impl Quotas {
     }
 }
 
-// === impl Shared ===
+// === impl QuotasShared ===
 
-impl Shared {
-    /// It holds as many seconds' worth as Kafka's windows span.
+impl QuotasShared {
+    /// Creates a bucket that holds as many seconds of the rate as Kafka's quota windows span.
     fn new_bucket(&self, key: QuotaKey) -> Arc<Mutex<Bucket>> {
         let kafka = &self.core.config.kafka;
         let (windows, window_s) = match key == QuotaKey::ControllerMutationRate {
@@ -284,7 +286,7 @@ impl Shared {
         }
     }
 
-    /// Takes the limits of the present metadata.
+    /// Loads the limits from the current metadata.
     fn refresh(&self) {
         let state = &mut *self.state.lock();
         let image = self.core.image();
@@ -301,8 +303,9 @@ impl Shared {
 // === impl Meter ===
 
 impl Meter {
-    /// Takes `amount` from the bucket, and returns how long the client is to be paused. An amount of
-    /// 0 only asks. Without a quota for this rate it costs three atomic loads.
+    /// Takes `amount` from the bucket, and returns the time for which the client must be paused. An
+    /// amount of 0 only reads the debt. Without a quota for this rate, the call costs three atomic
+    /// loads.
     #[inline]
     pub fn charge(&self, rate: Rate, amount: u64) -> Duration {
         let pause = self.with_limit(rate, |limit| {
@@ -319,7 +322,7 @@ impl Meter {
         self.with_limit(rate, |limit| limit.per_second)
     }
 
-    /// A Kafka client has changed its client id.
+    /// Moves the connection to the quotas of a new client id.
     pub fn set_client_id(&self, client_id: &Arc<str>) {
         {
             let state = &mut *self.shared.state.lock();

@@ -1,7 +1,8 @@
-//! The connections of a node, counted against `max_connections`. Pure.
+//! Counts the connections of a node against `max_connections`.
 //!
-//! Only owners that have such a quota are counted. Every connection is remembered, so that a quota that
-//! is set later counts those that are open already. It closes none of them.
+//! Only owners with such a quota are counted. Every connection is remembered, so that a quota that
+//! is set later also counts the connections that are already open. A new quota closes no
+//! connection.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -24,10 +25,10 @@ pub(super) struct Slots {
     taken: Taken,
 }
 
-/// For each owner, how many connections each of its clients has.
+/// The number of connections of each client, by the owner of the quota.
 type Taken = HashMap<QuotaEntity, HashMap<Client, usize>>;
 
-/// What takes one slot.
+/// The holder of one slot.
 #[derive(PartialEq, Eq, Hash)]
 enum Client {
     Connection(usize),
@@ -44,7 +45,7 @@ impl Client {
     }
 }
 
-/// The limits that apply to a caller, with their owners.
+/// The limits that apply to a caller, each with the limit's owner.
 fn limits(
     state: &SecurityState,
     caller: &Caller,
@@ -82,7 +83,7 @@ fn uncount(taken: &mut Taken, state: &SecurityState, number: usize, caller: &Cal
 // === impl Slots ===
 
 impl Slots {
-    /// Returns the connection's number.
+    /// Takes a slot if the limits allow that, and returns the connection's number.
     pub(super) fn take(
         &mut self,
         state: &SecurityState,
@@ -100,7 +101,7 @@ impl Slots {
         Ok(self.add(state, caller))
     }
 
-    /// As [`Self::take`], whatever the limits.
+    /// Like [`Self::take`], but ignores the limits.
     pub(super) fn add(&mut self, state: &SecurityState, caller: &Caller) -> usize {
         let number = self.callers.insert(caller.clone());
         count(&mut self.taken, state, number, caller);
@@ -125,9 +126,10 @@ impl Slots {
         }
     }
 
-    /// Counts all connections anew if other entities have this quota in `new` than in `old`.
+    /// Recounts all connections if the set of entities with this quota differs between `old` and
+    /// `new`.
     pub(super) fn recount(&mut self, old: &SecurityState, new: &SecurityState) {
-        // The difference skips what the two maps share.
+        // The diff skips the parts that the two maps share.
         let has_changed = old.quotas.diff(&new.quotas).any(|item| match item {
             DiffItem::Add(_, limits) | DiffItem::Remove(_, limits) => limits.contains_key(&KEY),
             DiffItem::Update { old, new } => old.1.contains_key(&KEY) != new.1.contains_key(&KEY),

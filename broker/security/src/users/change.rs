@@ -1,4 +1,4 @@
-//! The changes of users: who may ask for them, and what they make of a user.
+//! The operations that change users, with the checks of the caller's rights.
 
 use std::{
     collections::HashSet,
@@ -24,13 +24,14 @@ use super::{
 };
 use crate::{AdminError, super_users::check_may_change};
 
-/// Users of an import that are stored together. A larger import is audited by batch, not by user.
+/// The number of imported users that are stored together. A larger import is audited by batch, not
+/// by user.
 const IMPORT_BATCH_USERS: usize = 1000;
 
-/// What an import does to one user.
+/// The change that an import makes to one user.
 struct ImportEdit {
     hash: String,
-    /// Whether it takes the place of another password, by the last decision.
+    /// Whether the hash replaces another password, according to the last decision.
     replaces: AtomicBool,
 }
 
@@ -66,15 +67,15 @@ impl Users {
                 Some(_) => Err(exists.clone()),
                 None => Ok(Some(record.clone())),
             };
-            self.change(permit, caller, ("add-user", resource), name, decide)
+            self.change(permit, caller, "add-user", resource, name, decide)
                 .await?;
             Ok(generated)
         })
     }
 
-    /// Replaces all credentials of a user, and its roles if they are given. Returns the password if
-    /// that was generated. Taking the last credential away revokes the user's logins, as a removal
-    /// does.
+    /// Replaces all credentials of a user, and the roles if `roles` is given. Returns the password
+    /// if it was generated. Removing the last credential revokes the user's logins, as removing the
+    /// user does.
     ///
     /// # Errors
     /// `ResourceNotFound` if there is no such user.
@@ -101,7 +102,7 @@ impl Users {
                     roles: roles.clone().unwrap_or(present.roles),
                 }))
             };
-            self.change(permit, caller, ("set-password", resource), name, decide)
+            self.change(permit, caller, "set-password", resource, name, decide)
                 .await?;
             Ok(generated)
         })
@@ -128,7 +129,7 @@ impl Users {
                 let roles = roles.clone();
                 Ok(Some(Record { roles, ..present }))
             };
-            self.change(permit, caller, ("set-roles", resource), name, decide)
+            self.change(permit, caller, "set-roles", resource, name, decide)
                 .await
         })
     }
@@ -154,7 +155,8 @@ impl Users {
             self.change(
                 permit,
                 caller,
-                ("remove-user", describe(name, None)),
+                "remove-user",
+                describe(name, None),
                 name,
                 decide,
             )
@@ -162,8 +164,8 @@ impl Users {
         })
     }
 
-    /// One user's part of AlterUserScramCredentials, all or nothing. It creates the user if needed,
-    /// and removes it with its last credential.
+    /// Applies one user's part of AlterUserScramCredentials, all or nothing. The user is created if
+    /// needed, and is removed with the last credential.
     ///
     /// # Errors
     /// Kafka's: `UnacceptableCredential`, `DuplicateResource` and `ResourceNotFound`.
@@ -190,7 +192,8 @@ impl Users {
             self.change(
                 permit,
                 caller,
-                (operation, describe(name, None)),
+                operation,
+                describe(name, None),
                 name,
                 decide,
             )
@@ -198,10 +201,10 @@ impl Users {
         })
     }
 
-    /// The id of a user that `caller` may remove, as this node knows it.
+    /// Checks that `caller` may remove the user, and returns the user's id as this node knows it.
     ///
     /// # Errors
-    /// Those with which [`Self::remove`] would reject it.
+    /// The errors with which [`Self::remove`] would reject the request.
     pub fn check_remove(&self, caller: &Caller, name: &str) -> Result<UserId, AdminError> {
         let _: MayAlterCluster = self.0.core.rights(caller).cluster(op::Alter)?;
         check_name(name).map_err(invalid)?;
@@ -209,8 +212,8 @@ impl Users {
         self.id_of(name).ok_or_else(|| not_found(name))
     }
 
-    /// Gives users the hashes of a Mosquitto password file in place of their credentials. Users that
-    /// exist keep their roles and id. Returns how many had a password that was replaced.
+    /// Replaces users' credentials with the hashes of a Mosquitto password file. Existing users
+    /// keep the roles and id. Returns the number of users whose password was replaced.
     ///
     /// # Errors
     /// All users are checked before any is written. If the topic becomes unavailable midway, the
@@ -256,12 +259,13 @@ impl Users {
         self.store()?.update(&[(name.to_owned(), ())], decide).await
     }
 
-    /// Stores and audits one change, also if the caller goes away meanwhile.
+    /// Stores and audits one change, even if the caller goes away meanwhile.
     async fn change(
         &self,
         _: MayAlterCluster,
         caller: &Caller,
-        (operation, resource): (&'static str, String),
+        operation: &'static str,
+        resource: String,
         name: &str,
         decide: impl Fn(Option<Record>) -> Decision + Send + Sync + 'static,
     ) -> Result<(), AdminError> {
@@ -279,7 +283,7 @@ impl Users {
     /// Checks that every node can verify the hash of `user`.
     ///
     /// # Errors
-    /// `InvalidRequest` if its kind needs a higher feature level.
+    /// `InvalidRequest` if the kind of hash needs a higher feature level.
     pub fn check_level(&self, user: &ImportedUser) -> Result<(), AdminError> {
         let level = self.0.core.image().feature_level;
         if level >= FeatureLevel::V3 || ImportedHash::is_of_level_2(&user.hash) {
@@ -289,7 +293,7 @@ impl Users {
         Err(invalid(reason.to_owned()))
     }
 
-    /// Names with their hashes.
+    /// Validates an import, and returns the edit for each name.
     fn check_import(
         &self,
         caller: &Caller,
@@ -354,7 +358,7 @@ impl Users {
         Ok(replaced.count())
     }
 
-    /// Also returns the password if it was generated.
+    /// Derives the credentials for `password`. Also returns the password if it was generated.
     async fn credentials_of(
         &self,
         password: NewPassword,
@@ -382,7 +386,8 @@ impl Users {
             .ok_or_else(stopping)
     }
 
-    /// Alter on Cluster must not be enough to become a super user.
+    /// Checks that the caller may change this user. Alter on Cluster must not be enough to become a
+    /// super user.
     fn check_right(&self, caller: &Caller, name: &str) -> Result<(), AdminError> {
         let config = &self.0.core.config.security;
         check_may_change(config, &self.0.audit, caller, name)?;
@@ -397,15 +402,16 @@ impl Users {
         ))
     }
 
-    /// Whether this node holds users at all.
+    /// Checks that this node holds users at all.
     ///
     /// # Errors
-    /// It is only a controller.
+    /// The node is only a controller.
     pub fn check_held(&self) -> Result<(), AdminError> {
         self.store().map(drop)
     }
 
-    /// Creates the users of a backup, from their records. One that exists here stays as it is.
+    /// Creates the users of a backup from the stored records. A user that already exists stays
+    /// unchanged.
     pub fn restore(
         &self,
         records: Vec<(Vec<u8>, Vec<u8>)>,
@@ -415,7 +421,7 @@ impl Users {
                 let super::record::Key::User(name) = super::record::Key::decode(key)? else {
                     return None;
                 };
-                // A value that does not decode locks its user, here as there.
+                // A value that does not decode locks the user, as it did in the source cluster.
                 let record = Record::decode(value).unwrap_or_default();
                 Some((name.to_owned(), Record { id: None, ..record }))
             });
@@ -433,7 +439,8 @@ impl Users {
     }
 }
 
-/// The user after `edits`. An imported hash and the fast HMAC are of an older password, and go.
+/// Returns the user after `edits`. An imported hash and the fast HMAC belong to an older password,
+/// and are dropped.
 fn with_scram(present: Option<Record>, edits: &[ScramEdit]) -> Decision {
     let mut user = present.unwrap_or_default();
     let mut scram = user.credentials.scram;
@@ -454,7 +461,7 @@ fn with_scram(present: Option<Record>, edits: &[ScramEdit]) -> Decision {
     Ok(Some(user).filter(|user| !user.credentials.is_empty()))
 }
 
-/// A user, and the roles that it is given, for the audit log.
+/// Describes a user and any new roles for the audit log.
 fn describe(name: &str, roles: Option<&Vec<String>>) -> String {
     match roles {
         Some(roles) => format!("user {name} with roles [{}]", roles.join(", ")),

@@ -1,5 +1,5 @@
-//! What is kept of a password, and how a password is checked against it. Pure, but slow where
-//! PBKDF2 runs.
+//! The stored forms of a password, and the checks of a password against those forms. There is no
+//! I/O, but the functions that run PBKDF2 are slow.
 
 use std::num::NonZeroU32;
 
@@ -13,13 +13,13 @@ use super::imported::ImportedHash;
 
 /// The iterations of the credentials that are derived here, and Kafka's minimum.
 pub(crate) const ITERATIONS: u32 = 4096;
-/// Kafka's maximum.
+/// Kafka's maximum number of iterations.
 pub(super) const ITERATIONS_MAX: u32 = 16_384;
-/// Bytes of the salts that are created here.
+/// The length of the salts that are created here.
 pub(crate) const SALT_BYTES: usize = 16;
-/// Bytes of a salt that a client chooses.
+/// The maximum length of a salt that a client chooses.
 pub(super) const SALT_BYTES_MAX: usize = 1024;
-/// Random bytes in a generated password.
+/// The number of random bytes in a generated password.
 const GENERATED_BYTES: usize = 24;
 
 /// An HMAC-SHA-256, truncated to 128 bits.
@@ -34,7 +34,7 @@ pub enum ScramMechanism {
     Sha512 = 2,
 }
 
-/// What a server keeps for one SCRAM mechanism (RFC 5802, section 3).
+/// The server's stored credential for one SCRAM mechanism (RFC 5802, section 3).
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct ScramCredential {
     pub(crate) mechanism: ScramMechanism,
@@ -49,15 +49,15 @@ pub(crate) struct ScramCredential {
 pub(crate) struct Credentials {
     /// At most one per mechanism, in the order of the mechanisms.
     pub(crate) scram: Vec<ScramCredential>,
-    /// Of a generated password: its HMAC under the salt of the first SCRAM credential. Such a
-    /// password cannot be guessed, so it needs no slow hash.
+    /// The HMAC of a generated password, under the salt of the first SCRAM credential. Such a
+    /// password cannot be guessed, and so needs no slow hash.
     pub(crate) fast: Option<Tag>,
-    /// A hash from Mosquitto, as text; never beside another credential.
+    /// An imported hash as text. A user that has one has no other credential.
     pub(crate) imported: Option<String>,
 }
 
-/// A password of 192 random bits in URL-safe characters. It cannot be mistaken for an option of a
-/// command or for a JWT.
+/// Generates a password of 192 random bits in URL-safe characters. The password cannot be mistaken
+/// for a command-line option or a JWT.
 pub fn generate_password(random: &dyn Random) -> String {
     let mut bytes = Zeroizing::new([0; GENERATED_BYTES]);
     loop {
@@ -96,7 +96,7 @@ impl ScramMechanism {
     /// Both mechanisms.
     pub const VALUES: [Self; 2] = [Self::Sha256, Self::Sha512];
 
-    /// Bytes of its hash, and so of its keys and proofs.
+    /// The length of the mechanism's hash, and so of the keys and proofs.
     pub(crate) fn key_bytes(self) -> usize {
         self.digest().output_len()
     }
@@ -143,7 +143,7 @@ impl ScramMechanism {
 // === impl ScramCredential ===
 
 impl ScramCredential {
-    /// From a password that the client has already salted.
+    /// Creates a credential from a password that the client has already salted.
     pub(crate) fn from_salted(
         mechanism: ScramMechanism,
         iterations: u32,
@@ -161,13 +161,14 @@ impl ScramCredential {
         }
     }
 
-    /// Slow.
+    /// Derives a credential from a password. This is slow.
     pub(crate) fn derive(mechanism: ScramMechanism, password: &[u8], salt: Vec<u8>) -> Self {
         let salted = mechanism.salted_password(password, &salt, ITERATIONS);
         Self::from_salted(mechanism, ITERATIONS, salt, &salted)
     }
 
-    /// One that looks and costs like a real one, and that no password or proof matches.
+    /// Creates a credential that looks and costs like a real one, but that no password or proof
+    /// matches.
     pub(crate) fn decoy(mechanism: ScramMechanism, salt: Vec<u8>) -> Self {
         Self {
             mechanism,
@@ -178,7 +179,7 @@ impl ScramCredential {
         }
     }
 
-    /// Slow.
+    /// Whether `password` matches. This is slow.
     fn matches(&self, password: &[u8]) -> bool {
         let mechanism = self.mechanism;
         let salted = mechanism.salted_password(password, &self.salt, self.iterations);
@@ -191,7 +192,7 @@ impl ScramCredential {
 // === impl Credentials ===
 
 impl Credentials {
-    /// Both SCRAM credentials of a password, with new salts. Slow.
+    /// Derives both SCRAM credentials of a password, with new salts. This is slow.
     pub(crate) fn derive(password: &[u8], random: &dyn Random) -> Self {
         let derive = |mechanism| {
             let mut salt = vec![0; SALT_BYTES];
@@ -219,7 +220,7 @@ impl Credentials {
         self.scram.iter().find(|one| one.mechanism == mechanism)
     }
 
-    /// Whether this is the user's generated password. One HMAC.
+    /// Whether `password` is the user's generated password. This costs one HMAC.
     pub(crate) fn matches_fast(&self, password: &[u8]) -> bool {
         let is_same = |fast: Tag| {
             self.fast_tag(password)
@@ -228,8 +229,9 @@ impl Credentials {
         self.fast.is_some_and(is_same)
     }
 
-    /// Whether the password fits any credential. Slow, and for a wrong password about as slow
-    /// whichever credentials there are, so that the time does not reveal whether a user exists.
+    /// Whether the password matches any credential. This is slow. A wrong password takes about the
+    /// same time for any set of credentials, so that the timing does not reveal whether a user
+    /// exists.
     pub(crate) fn matches(&self, password: &[u8]) -> bool {
         let imported = self.imported.as_deref().map(ImportedHash::parse);
         if matches!(imported, Some(Ok(hash)) if hash.matches(password)) {

@@ -22,20 +22,21 @@ use ring::digest;
 
 use super::credential::{ScramMechanism, are_equal};
 
-/// Bytes of a hash as text.
+/// The maximum length of a hash as text.
 const TEXT_BYTES_MAX: usize = 512;
 /// Mosquitto's salts have 12 or 64 bytes.
 const SALT_BYTES: RangeInclusive<usize> = 8..=128;
-/// EMQX has none by choice, and else 4 or 32 bytes.
+/// EMQX's salts have 4 or 32 bytes, or are empty if the operator disabled salting.
 const EMQX_SALT_BYTES: RangeInclusive<usize> = 0..=128;
 const SHA512_BYTES: RangeInclusive<usize> = 64..=64;
 const PBKDF2_ITERATIONS: RangeInclusive<u32> = 1..=1_000_000;
 /// The plugin's key length can be set. A shorter hash is a prefix of the whole.
 const PLUGIN_HASH_BYTES: RangeInclusive<usize> = 16..=64;
-/// The highest takes about a second.
+/// The allowed bcrypt costs, of which the highest takes about a second.
 const BCRYPT_COST: RangeInclusive<u32> = 4..=14;
 const ARGON2_HASH_BYTES: RangeInclusive<usize> = 16..=128;
-/// Each hashing thread may allocate this much. Mosquitto uses 47,104 KiB, one pass and one lane.
+/// The allowed Argon2 memory, which each hashing thread may allocate. Mosquitto uses 47,104 KiB,
+/// one pass and one lane.
 const ARGON2_KIB: RangeInclusive<u32> = 8..=262_144;
 const ARGON2_PASSES: RangeInclusive<u32> = 1..=10;
 const ARGON2_LANES: RangeInclusive<u32> = 1..=16;
@@ -53,7 +54,7 @@ enum Function {
         iterations: u32,
     },
     Argon2id(Params),
-    /// With the whole text, which holds the salt and the hash.
+    /// Holds the whole text, which contains the salt and the hash.
     Bcrypt(String),
     Salted {
         digest: MessageDigest,
@@ -68,7 +69,7 @@ enum Function {
 // === impl ImportedHash ===
 
 impl ImportedHash {
-    /// The error holds nothing of `text`, which may be a password in clear.
+    /// Parses a hash. The error quotes nothing from `text`, which may be a plain password.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         if text.len() > TEXT_BYTES_MAX {
             return Err(format!("the hash is longer than {TEXT_BYTES_MAX} bytes"));
@@ -165,7 +166,7 @@ impl ImportedHash {
         prefixes.any(|prefix| text.starts_with(prefix))
     }
 
-    /// Slow.
+    /// Whether `password` matches. This is slow.
     pub(super) fn matches(&self, password: &[u8]) -> bool {
         match &self.function {
             Function::Sha512 => {
@@ -237,12 +238,12 @@ fn decode(what: &str, text: &str, allowed: RangeInclusive<usize>) -> Result<Vec<
 pub(super) mod tests {
     use super::*;
 
-    /// By `mosquitto_passwd` 2.0.11, of `correct horse`.
+    /// The hash of `correct horse`, created by `mosquitto_passwd` 2.0.11.
     pub(crate) const SHA512: &str = "$6$Z4yxD7wrowGjc44U$I7/SqqBlEPBP85I8YUGFc4iAxb3USHUL3RSXz7Cb+R5JYNqT99UrpFUoLQqqE/frJ16cXc8z2R9Wvq5ixcUfdg==";
     const PBKDF2: &str = "$7$101$1M5UmVNe4IdoiiDv$QNrw9IMb314/BQ/vpsXob2tuWxgg2h+l3lEV3qRzNYBCRaoClV4ZCSRYeWQS2ULrJTHHY4KJvHSWTL1/123SOA==";
-    /// By OpenSSL, of the same password, with a salt and a hash of 64 bytes as in Mosquitto 2.1.
+    /// OpenSSL's hash of the same password, with 64 bytes of salt and hash as in Mosquitto 2.1.
     const ARGON2: &str = "$argon2id$v=19$m=64,t=1,p=1$AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vMDEyMzQ1Njc4OTo7PD0+Pw$jAZxiP8ws5uNPNrsuBClHBhMbw2IstINCcsKzL3Kkf+OHMmZ+gSEfbCcxuHRcCrcOE5DW6d5oHCORDKvRnZ20Q";
-    /// By Python's `hashlib` and by libxcrypt, of the same password.
+    /// Hashes of the same password, created by Python's `hashlib` and by libxcrypt.
     const PLUGIN: &str = "PBKDF2$sha512$100$MDEyMzQ1Njc4OWFiY2RlZg==$/yFakMlDl2xIXcbIvCmwQ3f5b+vB2Ui5t7qa6qg93Z6NvAdTkzlGNgvVQDGF+H9HWKVKWQEKRd6jq7U5b+vBag==";
     const SHORT_PLUGIN: &str =
         "PBKDF2$sha512$100$MDEyMzQ1Njc4OWFiY2RlZg==$/yFakMlDl2xIXcbIvCmwQ3f5b+vB2Ui5";

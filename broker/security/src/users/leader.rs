@@ -1,7 +1,7 @@
 //! The only writer of `__mainstem_users`: a task on the partition's leader.
 //!
-//! In each round it applies the whole log, checks the waiting writes against the result, and
-//! appends those that hold as one batch. So the log never has a record that must be ignored, and
+//! In each round the task applies the whole log, checks the waiting writes against the result, and
+//! appends the valid writes as one batch. So the log never has a record that must be ignored, and
 //! concurrent changes share a sync.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
@@ -25,20 +25,20 @@ use super::{
     wire::{Request, Response},
 };
 
-/// A request, and a round, take no further write once they have this many bytes.
+/// The size at which a request or a round takes no further write.
 pub(super) const BATCH_BYTES: usize = 256 << 10;
-/// How long one request may take.
+/// The timeout of one request.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Requests that wait for a round. Further ones wait for room.
+/// The maximum number of requests that wait for a round. Further requests wait for room.
 const WAITING_MAX: usize = 256;
 const SECRET_BYTES: usize = 32;
 
-/// Why a request has no response.
+/// The reason that a request has no response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteError {
-    /// Nothing of it is stored.
+    /// No write of the request is stored.
     NotWritten,
-    /// It may be stored, now or later.
+    /// The request may be stored, now or later.
     Unknown,
 }
 
@@ -51,7 +51,7 @@ pub(super) struct Writer {
     requests: mpsc::Sender<(Request, Reply)>,
 }
 
-struct Task {
+struct WriterTask {
     core: Arc<Core>,
     topic: InternalTopic,
     local: Arc<LocalCopy>,
@@ -59,13 +59,13 @@ struct Task {
     written: Offset,
 }
 
-/// What a write adds to a request or a batch.
+/// The bytes that a write adds to a request or a batch.
 pub(super) fn write_bytes((name, value): &(String, Option<Bytes>)) -> usize {
     name.len() + value.as_ref().map_or(0, Bytes::len)
 }
 
-/// For a node without security. A cluster switches security on node by node, so such a node may come
-/// to lead the topic, and must then write for the others.
+/// Starts the writer on a node without security, once the node leads the topic. A cluster enables
+/// security node by node, so such a node may have to write for the other nodes.
 pub(crate) fn stand_by(core: &Arc<Core>) {
     let node = core.clone();
     let standing_by = async move {
@@ -102,7 +102,7 @@ fn leads_users(core: &Core) -> bool {
 impl Writer {
     pub(super) fn start(core: &Arc<Core>, topic: &InternalTopic, local: &Arc<LocalCopy>) -> Self {
         let (requests, receiver) = mpsc::channel(WAITING_MAX);
-        let task = Task {
+        let task = WriterTask {
             core: core.clone(),
             topic: topic.clone(),
             local: local.clone(),
@@ -120,7 +120,7 @@ impl Writer {
         writer
     }
 
-    /// Fails unless this node leads the partition.
+    /// Submits a request and waits for the response. Fails unless this node leads the partition.
     pub(super) async fn write(&self, request: Request) -> Result<Response, WriteError> {
         let (reply, response) = oneshot::channel();
         let writing = async {
@@ -143,15 +143,16 @@ impl Writer {
     }
 }
 
-// === impl Task ===
+// === impl WriterTask ===
 
-impl Task {
+impl WriterTask {
     async fn run(mut self, mut receiver: mpsc::Receiver<(Request, Reply)>) {
         while let Some(first) = receiver.recv().await {
             let (mut requests, mut replies, mut bytes) = (Vec::new(), Vec::new(), 0);
             let mut next = Some(first);
             while let Some((request, reply)) = next {
-                // What has timed out is not written long after.
+                // A request that has timed out is skipped, so that it is not written long
+                // afterwards.
                 if !reply.is_closed() {
                     bytes += request.writes.iter().map(write_bytes).sum::<usize>();
                     requests.push(request);
@@ -167,7 +168,7 @@ impl Task {
                     Ok(responses) => responses.next().ok_or(WriteError::Unknown),
                     Err(error) => Err(*error),
                 };
-                // Who asked may have given up.
+                // The requester may have given up.
                 let _ = reply.send(response);
             }
         }
@@ -200,7 +201,8 @@ impl Task {
         Ok(stored.map(|stored| Response { end, stored }).collect())
     }
 
-    /// The end of the log, with what is not committed yet, if an append here could be committed.
+    /// The end of the log, including uncommitted records. Fails if an append here could not be
+    /// committed.
     fn writable_end(&self) -> Result<Offset, WriteError> {
         let id = self.topic.partition_id(PARTITION);
         let (in_sync, needed) = self.core.in_sync(id);
@@ -210,7 +212,8 @@ impl Task {
         }
     }
 
-    /// The records to append, and for each write of each request whether it is stored then.
+    /// Returns the records to append, and for each write of each request whether the write is then
+    /// stored.
     fn decide(&self, requests: &[Request]) -> (Vec<KeyValue>, Vec<Vec<bool>>) {
         let (mut records, mut outcomes) = (Vec::new(), Vec::new());
         let mut written = HashSet::new();

@@ -20,24 +20,27 @@ use super::{record::Key, table::Table};
 
 /// The only partition.
 pub(super) const PARTITION: PartitionIndex = PartitionIndex(0);
-/// How long a start waits for a load that makes no progress: longer than a failover takes.
+/// The time that startup waits for a load that makes no progress. This is longer than a failover
+/// takes.
 const LOAD_STALL_MAX: Duration = Duration::from_secs(15);
 /// The pause before the leader is asked again.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// What the committed records say, as far as they are applied here.
+/// This node's copy of the users, built from the committed records applied so far.
 pub(super) struct LocalCopy {
     pub(super) table: Table,
-    /// Whether every new user counts as a change of rights: it ends the service's logins of that name.
+    /// Whether every new user counts as a change of rights. With a login service, a new user ends
+    /// the service's logins of that name.
     announces_additions: bool,
-    /// The key of false salts; written with the first user.
+    /// The key for false salts, which is written with the first user.
     pub(super) secret: OnceLock<Vec<u8>>,
-    /// Every record below it is applied.
+    /// The offset below which every record is applied.
     reached: watch::Sender<Offset>,
-    /// A user with a lower id that is not in the table is removed. It follows `reached`, except
-    /// within sealed segments: there compaction may have left only a later record of the user.
+    /// The id below which a user that is missing from the table counts as removed. This follows
+    /// `reached`, except within sealed segments, where compaction may have left only a later record
+    /// of the user.
     complete: AtomicI64,
-    /// Whether rights have changed since `version` last moved.
+    /// Whether rights have changed since `version` last grew.
     has_changed: AtomicBool,
     version: AtomicU64,
     pub(super) changes: watch::Sender<u64>,
@@ -74,7 +77,7 @@ impl LocalCopy {
     }
 
     pub(super) fn is_removed(&self, name: &str, id: UserId) -> bool {
-        // Read first: the user may be applied between the two reads.
+        // `complete` is read first, because the user may be applied between the two reads.
         let is_known = id.0 < self.complete.load(SeqCst);
         match self.table.id_of(name) {
             Some(present) => present.0 > id.0 || (present != id && is_known),
@@ -82,10 +85,11 @@ impl LocalCopy {
         }
     }
 
-    /// Follows the topic until the node stops, and returns when all that was committed before is
-    /// applied. If that stalls it returns earlier, so that the bootstrap user can log in; the node
-    /// is not ready until the load has finished. A copy that no leader has confirmed is never used,
-    /// because it could hold users that were removed long ago.
+    /// Starts to follow the topic, and returns when all earlier committed records are applied.
+    ///
+    /// If the load stalls, this returns early, so that the bootstrap user can log in. The node is
+    /// then not ready until the load has finished. A copy that no leader has confirmed is never
+    /// used, because it could hold users that were removed long ago.
     pub(super) async fn load(self: &Arc<Self>, core: &Arc<Core>, topic: &InternalTopic) {
         core.set_loading_users(true);
         let id = topic.partition_id(PARTITION);
@@ -149,7 +153,8 @@ impl LocalCopy {
         }
     }
 
-    /// Every record below `at` is applied. Those who wait for that find the version moved.
+    /// Records that every record below `at` is applied. The version grows before any waiter is
+    /// woken.
     pub(super) fn advance(&self, at: Offset, sealed_end: Offset) {
         // Another replica may know less than the one that was read before.
         let at = at.max(self.reached());
@@ -157,7 +162,7 @@ impl LocalCopy {
         if is_complete {
             self.complete.store(at.0, SeqCst);
         }
-        // A removal may only show once the copy is complete, so it is announced again then.
+        // A removal may show only once the copy is complete, so the change is announced again then.
         if self.has_changed.fetch_and(!is_complete, SeqCst) {
             let version = self.version.fetch_add(1, SeqCst) + 1;
             self.changes.send_replace(version);
@@ -166,7 +171,8 @@ impl LocalCopy {
     }
 }
 
-/// Where the last segment begins: all below is committed, and only that is ever compacted.
+/// The base of the last segment. All earlier records are committed, and only earlier records are
+/// ever compacted.
 fn sealed_end(core: &Core, id: PartitionId) -> Offset {
     let image = core.image();
     let last = image

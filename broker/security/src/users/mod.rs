@@ -1,8 +1,8 @@
-//! Stored users: their credentials and roles.
+//! The stored users, with credentials and roles.
 //!
 //! Users live in the compacted topic `__mainstem_users`, one record each ([`record`] has the
-//! format). Every broker follows its only partition into memory, on one node as in a cluster, and
-//! so logs clients in without the partition's leader.
+//! format). Every broker follows the topic's only partition into memory, on one node as in a
+//! cluster, and so logs clients in without asking the partition's leader.
 //!
 //! ```text
 //! change ─► store ─► leader (compare-and-set) ─► the log ─► local ─► table ─► logins
@@ -50,26 +50,26 @@ pub(super) use self::{
 };
 use crate::Audit;
 
-/// What may be shown of a user.
+/// The details of a user that may be shown.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserInfo {
-    /// Its name, without `User:`.
+    /// The name, without `User:`.
     pub name: String,
-    /// Its roles, sorted.
+    /// The roles, sorted.
     pub roles: Vec<String>,
-    /// Each credential with its iterations.
+    /// The mechanism and iteration count of each SCRAM credential.
     pub scram: Vec<(ScramMechanism, u32)>,
-    /// It has an imported hash that has not become SCRAM credentials yet.
+    /// Whether the user has an imported hash that is not yet converted to SCRAM credentials.
     pub is_imported: bool,
 }
 
 /// The password that a user is to have. Never `Debug`.
 pub enum NewPassword {
-    /// One from [`generate_password`].
+    /// A password from [`generate_password`].
     Generate,
-    /// This one, of 1 to [`PASSWORD_BYTES_MAX`] bytes.
+    /// The given password, of 1 to [`PASSWORD_BYTES_MAX`] bytes.
     Chosen(String),
-    /// None: the user logs in with a certificate or a token.
+    /// No password: the user logs in with a certificate or a token.
     None,
 }
 
@@ -77,7 +77,6 @@ pub enum NewPassword {
 pub enum ScramChange {
     /// Sets a credential.
     Upsert {
-        /// Which one.
         mechanism: ScramMechanism,
         /// From 4,096 to 16,384.
         iterations: i32,
@@ -87,29 +86,26 @@ pub enum ScramChange {
         salted_password: Vec<u8>,
     },
     /// Deletes a credential.
-    Delete {
-        /// Which one.
-        mechanism: ScramMechanism,
-    },
+    Delete { mechanism: ScramMechanism },
 }
 
 /// A line of a Mosquitto password file. Never `Debug`.
 pub struct ImportedUser {
     /// The text before the colon.
     pub name: String,
-    /// The text after it.
+    /// The text after the colon.
     pub hash: String,
 }
 
 /// The stored users. Cheap to clone.
 ///
-/// Every change is audited and holds on this node when it returns. It is rejected with
-/// `ClusterAuthorizationFailed` if it concerns a super user and the caller is none, and for the
-/// bootstrap user always. `RequestTimedOut` means that the topic is unavailable.
+/// Every change is audited, and is in force on this node when the call returns. A change fails with
+/// `ClusterAuthorizationFailed` if it concerns the bootstrap user, or if it concerns a super user
+/// and the caller is not one. `RequestTimedOut` means that the topic is unavailable.
 #[derive(Clone)]
-pub struct Users(Arc<Shared>);
+pub struct Users(Arc<UsersShared>);
 
-struct Shared {
+struct UsersShared {
     core: Arc<Core>,
     audit: Audit,
     local: Arc<LocalCopy>,
@@ -127,7 +123,7 @@ impl Users {
             true => Some(Store::open(core, &local).await?),
             false => None,
         };
-        Ok(Self(Arc::new(Shared {
+        Ok(Self(Arc::new(UsersShared {
             core: core.clone(),
             audit: audit.clone(),
             local,
@@ -135,8 +131,8 @@ impl Users {
         })))
     }
 
-    /// Whether this node has read all that was stored when it started. Until then it is not ready,
-    /// users and roles may be missing or outdated, and only the bootstrap user logs in.
+    /// Whether this node has read all users that were stored at startup. Until then the node is not
+    /// ready, users and roles may be missing or outdated, and only the bootstrap user can log in.
     pub fn is_loaded(&self) -> bool {
         !self.0.core.is_loading_users()
     }
@@ -154,12 +150,13 @@ impl Users {
             .collect()
     }
 
-    /// Empty for an unknown user.
+    /// The roles of a user. Empty for an unknown user.
     pub fn roles(&self, name: &str) -> Vec<String> {
         self.roles_of(name, None)
     }
 
-    /// With an `id`, never those of another user that has had the name before or after it.
+    /// The roles of a user. With an `id`, the roles of an earlier or later user of the same name
+    /// are never returned.
     pub(crate) fn roles_of(&self, name: &str, id: Option<UserId>) -> Vec<String> {
         self.stored(name)
             .filter(|stored| id.is_none() || stored.record.id == id)
@@ -180,23 +177,24 @@ impl Users {
         }
     }
 
-    /// The value of a user's record at `offset`, with the id also if it creates the user.
+    /// Returns the value of a user's record at `offset`, with the id filled in if the record
+    /// creates the user.
     pub fn record_with_id(value: &[u8], offset: Offset) -> Option<Vec<u8>> {
         Record::with_id(value, UserId(offset.0)).map(Vec::from)
     }
 
-    /// Differs after every change of a stored user.
+    /// The offset of a stored user's last record, which differs after every change.
     pub fn revision(&self, name: &str) -> Option<Offset> {
         Some(self.stored(name)?.offset)
     }
 
-    /// `None` for one that is not stored.
+    /// The id of a user. `None` if the user is not stored.
     pub fn id_of(&self, name: &str) -> Option<UserId> {
         self.0.local.table.id_of(name)
     }
 
-    /// Whether that user is known to be gone (also if the name was given again). False while this
-    /// node's copy has not reached `id`.
+    /// Whether the user `id` is known to be removed, even if the name was reused. False until this
+    /// node's copy has reached `id`.
     pub fn is_removed(&self, name: &str, id: UserId) -> bool {
         match id {
             UserId::OF_SERVICE => false,
@@ -212,12 +210,14 @@ impl Users {
         }
     }
 
-    /// Moves when a user is removed or some user's roles change (also by being added with roles).
+    /// Returns a receiver whose value grows when a user is removed or a user's roles change, which
+    /// includes adding a user with roles.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.0.local.changes.subscribe()
     }
 
-    /// What [`Self::changes`] holds: one atomic load. It has moved when a change returns.
+    /// The current value of [`Self::changes`], read with one atomic load. The value has already
+    /// grown when a change returns.
     pub fn version(&self) -> u64 {
         self.0.local.version()
     }
@@ -232,8 +232,8 @@ impl Users {
         self.0.local.table.remember(name, offset, tag);
     }
 
-    /// The SCRAM salt of a user without such a credential: the same on every node and after a
-    /// restart, as a real one is.
+    /// The SCRAM salt to present for a user without such a credential. Like a real salt, it is the
+    /// same on every node and after a restart.
     pub(super) fn false_salt(&self, mechanism: ScramMechanism, name: &str) -> Vec<u8> {
         match self.0.local.secret.get() {
             Some(secret) => stable_salt(secret, mechanism, name),

@@ -32,12 +32,12 @@ const USER_KEY: u8 = 0;
 const SECRET_KEY: u8 = 1;
 /// The id of a user in the record that creates it.
 const NEW_ID: i64 = -1;
-/// The flags of the SCRAM credentials are the codes of their mechanisms.
+/// The flag of the fast HMAC. The flags of the SCRAM credentials are the codes of the mechanisms.
 const FAST: u8 = 4;
 const IMPORTED: u8 = 8;
 const FLAGS_MAX: u8 = 15;
 
-/// What a record is about.
+/// The key of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Key<'a> {
     User(&'a str),
@@ -102,7 +102,7 @@ impl Record {
         writer.finish()
     }
 
-    /// `None` if it is corrupt or of an unknown version.
+    /// Decodes a value. Returns `None` if the value is corrupt or of an unknown version.
     pub(crate) fn decode(value: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(value);
         let id = read_id(&mut reader)?;
@@ -127,7 +127,7 @@ impl Record {
         })
     }
 
-    /// The value with `id` in place of none.
+    /// Re-encodes a value with `id`, unless the value already has an id.
     pub(super) fn with_id(value: &[u8], id: UserId) -> Option<Bytes> {
         let mut record = Self::decode(value)?;
         record.id.get_or_insert(id);

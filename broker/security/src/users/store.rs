@@ -1,9 +1,9 @@
 //! Changes users from any node, by compare-and-set at the partition's leader.
 //!
-//! A change is decided on the local copy and sent with the offset that the copy had reached. The
-//! leader stores it only if the user has not changed since; otherwise it is decided again. If a
-//! response is lost, the same request is repeated, so a change is never applied twice and never
-//! undoes a later one.
+//! A change is decided on the local copy, and is sent with the offset that the copy had reached.
+//! The leader stores the change only if the user has not changed since. Otherwise the change is
+//! decided again. If a response is lost, the same request is repeated, so a change is never applied
+//! twice and never undoes a later one.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -23,18 +23,19 @@ use super::{
 };
 use crate::AdminError;
 
-/// How long a change is tried: longer than a failover takes.
+/// The time for which a change is retried. This is longer than a failover takes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Configs of the topic, beside those of every internal one.
+/// The topic's configs, in addition to the configs of every internal topic.
 const TOPIC_CONFIGS: [(&str, &str); 2] = [
-    // A century. A node that missed a tombstone would keep its user, however long it was cut off.
+    // Tombstones are kept for a century, because a node that missed one during any long outage
+    // would keep the removed user.
     ("delete.retention.ms", "3153600000000"),
     // Changes are rare, and a power cut must not bring a removed user back.
     ("mainstem.flush", "always"),
 ];
 
-/// The topic of users, as one broker sees it.
+/// One broker's handle on the users topic.
 pub(super) struct Store {
     core: Arc<Core>,
     partition: PartitionId,
@@ -42,13 +43,13 @@ pub(super) struct Store {
     writer: Writer,
 }
 
-/// The next state of a user, if it is to exist, or why the change is rejected.
+/// The next state of a user, where `None` removes the user, or the rejection of the change.
 pub(super) type Decision = Result<Option<Record>, AdminError>;
 
 // === impl Store ===
 
 impl Store {
-    /// Opens or creates the topic, and loads `local` from it.
+    /// Opens or creates the topic, and loads `local` from the topic.
     pub(super) async fn open(
         core: &Arc<Core>,
         local: &Arc<LocalCopy>,
@@ -80,9 +81,11 @@ impl Store {
         self.local.catch_up(&self.core, self.partition).await;
     }
 
-    /// Changes the users that `edits` name, each once, and returns when that holds on this node.
-    /// `decide` gets an edit and the present user, and may be asked again. After an error, some of
-    /// the users may be changed.
+    /// Changes each user that `edits` names, and returns when the changes are in force on this
+    /// node.
+    ///
+    /// `decide` gets an edit and the current user, and may be called again after a conflict. After
+    /// an error, some of the users may be changed.
     pub(super) async fn update<E: Sync>(
         &self,
         edits: &[(String, E)],
@@ -110,7 +113,8 @@ impl Store {
         decide: &(impl Fn(&E, Option<Record>) -> Decision + Sync),
         may_be_stored: &mut bool,
     ) -> Result<(), AdminError> {
-        // So that a rejection, which the leader never sees, is not based on an old copy.
+        // The leader never sees a rejection, so the copy must be current before a change is
+        // rejected here.
         self.catch_up().await;
         let mut waiting: VecDeque<_> = edits.iter().collect();
         while !waiting.is_empty() {
@@ -143,7 +147,8 @@ impl Store {
         Ok(())
     }
 
-    /// Also returns whether an earlier attempt may have been stored.
+    /// Sends `request` until the leader answers. Also returns whether an earlier attempt may have
+    /// been stored.
     async fn send_until_answered(
         &self,
         request: &Request,

@@ -4,7 +4,7 @@
 //! entry   i64 offset of the record, 16 bytes remembered tag, u16 bytes of the name, name, value
 //! ```
 //!
-//! The table is sharded, so that neither its growth nor a listing holds up logins for long.
+//! The table is sharded, so that neither growth nor a listing holds up logins for long.
 
 use std::{
     collections::BinaryHeap,
@@ -19,7 +19,7 @@ use parking_lot::RwLock;
 use super::{credential::Tag, record::Record};
 
 const SHARDS: usize = 256;
-/// Where the parts of an entry begin.
+/// The position of the tag in an entry.
 const TAG_AT: usize = 8;
 const NAME_LENGTH_AT: usize = TAG_AT + size_of::<Tag>();
 const NAME_AT: usize = NAME_LENGTH_AT + 2;
@@ -27,7 +27,7 @@ const NAME_AT: usize = NAME_LENGTH_AT + 2;
 /// All users.
 pub(super) struct Table {
     shards: Box<[RwLock<Shard>]>,
-    /// Keyed, because names in logins come from anybody.
+    /// A keyed hasher, because anybody can choose the name in a login.
     hasher: RandomState,
 }
 
@@ -40,9 +40,9 @@ struct Shard {
 
 struct Entry(Box<[u8]>);
 
-/// A user as the table has it.
+/// A user as stored in the table.
 pub(crate) struct Stored {
-    /// Its `id` is set.
+    /// The user's record, with `id` always set.
     pub(crate) record: Record,
     /// The offset of the record.
     pub(crate) offset: Offset,
@@ -50,12 +50,12 @@ pub(crate) struct Stored {
     pub(crate) remembered: Option<Tag>,
 }
 
-/// How the table stands to a write that was decided on an older copy of it.
+/// The result of checking a write that was decided on an older copy of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Precondition {
     /// The user has not changed since.
     Holds,
-    /// The user already is what the write would make it.
+    /// The user already has the value that the write would store.
     Done,
     /// The user has changed since, or may have.
     Fails,
@@ -79,7 +79,7 @@ impl Table {
         self.with(name, Entry::id)
     }
 
-    /// Applies a record, and returns whether it may have changed somebody's rights.
+    /// Applies a record, and returns whether any user's rights may have changed.
     pub(super) fn apply(&self, name: &str, offset: Offset, value: Option<&[u8]>) -> bool {
         let Some(value) = value else {
             self.remove(name, offset);
@@ -91,7 +91,8 @@ impl Table {
                 offset = offset.0,
                 "failed to decode user record; locking the user"
             );
-            // Neither the old password nor a removal, which would end the user's sessions.
+            // The user is locked: the old password must not stay valid, and a removal would end the
+            // user's sessions.
             let locked = Record {
                 id: self.id_of(name),
                 ..Record::default()
@@ -119,7 +120,7 @@ impl Table {
         }
     }
 
-    /// Judges a write of `value` by somebody who has seen all records below `seen`.
+    /// Checks a write of `value` that was decided with knowledge of all records below `seen`.
     pub(super) fn check(&self, name: &str, seen: Offset, value: Option<&[u8]>) -> Precondition {
         let hash = self.hash(name.as_bytes());
         let shard = self.shard(name).read();
@@ -164,7 +165,7 @@ impl Table {
         shard.entries.find(hash, |entry| entry.is(name)).map(read)
     }
 
-    /// Returns the entry that it replaces.
+    /// Inserts an entry, and returns the entry that was replaced.
     fn insert(&self, name: &str, new: Entry) -> Option<Entry> {
         let hash = self.hash(name.as_bytes());
         let entries = &mut self.shard(name).write().entries;
@@ -188,7 +189,8 @@ impl Table {
         self.hasher.hash_one(name)
     }
 
-    /// Not keyed: the shard shows in [`Self::check`], which must be deterministic.
+    /// The shard of `name`. This hash is not keyed, because the shard affects [`Self::check`],
+    /// which must be deterministic.
     fn shard(&self, name: &str) -> &RwLock<Shard> {
         &self.shards[murmur2(name.as_bytes()).unsigned_abs() as usize % SHARDS]
     }
@@ -197,7 +199,7 @@ impl Table {
 // === impl Entry ===
 
 impl Entry {
-    /// `None` for a name far beyond the limit.
+    /// Builds an entry. Returns `None` for a name far beyond the limit.
     fn new(name: &str, offset: Offset, value: &[u8]) -> Option<Self> {
         let length = u16::try_from(name.len()).ok()?.to_be_bytes();
         let (offset, tag) = (offset.0.to_be_bytes(), Tag::default());

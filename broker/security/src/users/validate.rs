@@ -10,18 +10,18 @@ use super::{
 };
 use crate::AdminError;
 
-/// Bytes of a user's name: enough for the subject of a certificate.
+/// The maximum length of a user's name, which fits the subject of a certificate.
 pub const USER_NAME_BYTES_MAX: usize = 1024;
-/// Bytes of a password: the most that MQTT carries.
+/// The maximum length of a password, which is the most that MQTT carries.
 pub const PASSWORD_BYTES_MAX: usize = 65_535;
-/// Roles of one user.
+/// The maximum number of roles of one user.
 const ROLES_MAX: usize = 256;
 const ROLE_BYTES_MAX: usize = 255;
 
 /// A checked [`ScramChange`]: the new credential of a mechanism, or none.
 pub(super) type ScramEdit = (ScramMechanism, Option<ScramCredential>);
 
-/// Whether a credential of any kind may have this name.
+/// Checks that `name` is a valid user name for any kind of credential.
 pub(crate) fn check_name(name: &str) -> Result<(), String> {
     if name == "ANONYMOUS" {
         return Err("the user name ANONYMOUS is reserved".to_owned());
@@ -41,7 +41,7 @@ fn check_text(what: &str, text: &str, bytes_max: usize) -> Result<(), String> {
     }
 }
 
-/// The roles, sorted and without repeats.
+/// Validates the roles, and returns them sorted and without duplicates.
 pub(crate) fn roles(mut roles: Vec<String>) -> Result<Vec<String>, AdminError> {
     roles.sort_unstable();
     roles.dedup();
@@ -63,7 +63,8 @@ pub(super) fn password(password: &str) -> Result<(), AdminError> {
     }
 }
 
-/// As KIP-554 has it: one change per mechanism, and either upsertions or deletions.
+/// Validates changes by KIP-554: one change per mechanism, and either only upserts or only
+/// deletions.
 pub(super) fn scram_changes(changes: Vec<ScramChange>) -> Result<Vec<ScramEdit>, AdminError> {
     let mut edits: Vec<ScramEdit> = Vec::new();
     for change in changes {
@@ -122,7 +123,7 @@ impl ImportedUser {
     /// Checks that the name is legal and the hash of a known kind and well formed.
     ///
     /// # Errors
-    /// The reason, which holds nothing of the hash.
+    /// The reason, which quotes nothing from the hash.
     pub fn check(&self) -> Result<(), String> {
         check_name(&self.name)?;
         ImportedHash::parse(&self.hash).map(drop)

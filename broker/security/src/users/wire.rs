@@ -15,14 +15,15 @@ const VERSION: u8 = 1;
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Request {
     pub(super) seen: Offset,
-    /// Names with their new values; none removes the user.
+    /// The names with the new values. `None` removes the user.
     pub(super) writes: Vec<(String, Option<Bytes>)>,
 }
 
-/// What became of the writes.
+/// The outcome of a request's writes.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Response {
-    /// The writes that are stored, and the changes that others conflict with, are below it.
+    /// The offset below which the stored writes lie, and also the changes that other writes
+    /// conflict with.
     pub(super) end: Offset,
     pub(super) stored: Vec<bool>,
 }

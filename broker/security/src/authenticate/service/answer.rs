@@ -1,4 +1,4 @@
-//! What a login service has answered. Pure.
+//! Parses the answer of a login service.
 
 use std::sync::Arc;
 
@@ -9,12 +9,13 @@ use serde_json::{Map, Value};
 
 use crate::authenticate::{rights, secrets::without_bom};
 
-/// Bytes of the body of a login service's response.
+/// The maximum size of the body of a login service's response.
 pub const ANSWER_BYTES_MAX: usize = 64 << 10;
-/// A later `expire_at` is in milliseconds by mistake, and would never end the login.
+/// The latest valid `expire_at`. A later value is in milliseconds by mistake, and would never end
+/// the login.
 const EXPIRY_S_MAX: f64 = u32::MAX as f64;
 
-/// An answer that is understood.
+/// A valid answer of the login service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::authenticate) enum Answer {
     Allow {
@@ -27,7 +28,8 @@ pub(in crate::authenticate) enum Answer {
     Deny,
 }
 
-/// Deserializing rejects a key that comes twice. Other keys grant nothing.
+/// The fields of a response body. Deserializing rejects a duplicate key, and unknown keys grant
+/// nothing.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Body {
@@ -43,7 +45,8 @@ struct Body {
 // === impl Body ===
 
 impl Body {
-    /// A form such as `result=allow&is_superuser=true`. `None` without `result`, or with a key that comes twice.
+    /// Parses a form such as `result=allow&is_superuser=true`. Returns `None` without `result`, or
+    /// with a duplicate key.
     fn of_form(form: &[u8]) -> Option<Self> {
         let mut fields = Map::new();
         for (key, text) in form_urlencoded::parse(form.trim_ascii_end()) {
@@ -63,7 +66,7 @@ impl Body {
 // === impl Answer ===
 
 impl Answer {
-    /// The error quotes nothing of the body, which may repeat the password.
+    /// Parses a response. The error quotes nothing from the body, which may repeat the password.
     pub(in crate::authenticate) fn parse(
         mode: ResponseMode,
         status: u16,
@@ -85,7 +88,7 @@ impl Answer {
         if body.len() > ANSWER_BYTES_MAX {
             return Err(format!("the body is larger than {ANSWER_BYTES_MAX} bytes"));
         }
-        // A struct is also read from an array.
+        // The body must be checked for an object, because serde also reads a struct from an array.
         let text = without_bom(body).trim_ascii_start();
         let body = if text.starts_with(b"{") {
             serde_json::from_slice(text).ok()
@@ -125,7 +128,7 @@ impl Answer {
         })
     }
 
-    /// Whether it allows a login that has ended by `now_ms`.
+    /// Whether the answer allows a login that has expired by `now_ms`.
     pub(super) fn is_expired(&self, now_ms: i64) -> bool {
         matches!(self, Self::Allow { expires_at_ms: Some(end), .. } if *end <= now_ms)
     }

@@ -1,4 +1,5 @@
-//! Recent answers of one kind. All last equally long, so the oldest goes first. Pure.
+//! A cache of the login service's recent answers of one kind. All answers have the same lifetime,
+//! so the oldest is evicted first.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -7,9 +8,9 @@ use std::{
 
 use super::answer::Answer;
 
-/// Answers in one cache.
+/// The maximum number of answers in one cache.
 const ENTRIES_MAX: usize = 100_000;
-/// The bytes of their bodies together.
+/// The maximum total size of the answers' bodies.
 const BYTES_MAX: usize = 32 << 20;
 
 /// An HMAC of the whole request.
@@ -17,7 +18,7 @@ pub(super) type Key = [u8; 32];
 
 pub(super) struct Cache {
     lifetime: Duration,
-    /// With the time at which each one ends.
+    /// Each answer with its expiry time.
     answers: HashMap<Key, (Answer, Duration)>,
     order: VecDeque<Inserted>,
     bytes: usize,

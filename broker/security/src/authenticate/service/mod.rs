@@ -4,8 +4,8 @@
 //! request ─► cache ─► bounded queue ─► one of max.requests calls ─► answer ─► cache
 //! ```
 //!
-//! Only an answer that is understood is cached. Nothing here is shared with the checks of stored users,
-//! so a service that hangs does not delay them.
+//! Only valid answers are cached. The checks of stored users share nothing with this module, so a
+//! service that hangs does not delay them.
 
 mod answer;
 mod cache;
@@ -27,34 +27,36 @@ pub(super) use self::answer::Answer;
 use self::cache::{Cache, Key};
 use super::{Failure, rights::check_prefixes};
 
-/// Logins that wait for a call.
+/// The maximum number of logins that wait for a call.
 const WAITING_MAX: usize = 10_000;
-/// Bytes of their requests.
+/// The maximum total size of the waiting requests.
 const WAITING_BYTES_MAX: usize = 32 << 20;
-/// A login is answered within this share of its time, so that its client learns why it has failed.
+/// The share of the login timeout within which a login is answered, so that the client learns why
+/// the login failed.
 const LOGIN_TIME_SHARE: f64 = 0.9;
-/// Of that time it waits at most this share for its turn. Under overload, every turn would otherwise go
-/// to a login that has no time left for its call.
+/// The share of the login timeout for which a login may wait in the queue. Under overload, every
+/// turn would otherwise go to a login that has no time left for the call.
 const WAIT_TIME_SHARE: f64 = 0.7;
 const DURATION_BUCKETS_S: [f64; 10] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0];
 
-/// Posts JSON to the login service, and returns the status and at most [`ANSWER_BYTES_MAX`] of body.
-/// Dropping the future ends the call. The error is for people, and quotes neither body.
+/// A function that posts JSON to the login service, and returns the status and at most
+/// [`ANSWER_BYTES_MAX`] of the body. Dropping the future ends the call. The error is
+/// human-readable, and quotes neither body.
 pub type HttpsPost =
     Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<(u16, Bytes), String>> + Send + Sync>;
 
 /// The names in a verified client certificate.
 #[derive(Debug, Clone, Copy, Serialize)]
 pub struct CertificateNames<'a> {
-    /// Its subject, as in RFC 2253.
+    /// The subject, in the form of RFC 2253.
     #[serde(rename = "cert_subject")]
     pub subject: &'a str,
-    /// Its first common name.
+    /// The first common name.
     #[serde(rename = "cert_common_name", skip_serializing_if = "Option::is_none")]
     pub common_name: Option<&'a str>,
 }
 
-/// What a client has sent to log in with a password.
+/// The credentials that a client has sent for a login with a password.
 #[derive(Clone, Copy)]
 pub(super) struct Attempt<'a> {
     pub(super) caller: &'a Caller,
@@ -63,7 +65,7 @@ pub(super) struct Attempt<'a> {
     pub(super) certificate: Option<CertificateNames<'a>>,
 }
 
-/// The keys are the names of EMQX's placeholders.
+/// The JSON body of a request. The keys are the names of EMQX's placeholders.
 #[derive(Serialize)]
 struct Request<'a> {
     clientid: &'a str,
@@ -77,14 +79,15 @@ struct Request<'a> {
 
 /// The login service. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Service(Arc<Shared>);
+pub(super) struct Service(Arc<LoginServiceShared>);
 
-struct Shared {
+struct LoginServiceShared {
     core: Arc<Core>,
     post: HttpsPost,
-    /// Random, and never stored.
+    /// A random key for the cache keys, which is never stored.
     key: hmac::Key,
-    /// Apart, so that a flood of denials evicts no device that may log in.
+    /// The cached allows. Denials have a separate cache, so that a flood of denials evicts no valid
+    /// device.
     allowed: Mutex<Cache>,
     denied: Mutex<Cache>,
     /// A permit for each byte that may wait.
@@ -100,7 +103,7 @@ struct Metrics {
     waiting: IntGauge,
 }
 
-/// Counts a login for as long as it waits.
+/// A guard that counts a login in the queue gauge until dropped.
 struct Waiting<'a>(&'a IntGauge);
 
 impl Drop for Waiting<'_> {
@@ -112,7 +115,8 @@ impl Drop for Waiting<'_> {
 // === impl Attempt ===
 
 impl Attempt<'_> {
-    /// JSON carries only text, and replacing bytes would make two passwords one.
+    /// Builds the request body. A password that is not UTF-8 is rejected, because JSON carries only
+    /// text, and replacing bytes would make two passwords equal.
     pub(super) fn request(&self) -> Result<Bytes, Failure> {
         let request = Request {
             clientid: &self.caller.client_id,
@@ -166,11 +170,12 @@ impl Metrics {
 // === impl Service ===
 
 impl Service {
-    /// Nothing is called before the first login, so the node starts while the service is down.
+    /// Creates the client. No call is made before the first login, so the node can start while the
+    /// service is down.
     pub(super) fn start(core: &Arc<Core>, post: HttpsPost) -> Result<Self, BrokerError> {
         let (config, mut key) = (&core.config.security, Zeroizing::new([0; 32]));
         core.env.random.fill(&mut *key);
-        Ok(Self(Arc::new(Shared {
+        Ok(Self(Arc::new(LoginServiceShared {
             core: core.clone(),
             post,
             key: hmac::Key::new(hmac::HMAC_SHA256, key.as_slice()),
@@ -182,7 +187,7 @@ impl Service {
         })))
     }
 
-    /// The answer to a request, from the cache if that has one.
+    /// Returns the answer to a request, from the cache if possible.
     pub(super) async fn ask(&self, request: Bytes, protocol: Protocol) -> Result<Answer, Failure> {
         let mut key = Key::default();
         key.copy_from_slice(hmac::sign(&self.0.key, &request).as_ref());
@@ -201,7 +206,8 @@ impl Service {
             if let Some(answer) = self.cached(&key) {
                 return Ok(answer);
             }
-            // A task of its own: a client that leaves frees no turn, and finds the answer when it is back.
+            // The call runs in its own task. So a client that leaves frees no turn, and finds the
+            // cached answer on reconnecting.
             let service = self.clone();
             let call = async move {
                 let (answer, bytes) = service.call(request).await.ok()?;
@@ -218,7 +224,7 @@ impl Service {
         answer.await.unwrap_or(Err(Failure::ServiceSlow))
     }
 
-    /// One call that neither reads nor fills the cache. The error is for people.
+    /// Makes one call that neither reads nor fills the cache. The error is human-readable.
     pub(super) async fn ask_anew(&self, request: Bytes) -> Result<Answer, String> {
         let turn = self.turn(request.len()).await;
         let _turn = turn.map_err(|failure| failure.error().to_string())?;
@@ -235,9 +241,9 @@ impl Service {
         turn.map_err(|_| Failure::QueueFull)
     }
 
-    /// The answer, and the bytes of the body that it keeps.
+    /// Calls the service. Returns the answer, and the number of bytes to charge to the cache.
     async fn call(&self, request: Bytes) -> Result<(Answer, usize), String> {
-        let Shared { core, metrics, .. } = &*self.0;
+        let LoginServiceShared { core, metrics, .. } = &*self.0;
         let (config, began) = (&core.config.security, core.env.now());
         let timeout = Duration::from_millis(config.http_timeout_ms);
         let response = core.env.timeout(timeout, (self.0.post)(request)).await;
@@ -280,7 +286,8 @@ impl Service {
     fn cached(&self, key: &Key) -> Option<Answer> {
         let env = &self.0.core.env;
         let get = |cache: &Mutex<Cache>| cache.lock().get(key, env.now()).cloned();
-        let allowed = || get(&self.0.allowed).filter(|it| !it.is_expired(env.host_wall_ms()));
+        let allowed =
+            || get(&self.0.allowed).filter(|answer| !answer.is_expired(env.host_wall_ms()));
         let answer = get(&self.0.denied).or_else(allowed)?;
         self.0.metrics.cache_hits.inc();
         Some(answer)

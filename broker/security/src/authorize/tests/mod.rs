@@ -14,7 +14,7 @@ use mainstem_metadata::{Image, Route, RouteTarget, Topic, TopicOrigin};
 use mainstem_record::TopicId;
 use uuid::Uuid;
 
-use super::{MqttRights, Resource, Subject, rights::Rights, state::State};
+use super::{MqttRights, Resource, Subject, rights::Rights, state::CompiledAcls};
 use crate::{Acl, Operation, PatternType, Permission, ResourceType};
 
 const OVERFLOW: &str = mainstem_config::OVERFLOW_TOPIC;
@@ -49,7 +49,7 @@ fn subject(user: &str, client_id: &str) -> Subject {
 
 /// A state that follows an image.
 #[derive(Clone, Default)]
-struct Fixture(State);
+struct Fixture(CompiledAcls);
 
 impl Fixture {
     fn with(acls: &[&str]) -> Self {
