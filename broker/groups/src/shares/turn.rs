@@ -21,8 +21,8 @@ use super::{
     state::PATIENCE,
 };
 
-/// A request that is being served. If the value is dropped before [`ShareExchange::confirm`] ends, the
-/// acquired records become available again, and the delivery does not count.
+/// A request that is being served. If the value is dropped before [`ShareExchange::confirm`] ends,
+/// the acquired records become available again, and the delivery does not count.
 pub(super) struct ShareExchange<'a> {
     pub(super) call: ShareCall<'a>,
     pub(super) group: Arc<Group>,

@@ -12,9 +12,9 @@
 //! ```
 //!
 //! A partition is assigned only while no other member holds the partition, assigned or pending
-//! revocation. Everything durable is in one immutable [`ConsumerGroupState`]. The coordinator writes the
-//! difference between two states, and holds every response back until the state behind the response
-//! is durable.
+//! revocation. Everything durable is in one immutable [`ConsumerGroupState`]. The coordinator
+//! writes the difference between two states, and holds every response back until the state behind
+//! the response is durable.
 //!
 //! A **share group** (KIP-932) is the same machine with the [`simple`] assignor. A share group's
 //! members own no partition, so each member gets its target at once, even if other members have the

@@ -53,8 +53,8 @@ pub(super) struct Replayed {
 }
 
 /// Checks a request against the metadata. Only the leader may open a partition. A state is created
-/// only for a partition that this node knows, so that [`ShareStateTable::sweep`] does not mistake the state
-/// for a deleted topic's.
+/// only for a partition that this node knows, so that [`ShareStateTable::sweep`] does not mistake
+/// the state for a deleted topic's.
 fn check(image: &Image, request: &Request) -> Result<(), ErrorCode> {
     match request {
         Request::Open {
