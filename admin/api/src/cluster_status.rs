@@ -32,7 +32,10 @@ pub(crate) fn status(node: BrokerId, image: &Arc<Image>, quorum: &QuorumStatus) 
         "fenced": of(|broker| broker.fenced && !broker.roles.gateway),
         "draining": of(|broker| broker.draining && !broker.roles.gateway),
         "decommissioning": of(|broker| broker.decommissioning),
-        "reassigning": image.partitions().filter(|(.., record)| record.reassigned_from().is_some()).count(),
+        "reassigning": image
+            .partitions()
+            .filter(|(.., record)| record.reassigned_from().is_some())
+            .count(),
         "gateways": of(|broker| broker.roles.gateway),
         "live_gateways": image.live_gateways().map(|gateway| gateway.id.0).collect::<Vec<_>>(),
         "partitions": counts.partitions,

@@ -13,12 +13,14 @@
 //! No ACL applies to a super user, so a user who may change ACLs cannot lock a super user out.
 //!
 //! ```text
-//! Image ─► CompiledAcls ─┬─ RuleSet ─► PrincipalRules (NameIndex, FilterTrie) ─► Rights ─┬─► kafka
-//!                        └─ Routing ─────────────────────────────────────────────────────┴─► MqttRights
+//!    Image
+//!      ▼
+//! CompiledAcls ─┬─ RuleSet ─► PrincipalRules (NameIndex, FilterTrie) ─► Rights ─┬─► kafka
+//!               └─ Routing ─────────────────────────────────────────────────────┴─► MqttRights
 //! ```
 //!
-//! Everything but [`Authorizer`] is pure and immutable. The authorizer swaps the `CompiledAcls` when the
-//! metadata changes, at a cost that depends on the change and not on the number of ACLs.
+//! Everything but [`Authorizer`] is pure and immutable. The authorizer swaps the `CompiledAcls`
+//! when the metadata changes, at a cost that depends on the change and not on the number of ACLs.
 
 mod acl;
 mod alter;

@@ -332,7 +332,7 @@ pub(crate) async fn finish(
     unacked.finish(context, &client_id).await;
 }
 
-/// Writes the pending output within [`CLOSE_STEP_TIMEOUT`], and returns whether all of it was written.
+/// Writes the pending output within [`CLOSE_STEP_TIMEOUT`], and returns whether that succeeded.
 pub(crate) async fn write_out(
     context: &Context,
     stream: &mut dyn Stream,
