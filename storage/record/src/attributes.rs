@@ -1,19 +1,19 @@
 //! The attributes field of a batch: codec, kind of timestamps, transaction and other marks.
 //!
 //! Bits (Kafka protocol guide): 0-2 codec, 3 timestamp type, 4 transactional, 5 control, 6 delete
-//! horizon (KIP-534). Ours: 14, built by the MQTT adapter. Bit 7 is never used: there are clients
-//! that refuse it.
+//! horizon (KIP-534). Mainstem adds bit 14 for batches built by the MQTT adapter. Bit 7 is never
+//! used, because some clients reject that bit.
 
 use crate::batch::BatchError;
 use crate::compression::Codec;
 
-/// Whose clock the timestamps of a batch come from.
+/// The clock that a batch's timestamps come from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum TimestampType {
-    /// The producer's, per record.
+    /// The producer's clock, with one timestamp per record.
     #[default]
     CreateTime,
-    /// The broker's, one for the whole batch: its max timestamp.
+    /// The broker's clock, with one timestamp for the whole batch, stored as the max timestamp.
     LogAppendTime,
 }
 
@@ -31,7 +31,7 @@ impl Attributes {
     const DELETE_HORIZON: i16 = 1 << 6;
     const MQTT: i16 = 1 << 14;
 
-    /// The codec of the records; [`BatchError::Codec`] for ids that do not exist.
+    /// Returns the codec of the records, or [`BatchError::Codec`] for an unknown id.
     pub const fn codec(self) -> Result<Codec, BatchError> {
         let id = (self.0 & Self::CODEC_MASK) as u8;
         match Codec::from_id(id) {
@@ -40,7 +40,7 @@ impl Attributes {
         }
     }
 
-    /// Whose clock the timestamps come from.
+    /// Returns the clock that the timestamps come from.
     #[must_use]
     pub const fn timestamp_type(self) -> TimestampType {
         if self.has(Self::LOG_APPEND_TIME) {
@@ -50,38 +50,40 @@ impl Attributes {
         }
     }
 
-    /// The batch belongs to a transaction.
+    /// Returns true if the batch belongs to a transaction.
     #[must_use]
     pub const fn is_transactional(self) -> bool {
         self.has(Self::TRANSACTIONAL)
     }
 
-    /// The batch holds control records (transaction markers), which no application may see.
+    /// Returns true if the batch holds control records (transaction markers), which no application
+    /// may see.
     #[must_use]
     pub const fn is_control(self) -> bool {
         self.has(Self::CONTROL)
     }
 
-    /// The base timestamp is the time at which the batch's tombstones may go (KIP-534).
+    /// Returns true if the base timestamp is the time at which the batch's tombstones may be
+    /// deleted (KIP-534).
     #[must_use]
     pub const fn has_delete_horizon(self) -> bool {
         self.has(Self::DELETE_HORIZON)
     }
 
-    /// The batch was built by the MQTT adapter, mapping version 1: bits 4-6 of its records'
-    /// attributes have a meaning.
+    /// Returns true if the MQTT adapter built the batch, with mapping version 1. Bits 4-6 of the
+    /// records' attributes then have a meaning.
     #[must_use]
     pub const fn is_mqtt(self) -> bool {
         self.has(Self::MQTT)
     }
 
-    /// The same with another codec.
+    /// Returns a copy with the given codec.
     #[must_use]
     pub const fn with_codec(self, codec: Codec) -> Self {
         Self((self.0 & !Self::CODEC_MASK) | codec.id() as i16)
     }
 
-    /// The same with another kind of timestamps.
+    /// Returns a copy with the given timestamp type.
     #[must_use]
     pub const fn with_timestamp_type(self, timestamp_type: TimestampType) -> Self {
         self.with(
@@ -90,25 +92,25 @@ impl Attributes {
         )
     }
 
-    /// The same, in a transaction or not.
+    /// Returns a copy with the transactional bit set to `on`.
     #[must_use]
     pub const fn with_transactional(self, on: bool) -> Self {
         self.with(Self::TRANSACTIONAL, on)
     }
 
-    /// The same, of control records or not.
+    /// Returns a copy with the control bit set to `on`.
     #[must_use]
     pub const fn with_control(self, on: bool) -> Self {
         self.with(Self::CONTROL, on)
     }
 
-    /// The same, with a delete horizon or not.
+    /// Returns a copy with the delete horizon bit set to `on`.
     #[must_use]
     pub const fn with_delete_horizon(self, on: bool) -> Self {
         self.with(Self::DELETE_HORIZON, on)
     }
 
-    /// The same, marked as built by the MQTT adapter or not.
+    /// Returns a copy with the MQTT adapter's bit set to `on`.
     #[must_use]
     pub const fn with_mqtt(self, on: bool) -> Self {
         self.with(Self::MQTT, on)

@@ -1,5 +1,5 @@
-//! The record batch of magic 2 as a whole: its header, its checksum, and the fields that the broker
-//! owns. What is inside the body is the business of [`mod@crate::records`].
+//! The record batch of magic 2 as a whole: the header, the checksum, and the fields that the broker
+//! owns. [`mod@crate::records`] reads the body.
 //!
 //! Layout, all big-endian (Kafka protocol guide, "Record Batch"):
 //!
@@ -21,10 +21,10 @@ use crate::records::{RECORD_BYTES_MIN, RecordError};
 /// Bytes from the base offset to the record count: everything before the records.
 pub const BATCH_HEADER_BYTES: usize = 61;
 
-/// Bytes that the batch's own length does not count: base offset and length.
+/// The bytes that the length field does not count: the base offset and the length field itself.
 pub const LOG_OVERHEAD_BYTES: usize = 12;
 
-/// The only batch format that is stored (message sets 0 and 1 are refused).
+/// The only batch format that is stored. Message sets of magic 0 and 1 are rejected.
 pub(crate) const MAGIC: i8 = 2;
 
 /// The smallest legal value of the length field: a header without records.
@@ -36,36 +36,33 @@ const CRC_AT: usize = 17;
 pub(crate) const ATTRIBUTES_AT: usize = 21;
 const MAX_TIMESTAMP_AT: usize = 35;
 
-/// Why bytes are not an acceptable batch.
+/// The reason why bytes are not an acceptable batch.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum BatchError {
     /// The bytes end before the batch does.
     #[error("truncated record batch: expected {need} bytes, found {have}")]
     Truncated {
-        /// How many bytes the batch (or its header) takes.
+        /// The size in bytes of the batch, or of the header.
         need: usize,
-        /// How many there are.
+        /// The number of bytes available.
         have: usize,
     },
-    /// There is something after the batch, where exactly one batch was expected.
+    /// Bytes follow the batch, where exactly one batch was expected.
     #[error("{bytes} trailing bytes after the record batch")]
-    Trailing {
-        /// How many bytes.
-        bytes: usize,
-    },
+    Trailing { bytes: usize },
     /// The format is not record batch v2.
     #[error("unsupported batch magic {0}")]
     Magic(i8),
     /// The length field is too small for a header.
     #[error("invalid batch length {0}")]
     Length(i32),
-    /// The base offset of a stored batch is negative or its last offset does not exist.
+    /// A stored batch has a negative base offset, or a last offset that overflows.
     #[error("invalid base offset {0}")]
     BaseOffset(i64),
-    /// The checksum does not fit.
+    /// The checksum does not match.
     #[error("batch checksum mismatch: stored CRC {stored:08x}, computed {computed:08x}")]
     Crc {
-        /// What the header says.
+        /// The checksum in the header.
         stored: u32,
         /// The CRC-32C of the bytes.
         computed: u32,
@@ -75,9 +72,7 @@ pub enum BatchError {
         "invalid record count {record_count} for a batch with last offset delta {last_offset_delta}"
     )]
     Count {
-        /// The record count of the header.
         record_count: i32,
-        /// The last offset delta of the header.
         last_offset_delta: i32,
     },
     /// The attributes name a codec that does not exist.
@@ -91,10 +86,7 @@ pub enum BatchError {
     Decompress(#[source] CodecError),
     /// The decompressed records, or a batch to be built, are larger than allowed.
     #[error("the records exceed the limit of {bytes_max} bytes")]
-    TooLarge {
-        /// What is allowed.
-        bytes_max: usize,
-    },
+    TooLarge { bytes_max: usize },
 }
 
 impl From<CodecError> for BatchError {
@@ -106,22 +98,22 @@ impl From<CodecError> for BatchError {
     }
 }
 
-/// The fields of a batch before its records, see the [module](self) for the layout.
+/// The fields of a batch before the records. See the [module](self) for the layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchHeader {
-    /// The offset of the first record (of what was first, if compaction has removed it).
+    /// The offset of the original first record, even if compaction has removed that record.
     pub base_offset: Offset,
     /// Bytes after the length field; see [`BatchHeader::size_bytes`].
     pub batch_length: i32,
     /// The epoch of the leader that appended the batch.
     pub leader_epoch: LeaderEpoch,
-    /// The CRC-32C of everything from the attributes on, as the header says.
+    /// The stored CRC-32C of everything from the attributes on.
     pub crc: u32,
     /// Codec, kind of timestamps, transaction and other marks.
     pub attributes: Attributes,
-    /// The last offset, less the base offset; compaction keeps it.
+    /// The last offset minus the base offset. Compaction preserves this value.
     pub last_offset_delta: i32,
-    /// What the records' timestamp deltas count from.
+    /// The base of the records' timestamp deltas.
     pub base_timestamp: TimestampMs,
     /// The largest timestamp of the records.
     pub max_timestamp: TimestampMs,
@@ -131,19 +123,18 @@ pub struct BatchHeader {
     pub producer_epoch: ProducerEpoch,
     /// The sequence of the first record, or [`Sequence::NONE`].
     pub base_sequence: Sequence,
-    /// How many records there are.
     pub record_count: i32,
 }
 
 // === impl BatchHeader ===
 
 impl BatchHeader {
-    /// Reads the header at the start of `batch`, whose records need not be there yet.
+    /// Reads the header at the start of `batch`. The records need not be present.
     ///
     /// # Errors
     /// [`BatchError::Truncated`] with fewer than [`BATCH_HEADER_BYTES`], [`BatchError::Magic`],
-    /// [`BatchError::Length`]. The magic is looked at first: older formats have other headers.
-    /// Nothing else is checked, in particular not the checksum.
+    /// [`BatchError::Length`]. The magic is checked before the length, since older formats have
+    /// other headers. Nothing else is checked, in particular not the checksum.
     pub fn parse(batch: &[u8]) -> Result<Self, BatchError> {
         let Some(mut header) = batch.get(..BATCH_HEADER_BYTES) else {
             return Err(BatchError::Truncated {
@@ -201,7 +192,8 @@ impl BatchHeader {
     /// Bytes of the whole batch, header included.
     #[must_use]
     pub fn size_bytes(&self) -> usize {
-        // `parse` refuses negative lengths; a header made by hand with one counts as empty.
+        // `parse` rejects negative lengths. A hand-built header with a negative length counts as
+        // empty.
         LOG_OVERHEAD_BYTES + usize::try_from(self.batch_length).unwrap_or(0)
     }
 
@@ -226,7 +218,7 @@ impl BatchHeader {
         self.base_sequence.next(self.last_offset_delta)
     }
 
-    /// The batch comes from an idempotent or transactional producer.
+    /// Returns true if the batch comes from an idempotent or transactional producer.
     #[must_use]
     pub fn has_producer(&self) -> bool {
         self.producer_id.0 >= 0
@@ -253,15 +245,14 @@ pub(crate) fn whole(batch: &[u8]) -> Result<BatchHeader, BatchError> {
     Ok(header)
 }
 
-/// Checks everything about `batch` that can be told without looking at its records, as for a batch
-/// that a producer sends: exactly one whole batch, magic, codec, CRC-32C, at least one record, and
-/// one record per offset.
+/// Checks a producer's batch as far as possible without reading the records: exactly one whole
+/// batch, magic, codec, CRC-32C, at least one record, and one record per offset.
 ///
-/// The offsets themselves are not looked at: the leader assigns them.
+/// The offsets themselves are not checked, since the leader assigns offsets.
 ///
 /// # Errors
-/// The first thing that is wrong, cheap checks first. The records of an accepted batch may still be
-/// malformed: [`crate::records::validate_records`].
+/// The first fault found, with cheap checks first. The records of an accepted batch may still be
+/// malformed: see [`crate::records::validate_records`].
 pub fn validate(batch: &[u8]) -> Result<BatchHeader, BatchError> {
     let header = whole(batch)?;
     let expected = i64::from(header.last_offset_delta) + 1;
@@ -272,11 +263,11 @@ pub fn validate(batch: &[u8]) -> Result<BatchHeader, BatchError> {
     Ok(header)
 }
 
-/// Checks `batch` as recovery finds it in a segment: as [`validate`], but compaction may have
-/// removed some or all records while it kept the offsets, and the offsets must exist.
+/// Checks a batch that is stored in a segment. Like [`validate`], except that compaction may have
+/// removed some or all records while keeping the offsets, and the offsets must be valid.
 ///
 /// # Errors
-/// The first thing that is wrong.
+/// The first fault found.
 pub fn check_stored(batch: &[u8]) -> Result<BatchHeader, BatchError> {
     let header = whole(batch)?;
     let offsets = i64::from(header.last_offset_delta) + 1;
@@ -328,8 +319,8 @@ pub fn stamp(batch: &mut [u8], base: Offset, epoch: LeaderEpoch) {
     put(batch, LEADER_EPOCH_AT, epoch.0.to_be_bytes());
 }
 
-/// Turns `batch` into one of `LogAppendTime`, in place: sets the attribute and the max timestamp,
-/// and computes the checksum anew. The bytes of the records stay.
+/// Converts `batch` to `LogAppendTime` in place: sets the attribute and the max timestamp, and
+/// recomputes the checksum. The records' bytes are unchanged.
 ///
 /// `batch` is exactly one validated batch; anything shorter than a header is left alone.
 pub fn stamp_log_append_time(batch: &mut [u8], now: TimestampMs) {
@@ -347,8 +338,9 @@ pub fn stamp_log_append_time(batch: &mut [u8], now: TimestampMs) {
     put(batch, CRC_AT, crc.to_be_bytes());
 }
 
-/// Corrects the max timestamp of `batch`, in place, and computes the checksum anew. For batches whose
-/// header does not say what their records do; look-ups by time and retention rely on it.
+/// Corrects the max timestamp of `batch` in place, and recomputes the checksum. This is for batches
+/// whose header disagrees with the records, since timestamp lookups and retention rely on the
+/// header.
 ///
 /// `batch` is exactly one validated batch; anything shorter than a header is left alone.
 pub fn stamp_max_timestamp(batch: &mut [u8], max: TimestampMs) {
@@ -360,8 +352,8 @@ pub fn stamp_max_timestamp(batch: &mut [u8], max: TimestampMs) {
     put(batch, CRC_AT, crc.to_be_bytes());
 }
 
-/// Turns the batch of a committed transaction into one without a producer, in place, and computes the
-/// checksum anew. It then needs no marker.
+/// Converts a batch of a committed transaction in place into a batch without a producer, which
+/// needs no marker. Recomputes the checksum.
 ///
 /// `batch` is exactly one validated batch; anything shorter than a header is left alone.
 pub fn stamp_committed(batch: &mut [u8]) {
@@ -379,7 +371,7 @@ pub fn stamp_committed(batch: &mut [u8]) {
     seal(batch);
 }
 
-/// Overwrites the field at `at`; the callers have made sure that it is there.
+/// Overwrites the field at `at`. The caller must ensure that the field lies within `batch`.
 pub(crate) fn put<const N: usize>(batch: &mut [u8], at: usize, field: [u8; N]) {
     if let Some(target) = batch.get_mut(at..at + N) {
         target.copy_from_slice(&field);
@@ -392,12 +384,12 @@ pub(crate) fn seal(batch: &mut [u8]) {
     put(batch, CRC_AT, crc.to_be_bytes());
 }
 
-/// Walks concatenated batches by their lengths: each item is a header and the whole batch, sliced,
-/// not copied.
+/// An iterator over concatenated batches, which yields each header with a zero-copy slice of the
+/// whole batch.
 ///
-/// Checksums are not looked at. Ends cleanly after the last whole batch; after an error (for
-/// example [`BatchError::Truncated`] on a partial one) there are no more items, and
-/// [`Batches::rest`] is what could not be read.
+/// Checksums are not verified. The iterator ends cleanly after the last whole batch. After an
+/// error, such as [`BatchError::Truncated`] for a partial batch, there are no more items, and
+/// [`Batches::rest`] returns the unread bytes.
 #[derive(Clone, Debug)]
 pub struct Batches {
     rest: Bytes,
@@ -407,7 +399,7 @@ pub struct Batches {
 // === impl Batches ===
 
 impl Batches {
-    /// Walks `bytes`.
+    /// Creates an iterator over the batches in `bytes`.
     #[must_use]
     pub const fn new(bytes: Bytes) -> Self {
         Self {
@@ -416,7 +408,7 @@ impl Batches {
         }
     }
 
-    /// What has not been yielded yet.
+    /// Returns the bytes that have not been yielded yet.
     #[must_use]
     pub const fn rest(&self) -> &Bytes {
         &self.rest

@@ -1,5 +1,5 @@
-//! Building batches: records are encoded once, where they arrive ([`EncodedRecord`]), and strung
-//! together by whoever owns the partition ([`BatchBuilder`]).
+//! Builds batches. Each record is encoded once on arrival ([`EncodedRecord`]), and the partition's
+//! owner joins the records into a batch ([`BatchBuilder`]).
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -10,10 +10,10 @@ use crate::compression::{Codec, Compression, compress_into};
 use crate::ids::{LeaderEpoch, Offset, ProducerEpoch, ProducerId, Sequence, TimestampMs};
 use crate::varint::{read_varint, varint_bytes, varlong_bytes, write_varint, write_varlong};
 
-/// The largest batch that its length field can express.
+/// The largest batch that the length field can express.
 pub(crate) const BATCH_BYTES_MAX: usize = i32::MAX as usize;
 
-/// The part of a record that does not depend on its batch, encoded: from the key's length to the
+/// The encoded part of a record that does not depend on the batch: from the key's length to the
 /// last header. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EncodedRecord(Bytes);
@@ -22,14 +22,14 @@ pub struct EncodedRecord(Bytes);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EncodedRecords {
     buffer: Vec<u8>,
-    /// Where each record ends in `buffer`.
+    /// The end position of each record in `buffer`.
     ends: Vec<usize>,
 }
 
-/// What a batch says about all its records.
+/// The header fields that apply to all records of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchOptions {
-    /// How the records are compressed; wins over the codec bits of `attributes`.
+    /// The compression codec, which overrides the codec bits of `attributes`.
     pub codec: Codec,
     /// All other attributes.
     pub attributes: Attributes,
@@ -41,16 +41,16 @@ pub struct BatchOptions {
     pub base_sequence: Sequence,
 }
 
-/// Builds one batch of records in the order in which they are pushed.
+/// Builds one batch, with the records in push order.
 ///
-/// The builder grows with what is pushed: the caller bounds it by [`BatchBuilder::size_bytes`].
+/// The builder has no size limit. The caller enforces one with [`BatchBuilder::size_bytes`].
 #[derive(Debug)]
 pub struct BatchBuilder {
     options: BatchOptions,
     /// Room for the header, then the records, uncompressed.
     buffer: BytesMut,
     record_count: usize,
-    /// Of the first record; the timestamp deltas count from it.
+    /// The first record's timestamp, which is the base of the timestamp deltas.
     base_timestamp: TimestampMs,
     max_timestamp: TimestampMs,
 }
@@ -84,8 +84,8 @@ impl EncodedRecord {
         &self.0
     }
 
-    /// Takes over an encoding that another node made; `None` if it is none, or goes on behind its
-    /// end.
+    /// Wraps an encoding from another node. Returns `None` unless `bytes` encode exactly one
+    /// record.
     #[must_use]
     pub fn from_bytes(bytes: Bytes) -> Option<Self> {
         check_encoding(&bytes)?;
@@ -96,7 +96,8 @@ impl EncodedRecord {
 // === impl EncodedRecords ===
 
 impl EncodedRecords {
-    /// Begins with `first`, and has room for `count` records of its size, up to `bytes_max` bytes.
+    /// Creates a list that holds `first`, with capacity for `count` records of that size, up to
+    /// `bytes_max` bytes.
     #[must_use]
     pub fn starting_with(first: &EncodedRecord, count: usize, bytes_max: usize) -> Self {
         let bytes = first.size_bytes().saturating_mul(count).min(bytes_max);
@@ -109,7 +110,7 @@ impl EncodedRecords {
         records
     }
 
-    /// Appends a record, as [`EncodedRecord::new`] encodes it. Returns its size in bytes.
+    /// Appends a record, encoded as by [`EncodedRecord::new`]. Returns the record's size in bytes.
     pub fn push<'n, 'v, H>(&mut self, key: Option<&[u8]>, value: Option<&[u8]>, headers: H) -> usize
     where
         H: IntoIterator<Item = (&'n [u8], Option<&'v [u8]>), IntoIter: Clone>,
@@ -120,7 +121,8 @@ impl EncodedRecords {
         self.buffer.len() - start
     }
 
-    /// Appends an encoding from another node; `None` where [`EncodedRecord::from_bytes`] rejects it.
+    /// Appends an encoding from another node. Returns `None` for bytes that
+    /// [`EncodedRecord::from_bytes`] rejects.
     #[must_use]
     pub fn push_bytes(&mut self, bytes: &[u8]) -> Option<()> {
         check_encoding(bytes)?;
@@ -144,18 +146,18 @@ impl EncodedRecords {
     /// Frees the spare room if that is more than the records take.
     pub fn trim(&mut self) {
         if self.buffer.capacity() > 2 * self.buffer.len() {
-            // A new allocation, since an allocator may keep the whole of one that shrinks.
+            // Allocate anew, since an allocator may keep the whole of a shrunk allocation.
             *self = self.clone();
         }
     }
 
-    /// How many records there are.
+    /// Returns the number of records.
     #[must_use]
     pub fn len(&self) -> usize {
         self.ends.len()
     }
 
-    /// Whether there is no record.
+    /// Returns true if there is no record.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ends.is_empty()
@@ -211,7 +213,8 @@ fn check_encoding(mut input: &[u8]) -> Option<()> {
     input.is_empty().then_some(())
 }
 
-/// Whether it is there; `None` if it does not fit.
+/// Skips a nullable field. Returns whether the field is non-null, or `None` if the field is
+/// malformed.
 fn skip_nullable(input: &mut &[u8]) -> Option<bool> {
     let length = read_varint(input).ok()?;
     if length == -1 {
@@ -246,14 +249,13 @@ impl Default for BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// An empty batch.
+    /// Creates an empty batch.
     #[must_use]
     pub fn new(options: BatchOptions) -> Self {
         Self::with_capacity(options, 0)
     }
 
-    /// An empty batch with room for `records_bytes` bytes of records, so that pushing so many does
-    /// not reallocate.
+    /// Creates an empty batch with capacity for `records_bytes` bytes of records.
     #[must_use]
     pub fn with_capacity(options: BatchOptions, records_bytes: usize) -> Self {
         let mut buffer = BytesMut::with_capacity(BATCH_HEADER_BYTES + records_bytes);
@@ -267,8 +269,8 @@ impl BatchBuilder {
         }
     }
 
-    /// Appends a record. Of `attributes`, only bits 4-6 may be set, and only in a batch with
-    /// [`Attributes::is_mqtt`]: some clients trip over the others.
+    /// Appends a record. In `attributes`, only bits 4-6 may be set, and only in a batch with
+    /// [`Attributes::is_mqtt`], because some clients fail on the other bits.
     pub fn push(&mut self, attributes: u8, timestamp: TimestampMs, record: &EncodedRecord) {
         self.push_encoding(attributes, timestamp, &record.0);
     }
@@ -319,13 +321,13 @@ impl BatchBuilder {
         );
     }
 
-    /// How many records have been pushed.
+    /// Returns the number of records pushed.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.record_count
     }
 
-    /// Nothing has been pushed.
+    /// Returns true if no record has been pushed.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.record_count == 0
@@ -390,11 +392,12 @@ impl BatchBuilder {
 pub(crate) fn compressed(compression: Compression, records: &[u8]) -> Result<BytesMut, BatchError> {
     let mut out = vec![0; BATCH_HEADER_BYTES];
     compress_into(compression, records, &mut out)?;
-    // Takes the vector over, nothing is copied.
+    // The conversion reuses the vector's allocation without copying.
     Ok(BytesMut::from(Bytes::from(out)))
 }
 
-/// As `i32`; what does not fit makes the batch too large as well, which `finish` reports.
+/// Converts to `i32`, saturating. An oversized count also makes the batch too large, which `finish`
+/// reports.
 pub(crate) fn saturated(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }

@@ -12,17 +12,17 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// How the records of a batch are compressed.
+/// The compression codec of a batch's records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Codec {
-    /// Not at all.
+    /// No compression.
     #[default]
     #[serde(alias = "uncompressed")]
     None,
     /// Gzip members (RFC 1952).
     Gzip,
-    /// Snappy, written in the framing of the Java library, read in it or raw.
+    /// Snappy, written in the Java library's framing, and read in that framing or raw.
     Snappy,
     /// One LZ4 frame with a correct header checksum (KIP-57).
     Lz4,
@@ -30,36 +30,31 @@ pub enum Codec {
     Zstd,
 }
 
-/// A codec and how hard it tries.
+/// A codec with a compression level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Compression {
-    /// The codec.
     pub codec: Codec,
     /// As Kafka's `compression.gzip.level`, `compression.lz4.level` or `compression.zstd.level`;
     /// the other codecs have no levels.
     pub level: i32,
 }
 
-/// No codec goes by that name.
+/// The error for a name that is not a codec's.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("unknown compression codec '{0}'")]
 pub struct UnknownCodec(pub String);
 
-/// Why bytes could not be compressed or decompressed.
+/// The reason why bytes could not be compressed or decompressed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum CodecError {
     /// The result would be larger than the caller allows.
     #[error("decompressed size exceeds the limit of {bytes_max} bytes")]
-    TooLarge {
-        /// What the caller allows.
-        bytes_max: usize,
-    },
-    /// The bytes are not what the codec writes.
+    TooLarge { bytes_max: usize },
+    /// The bytes are not valid data for the codec.
     #[error("invalid {codec} data: {detail}")]
     Corrupt {
-        /// The codec.
         codec: Codec,
-        /// What the codec says about it, for people.
+        /// The codec library's error message.
         detail: String,
     },
 }
@@ -70,11 +65,11 @@ const XERIAL_MAGIC: [u8; 8] = [0x82, b'S', b'N', b'A', b'P', b'P', b'Y', 0];
 /// Version and lowest compatible version, both 1, big-endian, after the magic.
 const XERIAL_VERSIONS: [u8; 8] = [0, 0, 0, 1, 0, 0, 0, 1];
 
-/// How much input goes into one block of the Java library's framing; its own default.
+/// The input size of one block in the Java library's framing, which is that library's default.
 const XERIAL_BLOCK_BYTES: usize = 32 * 1024;
 
-/// Snappy's densest element is a copy of 64 bytes in 3: no block unpacks to more than this many
-/// times its size. (A claimed length beyond it is a lie, found before anything is allocated.)
+/// The highest possible expansion of a snappy block, since the densest element is a 64-byte copy in
+/// 3 bytes. A higher claimed length is rejected before anything is allocated.
 const SNAPPY_RATIO_MAX: usize = 22;
 
 /// The first bytes of an LZ4 frame, 0x184D2204 little-endian.
@@ -83,29 +78,29 @@ const LZ4_MAGIC: [u8; 4] = [0x04, 0x22, 0x4d, 0x18];
 /// Kafka's gzip level that stands for the library's default.
 const GZIP_LEVEL: i32 = -1;
 
-/// Kafka's default lz4 level. It selects the fast compressor, and any other selects LZ4 HC.
+/// Kafka's default lz4 level, which selects the fast compressor. Any other level selects LZ4 HC.
 const LZ4_LEVEL: i32 = 9;
 
-/// The lowest level at which the frame API of liblz4 uses LZ4 HC in all its versions.
+/// The lowest level at which every version of liblz4's frame API uses LZ4 HC.
 const LZ4_HC_LEVEL_MIN: i32 = 3;
 
 /// The zstd level of Kafka's clients.
 const ZSTD_LEVEL: i32 = 3;
 
-/// How much output is expected per byte of input; only a first guess of the buffer's size.
+/// The expected output bytes per input byte, used only for the initial buffer size.
 const RATIO_GUESS: usize = 4;
 
-/// By how much the zstd output buffer grows when it was too small.
+/// The factor by which a zstd output buffer grows after being too small.
 const ZSTD_GROWTH: usize = 4;
 
 /// The smallest first output buffer.
 const OUTPUT_BYTES_MIN: usize = 4 * 1024;
 
-/// The most that is allocated because the input says so.
+/// The most bytes that are allocated based on a size that the input claims.
 const CLAIMED_BYTES_MAX: usize = 64 * 1024;
 
 thread_local! {
-    /// Its 11 KiB of tables are cleared only when it is made.
+    /// A reused decompressor, whose 11 KiB of tables are cleared only on creation.
     static INFLATER: RefCell<libdeflater::Decompressor> = RefCell::default();
 }
 
@@ -115,7 +110,7 @@ impl Codec {
     /// All codecs, in the order of their ids.
     pub const ALL: [Self; 5] = [Self::None, Self::Gzip, Self::Snappy, Self::Lz4, Self::Zstd];
 
-    /// The codec of an id as it stands in batch attributes; `None` for 5 and above.
+    /// Returns the codec for an id from the batch attributes, or `None` for 5 and above.
     #[must_use]
     pub const fn from_id(id: u8) -> Option<Self> {
         match id {
@@ -162,7 +157,7 @@ impl fmt::Display for Codec {
 impl FromStr for Codec {
     type Err = UnknownCodec;
 
-    /// Reads a name as Kafka's `compression.type` has it; `uncompressed` means [`Codec::None`].
+    /// Parses a value of Kafka's `compression.type`. `uncompressed` means [`Codec::None`].
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         if name == "uncompressed" {
             return Ok(Self::None);
@@ -175,7 +170,7 @@ impl FromStr for Codec {
 // === impl Compression ===
 
 impl From<Codec> for Compression {
-    /// At Kafka's default level.
+    /// Uses Kafka's default level for the codec.
     fn from(codec: Codec) -> Self {
         let level = match codec {
             Codec::None | Codec::Snappy => 0,
@@ -189,7 +184,7 @@ impl From<Codec> for Compression {
 
 /// Compresses `input` at the default level.
 ///
-/// Fails only if the codec's library does, which it has no reason to.
+/// Fails only if the codec's library fails, which is not expected.
 pub fn compress(codec: Codec, input: &[u8]) -> Result<Vec<u8>, CodecError> {
     let mut out = Vec::new();
     compress_into(codec.into(), input, &mut out)?;
@@ -257,29 +252,31 @@ pub fn decompress(codec: Codec, input: &[u8], bytes_max: usize) -> Result<Vec<u8
     }
 }
 
-/// As [`decompress`], and faster for what [`compress`] has made of a few kilobytes. Of gzip it may read only
-/// the first member, so it is not for a producer's bytes.
+/// Like [`decompress`], but faster for a few kilobytes that [`compress`] produced. May read only
+/// the first gzip member, and so must not be used for a producer's bytes.
 pub(crate) fn decompress_own(
     codec: Codec,
     input: &[u8],
     bytes_max: usize,
 ) -> Result<Vec<u8>, CodecError> {
-    // A gzip member ends with its unpacked length.
+    // A gzip member ends with the uncompressed length.
     let claimed = input
         .last_chunk()
-        .map(|it| u32::from_le_bytes(*it) as usize);
-    if let Some(bytes) = claimed.filter(|it| *it <= bytes_max.min(CLAIMED_BYTES_MAX))
+        .map(|length| u32::from_le_bytes(*length) as usize);
+    if let Some(bytes) = claimed.filter(|length| *length <= bytes_max.min(CLAIMED_BYTES_MAX))
         && codec == Codec::Gzip
     {
         let mut out = vec![0; bytes];
-        if INFLATER.with_borrow_mut(|it| it.gzip_decompress(input, &mut out)) == Ok(bytes) {
+        if INFLATER.with_borrow_mut(|inflater| inflater.gzip_decompress(input, &mut out))
+            == Ok(bytes)
+        {
             return Ok(out);
         }
     }
     decompress(codec, input, bytes_max)
 }
 
-/// Reads `decoder` to its end, or until it has yielded one byte more than allowed.
+/// Reads `decoder` to the end, or up to one byte beyond `bytes_max`.
 fn read_capped(
     codec: Codec,
     decoder: impl Read,
@@ -391,7 +388,7 @@ fn decompress_snappy(mut input: &[u8], bytes_max: usize) -> Result<Vec<u8>, Code
     }
     while !input.is_empty() {
         if let Some(rest) = input.strip_prefix(&XERIAL_MAGIC) {
-            // The versions say nothing that readers depend on: there has been only one layout.
+            // The versions are ignored, since only one layout has ever existed.
             let after = rest.get(XERIAL_VERSIONS.len()..);
             input = after.ok_or_else(|| corrupt(Codec::Snappy)("truncated stream header"))?;
             continue;
@@ -432,7 +429,7 @@ fn decompress_snappy_block(
     Ok(())
 }
 
-/// Makes [`CodecError::Corrupt`] of whatever a codec's library says.
+/// Returns a function that wraps a codec library's error in [`CodecError::Corrupt`].
 fn corrupt<E: fmt::Display>(codec: Codec) -> impl Fn(E) -> CodecError {
     move |error| CodecError::Corrupt {
         codec,

@@ -1,4 +1,4 @@
-//! Control batches: what a transaction coordinator writes into the partitions of a transaction.
+//! Control batches, which a transaction coordinator writes into the partitions of a transaction.
 //!
 //! The key of a control record is `version i16 | type i16`, big-endian (KIP-98). The value of a
 //! marker is `version i16 | coordinator epoch i32`.
@@ -6,14 +6,14 @@
 use crate::batch::{BatchError, BatchHeader};
 use crate::records::records;
 
-/// What a control batch says.
+/// The type of a control batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ControlType {
-    /// The producer's transaction is undone.
+    /// The producer's transaction is aborted.
     Abort,
-    /// The producer's transaction holds.
+    /// The producer's transaction is committed.
     Commit,
-    /// Something else, which ends no transaction.
+    /// Any other type, which ends no transaction.
     Other(i16),
 }
 
@@ -26,14 +26,14 @@ const MARKER_BYTES_MAX: usize = 64 << 10;
 /// The end of a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marker {
-    /// Whether the transaction is committed or aborted.
+    /// True for a commit, false for an abort.
     pub commit: bool,
-    /// The epoch of the coordinator that ended it; -1 if the marker has none.
+    /// The epoch of the coordinator that ended the transaction, or -1 if the marker has none.
     pub coordinator_epoch: i32,
 }
 
 impl Marker {
-    /// The marker in a checked batch; `None` for any other batch.
+    /// Returns the marker in a validated batch, or `None` if the batch is not a marker.
     pub fn of(header: &BatchHeader, batch: &[u8]) -> Option<Self> {
         if !header.attributes.is_control() {
             return None;
@@ -53,21 +53,21 @@ impl Marker {
         })
     }
 
-    /// The key of its record.
+    /// Returns the key of the marker's record.
     pub fn key(self) -> [u8; 4] {
         let [high, low] = if self.commit { COMMIT } else { ABORT }.to_be_bytes();
         [0, 0, high, low]
     }
 
-    /// The value of its record.
+    /// Returns the value of the marker's record.
     pub fn value(self) -> [u8; 6] {
         let [a, b, c, d] = self.coordinator_epoch.to_be_bytes();
         [0, 0, a, b, c, d]
     }
 }
 
-/// What the control batch `batch` says: a checked batch with
-/// [`crate::batch::Attributes::is_control`]. `None` if it has no record any more.
+/// Returns the type of a validated batch with [`crate::batch::Attributes::is_control`], or `None`
+/// if the batch has no record left.
 ///
 /// # Errors
 /// As [`records()`]. A record without such a key is [`ControlType::Other`]`(-1)`.

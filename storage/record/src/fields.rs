@@ -1,9 +1,10 @@
 //! The primitives of the byte readers of all formats and protocols; varints are in [`crate::varint`].
 //!
-//! Each takes a field off the front of its input. `None` means that the input is too short, and
-//! leaves the input as it was. All are `#[inline]`, because other crates call them for each field.
+//! Each function takes a field off the front of the input. `None` means that the input is too
+//! short, and leaves the input unchanged. All functions are `#[inline]`, because other crates call
+//! one for each field.
 
-/// Reads little-endian fields. It holds the bytes that have not been read.
+/// A reader of little-endian fields, which holds the unread bytes.
 #[derive(Debug)]
 pub struct Fields<'a>(pub &'a [u8]);
 

@@ -1,7 +1,7 @@
 //! Newtypes of everything that is counted or named, so that an offset cannot be passed for a size.
 //!
-//! The inner field is public: these types name a value, they do not guard one. Bytes from the
-//! network are checked where they are parsed.
+//! The inner field is public, because these types only name a value and do not validate. Bytes from
+//! the network are checked by the parsers.
 
 use std::fmt;
 
@@ -42,7 +42,7 @@ newtype! {
 }
 
 newtype! {
-    /// The number of a partition within its topic, counted from 0.
+    /// The number of a partition within the topic, counted from 0.
     PartitionIndex(i32)
 }
 
@@ -52,7 +52,8 @@ newtype! {
 }
 
 newtype! {
-    /// Which life of a broker: a higher one is a later start of the same broker id.
+    /// The number of one run of a broker. A higher incarnation is a later start of the same broker
+    /// id.
     Incarnation(u64)
 }
 
@@ -62,7 +63,7 @@ newtype! {
 }
 
 newtype! {
-    /// How often the leadership of a partition has changed hands, stamped into each batch.
+    /// The counter of a partition's leader changes, which is stamped into each batch.
     LeaderEpoch(i32)
 }
 
@@ -89,9 +90,7 @@ newtype! {
 /// One partition of one topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PartitionId {
-    /// The topic.
     pub topic: TopicId,
-    /// The partition within it.
     pub index: PartitionIndex,
 }
 
@@ -101,7 +100,7 @@ impl fmt::Display for PartitionId {
     }
 }
 
-/// A partition as messages name it: `sensors-0`, or by its id where the topic's name is not known.
+/// A partition's name for log messages: `sensors-0`, or the id if the topic's name is not known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionName(std::sync::Arc<str>);
 
@@ -124,19 +123,18 @@ impl fmt::Display for PartitionName {
     }
 }
 
-/// One life of a broker: what the lists of in-sync, eligible and complete replicas hold.
+/// One incarnation of a broker, as held in the lists of in-sync, eligible and complete replicas.
 ///
-/// Metadata formats 1 and 2 store it as the list `[broker, incarnation]`, which reading takes too.
+/// Metadata formats 1 and 2 store a member as the list `[broker, incarnation]`, which
+/// deserialisation also accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Member {
-    /// The broker.
     pub broker: BrokerId,
-    /// Which life of it.
     pub incarnation: Incarnation,
 }
 
 impl Member {
-    /// This life of that broker.
+    /// Creates the member for one incarnation of `broker`.
     #[must_use]
     pub const fn new(broker: BrokerId, incarnation: Incarnation) -> Self {
         Self {
@@ -152,8 +150,8 @@ impl fmt::Display for Member {
     }
 }
 
-/// How far above its base the segment after an unclean recovery begins: a segment never holds more
-/// records, so none of its offsets is used again (R37).
+/// The distance from a segment's base to the next segment's base after an unclean recovery. A
+/// segment never holds more records, so no offset is reused (R37).
 pub const UNCLEAN_GAP: i64 = 1 << 32;
 
 impl Offset {
@@ -172,8 +170,8 @@ impl Offset {
         Self(self.0.saturating_add(records))
     }
 
-    /// Whether unclean recovery can continue here after a segment at `base`: [`UNCLEAN_GAP`] above it,
-    /// or after a lost majority a multiple of that.
+    /// Returns true if an unclean recovery can continue at this offset after a segment at `base`:
+    /// [`UNCLEAN_GAP`] above `base`, or a multiple of that after a lost majority.
     pub const fn follows_gap_from(self, base: Self) -> bool {
         let distance = self.0.saturating_sub(base.0);
         distance > 0 && distance % UNCLEAN_GAP == 0
@@ -181,7 +179,7 @@ impl Offset {
 }
 
 impl LeaderEpoch {
-    /// No epoch is known; what producers send.
+    /// The value for an unknown epoch, which producers send.
     pub const NONE: Self = Self(-1);
 
     /// The epoch after this one; stays at `i32::MAX`.
@@ -192,23 +190,24 @@ impl LeaderEpoch {
 }
 
 impl ProducerId {
-    /// The batch comes from a producer that is not idempotent.
+    /// The id in a batch from a producer that is not idempotent.
     pub const NONE: Self = Self(-1);
 }
 
 impl ProducerEpoch {
-    /// The batch comes from a producer that is not idempotent.
+    /// The epoch in a batch from a producer that is not idempotent.
     pub const NONE: Self = Self(-1);
 }
 
 impl Sequence {
-    /// Whether it comes later than `other`; sequences go round.
+    /// Returns true if this sequence comes after `other`, allowing for wrap-around.
     pub fn is_after(self, other: Self) -> bool {
         let ahead = self.0.wrapping_sub(other.0) & i32::MAX;
         ahead != 0 && ahead <= i32::MAX / 2
     }
 
-    /// The batch carries no sequence: not idempotent, or a control batch.
+    /// The value in a batch without a sequence: a control batch, or one from a producer that is not
+    /// idempotent.
     pub const NONE: Self = Self(-1);
 
     /// The sequence `records` further on, wrapping from 2^31 - 1 to 0 as Kafka's producers do.
@@ -226,7 +225,7 @@ impl Sequence {
 }
 
 impl TimestampMs {
-    /// The record or batch has no timestamp.
+    /// The value for a record or batch without a timestamp.
     pub const NONE: Self = Self(-1);
 }
 

@@ -2,15 +2,15 @@
 //! compression, the key partitioner, and the primitives of byte readers ([`fields`], [`varint`]).
 //!
 //! A record, at rest and in motion, is only ever part of a Kafka record batch of magic 2: the same
-//! bytes on disk, to followers and to consumers. This crate reads those bytes where they lie and
-//! never rewrites what a producer sent, except for the fields that the broker owns ([`stamp`],
-//! [`stamp_log_append_time`]), where compaction takes records out ([`RetainedBatch`]), where a
-//! topic asks for another codec ([`recompress`]) and in a backup ([`stamp_committed`]). The
-//! broker's own batches of MQTT publishes may also be merged ([`Repacker`]).
+//! bytes go to disk, to followers and to consumers. This crate reads those bytes in place. A
+//! producer's bytes are rewritten only for the fields that the broker owns ([`stamp`],
+//! [`stamp_log_append_time`]), when compaction removes records ([`RetainedBatch`]), when a topic
+//! asks for another codec ([`recompress`]) and in a backup ([`stamp_committed`]). The broker's own
+//! batches of MQTT publishes may also be merged ([`Repacker`]).
 //!
-//! What may not live here: I/O, clocks, tasks, tokio, and anything that knows a partition's state
-//! (producer sequences, high watermarks) or a protocol's frames. Every input is hostile: parsers
-//! bound what they read by the bytes that are there, and decompression is capped by its caller.
+//! This crate must stay free of I/O, clocks, tasks, tokio, and anything that knows a partition's
+//! state (producer sequences, high watermarks) or a protocol's frames. Every input is untrusted:
+//! parsers never read beyond the available bytes, and the caller caps decompression.
 
 mod attributes;
 pub mod batch;

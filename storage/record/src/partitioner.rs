@@ -1,5 +1,5 @@
-//! Which partition a key belongs to: the function of Kafka's default partitioner, so that a Kafka
-//! producer and an MQTT publisher with the same key meet in the same partition.
+//! Maps a key to a partition with the function of Kafka's default partitioner, so that a Kafka
+//! producer and an MQTT publisher with the same key use the same partition.
 
 use crate::ids::PartitionIndex;
 

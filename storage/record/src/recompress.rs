@@ -1,8 +1,8 @@
-//! A batch with another codec, for topics that set `compression.type`.
+//! Re-encodes a batch with another codec, for topics that set `compression.type`.
 //!
-//! Only the encoding of the body changes. The records are not parsed, so each keeps its bytes,
-//! including the attributes that hold MQTT's QoS and retain flag. The header keeps everything but
-//! its codec, length and checksum.
+//! Only the encoding of the body changes. The records are not parsed, so all record bytes are
+//! preserved, including the attributes that hold MQTT's QoS and retain flag. In the header, only
+//! the codec, length and checksum change.
 
 use bytes::BytesMut;
 
@@ -12,7 +12,7 @@ use crate::batch::{
 use crate::builder::{BATCH_BYTES_MAX, compressed, saturated};
 use crate::compression::{Codec, Compression, decompress};
 
-/// Exactly one batch, with its body compressed as `target` says.
+/// Returns a copy of exactly one batch, with the body compressed as `target` specifies.
 ///
 /// # Errors
 /// Errors of the header; [`BatchError::Decompress`]; [`BatchError::TooLarge`] if the records take

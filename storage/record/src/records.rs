@@ -1,4 +1,4 @@
-//! The records inside a batch, read where they lie.
+//! Reads the records inside a batch in place.
 //!
 //! Layout of one record (Kafka protocol guide, "Record"); every integer but the attributes is a
 //! zigzag varint:
@@ -24,60 +24,50 @@ pub const RECORD_BYTES_MIN: usize = 7;
 /// The smallest header: an empty name and a null value.
 const HEADER_BYTES_MIN: usize = 2;
 
-/// What a length field says for "null".
+/// The value of a length field that means null.
 const NULL: i32 = -1;
 
-/// Why a record is malformed.
+/// The reason why a record is malformed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RecordError {
     /// A length, delta or count cannot be read.
     #[error(transparent)]
     Varint(#[from] VarintError),
-    /// A length is negative where it may not be.
+    /// A length is negative, other than a permitted null.
     #[error("invalid length {0}")]
     Length(i32),
     /// A length reaches past the end of the record or of the batch.
     #[error("truncated field: expected {need} bytes, found {have}")]
     Truncated {
-        /// What the length field says.
+        /// The value of the length field.
         need: usize,
-        /// How many bytes are left.
+        /// The number of bytes left.
         have: usize,
     },
-    /// More headers than the remaining bytes can hold, or fewer than none.
+    /// The header count is negative, or larger than the remaining bytes can hold.
     #[error("invalid header count {0}")]
     HeaderCount(i32),
     /// The offset delta does not rise, or is beyond the last one of the batch.
     #[error("invalid offset delta {delta}: expected above {previous} and at most {last}")]
     OffsetDelta {
-        /// The record's offset delta.
         delta: i32,
-        /// That of the record before it; -1 at the first.
+        /// The previous record's offset delta, or -1 for the first record.
         previous: i32,
         /// The last offset delta of the batch.
         last: i32,
     },
     /// A record is longer than its fields.
     #[error("{bytes} trailing bytes after the fields of a record")]
-    RecordTrailing {
-        /// How many bytes are left over.
-        bytes: usize,
-    },
+    RecordTrailing { bytes: usize },
     /// The body ends before all records that the batch header announces.
     #[error("{missing} records are missing")]
-    Missing {
-        /// How many are missing.
-        missing: i32,
-    },
-    /// The body goes on after all records that the batch header announces.
+    Missing { missing: i32 },
+    /// The body continues after all records that the batch header announces.
     #[error("{bytes} trailing bytes after the last record")]
-    Trailing {
-        /// How many bytes are left over.
-        bytes: usize,
-    },
+    Trailing { bytes: usize },
 }
 
-/// The body of a batch, decompressed if it had to be.
+/// The body of a batch, decompressed if necessary.
 #[derive(Clone, Debug)]
 pub struct Records<'a> {
     header: BatchHeader,
@@ -89,7 +79,7 @@ pub struct Records<'a> {
 pub struct RecordIter<'a> {
     header: BatchHeader,
     rest: &'a [u8],
-    /// Records that must still come.
+    /// The number of records that are still expected.
     missing: i32,
     previous_delta: i32,
     done: bool,
@@ -98,32 +88,30 @@ pub struct RecordIter<'a> {
 /// One record, borrowed from the batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordView<'a> {
-    /// The record's own attributes; they mean something only in batches of the MQTT adapter
+    /// The record's own attributes, which have a meaning only in batches of the MQTT adapter
     /// ([`crate::batch::Attributes::is_mqtt`]).
     pub attributes: u8,
-    /// The offset.
     pub offset: Offset,
-    /// The record's time: its own, or the batch's under `LogAppendTime`.
+    /// The record's own timestamp, or the batch's timestamp under `LogAppendTime`.
     pub timestamp: TimestampMs,
-    /// The key; none is null.
+    /// `None` is a null key.
     pub key: Option<&'a [u8]>,
-    /// The value; none is null, a tombstone.
+    /// `None` is a null value, which marks a tombstone.
     pub value: Option<&'a [u8]>,
-    /// The headers.
     pub headers: Headers<'a>,
 }
 
-/// The headers of a record: checked when the record was read, taken apart when they are asked for.
+/// The headers of a record, validated when the record was read and parsed on demand.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Headers<'a> {
     count: usize,
     bytes: &'a [u8],
 }
 
-/// What [`validate_records`] has seen.
+/// The facts that [`validate_records`] collects about a batch's records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordsSummary {
-    /// At least one record has a null key, which a compacted topic refuses.
+    /// True if at least one record has a null key, which a compacted topic rejects.
     pub any_null_key: bool,
     /// The smallest timestamp of the records that have one ([`TimestampMs::NONE`] if none has).
     pub min_timestamp: TimestampMs,
@@ -136,7 +124,7 @@ pub struct RecordsSummary {
 /// Opens the body of exactly one batch. An uncompressed body is borrowed; a compressed one is
 /// unpacked, to at most `decompressed_bytes_max` bytes.
 ///
-/// The checksum is not looked at again, and the records are checked as they are read.
+/// The checksum is not verified again. Each record is validated when read.
 ///
 /// # Errors
 /// Errors of the header; [`BatchError::Codec`], [`BatchError::Decompress`],
@@ -146,7 +134,7 @@ pub fn records(batch: &[u8], decompressed_bytes_max: usize) -> Result<Records<'_
     let body = batch.get(BATCH_HEADER_BYTES..).unwrap_or_default();
     let body = match header.attributes.codec()? {
         Codec::None => Cow::Borrowed(body),
-        // What compaction has emptied has nothing to unpack.
+        // A batch that compaction has emptied has nothing to decompress.
         _ if header.record_count == 0 && body.is_empty() => Cow::Borrowed(body),
         codec if header.attributes.is_mqtt() => {
             Cow::Owned(decompress_own(codec, body, decompressed_bytes_max)?)
@@ -204,8 +192,9 @@ impl Records<'_> {
         self.body.len()
     }
 
-    /// Walks the records in order. There are exactly as many as the header says, they fill the
-    /// body, and their offsets rise within the batch; whatever breaks this is the last item.
+    /// Iterates over the records in order. The count must match the header, the records must fill
+    /// the body, and the offsets must ascend within the batch. A violation is yielded as a final
+    /// error.
     #[must_use]
     pub fn iter(&self) -> RecordIter<'_> {
         RecordIter {
@@ -280,7 +269,7 @@ impl<'a> RecordIter<'a> {
         }
     }
 
-    /// What is wrong once there is nothing left to read.
+    /// Returns the error, if any, once there is nothing left to read.
     fn end(&self) -> Option<RecordError> {
         if self.missing > 0 {
             return Some(RecordError::Missing {
@@ -341,28 +330,28 @@ impl<'a> Headers<'a> {
         Ok(Self { count, bytes })
     }
 
-    /// How many headers there are; repeated names count each time.
+    /// Returns the number of headers, counting each repeat of a name.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.count
     }
 
-    /// The headers as they are encoded, without their count.
+    /// Returns the encoded headers, without the count.
     pub(crate) const fn as_bytes(&self) -> &'a [u8] {
         self.bytes
     }
 
-    /// There are no headers.
+    /// Returns true if there are no headers.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Names and values in the order in which they were written, repeats included.
+    /// Iterates over the names and values in write order, including repeats.
     pub fn iter(&self) -> impl Iterator<Item = (&'a [u8], Option<&'a [u8]>)> + Clone + use<'a> {
         let mut rest = self.bytes;
         (0..self.count).map_while(move |_| {
-            // Cannot fail: the same bytes have been read before.
+            // These reads cannot fail, since the same bytes were validated before.
             let name = take_bytes(&mut rest).ok()?;
             let value = take_nullable(&mut rest).ok()?;
             Some((name, value))

@@ -1,7 +1,7 @@
-//! Small batches of MQTT publishes, merged into larger compressed ones.
+//! Merges small batches of MQTT publishes into larger compressed batches.
 //!
-//! Each record keeps its offset, timestamp, attributes, key, value and headers. A batch is never split,
-//! so the boundaries of the result are boundaries of the input.
+//! Each record keeps its offset, timestamp, attributes, key, value and headers. A batch is never
+//! split, so every batch boundary of the result is a boundary of the input.
 
 use std::ops::Range;
 
@@ -14,33 +14,33 @@ use crate::recompress::recompress;
 use crate::records::records;
 use crate::retain::RetainedBatch;
 
-/// By how much the two deltas and the length of a record grow in another batch, at most.
+/// The most that a record's two deltas and length can grow when moved to another batch.
 const RECORD_GROWTH_BYTES_MAX: usize = 9 + 4 + 1;
 
-/// Larger batches stay as they are, so that no reader has to unpack more.
+/// The largest uncompressed batch that is repacked, so that no reader has to decompress more.
 const UNPACKED_BYTES_MAX: usize = 1 << 20;
 
-/// How batches are repacked.
+/// The codec and size limits of a repack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RepackOptions {
     /// The codec and level of the result.
     pub compression: Compression,
     /// Batches are merged up to this size before compression.
     pub batch_bytes_max: usize,
-    /// The most bytes that readers unpack of one batch.
+    /// The largest size to which readers decompress one batch.
     pub decompressed_bytes_max: usize,
 }
 
-/// Turns the batches of a segment, in order, into those of its repacked form.
+/// Converts the batches of a segment, in order, into repacked batches.
 #[derive(Debug)]
 pub struct Repacker {
     options: RepackOptions,
-    /// The batch that is being filled, and the header of the last one that went into it.
+    /// The batch that is being filled, and the header of the last batch merged in.
     open: Option<(RetainedBatch, BatchHeader)>,
 }
 
 impl Repacker {
-    /// One that has seen no batch.
+    /// Creates a repacker with no batch pending.
     #[must_use]
     pub fn new(options: RepackOptions) -> Self {
         let decompressed_bytes_max = options.decompressed_bytes_max.min(UNPACKED_BYTES_MAX);
@@ -55,10 +55,10 @@ impl Repacker {
         }
     }
 
-    /// Takes the next checked batch, and gives `emit` those of the result that are complete.
+    /// Adds the next validated batch, and passes each completed output batch to `emit`.
     ///
     /// # Errors
-    /// Those of `emit`, and [`BatchError`] if a record of an MQTT batch is malformed.
+    /// An error of `emit`, or [`BatchError`] if a record of an MQTT batch is malformed.
     pub fn push<E: From<BatchError>>(
         &mut self,
         header: &BatchHeader,
@@ -67,7 +67,10 @@ impl Repacker {
     ) -> Result<(), E> {
         let limit = self.options.decompressed_bytes_max;
         let opened = is_plain_mqtt(header).then(|| records(batch, limit).ok());
-        let Some(opened) = opened.flatten().filter(|it| it.body_bytes() <= limit) else {
+        let Some(opened) = opened
+            .flatten()
+            .filter(|opened| opened.body_bytes() <= limit)
+        else {
             self.flush(emit)?;
             return emit(batch);
         };
@@ -95,10 +98,10 @@ impl Repacker {
         Ok(())
     }
 
-    /// Gives `emit` the batch that is being filled, if there is one.
+    /// Passes the batch that is being filled, if any, to `emit`.
     ///
     /// # Errors
-    /// Those of `emit`, and [`BatchError`] if it cannot be built.
+    /// An error of `emit`, or [`BatchError`] if the batch cannot be built.
     pub fn flush<E: From<BatchError>>(
         &mut self,
         emit: &mut impl FnMut(&[u8]) -> Result<(), E>,
@@ -110,7 +113,8 @@ impl Repacker {
         emit(self.compressed(&plain).as_ref().unwrap_or(&plain))
     }
 
-    /// `None` unless that is smaller. It is unpacked once, because the original is about to be deleted.
+    /// Compresses a batch, or returns `None` if the result is not smaller. The result is verified
+    /// by decompression, because the original is about to be deleted.
     fn compressed(&self, plain: &[u8]) -> Option<BytesMut> {
         let (target, limit) = (
             self.options.compression,
@@ -122,7 +126,7 @@ impl Repacker {
     }
 }
 
-/// Whether the header says nothing that a merged batch could not say of these records.
+/// Returns true for an MQTT batch whose header holds nothing that merging would lose.
 fn is_plain_mqtt(header: &BatchHeader) -> bool {
     let attributes = header.attributes;
     attributes.is_mqtt()
@@ -133,7 +137,8 @@ fn is_plain_mqtt(header: &BatchHeader) -> bool {
         && header.last_offset_delta.checked_add(1) == Some(header.record_count)
 }
 
-/// Whether one batch can hold the records of both. With `LogAppendTime` it has one time for all.
+/// Returns true if one batch can hold the records of both. With `LogAppendTime`, a batch has a
+/// single timestamp.
 fn continues(last: &BatchHeader, next: &BatchHeader) -> bool {
     let has_own_times = next.attributes.timestamp_type() == TimestampType::CreateTime;
     last.next_offset() == next.base_offset
@@ -142,7 +147,8 @@ fn continues(last: &BatchHeader, next: &BatchHeader) -> bool {
         && (has_own_times || last.max_timestamp == next.max_timestamp)
 }
 
-/// The part of a batch without a producer that lies within `offsets`, which it must overlap.
+/// Returns the part of a batch that lies within `offsets`. The batch must have no producer, and
+/// must overlap `offsets`.
 ///
 /// # Errors
 /// As [`records()`] and [`RetainedBatch::finish`].

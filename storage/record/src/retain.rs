@@ -1,7 +1,7 @@
-//! What compaction leaves of a batch: the same batch with fewer records, or none.
+//! Rebuilds a batch with the records that compaction keeps, which may be none.
 //!
-//! Offsets, sequences and everything else that the header says of the batch stay, so that readers
-//! see gaps and nothing else, and the state of a producer can still be told from its last batch.
+//! The offsets, sequences and other header fields are preserved. So readers see only gaps, and a
+//! producer's state can still be derived from the producer's last batch.
 
 use bytes::{BufMut, BytesMut};
 
@@ -14,11 +14,11 @@ use crate::ids::{Offset, TimestampMs};
 use crate::records::RecordView;
 use crate::varint::{varint_bytes, varlong_bytes, write_varint, write_varlong};
 
-/// Builds a batch anew from the records of another one that are to stay.
+/// Builds a new batch from the retained records of another batch.
 #[derive(Debug)]
 pub struct RetainedBatch {
     original: BatchHeader,
-    /// The time at which its tombstones or markers may go, if it has one.
+    /// The time at which the batch's tombstones or markers may be deleted, if set.
     delete_horizon: Option<TimestampMs>,
     /// Room for the header, then the records, uncompressed.
     buffer: BytesMut,
@@ -30,8 +30,8 @@ pub struct RetainedBatch {
 // === impl BatchHeader ===
 
 impl BatchHeader {
-    /// The time, in milliseconds since the Unix epoch, at which the tombstones of the batch may go
-    /// (KIP-534); compaction sets it when it first meets them.
+    /// Returns the time, in milliseconds since the Unix epoch, at which the batch's tombstones may
+    /// be deleted (KIP-534). Compaction sets this time on first meeting the tombstones.
     #[must_use]
     pub fn delete_horizon(&self) -> Option<TimestampMs> {
         self.attributes
@@ -43,9 +43,9 @@ impl BatchHeader {
 // === impl RetainedBatch ===
 
 impl RetainedBatch {
-    /// A batch in the place of the one with the header `original`, without records so far, and
-    /// with room for `records_bytes` bytes of them. `delete_horizon` sets a horizon; one that is
-    /// set already stays.
+    /// Creates an empty replacement for the batch with header `original`, with capacity for
+    /// `records_bytes` bytes of records. `delete_horizon` sets a horizon, unless the original
+    /// already has one.
     #[must_use]
     pub fn new(
         original: &BatchHeader,
@@ -65,7 +65,7 @@ impl RetainedBatch {
         }
     }
 
-    /// Takes over a record of the original, with its offset. Records come in their order.
+    /// Adds a record of the original batch, keeping the offset. Records must be pushed in order.
     pub fn push(&mut self, record: &RecordView<'_>) {
         if self.record_count == 0 {
             if self.delete_horizon.is_none() {
@@ -110,24 +110,24 @@ impl RetainedBatch {
         self.buffer.len()
     }
 
-    /// How many records have been pushed.
+    /// Returns the number of records pushed.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.record_count
     }
 
-    /// Nothing has been pushed.
+    /// Returns true if no record has been pushed.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.record_count == 0
     }
 
-    /// Compresses as the original was, writes the header and the checksum. Without records it is a
-    /// header alone, neither compressed nor with a horizon.
+    /// Compresses with the original's codec, and writes the header and the checksum. Without
+    /// records, the result is a bare header with no codec and no horizon.
     ///
     /// # Errors
-    /// [`BatchError::Codec`] if the original names none, [`BatchError::TooLarge`] beyond what the
-    /// length field can express.
+    /// [`BatchError::Codec`] if the original's codec is unknown, [`BatchError::TooLarge`] beyond
+    /// what the length field can express.
     pub fn finish(mut self) -> Result<BytesMut, BatchError> {
         let too_large = BatchError::TooLarge {
             bytes_max: BATCH_BYTES_MAX,

@@ -1,6 +1,6 @@
-//! Variable-length integers, as in Protocol Buffers: 7 bits per byte, least significant first, the
-//! top bit says that another byte follows. Those of records (Kafka's "varint" and "varlong") are
-//! zigzag-encoded.
+//! Variable-length integers, as in Protocol Buffers: 7 bits per byte, least significant first, with
+//! the top bit set if another byte follows. The integers in records (Kafka's "varint" and
+//! "varlong") are zigzag-encoded.
 
 use bytes::BufMut;
 use thiserror::Error;
@@ -11,7 +11,7 @@ pub const VARINT_BYTES_MAX: usize = 5;
 /// The most bytes that a 64-bit varint takes.
 pub const VARLONG_BYTES_MAX: usize = 10;
 
-/// Why a variable-length integer could not be read.
+/// The reason why a variable-length integer could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum VarintError {
     /// The input ended inside the integer.
@@ -24,7 +24,7 @@ pub enum VarintError {
 
 /// Takes one 32-bit zigzag integer off the front of `input`.
 ///
-/// On an error, `input` is left as it was.
+/// An error leaves `input` unchanged.
 #[inline]
 pub fn read_varint(input: &mut &[u8]) -> Result<i32, VarintError> {
     // Nearly all lengths and deltas of real batches take one byte.
@@ -39,7 +39,7 @@ pub fn read_varint(input: &mut &[u8]) -> Result<i32, VarintError> {
 
 /// Takes one 64-bit zigzag integer off the front of `input`.
 ///
-/// On an error, `input` is left as it was.
+/// An error leaves `input` unchanged.
 #[inline]
 pub fn read_varlong(input: &mut &[u8]) -> Result<i64, VarintError> {
     if let Some((&byte, rest)) = input.split_first()
@@ -51,21 +51,21 @@ pub fn read_varlong(input: &mut &[u8]) -> Result<i64, VarintError> {
     read_uvarlong(input).map(unzigzag64)
 }
 
-/// Takes one unsigned 32-bit integer off the front of `input`, which an error leaves as it was.
+/// Takes one unsigned 32-bit integer off the front of `input`. An error leaves `input` unchanged.
 #[inline]
 pub fn read_uvarint(input: &mut &[u8]) -> Result<u32, VarintError> {
     // The limits leave at most 32 bits.
     read_raw(input, VARINT_BYTES_MAX, 0x0f).map(|raw| raw as u32)
 }
 
-/// Takes one unsigned 64-bit integer off the front of `input`, which an error leaves as it was.
+/// Takes one unsigned 64-bit integer off the front of `input`. An error leaves `input` unchanged.
 #[inline]
 pub fn read_uvarlong(input: &mut &[u8]) -> Result<u64, VarintError> {
     read_raw(input, VARLONG_BYTES_MAX, 0x01)
 }
 
-/// Reads at most `bytes_max` bytes; the last of them may be at most `last_max`, so that no bit is
-/// shifted out silently.
+/// Reads at most `bytes_max` bytes. The last allowed byte may be at most `last_max`, so that no bit
+/// is shifted out silently.
 #[inline]
 fn read_raw(input: &mut &[u8], bytes_max: usize, last_max: u8) -> Result<u64, VarintError> {
     let mut raw = 0u64;
@@ -79,7 +79,8 @@ fn read_raw(input: &mut &[u8], bytes_max: usize, last_max: u8) -> Result<u64, Va
             return Ok(raw);
         }
     }
-    // The last allowed byte cannot continue: with its top bit set it is above `last_max`.
+    // The input ended early, since a continuation bit in the last allowed byte would exceed
+    // `last_max`.
     Err(VarintError::Truncated)
 }
 
@@ -103,14 +104,14 @@ fn write_raw(out: &mut impl BufMut, mut raw: u64) {
     out.put_u8(raw as u8);
 }
 
-/// How many bytes [`write_varint`] takes for `value`.
+/// Returns the number of bytes that [`write_varint`] writes for `value`.
 #[inline]
 #[must_use]
 pub const fn varint_bytes(value: i32) -> usize {
     raw_bytes(zigzag32(value) as u64)
 }
 
-/// How many bytes [`write_varlong`] takes for `value`.
+/// Returns the number of bytes that [`write_varlong`] writes for `value`.
 #[inline]
 #[must_use]
 pub const fn varlong_bytes(value: i64) -> usize {
