@@ -1,105 +1,92 @@
-//! What the log tells its owner unasked.
+//! The events that the log reports to its owner.
 
 use std::{path::PathBuf, sync::Arc};
 
 use mainstem_record::{Offset, PartitionId, SegmentId};
 
-/// How many events may wait for the owner. What does not fit is dropped; a wish to roll is told
-/// again at the next append, a failure is also told by [`crate::Log::health`].
+/// The capacity of the event queue. Events that do not fit are dropped. A roll request is repeated
+/// at the next append, and a failure is also reported by [`crate::Log::health`].
 pub const EVENTS_MAX: usize = 4096;
 
-/// Something that the owner of the log should act on.
+/// An event on which the log's owner should act.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogEvent {
     /// The active segment should be sealed and the next one opened.
     RollWanted {
-        /// The partition.
         partition: PartitionId,
-        /// Its active segment.
+        /// The active segment.
         segment: SegmentId,
-        /// Why.
         reason: RollReason,
     },
     /// A shard no longer acknowledges appends.
-    ShardFailed {
-        /// Which one.
-        shard: usize,
-        /// Why.
-        failure: ShardFailure,
-    },
-    /// The scrub has found damage in a sealed segment. The rest of it is served.
+    ShardFailed { shard: usize, failure: ShardFailure },
+    /// The scrub has found corruption in a sealed segment. The rest of the segment is still served.
     SegmentDamaged {
-        /// Which partition.
         partition: PartitionId,
-        /// Its segment.
         segment: SegmentId,
-        /// The file.
         path: PathBuf,
-        /// Where the damaged chunk begins, in bytes.
+        /// The byte position at which the corrupt chunk begins.
         position: u64,
-        /// The damaged offsets: the first, and the one after the last.
+        /// The corrupt offsets: the first, and the one after the last.
         offsets: (Offset, Offset),
     },
     /// A partition can no longer be written.
     PartitionFailed {
-        /// Which one.
         partition: PartitionId,
-        /// Why.
         failure: PartitionFailure,
     },
 }
 
-/// Why the active segment should be rolled.
+/// The reason why the active segment should be rolled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RollReason {
-    /// It has reached `segment_bytes`.
+    /// The segment has reached `segment_bytes`.
     Size,
-    /// It has reached `segment_ms`.
+    /// The segment has reached `segment_ms`.
     Age,
-    /// Its positions or offsets will soon no longer fit the index.
+    /// The segment's positions or offsets will soon no longer fit the index.
     IndexFull,
 }
 
-/// Why a shard stopped acknowledging.
+/// The failed sync that stopped a shard from acknowledging appends.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("fsync of {path} failed: {error}", path = path.display())]
 pub struct ShardFailure {
     /// The file whose sync failed.
     pub path: PathBuf,
-    /// What the operating system said.
+    /// The operating system's error message.
     pub error: Arc<str>,
 }
 
-/// Why a partition can no longer be written.
+/// The reason why a partition can no longer be written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PartitionFailure {
-    /// Damage below the synced point: what was acknowledged may be lost. Nothing was cut.
+    /// The file is corrupt below the synced position, so acknowledged records may be lost. Nothing
+    /// was truncated.
     #[error("{path} is corrupt at byte {position}, below the synced position {synced}", path = path.display())]
     Damaged {
-        /// The file.
         path: PathBuf,
-        /// Where the damage begins, in bytes.
+        /// The byte position at which the corruption begins.
         position: u64,
-        /// Up to where the file had been synced, in bytes.
+        /// The byte position up to which the file had been synced.
         synced: u64,
     },
-    /// After a failed write the file could not be cut back.
+    /// The file could not be truncated after a failed write.
     #[error("failed to truncate {path} to byte {position}: {error}", path = path.display())]
     Truncate {
-        /// The file.
         path: PathBuf,
-        /// To where it had to be cut, in bytes.
+        /// The length in bytes to which the file had to be truncated.
         position: u64,
-        /// What the operating system said.
+        /// The operating system's error message.
         error: Arc<str>,
     },
 }
 
-/// The state of a shard.
+/// The health of one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardHealth {
-    /// Which one, from 0.
+    /// The shard's number, counted from 0.
     pub shard: usize,
-    /// Why it stopped acknowledging, if it did.
+    /// The failure that stopped the shard from acknowledging. `None` if the shard is healthy.
     pub failure: Option<ShardFailure>,
 }

@@ -1,4 +1,4 @@
-//! `docs/internals/formats.md` speaks of every magic, version and tag that the code knows.
+//! Checks that `docs/internals/formats.md` names every magic, version and tag that the code knows.
 
 use crate::{
     directory::{self, trash},
@@ -43,7 +43,7 @@ fn page_describes_every_section_and_no_other() {
     assert_eq!(described, index_file::TAGS);
 }
 
-/// The bytes that the table below `title` adds up to.
+/// Returns the sum of the byte counts in the table below `title`.
 fn bytes_of(title: &str) -> usize {
     let at = PAGE.find(title).expect("the page has the table");
     let rows = PAGE.get(at..).unwrap_or_default().lines().skip(2);

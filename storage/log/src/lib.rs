@@ -1,39 +1,40 @@
 //! One node's segment log: files, index, I/O shards, flush, recovery.
 //!
-//! It is told which partitions and segments there are, and tells nothing to anybody but its owner:
-//! it knows nothing of metadata, replication or protocols, and none of them may live here.
+//! The log's owner says which partitions and segments exist, and the log reports only to that
+//! owner. This crate knows nothing of metadata, replication or protocols, and must stay free of all
+//! three.
 //!
 //! # Concepts
-//! - A **partition** is a chain of **segments**; only the last one is active. A segment file is
-//!   concatenated record batches of version 2 and nothing else; the index file of a sealed segment is
-//!   in `segment/`, the checkpoint of synced points in `recovery/`, file names and the markers of the
-//!   format and of a clean stop in `directory/`.
-//! - An **I/O shard** is a task that owns the active segments of its partitions ([`Log`] spreads
-//!   them by hash). It takes everything that waits, stamps offsets, makes one vectored write per
-//!   segment, and completes tickets. Syncs, directory
-//!   operations and reads of the disk run on other threads, reads of the page cache on the reader's task.
+//! - A **partition** is a chain of **segments**, of which only the last is active. A segment file
+//!   holds concatenated v2 record batches and nothing else. The index file of a sealed segment is
+//!   defined in `segment/`, the checkpoint of synced points in `recovery/`, and the file names, the
+//!   format file and the clean-shutdown mark in `directory/`.
+//! - An **I/O shard** is a task that owns the active segments of some partitions, which [`Log`]
+//!   assigns by hash. The shard takes all waiting appends, stamps offsets, issues one vectored
+//!   write per segment, and completes the tickets. Syncs, directory operations and disk reads run
+//!   on other threads. Reads from the page cache run on the reader's task.
 //! - A **journal** (`journal/`) per shard makes small appends under [`Flush::Always`] durable
 //!   with one sync, whatever the number of partitions.
 //! - The **[`Selector`]** (`select/`) reads only the records whose labels match a reader's filters.
-//! - **Ends** ([`Ends`]): what is written, what is synced, what is committed, which is what
-//!   counts as acknowledged and may be read, and what is stable, which no open transaction precedes.
+//! - A partition's **ends** ([`Ends`]) mark what is written, synced, committed and stable.
+//!   Committed records count as acknowledged and may be read. No open transaction precedes a stable
+//!   record.
 //!
 //! # Invariants
-//! - Offsets of a segment follow each other without a hole, in the order in which appends were
-//!   taken; a failed append leaves no trace in offsets, sequences or index.
-//! - The index entry is made before the append is visible, and the append is visible before it is
-//!   acknowledged.
-//! - Under [`Flush::Always`] nothing is acknowledged as durable, or read, before a successful sync
-//!   that began after the write, of the segment's file or of the journal. A failed sync is never
-//!   repeated: the shard stops acknowledging.
-//! - What is sealed is synced in its own file.
-//! - Nothing below a synced point is ever cut. What is found damaged there is reported.
-//! - A directory of which something is known is never made anew: its loss ends the start.
+//! - The offsets of a segment are consecutive, in the order in which the appends were accepted. A
+//!   failed append leaves no trace in offsets, sequences or index.
+//! - An append is indexed before becoming visible, and is visible before being acknowledged.
+//! - Under [`Flush::Always`], nothing is acknowledged as durable, or read, before a successful sync
+//!   of the segment file or the journal that began after the write. A failed sync is never retried:
+//!   the shard stops acknowledging.
+//! - A sealed segment is synced in its own file.
+//! - Nothing below a synced point is ever truncated. Corruption found there is reported.
+//! - A directory that is known to have existed is never recreated: the loss fails the start.
 //!
 //! # Order of a clean stop
-//! [`Log::close`]: inboxes close, what they hold is written, everything is synced in its own file,
-//! the journals are emptied, recovery points of the active segments and the checkpoint are written,
-//! then the mark of a clean stop.
+//! [`Log::close`] closes the inboxes, writes the queued appends, syncs every segment in place and
+//! empties the journals. Then the recovery points of the active segments and the checkpoint are
+//! written, and finally the clean-shutdown mark.
 
 mod compaction;
 mod directory;
@@ -85,7 +86,7 @@ pub use segment::exported::{SegmentDictionary, SegmentIndex};
 pub use segment::labels::{Indexer, Label, Labeller, Labels};
 pub use select::{BatchSource, DictionarySource, LabelFilters, SegmentView, Selector};
 
-/// The header of a QoS 2 record that holds its identity; its value is [`Qos2Id::to_header`].
+/// The name of the header that holds a QoS 2 record's identity. The value is [`Qos2Id::to_header`].
 pub const QOS2_HEADER: &str = "mqtt.qos2";
 pub use shard::activity::{IoCounts, ShardActivity};
 pub use shard::inbox::ROLL_STALL_MAX;

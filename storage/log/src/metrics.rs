@@ -1,11 +1,11 @@
-//! Metrics of the log. Handles are resolved once; they are counted per batch or round, never per
+//! The metrics of the log. Handles are resolved once, and are updated per batch or round, never per
 //! record.
 
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
 };
 
-/// Bounds of the histograms of syncs, in seconds.
+/// The bucket bounds of the sync histograms, in seconds.
 const SECONDS: [f64; 14] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
 ];
@@ -28,10 +28,10 @@ pub(crate) struct Metrics {
     pub(crate) read_bytes_cache: IntCounter,
     pub(crate) read_bytes_file: IntCounter,
     pub(crate) shard_failed: IntGauge,
-    /// 1 while appends are refused for want of space.
+    /// 1 while appends are rejected for lack of space.
     pub(crate) out_of_space: IntGauge,
     pub(crate) rejected_no_space: IntCounter,
-    /// Segments that are known to be lost or damaged.
+    /// The number of segments that are known to be missing or corrupt.
     pub(crate) damaged_segments: IntGauge,
     pub(crate) scrub_bytes: IntCounter,
     pub(crate) scrub_damaged: IntCounter,

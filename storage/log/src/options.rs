@@ -1,63 +1,66 @@
-//! What the log is told at its start.
+//! The options with which the log is started.
 
 use std::{path::PathBuf, time::Duration};
 
 use crate::journal::{BLOCK_BYTES, RING_BYTES_MIN};
 
-/// How the log of a node is set up. [`LogOptions::new`] gives the defaults.
+/// The configuration of a node's log. [`LogOptions::new`] gives the defaults.
 #[derive(Debug, Clone)]
 pub struct LogOptions {
-    /// The directory of the log; made by the first start. Nobody else may write in it.
+    /// The log's directory, which the first start creates. Nothing else may write in this
+    /// directory.
     pub dir: PathBuf,
-    /// How many I/O shards partitions are spread over; at least 1.
+    /// The number of I/O shards over which partitions are spread. At least 1.
     pub shards: usize,
-    /// Bytes of recent batches kept in memory, over the whole node; split evenly over the shards.
+    /// The node-wide memory for recent batches, split evenly over the shards.
     pub tail_cache_bytes: usize,
-    /// Bytes of appends that may wait in one shard.
+    /// The most bytes of appends that may wait in one shard.
     pub shard_inflight_bytes_max: usize,
-    /// Messages that may wait in the inbox of one shard.
+    /// The most messages that may wait in the inbox of one shard.
     pub shard_inflight_count_max: usize,
-    /// Bytes of the journal of one shard, which makes small appends under [`crate::Flush::Always`]
-    /// durable; 0 for none: they are then synced in their segments' files.
+    /// The size of one shard's journal, which makes small appends under [`crate::Flush::Always`]
+    /// durable. With 0 there is no journal, and such appends are synced in the segment files.
     pub journal_bytes: u64,
-    /// Bytes of the journals of all shards together; see [`LogOptions::ring_bytes`].
+    /// The limit on the combined size of all journals. See [`LogOptions::ring_bytes`].
     pub journal_total_bytes_max: u64,
-    /// While only [`crate::Ack::Unhurried`] appends wait, syncs of a journal begin this far apart.
+    /// The interval between journal syncs while only [`crate::Ack::Unhurried`] appends wait.
     pub journal_linger: Duration,
-    /// How far apart writes are that hold only [`crate::Ack::Deferrable`] appends.
+    /// The interval between writes that hold only [`crate::Ack::Deferrable`] appends.
     pub forwarded_linger: Duration,
-    /// One index entry is made per this many bytes of a segment.
+    /// The bytes of a segment per index entry.
     pub index_interval_bytes: u32,
-    /// Below this much free space appends are refused; internal topics go on to a quarter of it.
+    /// The free space below which appends are rejected. Internal topics may continue down to a
+    /// quarter of this limit.
     pub low_space_bytes: u64,
-    /// How long the state of a silent producer or transient QoS 2 session is kept.
+    /// The time for which the state of an idle producer or transient QoS 2 session is kept.
     pub producer_expiry: Duration,
-    /// The most bytes that one batch may have when it is decompressed for a timestamp look-up.
+    /// The largest size to which one batch is decompressed, as for a timestamp lookup.
     pub decompressed_bytes_max: usize,
-    /// An active segment that has grown by so many bytes gets a new recovery point.
+    /// The growth of an active segment after which a new recovery point is written.
     pub recovery_point_bytes: u64,
-    /// About so many bytes of active segments may lie past their recovery points, over the whole
-    /// node: a start after a crash scans no more.
+    /// The approximate node-wide limit on the bytes of active segments beyond the recovery points.
+    /// A start after a crash scans no more than this.
     pub recovery_scan_bytes_max: u64,
-    /// Files that stay open: half of them of sealed segments, half of active ones.
+    /// The most files that stay open: half for sealed segments, half for active segments.
     pub open_files_max: usize,
-    /// Smaller segments get no dictionary of labels: reading them is cheap.
+    /// The smallest segment that gets a label dictionary. Smaller segments are cheap to scan.
     pub dictionary_segment_bytes_min: u64,
-    /// Bytes of the in-memory label indexes and of the caches of selecting reads, over the whole node.
+    /// The node-wide memory for label indexes and for the caches of selecting reads.
     pub label_cache_bytes: usize,
-    /// How fast sealed segments are checked against their digests; 0 never.
+    /// The rate at which sealed segments are checked against their digests. 0 disables the scrub.
     pub scrub_bytes_per_second: u64,
-    /// How long after the end of one check of all segments the next one begins.
+    /// The time from the end of one scrub pass to the start of the next.
     pub scrub_interval: Duration,
-    /// The owner's proof that the log has all that was synced. A start that misses a journal removes that
-    /// file before it forgets the journal, so that the loss still shows if the start is interrupted.
+    /// The owner's file that proves that the log has everything that was synced. A start that finds
+    /// a journal missing deletes this file before forgetting the journal, so that the loss still
+    /// shows if the start is interrupted.
     pub proof_file: Option<PathBuf>,
 }
 
 // === impl LogOptions ===
 
 impl LogOptions {
-    /// The defaults, for the log in `dir`.
+    /// Returns the default options for a log in `dir`.
     pub fn new(dir: PathBuf) -> Self {
         Self {
             dir,
@@ -84,8 +87,9 @@ impl LogOptions {
         }
     }
 
-    /// The length of each shard's journal file: `journal_bytes`, or the shard's share of the total if
-    /// that is less, in whole blocks. 0 if there is no journal, also if the share is too small for one.
+    /// Returns the size of each shard's journal file: the smaller of `journal_bytes` and the
+    /// shard's share of the total, in whole blocks. Returns 0 if the journal is disabled or the
+    /// share is too small.
     pub fn ring_bytes(&self) -> u64 {
         let share = self.journal_total_bytes_max / self.shards.max(1) as u64;
         match self.journal_bytes.min(share) {

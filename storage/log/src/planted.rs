@@ -1,7 +1,7 @@
-//! Bugs that the tests of this crate plant, to show that they would be found.
+//! Bugs that this crate's tests plant, to show that the tests would find such bugs.
 //!
-//! They exist only with debug assertions, which the release profile does not have: there every
-//! check is a constant `false`, and nothing of this is left in the code.
+//! The bugs exist only with debug assertions. In the release profile every check is a constant
+//! `false`, and no code remains.
 
 /// A bug that can be planted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,29 +16,29 @@ pub enum Bug {
     NoJournalSync,
     /// The start empties the journals without replaying them.
     NoReplay,
-    /// The journal is emptied before what it held is synced in the segments.
+    /// The journal is emptied before the replayed data is synced in the segments.
     NoSyncOfReplay,
-    /// Torn payloads of the journal are taken for good ones.
+    /// Torn journal payloads are accepted as valid.
     UncheckedJournal,
-    /// The journal lets records go whose segments have not been synced.
+    /// The journal frees records whose segments have not been synced.
     TrimAhead,
     /// A segment is sealed without waiting for its sync.
     NoSyncBeforeSeal,
     /// The directory of a new segment is not synced.
     NoDirectorySync,
-    /// A failed sync is tried again, and its success believed.
+    /// A failed sync is retried, and the retry's success is trusted.
     RetriedSync,
-    /// The synced point that is noted is the written one.
+    /// The written end is recorded as the synced point.
     SyncedPointAhead,
-    /// A failed write leaves sequences of producers noted.
+    /// A failed write leaves the producers' sequences recorded.
     NoUnwind,
-    /// Recovery takes batches without looking at their checksums.
+    /// Recovery accepts batches without verifying checksums.
     UncheckedCrc,
-    /// Recovery cuts whatever is bad, also below the synced point.
+    /// Recovery truncates corrupt data even below the synced point.
     CutBelowSynced,
-    /// Recovery believes that a sync writes what an earlier, failed one has lost.
+    /// Recovery assumes that a sync writes the data that an earlier, failed sync has lost.
     NoRewrite,
-    /// Recovery does not take producers over from batches.
+    /// Recovery does not rebuild the producer state from the batches.
     ProducersNotRebuilt,
     /// Index entries point behind their batch.
     IndexOffByOne,
@@ -54,23 +54,23 @@ pub enum Bug {
     NoSyncOfCompactedName,
     /// A leader acknowledges before the high watermark has passed.
     AckBeforeCommit,
-    /// A follower takes batches without looking at their checksums.
+    /// A follower accepts batches without verifying checksums.
     UncheckedReplica,
-    /// A follower takes batches wherever they begin, and of any leader.
+    /// A follower accepts batches at any offset and from any leader.
     UnfencedReplica,
-    /// A follower does not remember the producers of the batches that it takes.
+    /// A follower does not update the producer state from replicated batches.
     ReplicaForgetsProducers,
     /// Records above the high watermark are readable.
     ReadAboveHighWatermark,
-    /// The journal is not told of a cut.
+    /// A truncation is not recorded in the journal.
     UnnotedCut,
-    /// A cut leaves the synced point where it was.
+    /// A truncation does not lower the synced point.
     SyncedPointAboveCut,
-    /// A cut forgets nothing of what it cuts.
+    /// A truncation does not roll back the producer state.
     CutKeepsProducers,
-    /// A recovery point covers what may still be cut.
+    /// A recovery point covers records that may still be truncated.
     PointAboveCommitted,
-    /// Copied chunks are taken without looking at their digests, and batches as they come.
+    /// Copied chunks and batches are accepted without verification.
     UncheckedCopy,
     /// A copy gets its name before its bytes are synced.
     NoSyncOfCopy,
@@ -105,7 +105,7 @@ pub use choice::plant;
 #[cfg(debug_assertions)]
 pub(crate) use choice::planted;
 
-/// Whether this bug is planted: never.
+/// Always returns false, since release builds have no planted bugs.
 #[cfg(not(debug_assertions))]
 pub(crate) const fn planted(_: Bug) -> bool {
     false
@@ -113,7 +113,7 @@ pub(crate) const fn planted(_: Bug) -> bool {
 
 #[cfg(debug_assertions)]
 impl Bug {
-    /// All of them.
+    /// Every bug that can be planted.
     pub const ALL: [Self; 36] = [
         Self::EarlyAck,
         Self::EarlyRead,

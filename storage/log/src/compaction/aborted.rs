@@ -11,16 +11,16 @@ use crate::{
     producer_state::{aborted::AbortedTransaction, transactions::is_transactional_data},
 };
 
-/// From so many aborted transactions on, a compaction takes no further segment.
+/// A compaction takes no further segment once this many aborted transactions are collected.
 const ABORTED_MAX: usize = 1 << 20;
 
-/// The first offset of each, by its producer and the offset of its marker.
+/// The first offset of each aborted transaction, keyed by producer id and marker offset.
 #[derive(Default)]
 pub(super) struct Aborted(BTreeMap<(ProducerId, Offset), Offset>);
 
 impl Aborted {
-    /// Those in a range of stable offsets of sealed segments that are held here. Returns also the
-    /// offset up to which they are complete.
+    /// Collects the aborted transactions that overlap a range of stable offsets in local sealed
+    /// segments. Also returns the offset up to which the collection is complete.
     pub(super) async fn collect(
         shared: &Arc<Shared>,
         tools: &Tools,
@@ -65,7 +65,7 @@ impl Aborted {
         }
     }
 
-    /// Whether a batch holds records of one of them.
+    /// Returns true if the batch holds records of an aborted transaction.
     pub(super) fn has(&self, header: &BatchHeader) -> bool {
         if !is_transactional_data(header) {
             return false;

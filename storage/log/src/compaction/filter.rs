@@ -1,12 +1,12 @@
-//! What stays of a batch, as Kafka's cleaner decides it. Sans-I/O.
+//! Decides which records of a batch survive compaction, by the rules of Kafka's cleaner. Sans-I/O.
 //!
-//! - Of each key the newest record stays; a record without a key goes.
-//! - A tombstone stays until the delete horizon of its batch has passed (KIP-534). The horizon is
-//!   set when compaction first meets the tombstone: by then older records of its key are gone.
-//! - Records of aborted transactions go. A marker gets a horizon once no batch of its transaction
-//!   is left, and goes when that has passed.
-//! - The newest batch of each producer stays, without records if need be, so that its sequence
-//!   survives; so does the last batch of each new segment, which tells where the segment ends.
+//! - The newest record of each key is kept. A record without a key is dropped.
+//! - A tombstone is kept until the delete horizon of its batch has passed (KIP-534). The horizon is
+//!   set when compaction first meets the tombstone, and by then the key's older records are gone.
+//! - Records of aborted transactions are dropped. A marker gets a horizon once no batch of its
+//!   transaction is left, and is dropped when that horizon has passed.
+//! - The newest batch of each producer is kept, without records if need be, so that the producer's
+//!   sequence survives. So is the last batch of each new segment, which marks the segment's end.
 
 use std::collections::{HashMap, HashSet};
 
@@ -23,30 +23,30 @@ use crate::{
     producer_state::ProducerState,
 };
 
-/// Decides about the batches of a partition, from its first one on.
+/// Filters the batches of a partition, which must be passed in order from the first batch on.
 pub(crate) struct Filter {
     pub(super) map: OffsetMap,
     aborted: Aborted,
-    /// Records from here on stay as they are.
+    /// Records at or above this offset are kept unchanged.
     pub(super) clean_end: Offset,
-    /// The newest batch of each producer.
     newest: NewestBatches,
-    /// Producers of which a transactional batch was met since their last marker.
+    /// The producers with a transactional batch since the producer's last marker.
     unfinished: HashSet<ProducerId>,
-    /// Now, and the horizon of what is met for the first time, in milliseconds since the Unix epoch.
+    /// The clock against which delete horizons are set and checked.
     time: Timeline,
     delete_retention_ms: i64,
     horizon_ms: i64,
     decompressed_bytes_max: usize,
-    /// Which records of the batch at hand stay.
+    /// One flag for each record of the current batch: true if the record is kept.
     stays: Vec<bool>,
 }
 
-/// Per producer its newest epoch and the last offset of its newest batch with a sequence. `None` if
-/// it is not known: then every batch of a producer may be its newest.
+/// Each producer's newest epoch, and the last offset of the producer's newest sequenced batch.
+/// `None` if the producer state is unknown, in which case any batch of a producer may be the
+/// newest.
 pub(super) struct NewestBatches(Option<HashMap<ProducerId, (ProducerEpoch, Option<Offset>)>>);
 
-/// When a compaction runs, and how much it may unpack.
+/// The clock, tombstone retention and decompression limit of a [`Filter`].
 #[derive(Clone)]
 pub(super) struct FilterOptions {
     pub(super) time: Timeline,
@@ -54,27 +54,28 @@ pub(super) struct FilterOptions {
     pub(super) decompressed_bytes_max: usize,
 }
 
-/// What stays of a batch.
+/// The result of filtering one batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Kept {
     Nothing,
-    /// The batch as it is.
+    /// The batch is kept unchanged.
     Same,
     Changed(BytesMut),
 }
 
-/// What is decided of a batch as a whole.
+/// The decision about a batch as a whole.
 struct Fate {
-    /// None of its records stays.
+    /// True if all records of the batch are dropped.
     goes: bool,
-    /// It is the marker of a transaction of which nothing is left.
+    /// True if the batch is the marker of a transaction that has no batch left.
     is_empty_marker: bool,
 }
 
 // === impl NewestBatches ===
 
 impl NewestBatches {
-    /// As `dedupe` remembers them at the end of what is compacted.
+    /// Takes the newest batches from `dedupe`, the producer state at the end of the compacted
+    /// range.
     pub(super) fn of(dedupe: Option<&ProducerState>) -> Self {
         Self(dedupe.map(|dedupe| {
             let producers = dedupe.producers.iter();
@@ -98,7 +99,7 @@ impl NewestBatches {
         };
         let is_newest = match last {
             Some(last) => header.last_offset() == *last,
-            // All that is known of it is an epoch, from a marker.
+            // Only the producer's epoch is known, from a marker.
             None => header.attributes.is_control(),
         };
         *epoch == header.producer_epoch && is_newest
@@ -130,13 +131,14 @@ impl Filter {
         }
     }
 
-    /// Begins a new segment, with the producer state at its base. A transaction that is open there
-    /// keeps its marker, or a replay from that state would never end it.
+    /// Begins a new segment, given the producer state at the segment's base. A transaction that is
+    /// open at the base keeps its marker, or a replay from that state would never end the
+    /// transaction.
     pub(super) fn begin_segment(&mut self, state: &ProducerState) {
         self.unfinished.extend(state.transactions.producers());
     }
 
-    /// What stays of a checked batch; `ends_segment` if it is the last one of the new segment.
+    /// Filters a validated batch. `ends_segment` is true for the last batch of the new segment.
     pub(crate) fn filter(
         &mut self,
         header: &BatchHeader,
@@ -171,7 +173,7 @@ impl Filter {
         retained.finish().map(Kept::Changed)
     }
 
-    /// Follows transactions, and decides what can be told without looking at records.
+    /// Tracks open transactions, and makes the decisions that need only the header or the marker.
     fn fate(&mut self, header: &BatchHeader, batch: &[u8]) -> Result<Fate, BatchError> {
         let id = header.producer_id;
         let is_whole = header.next_offset() <= self.clean_end;
@@ -195,7 +197,7 @@ impl Filter {
         Ok(fate)
     }
 
-    /// Notes which records stay; returns how many, and whether there are tombstones among them.
+    /// Fills `self.stays`. Returns the number of kept records, and whether any is a tombstone.
     fn choose(
         &mut self,
         header: &BatchHeader,
@@ -235,7 +237,7 @@ impl Filter {
         is_newest && (record.value.is_some() || !outlived())
     }
 
-    /// Whether a delete horizon has passed, without counting the steps of the clock since it was set.
+    /// Returns true if a delete horizon has passed, ignoring clock steps since the horizon was set.
     fn has_passed(&self, horizon_ms: i64) -> bool {
         let set_ms = horizon_ms.saturating_sub(self.delete_retention_ms);
         horizon_ms <= self.time.now_for(set_ms)

@@ -1,4 +1,4 @@
-//! Compaction: sealed segments are written anew with the newest record of each key.
+//! Compaction rewrites sealed segments so that only the newest record of each key remains.
 //!
 //! ```text
 //! survey:  the newest offset of each key in what is dirty       (survey.rs, offset_map.rs)
@@ -6,12 +6,13 @@
 //! rewrite: what stays of each batch of a group                  (filter.rs, output.rs)
 //! owner:   commits the replacement, then Partition::replace_segments
 //! ```
-//! Offsets never change: a new segment covers exactly the offsets of those that it replaces, with
-//! gaps. The order of the groups matters: what a tombstone hides must be gone before the tombstone
-//! may go, so a group is begun only after the one before it was replaced, or given up.
+//! Offsets never change: a new segment covers exactly the offsets of the replaced segments, with
+//! gaps. The order of the groups matters, because the records that a tombstone hides must be gone
+//! before the tombstone may go. So a group begins only after the previous group was replaced or
+//! abandoned.
 //!
-//! Files are read and written a bounded step at a time on the blocking pool, through no cache; the
-//! memory of a compaction is its map, one index and a few windows.
+//! Files are read and written in bounded steps on the blocking pool, through no cache. A
+//! compaction's memory is the offset map, one index and a few read windows.
 
 mod aborted;
 mod filter;
@@ -54,82 +55,78 @@ use crate::{
     },
 };
 
-/// How much is read before a compaction looks around: at its throttle, and whether it is to go on.
+/// The bytes that one step reads. Between steps, a compaction throttles and checks whether to stop.
 const STEP_BYTES: u64 = 8 << 20;
 
-/// How a partition is compacted.
+/// The range and limits of one compaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CompactOptions {
-    /// Records below it are compacted already, as the last compaction said
-    /// ([`Compaction::clean_end`]).
+    /// The first offset that is not compacted yet: the previous [`Compaction::clean_end`].
     pub first_dirty: Offset,
-    /// Only sealed segments that end at or below it are touched.
+    /// Only sealed segments that end at or below this offset are compacted.
     pub end: Offset,
-    /// Neighbours are merged as long as they have no more bytes together.
+    /// The largest combined size up to which adjacent segments are merged.
     pub segment_bytes_max: u64,
-    /// How long a tombstone or marker stays after compaction has first met it, in milliseconds.
+    /// The time for which a tombstone or marker is kept after compaction first meets it.
     pub delete_retention_ms: i64,
-    /// Bytes of memory for the offsets of keys. If they do not suffice, less is compacted.
+    /// The memory limit of the offset map. If the map fills up, a shorter range is compacted.
     pub map_bytes_max: usize,
-    /// The most bytes per second that are read and written together; `None` is without bound.
+    /// The limit on bytes read plus bytes written per second. `None` means unlimited.
     pub io_bytes_per_second: Option<u64>,
 }
 
-/// Why a compaction failed. The partition is as it was.
+/// An error that ends a compaction. The partition is unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CompactError {
-    /// A segment is damaged: it cannot be compacted before it is repaired.
+    /// A segment is corrupt and must be repaired before compaction.
     #[error("segment {segment} is corrupt at byte {position}: {reason}")]
     Damaged {
-        /// The segment.
         segment: SegmentId,
-        /// Where in its file, in bytes.
+        /// The byte position in the segment file.
         position: u64,
-        /// What is wrong there.
         reason: String,
     },
-    /// A segment was corrupt and has been repaired: it can be compacted now.
+    /// A corrupt segment has been repaired, so the compaction can be retried.
     #[error("segment {0} was corrupt and has been repaired")]
     Repaired(SegmentId),
     /// A batch cannot be read or built.
     #[error(transparent)]
     Batch(#[from] BatchError),
-    /// What stays would not fit a segment.
+    /// The kept records would not fit in one segment.
     #[error("the compacted segment would exceed the maximum segment size")]
     TooLarge,
-    /// The partition was removed.
     #[error("the partition was deleted from this node")]
     Removed,
-    /// The log is closed.
     #[error("the log is closed")]
     Closed,
-    /// The file system failed; it may be tried again.
+    /// The file system failed. The compaction may be retried.
     #[error("I/O error: {0}")]
     Io(io::ErrorKind),
 }
 
-/// A new segment that is durable and that metadata does not know; others may copy it
-/// ([`crate::Partition::copy_facts`]). Its owner either commits it and calls
-/// [`crate::Partition::replace_segments`], or [`crate::Partition::discard_replacement`].
+/// A durable new segment that the metadata does not know yet.
+///
+/// Other nodes may copy the segment ([`crate::Partition::copy_facts`]). The log's owner either
+/// commits the replacement and calls [`crate::Partition::replace_segments`], or calls
+/// [`crate::Partition::discard_replacement`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replacement {
-    /// The neighbours that it replaces, in order.
+    /// The adjacent segments that are replaced, in offset order.
     pub old: Vec<SegmentId>,
-    /// Their bytes.
+    /// The total size of the replaced segments.
     pub old_bytes: u64,
-    /// What it is.
     pub new: SegmentSpec,
-    /// Records below it are the newest of their keys; at most the end of the segment.
+    /// The offset below which the records are compacted. At most the new segment's end.
     pub clean_end: Offset,
-    /// Bytes of its file.
+    /// The size of the new segment's file.
     pub bytes: u64,
-    /// The highest timestamp of its batches; [`TimestampMs::NONE`] if there is none.
+    /// The highest batch timestamp in the new segment, or [`TimestampMs::NONE`].
     pub max_timestamp: TimestampMs,
-    /// Its digest, as [`crate::SealInfo::digest`].
+    /// The new segment's digest, as in [`crate::SealInfo::digest`].
     pub digest: u128,
 }
 
-/// A compaction of one partition that is under way; see the [`crate::Partition::compact`].
+/// A running compaction of one partition. See [`crate::Partition::compact`].
 pub struct Compaction {
     shared: Arc<Shared>,
     tools: Tools,
@@ -144,7 +141,7 @@ pub struct Compaction {
     throttle: Throttle,
 }
 
-/// A group that is being written.
+/// The rewrite of one group of segments into a new segment.
 struct Rewrite {
     walk: Walk,
     filter: Filter,
@@ -205,7 +202,7 @@ impl Compaction {
             }
         }
         let (map, aborted, clean_end) = survey.finish();
-        // Of what is sealed, not of what may still be lost.
+        // Use the producer state of the sealed segments, since later batches may still be lost.
         let sealed = state_after(&shared, &tools, sources.last()).await?;
         let (keys, newest) = (map.len(), NewestBatches::of(sealed.as_ref()));
         let filter_options = FilterOptions {
@@ -231,22 +228,24 @@ impl Compaction {
         })
     }
 
-    /// Below which offset everything is compacted when the last replacement is done: where the next
-    /// compaction begins.
+    /// Returns the offset below which everything is compacted once the last replacement is done.
+    /// The next compaction begins there.
     pub fn clean_end(&self) -> Offset {
         self.clean_end
     }
 
-    /// How many different keys there were in the records that were not compacted before.
+    /// Returns the number of distinct keys in the records that were not compacted before.
     pub fn keys(&self) -> usize {
         self.keys
     }
 
-    /// Writes the next new segment, called `id`; `None` at the end. Only after the one before it
-    /// was replaced: else the compaction must end.
+    /// Writes the next new segment under `id`, or returns `None` if no group is left.
+    ///
+    /// Call this only after the previous replacement was applied. Otherwise the compaction must
+    /// end.
     ///
     /// # Errors
-    /// [`CompactError`]; the compaction must end, and nothing is left of what was being written.
+    /// After any [`CompactError`] the compaction must end. The partial output is deleted.
     pub async fn next(&mut self, id: SegmentId) -> Result<Option<Replacement>, CompactError> {
         while let Some(group) = self.groups.pop_front() {
             if let Some(replacement) = self.rewrite(group, id).await? {
@@ -324,8 +323,8 @@ impl Compaction {
     }
 }
 
-/// Makes `output` a durable replacement for `group`, with none of its records counted as compacted.
-/// `dedupe` is the producer state at its end.
+/// Turns `output` into a durable replacement for `group`, with no record counted as compacted.
+/// `dedupe` is the producer state at the end of the group.
 async fn finish(
     shared: &Shared,
     tools: &Tools,
@@ -335,7 +334,7 @@ async fn finish(
 ) -> Result<Replacement, CompactError> {
     let new = output.spec;
     if output.index.max_timestamp() == TimestampMs::NONE {
-        // Its records go on aging from their last write, not from this one.
+        // The records keep aging from the original write, not from this rewrite.
         let written = group.iter().map(|source| source.written_wall_ms);
         output.created_wall_ms = written.max().unwrap_or(output.created_wall_ms);
     }
@@ -379,7 +378,7 @@ impl std::fmt::Debug for Compaction {
 // === impl Rewrite ===
 
 impl Rewrite {
-    /// One step; bytes read and written. After an error nothing is left of it.
+    /// Runs one step and returns the bytes read plus written. An error deletes the partial output.
     fn step(mut self) -> Result<(Self, u64), CompactError> {
         match self.try_step() {
             Ok(bytes) => Ok((self, bytes)),
@@ -415,7 +414,7 @@ impl Rewrite {
     }
 }
 
-/// Neighbours that together are no larger than a segment, as far as they begin below `clean_end`.
+/// Groups the sources that begin below `clean_end` into adjacent runs that each fit one segment.
 fn groups(
     sources: &[Source],
     clean_end: Offset,
@@ -448,7 +447,7 @@ fn groups(
     groups.into_iter().map(Into::into).collect()
 }
 
-/// The producer state at the end of a sealed segment, if its index file is good.
+/// Returns the producer state at the end of a sealed segment, or `None` without a valid index file.
 async fn state_after(
     shared: &Shared,
     tools: &Tools,
@@ -461,7 +460,7 @@ async fn state_after(
     .await
 }
 
-/// What the partition remembers at the end of a sealed segment, from its index file. Blocks.
+/// Reads the producer state at the end of a sealed segment from the index file. Blocks.
 fn dedupe_after(tools: &Tools, source: &Source) -> Option<ProducerState> {
     let path = source.path().with_extension(paths::INDEX);
     let bytes = tools.env.fs.read(&path, INDEX_FILE_BYTES_MAX).ok()?;
@@ -472,7 +471,8 @@ fn dedupe_after(tools: &Tools, source: &Source) -> Option<ProducerState> {
     ours.then_some(contents.dedupe)
 }
 
-/// Runs a step on the blocking pool, unless the partition is gone.
+/// Runs a step on the blocking pool, unless the partition was removed. If the step meets a corrupt
+/// segment, tries to repair the segment from parity.
 async fn run<T: Send + 'static>(
     shared: &Shared,
     tools: &Tools,

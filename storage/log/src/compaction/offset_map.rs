@@ -4,22 +4,21 @@ use std::hash::{DefaultHasher, Hasher};
 
 use mainstem_record::Offset;
 
-/// Bytes of memory per slot.
 const SLOT_BYTES: usize = size_of::<Slot>();
 
-/// Of ten slots, so many may be taken: beyond it probes become long.
+/// The highest load factor, in tenths. Probe sequences become long above this load.
 const LOAD_TENTHS: usize = 9;
 
-/// The fewest slots: one key must always fit.
+/// The smallest table size, so that at least one key always fits.
 const SLOTS_MIN: usize = 16;
 
-/// Two halves of a key's hash, and its offset plus one; zero is free.
+/// The two halves of a key's hash, then the key's offset plus one. A zero there marks a free slot.
 type Slot = [u64; 3];
 
-/// An open-addressing table that knows keys by 128 bits of keyed hash only.
+/// An open-addressing table that identifies each key only by a 128-bit keyed hash.
 ///
-/// The hashes are keyed with secrets drawn for each pass: whoever chooses record keys cannot make
-/// two of them collide, which would lose a record.
+/// The hash secrets are drawn anew for each pass, so a producer cannot choose two keys that
+/// collide. A collision would lose a record.
 pub(crate) struct OffsetMap {
     slots: Vec<Slot>,
     used: usize,
@@ -29,7 +28,7 @@ pub(crate) struct OffsetMap {
 // === impl OffsetMap ===
 
 impl OffsetMap {
-    /// A map that takes at most `bytes_max` bytes, and no more than `keys_max` keys need.
+    /// Creates a map that is sized for `keys_max` keys, but takes at most `bytes_max` bytes.
     pub(crate) fn new(bytes_max: usize, keys_max: u64, secrets: [u64; 2]) -> Self {
         let keys_max = usize::try_from(keys_max).unwrap_or(usize::MAX);
         let needed = keys_max.saturating_add(keys_max / 4).saturating_add(1);
@@ -41,8 +40,8 @@ impl OffsetMap {
         }
     }
 
-    /// Remembers the offset of a key, which is above all offsets so far; `false` if it does not
-    /// fit.
+    /// Stores a key's offset, which must exceed all earlier offsets. Returns false if the key is
+    /// new and the map is full.
     pub(crate) fn put(&mut self, key: &[u8], offset: Offset) -> bool {
         let hash = self.hash(key);
         let full = self.used >= self.slots.len() * LOAD_TENTHS / 10;
@@ -61,19 +60,19 @@ impl OffsetMap {
         true
     }
 
-    /// The newest offset of a key.
+    /// Returns the newest offset of a key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Offset> {
         let slot = self.slots.get(self.slot_of(self.hash(key)))?;
         let [_, _, taken] = slot;
         (*taken != 0).then(|| Offset(taken.wrapping_sub(1).cast_signed()))
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     pub(crate) fn len(&self) -> usize {
         self.used
     }
 
-    /// The slot of the key with that hash, or the free one where it belongs. There is always one.
+    /// Returns the slot that holds `hash`, or the free slot for `hash`. A free slot always exists.
     fn slot_of(&self, hash: [u64; 2]) -> usize {
         let count = self.slots.len();
         let mut at = ((u128::from(hash[0]) * count as u128) >> 64) as usize;

@@ -1,11 +1,11 @@
-//! Writing a new segment: under a temporary name until it is whole and durable.
+//! Writes a new segment, which keeps a temporary name until the file is complete and durable.
 //!
 //! ```text
 //! write .log.tmp -> fsync, also of the directory -> .idx (atomically) -> rename to .log
 //!                -> fsync of the directory
 //! ```
-//! A crash leaves temporary files, or a segment that metadata does not know: both are removed when
-//! the partition is opened.
+//! A crash leaves temporary files, or a segment that the metadata does not know. Both are removed
+//! when the partition is opened.
 
 use std::{
     io::{self, IoSlice},
@@ -35,33 +35,32 @@ use crate::{
     },
 };
 
-/// How much is gathered for one write.
+/// The bytes that are buffered for one write.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// After so many bytes what was written is synced, so that the last sync is short and little of the
-/// page cache is dirty.
+/// The bytes between syncs, which keep the final sync short and few pages dirty.
 const SYNC_BYTES: u64 = 32 << 20;
 
 /// A segment that is being written.
 pub(super) struct Output {
     fs: Arc<dyn Fs>,
     pub(super) spec: SegmentSpec,
-    /// Its final name.
+    /// The final path of the segment file.
     path: PathBuf,
     file: Arc<dyn File>,
     buffer: Vec<u8>,
-    /// Bytes in the file, and those that are synced.
+    /// The bytes written to the file, of which `synced` are durable.
     written: u64,
     synced: u64,
     pub(super) index: Index,
     transactions: OpenTransactions,
     digest: Digest,
-    /// `None` if the partition keeps none.
+    /// `None` if the partition keeps no parity.
     parity: Option<Parity>,
     pub(super) created_wall_ms: i64,
 }
 
-/// A segment that is durable.
+/// The size and digest of a segment that has become durable.
 pub(super) struct Finished {
     pub(super) bytes: u64,
     pub(super) digest: u128,
@@ -129,8 +128,8 @@ impl Output {
         Ok(())
     }
 
-    /// Makes the segment durable under its name. `dedupe` is what the partition remembers at its
-    /// end; if that is not known, it is told from the batches.
+    /// Makes the segment durable under its final name. `dedupe` is the producer state at the
+    /// segment's end. With `None`, the state is rebuilt from the batches.
     pub(super) fn finish(
         &mut self,
         tools: &Tools,
@@ -146,7 +145,7 @@ impl Output {
             Some(dedupe) => dedupe,
             None => self.replay(tools)?,
         };
-        // Everything was taken in, so nothing of it is missing.
+        // The digest has seen every byte, so no chunk is missing.
         let chunks = self.digest.chunks().unwrap_or_default();
         let digest = digest_of_chunks(&chunks);
         let end = self.spec.end.unwrap_or(self.spec.base);
@@ -199,9 +198,10 @@ impl Output {
         Ok(dedupe)
     }
 
-    /// Removes what was written. What cannot be removed goes when the partition is opened.
+    /// Deletes the partial output. Files that cannot be deleted are removed when the partition is
+    /// opened.
     pub(super) fn abandon(self) {
-        // Last: it tells that the batches of an index file are not lost.
+        // The temporary file is deleted last, since an index file alone looks like a lost segment.
         let temporary = self.path.with_added_extension(paths::TEMPORARY);
         let dir = self.path.parent().unwrap_or(&self.path);
         let _ = delete_segments(&*self.fs, dir, std::slice::from_ref(&self.path));

@@ -1,4 +1,4 @@
-//! Repacking: a sealed segment is written anew with its small MQTT batches merged and compressed.
+//! Repacking rewrites a sealed segment with its small MQTT batches merged and compressed.
 
 use std::sync::Arc;
 
@@ -13,8 +13,8 @@ use super::{
 };
 use crate::partition::{Tools, shared::Shared, spec::SegmentSpec};
 
-/// A repack goes on while it saves at least one of so many bytes. So it gives up a segment of Kafka
-/// producers after the first step.
+/// A repack continues only while saving at least one byte in this many. So a segment written by
+/// Kafka producers is abandoned after the first step.
 const SAVED_PART: u64 = 8;
 
 /// A segment that is being repacked.
@@ -22,7 +22,7 @@ struct Repack {
     walk: Walk,
     repacker: Repacker,
     output: Output,
-    /// Bytes so far.
+    /// The bytes read so far.
     read: u64,
     written: u64,
 }
@@ -38,7 +38,7 @@ pub(crate) async fn repack(
     let Some(source) = shared.segment(old).and_then(|segment| Source::of(&segment)) else {
         return Ok(None);
     };
-    // The segment's own batches do not tell of the producers and QoS 2 sessions before it.
+    // The segment's own batches do not show the producers and QoS 2 sessions of earlier segments.
     let Some(state) = state_after(shared, tools, Some(&source)).await? else {
         return Ok(None);
     };
@@ -74,7 +74,8 @@ pub(crate) async fn repack(
 }
 
 impl Repack {
-    /// `None` if it saves too little. After that or an error, nothing is left of the output.
+    /// Runs one step. Returns `None` if the repack saves too little. `None` and an error both
+    /// delete the output.
     fn step(mut self) -> Result<Option<(Self, Step)>, CompactError> {
         match self.try_step() {
             Ok(step) if self.written <= self.read - self.read / SAVED_PART => {

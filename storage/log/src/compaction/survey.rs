@@ -1,4 +1,4 @@
-//! The first pass: the newest offset of each key in what is not compacted yet.
+//! The first pass of a compaction, which finds the newest offset of each key in the dirty range.
 
 use std::sync::Arc;
 
@@ -12,11 +12,11 @@ use super::{
     walk::{Source, Step, Visit, Walk},
 };
 
-/// What is known of the records from the first one on that is not compacted yet.
+/// A scan of the dirty records that fills the offset map.
 pub(super) struct Survey {
     walk: Walk,
     from: Offset,
-    /// Where it ends at the latest; no higher than the last stable offset.
+    /// The offset at which the survey ends at the latest. At most the last stable offset.
     limit: Offset,
     map: OffsetMap,
     aborted: Aborted,
@@ -26,7 +26,7 @@ pub(super) struct Survey {
 // === impl Survey ===
 
 impl Survey {
-    /// Of the records from `from` to `limit` in segments that hold them all.
+    /// Creates a survey of the offsets `from..limit`, which `sources` must cover.
     pub(super) fn new(
         (fs, sources): (Arc<dyn Fs>, Arc<[Source]>),
         (from, limit): (Offset, Offset),
@@ -44,7 +44,7 @@ impl Survey {
         }
     }
 
-    /// Goes on; `true` at the end.
+    /// Reads about `budget` more bytes. Returns true when the survey is finished.
     pub(super) fn step(&mut self, budget: &mut u64) -> Result<bool, CompactError> {
         let (from, unpack) = (self.from, self.decompressed_bytes_max);
         let (map, limit, aborted) = (&mut self.map, &mut self.limit, &self.aborted);
@@ -65,13 +65,13 @@ impl Survey {
         Ok(step != Step::More)
     }
 
-    /// The map, the aborted transactions and the offset up to which both hold.
+    /// Returns the map, the aborted transactions and the offset up to which both are complete.
     pub(super) fn finish(self) -> (OffsetMap, Aborted, Offset) {
         (self.map, self.aborted, self.limit)
     }
 }
 
-/// Puts the keys of a batch into the map; the offset of the first record that did not fit.
+/// Puts the keys of a batch into the map. Returns the offset of the first record that did not fit.
 fn put_keys(
     map: &mut OffsetMap,
     (header, batch): (&BatchHeader, &[u8]),

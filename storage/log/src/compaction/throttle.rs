@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::partition::Tools;
 
-/// Keeps to a number of bytes per second.
+/// A rate limiter for the bytes that a compaction reads and writes.
 pub(super) struct Throttle {
     bytes_per_second: Option<u64>,
     bytes: u64,
@@ -18,7 +18,7 @@ impl Throttle {
         }
     }
 
-    /// Waits as long as `bytes` more should have taken.
+    /// Sleeps for the time that `bytes` take at the configured rate.
     pub(super) async fn wait(&mut self, tools: &Tools, bytes: u64) {
         let Some(rate) = self.bytes_per_second else {
             return;

@@ -1,4 +1,4 @@
-//! Trimming: the oldest segment is written anew without its first batches, which retention gives up.
+//! Trimming rewrites the oldest segment without the first batches, which retention discards.
 
 use std::sync::Arc;
 
@@ -60,8 +60,8 @@ pub(crate) async fn trim(
     Ok(Some((start, replacement)))
 }
 
-/// Walks past whole batches of at most `bytes_max` together, and returns where they end; `None` if the
-/// first one is larger.
+/// Skips whole batches of at most `bytes_max` in total, and returns the offset after the last one.
+/// Returns `None` if the first batch alone is larger.
 async fn skip(
     shared: &Shared,
     tools: &Tools,

@@ -1,4 +1,4 @@
-//! Walking the batches of a run of sealed segments, a bounded step at a time.
+//! Reads the batches of consecutive sealed segments in bounded steps.
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// A sealed segment that is read.
+/// A sealed segment that is an input of a rewrite.
 #[derive(Clone)]
 pub(super) struct Source {
     pub(super) spec: SegmentSpec,
@@ -27,42 +27,42 @@ pub(super) struct Source {
     path: PathBuf,
 }
 
-/// Where a walk is.
+/// A cursor over the batches of the sources.
 #[derive(Clone)]
 pub(super) struct Walk {
     fs: Arc<dyn Fs>,
     sources: Arc<[Source]>,
-    /// Which segment, where in it, and the first offset that is free there.
+    /// The index of the current source. `position` and `next` are the byte position and the lowest
+    /// possible offset of the next batch.
     at: usize,
     position: u64,
     next: Offset,
     file: Option<Arc<dyn File>>,
 }
 
-/// What a visitor wants.
+/// A visitor's decision after seeing a batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Visit {
-    /// The next batch.
     Next,
-    /// Nothing more; the walk stays before this batch.
+    /// Stops the walk, with the cursor left before this batch.
     Stop,
 }
 
-/// How a step ended.
+/// The reason why a step ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
-    /// There is more.
+    /// The budget is used up, and batches remain.
     More,
-    /// The visitor has stopped it.
+    /// The visitor returned [`Visit::Stop`].
     Stopped,
-    /// There is nothing more.
+    /// All batches were visited.
     Done,
 }
 
 // === impl Source ===
 
 impl Source {
-    /// `None` if it is not sealed, or not held here.
+    /// Returns `None` if the segment is not sealed, or is not stored on this node.
     pub(super) fn of(segment: &Segment) -> Option<Self> {
         let info = segment.info();
         let end = info.end.filter(|_| info.held)?;
@@ -77,12 +77,13 @@ impl Source {
         })
     }
 
-    /// The file with its batches.
+    /// Returns the path of the segment file.
     pub(super) fn path(&self) -> &PathBuf {
         &self.path
     }
 
-    /// What would be written anew with a wrong offset must be found before.
+    /// Opens the segment file. A compacted segment is checked against its chunk digests, because a
+    /// corrupt offset would otherwise be copied into the new segment.
     fn open(&self, fs: &dyn Fs) -> io::Result<Arc<dyn File>> {
         match self.spec.compacted_from {
             Some(_) => checked::open(fs, &self.partition, &self.path, self.bytes),
@@ -90,7 +91,7 @@ impl Source {
         }
     }
 
-    /// The lowest epoch of its batches.
+    /// Returns the lowest leader epoch of the segment's batches.
     pub(super) fn first_epoch(&self) -> mainstem_record::LeaderEpoch {
         self.spec.compacted_from.unwrap_or(self.spec.epoch)
     }
@@ -113,7 +114,8 @@ impl Walk {
         }
     }
 
-    /// Visits checked batches until about `budget` bytes are read; takes what was read off it.
+    /// Visits validated batches until about `budget` bytes are read, and subtracts the bytes read
+    /// from `budget`.
     pub(super) fn step(
         &mut self,
         budget: &mut u64,

@@ -1,13 +1,13 @@
-//! What the directory of a log says of itself: that it is a log, of which format, and whether it
-//! was left cleanly.
+//! The files that identify a log directory: the format file marks the directory as a log of a given
+//! version, and the clean-shutdown mark shows that the last run stopped cleanly.
 //!
 //! ```text
 //! format:          "MSLG"  version u32  crc32c u32
 //! clean-shutdown:  run id u128  crc32c u32
 //! ```
 //! Integers are little-endian. Every later version of the format file begins with the same magic
-//! and version and ends with the checksum of all before it, so that an older node can tell a
-//! newer format from damage.
+//! and version, and ends with the checksum of all preceding bytes. So an older node can distinguish
+//! a newer format from corruption.
 
 pub(crate) mod paths;
 pub(crate) mod space;
@@ -25,7 +25,7 @@ use crate::{
     recovery::checkpoint::{self, Checkpoint},
 };
 
-/// The format of everything in the directory.
+/// The format version of everything in the directory.
 pub(crate) const FORMAT_VERSION: u32 = 1;
 
 pub(crate) const FORMAT_MAGIC: [u8; 4] = *b"MSLG";
@@ -33,8 +33,8 @@ pub(crate) const FORMAT_MAGIC: [u8; 4] = *b"MSLG";
 /// The largest format file that is read.
 const FORMAT_BYTES_MAX: usize = 4096;
 
-/// Checks the directory or makes it, takes the mark of a clean stop away, and reads the
-/// checkpoint. Returns the run that stopped cleanly, if the last one did.
+/// Checks or creates the directory, removes the clean-shutdown mark and loads the checkpoint. Also
+/// returns the id of the previous run, if that run stopped cleanly.
 pub(crate) async fn prepare(
     env: &Env,
     dir: PathBuf,
@@ -43,7 +43,7 @@ pub(crate) async fn prepare(
     let this = env.clone();
     env.blocking("log-start", move || {
         let fs = &*this.fs;
-        // Before anything is changed.
+        // The format is checked before anything is changed.
         check_or_make(fs, &dir, must_exist)?;
         let mark = paths::marker(&dir);
         let clean_run = take_mark(fs, &mark).map_err(LogError::io(&mark))?;
@@ -59,8 +59,8 @@ pub(crate) async fn prepare(
 
 // === format ===
 
-/// What is gone is not made anew: empty partitions in its place would pass the loss off as a
-/// node that never had any records.
+/// Checks an existing log directory, or creates one unless `must_exist`. Missing parts are not
+/// recreated, since empty partitions would disguise the loss as a node that never had any records.
 fn check_or_make(fs: &dyn Fs, dir: &Path, must_exist: bool) -> Result<(), LogError> {
     let lost = |missing: &Path| LogError::Lost {
         dir: dir.to_owned(),
@@ -70,7 +70,7 @@ fn check_or_make(fs: &dyn Fs, dir: &Path, must_exist: bool) -> Result<(), LogErr
     let format = paths::format(dir);
     if there(&format)? {
         check_format(fs, &format)?;
-        // It was durable before the format file was there.
+        // The partitions directory was durable before the format file was written.
         let partitions = paths::partitions(dir);
         if there(&partitions)? {
             Ok(())
@@ -86,7 +86,7 @@ fn check_or_make(fs: &dyn Fs, dir: &Path, must_exist: bool) -> Result<(), LogErr
     }
 }
 
-/// Whether the format file tells the format that we know.
+/// Fails unless the format file is intact and names the supported version.
 pub(crate) fn check_format(fs: &dyn Fs, path: &Path) -> Result<(), LogError> {
     let bytes = match fs.read(path, FORMAT_BYTES_MAX) {
         Ok(bytes) => bytes,
@@ -107,7 +107,7 @@ pub(crate) fn check_format(fs: &dyn Fs, path: &Path) -> Result<(), LogError> {
     })
 }
 
-/// Makes the directory. The format file comes last: where it is, all is.
+/// Creates the directory. The format file is written last, so its presence implies all the rest.
 fn make(fs: &dyn Fs, dir: &Path) -> Result<(), LogError> {
     let partitions = paths::partitions(dir);
     fs.create_dir_all(&partitions)
@@ -116,7 +116,7 @@ fn make(fs: &dyn Fs, dir: &Path) -> Result<(), LogError> {
     if let Some(parent) = dir.parent().filter(|p| !p.as_os_str().is_empty()) {
         fs.sync_dir(parent).map_err(LogError::io(parent))?;
     }
-    // Every log has one, so that it shows when it is gone.
+    // Every log has a checkpoint, so that a missing checkpoint shows a loss.
     let points = paths::checkpoint(dir);
     fs.write_atomic(&points, &checkpoint::encode(&checkpoint::Saved::default()))
         .map_err(LogError::io(points))?;
@@ -133,7 +133,7 @@ fn encode_format(version: u32) -> Vec<u8> {
     out
 }
 
-/// The version; `None` if it is no whole format file.
+/// Returns the version, or `None` if `bytes` are not an intact format file.
 fn decode_format(bytes: &[u8]) -> Option<u32> {
     let (body, crc) = bytes.split_last_chunk::<4>()?;
     if crc32c::crc32c(body).to_le_bytes() != *crc {
@@ -150,12 +150,13 @@ fn decode_format(bytes: &[u8]) -> Option<u32> {
 
 const MARK_BYTES: usize = 20;
 
-/// Leaves the mark of a clean stop. Blocks.
+/// Writes the clean-shutdown mark. Blocks.
 pub(crate) fn leave_mark(fs: &dyn Fs, dir: &Path, run_id: u128) -> io::Result<()> {
     fs.write_atomic(&paths::marker(dir), &encode_mark(run_id))
 }
 
-/// The mark of a clean stop holds for one start: from now on files may change.
+/// Reads and deletes the clean-shutdown mark. The mark is valid for one start only, because files
+/// may change afterwards.
 fn take_mark(fs: &dyn Fs, path: &Path) -> io::Result<Option<u128>> {
     let bytes = match fs.read(path, MARK_BYTES) {
         Ok(bytes) => bytes,

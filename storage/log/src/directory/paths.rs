@@ -14,8 +14,9 @@
 //!                                                                     .log.copy  being copied here
 //! <dir>/partitions/<topic uuid>/<index>/producer-state     at the active segment's base, if tiered
 //! ```
-//! What ends in `.deleted` or `.tmp` is rubbish of an interrupted operation. Everything has one name: what is
-//! written in another way is not looked for, and counts as a file that is none of the log's.
+//! Files that end in `.deleted` or `.tmp` are left over from an interrupted operation. Each file
+//! has exactly one valid spelling. A file with another spelling is never looked up, and counts as
+//! foreign.
 
 use std::path::{Path, PathBuf};
 
@@ -28,11 +29,11 @@ pub(crate) const SNAPSHOT: &str = "snap";
 pub(crate) const RING: &str = "ring";
 pub(crate) const DELETED: &str = "deleted";
 pub(crate) const TEMPORARY: &str = "tmp";
-/// Added to the name of the checkpoint.
+/// The extension that is added to the checkpoint's name for the spare file.
 pub(crate) const SPARE: &str = "spare";
-/// Added to the name of a segment that is being copied here.
+/// The extension that is added to the name of a segment while the segment is copied to this node.
 pub(crate) const COPY: &str = "copy";
-/// The whole name of a file in a tiered partition's directory.
+/// The full name of the producer state snapshot in a tiered partition's directory.
 pub(crate) const PRODUCER_STATE: &str = "producer-state";
 
 pub(crate) fn partitions(dir: &Path) -> PathBuf {
@@ -51,17 +52,17 @@ pub(crate) fn checkpoint(dir: &Path) -> PathBuf {
     dir.join("checkpoint")
 }
 
-/// Where what nobody knows waits to be removed.
+/// Returns the directory in which files unknown to the metadata await deletion.
 pub(crate) fn trash(dir: &Path) -> PathBuf {
     dir.join("trash")
 }
 
-/// For how long each thing there has been seen.
+/// Returns the file that records how long each trash entry has been seen.
 pub(crate) fn trash_seen(dir: &Path) -> PathBuf {
     dir.join("trash-seen")
 }
 
-/// How far the scrub is.
+/// Returns the file that records the scrub's progress.
 pub(crate) fn scrub(dir: &Path) -> PathBuf {
     dir.join("scrub")
 }
@@ -75,7 +76,7 @@ pub(crate) fn ring(dir: &Path, shard: usize) -> PathBuf {
     journal(dir).join(format!("{shard}.{RING}"))
 }
 
-/// The shard whose ring has this name.
+/// Parses the name of a ring file into the shard number.
 pub(crate) fn parse_ring(name: &str) -> Result<usize, UnknownName> {
     let said = name
         .split_once('.')
@@ -84,7 +85,7 @@ pub(crate) fn parse_ring(name: &str) -> Result<usize, UnknownName> {
     as_written(name, said, |shard: &usize| format!("{shard}.{RING}"))
 }
 
-/// The file that tells the version of the format.
+/// Returns the file that holds the format version.
 pub(crate) fn format(dir: &Path) -> PathBuf {
     dir.join("format")
 }
@@ -102,7 +103,7 @@ fn segment_file(base: Offset, id: SegmentId, extension: &str) -> String {
     format!("{:020}-{}.{extension}", base.0, id.0)
 }
 
-/// Base, id and extension of a segment's file.
+/// Parses the name of a segment's file into base offset, id and extension.
 pub(crate) fn parse_segment(name: &str) -> Result<(Offset, SegmentId, &str), UnknownName> {
     let said = || {
         let (stem, extension) = name.split_once('.')?;
@@ -127,14 +128,15 @@ pub(crate) fn parse_index(name: &str) -> Result<PartitionIndex, UnknownName> {
     as_written(name, said.map(PartitionIndex), |index| index.0.to_string())
 }
 
-/// A name that the log gives to nothing.
+/// A file name that the log never uses.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct UnknownName {
-    /// The name of what it seems to be. Nothing looks for that under another one.
+    /// The valid spelling, if the name seems to be a variant of one. Only that spelling is looked
+    /// up.
     pub(crate) meant: Option<String>,
 }
 
-/// What a name says, if that is just how it is written.
+/// Returns the parsed value `said` if writing the value reproduces `name` exactly.
 fn as_written<T>(
     name: &str,
     said: Option<T>,

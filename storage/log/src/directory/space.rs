@@ -1,8 +1,9 @@
-//! Watches the free space, so that appends are refused before the disk is full to the last byte:
-//! the metadata store and internal topics need some to get out of it again.
+//! Watches the free disk space, so that appends are rejected before the disk is completely full.
+//! The metadata store and the internal topics need some space to recover from a full disk.
 //!
-//! The file system is asked now and then, by one shard for all. What the shards have taken since is counted,
-//! once per turn: so a fast writer on a small disk does not get past the limit between two looks.
+//! One shard queries the file system periodically on behalf of all shards. The bytes that the
+//! shards have written since are counted once per turn, so a fast writer on a small disk cannot
+//! pass the limit between two checks.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -12,20 +13,21 @@ use prometheus::IntGauge;
 
 use crate::options::LogOptions;
 
-/// How long an answer of the file system is believed.
+/// The time for which a free-space reading is trusted.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Internal topics, and copies of segments that replace larger ones, may go on to this part of the limit.
+/// Internal topics, and copies of segments that replace larger ones, may be written until the free
+/// space falls to the limit divided by this number.
 pub(crate) const INTERNAL_PART: u64 = 4;
 
-/// While appends are refused, how long until the next look, should nobody append: the end of it is
-/// noticed even if all producers have given up.
+/// The interval between checks while appends are rejected and none arrive. So recovery is noticed
+/// even if all producers have given up.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The shortest time between two warnings: around the limit it may begin and end often.
+/// The shortest time between two warnings, since the free space may cross the limit often.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The free space as all shards know it; tells the operator when there is too little.
+/// The free-space estimate that all shards share. Warns the operator when space is low.
 #[derive(Debug)]
 pub(crate) struct SpaceAlarm {
     dir: PathBuf,
@@ -36,31 +38,31 @@ pub(crate) struct SpaceAlarm {
 
 #[derive(Debug, Default)]
 struct AlarmState {
-    /// What the last look found, and when it began.
+    /// The free bytes that the last check found. That check began at `checked_at`.
     available: u64,
     checked_at: Option<Duration>,
-    /// It found too little.
+    /// True if the last check found less than the limit.
     low: bool,
-    /// Bytes that may not have been written when it was made: what was taken since, and what turns that are
-    /// under way may still take.
+    /// The bytes that the last check may not reflect: bytes written since, plus `in_flight`.
     taken: u64,
-    /// The latter alone.
+    /// The bytes reserved by shard turns that have not ended.
     in_flight: u64,
-    /// A warning was logged, and its end not yet.
+    /// True if a warning was logged and the recovery has not been logged yet.
     warned: bool,
     warned_at: Option<Duration>,
 }
 
-/// One shard's part in it.
+/// One shard's view of the [`SpaceAlarm`].
 #[derive(Debug)]
 pub(crate) struct SpaceGuard {
     alarm: Arc<SpaceAlarm>,
-    /// What is free for this turn.
+    /// The free bytes left for the current turn.
     free: u64,
-    /// Whether the last look found too little.
+    /// True if the last check found less than the limit.
     low: bool,
     asked_at: Duration,
-    /// What this turn may take at most, and what was taken since it was last counted.
+    /// The most bytes that this turn may write. `taken` counts the bytes written and not yet
+    /// reported.
     reserved: u64,
     taken: u64,
 }
@@ -79,7 +81,7 @@ impl SpaceGuard {
         }
     }
 
-    /// Begins a turn that takes at most so many bytes.
+    /// Begins a turn that writes at most `bytes`.
     pub(crate) fn begin(&mut self, env: &Env, now: Duration, bytes: u64) {
         if self.alarm.low_bytes == 0 {
             return;
@@ -90,7 +92,7 @@ impl SpaceGuard {
         (self.free, self.low) = self.alarm.reserve(env, now, bytes);
     }
 
-    /// Ends it: what was written is counted, the rest is for others.
+    /// Ends the turn: counts the bytes written, and releases the rest of the reservation.
     pub(crate) fn end(&mut self) {
         let (reserved, taken) = (&mut self.reserved, &mut self.taken);
         if *reserved > 0 || *taken > 0 {
@@ -99,7 +101,7 @@ impl SpaceGuard {
         }
     }
 
-    /// Whether an append may be made.
+    /// Returns true if there is enough space for an append.
     pub(crate) fn admits(&self, internal: bool) -> bool {
         let limit = if internal {
             self.alarm.low_bytes / INTERNAL_PART
@@ -109,18 +111,18 @@ impl SpaceGuard {
         self.free >= limit
     }
 
-    /// An append of about so many bytes is made.
+    /// Counts an append of about `bytes`.
     pub(crate) fn take(&mut self, bytes: u64) {
         self.free = self.free.saturating_sub(bytes);
         self.taken = self.taken.saturating_add(bytes);
     }
 
-    /// When to ask again although nothing is appended.
+    /// Returns the time at which to check the space again even if nothing is appended.
     pub(crate) fn next_look(&self) -> Option<Duration> {
         if self.low {
             return Some(self.asked_at + RECHECK_INTERVAL);
         }
-        // The limit was reached in this turn, and nobody has been told.
+        // If this turn reached the limit, the alarm has not reported that yet.
         (self.free < self.alarm.low_bytes).then_some(self.asked_at + CHECK_INTERVAL)
     }
 }
@@ -137,17 +139,17 @@ impl SpaceAlarm {
         }
     }
 
-    /// What is free for a turn that takes at most `bytes`, and whether it is too little for anybody. Looks at
-    /// the file system if the last look is too old, or the limit may be reached.
+    /// Reserves `bytes` for a turn. Returns the free bytes, and whether the space is low. Queries
+    /// the file system if the last check is too old, or if the turn may reach the limit.
     fn reserve(&self, env: &Env, now: Duration, bytes: u64) -> (u64, bool) {
         let mut state = self.state.lock();
         let is_young = |at| now.saturating_sub(at) < CHECK_INTERVAL;
         let is_enough = state.free().saturating_sub(bytes) >= self.low_bytes;
         if !state.checked_at.is_some_and(is_young) || !(is_enough || state.low) {
-            // All that was written by now will show.
+            // The check will reflect everything that is already written.
             let written = state.taken - state.in_flight;
             state.checked_at = Some(now);
-            // A look that lasts keeps no other shard waiting.
+            // The lock is released so that a slow check blocks no other shard.
             drop(state);
             let available = self.look(env);
             state = self.state.lock();
@@ -162,7 +164,7 @@ impl SpaceAlarm {
         (free, state.low)
     }
 
-    /// A turn is over that was to take at most `reserved` bytes, and took `taken`.
+    /// Ends a turn that reserved `reserved` bytes and wrote `taken`.
     fn settle(&self, (reserved, taken): (u64, u64)) {
         let mut state = self.state.lock();
         state.in_flight -= reserved;
@@ -173,7 +175,7 @@ impl SpaceAlarm {
         match env.fs.space(&self.dir) {
             Ok(space) => Some(space.available),
             Err(error) => {
-                // A full disk is still told by the write itself.
+                // A full disk is still detected by the write itself.
                 tracing::warn!(%error, dir = %self.dir.display(), "failed to read free disk space");
                 None
             }

@@ -1,15 +1,16 @@
-//! What nobody knows: directories and segments that metadata does not name, and rings of the journal
-//! that could not be written to their segments.
+//! The trash holds directories and segments that the metadata does not name, and journal rings that
+//! could not be replayed into their segments.
 //!
-//! It may be rubbish of a deletion that a crash cut short, or all that is left after metadata was
-//! lost or an old copy of it was put back. So it is moved out of the way first, to
-//! `<dir>/trash/<wall clock ms>-<what it was>`, and removed after a day in which the node ran.
+//! Such a file may be left over from a deletion that a crash interrupted. But the file may also be
+//! the only copy after the metadata was lost or restored from an old backup. So the file is first
+//! moved to `<dir>/trash/<wall clock ms>-<what it was>`, and is deleted after a day of the node's
+//! uptime.
 //!
 //! ```text
 //! "MSTS"  version u32  { seen ms u64  bytes of the name u16  name }*  crc32c u32
 //! ```
-//! The file `trash-seen` holds for how long each thing has been seen there, by all runs together.
-//! Without the file, or with a damaged one, the time begins anew.
+//! The file `trash-seen` records how long each entry has been seen in the trash, summed over all
+//! runs. If that file is missing or corrupt, the times restart from zero.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,39 +25,40 @@ use parking_lot::Mutex;
 
 use crate::directory::paths;
 
-/// How long something stays in the trash: time to notice, and to put it back.
+/// The time for which an entry stays in the trash, so that an operator can notice and restore the
+/// entry.
 pub(crate) const KEPT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Of how many starts the rings stay in the trash: a node that is killed again and again must not
-/// fill the disk with them.
+/// The number of starts whose rings stay in the trash. A node that is killed repeatedly must not
+/// fill the disk with rings.
 const RING_STARTS_MAX: usize = 4;
 
-/// What rings are called in the trash.
+/// The name prefix of rings in the trash.
 const RING_PREFIX: &str = "journal-";
 
 pub(crate) const MAGIC: [u8; 4] = *b"MSTS";
 pub(crate) const VERSION: u32 = 1;
 
-/// The largest file of times that is read.
+/// The largest `trash-seen` file that is read.
 const FILE_BYTES_MAX: usize = 16 << 20;
 
-/// For how long each thing that is in the trash has been seen there, by the clock that only goes
-/// forward: what a board without a battery writes before it knows the year looks decades old a minute
-/// later.
+/// The time for which each trash entry has been seen, measured by the monotonic clock. The wall
+/// clock is unusable: on a board without a battery, files written before the clock is set look
+/// decades old a minute later.
 #[derive(Default)]
 pub(crate) struct Seen(Mutex<Looks>);
 
 #[derive(Default)]
 struct Looks {
-    /// When it was last looked.
+    /// The monotonic time at which the trash was last listed. `None` before the first listing.
     last: Option<Duration>,
     seen: Times,
 }
 
-/// By name.
+/// The time seen, by entry name.
 type Times = BTreeMap<String, Duration>;
 
-/// Moves `path` into the trash of the log in `dir`, and says where it is. Blocks.
+/// Moves `path` into the trash of the log in `dir`, and returns the new path. Blocks.
 pub(crate) fn put(
     fs: &dyn Fs,
     dir: &Path,
@@ -65,7 +67,7 @@ pub(crate) fn put(
 ) -> io::Result<PathBuf> {
     let trash = paths::trash(dir);
     fs.create_dir_all(&trash)?;
-    // Also if it was there: a process may have ended before its name was durable.
+    // Sync even if the trash existed, since a process may have ended before the name was durable.
     fs.sync_dir(dir)?;
     let mut place = trash.join(format!("{wall_ms}-{what}"));
     let mut again = 1;
@@ -81,8 +83,8 @@ pub(crate) fn put(
     Ok(place)
 }
 
-/// Moves a ring into the trash, says where it is, and removes those of the oldest starts if there are
-/// too many. Blocks.
+/// Moves a ring into the trash and returns the new path. Deletes the rings of the oldest starts
+/// beyond [`RING_STARTS_MAX`]. Blocks.
 pub(crate) fn put_ring(fs: &dyn Fs, dir: &Path, path: &Path, wall_ms: i64) -> io::Result<PathBuf> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let place = put(fs, dir, path, (&format!("{RING_PREFIX}{name}"), wall_ms))?;
@@ -96,7 +98,7 @@ pub(crate) fn put_ring(fs: &dyn Fs, dir: &Path, path: &Path, wall_ms: i64) -> io
             Some((ms.parse().ok()?, entry.name))
         })
         .collect();
-    // Whatever the clock says, those of this start stay.
+    // The rings of this start are kept, whatever the wall clock says.
     let others = rings.iter().map(|(ms, _)| *ms).filter(|ms| *ms != wall_ms);
     let others: BTreeSet<i64> = others.collect();
     let too_many = others.len().saturating_sub(RING_STARTS_MAX - 1);
@@ -107,8 +109,8 @@ pub(crate) fn put_ring(fs: &dyn Fs, dir: &Path, path: &Path, wall_ms: i64) -> io
     Ok(place)
 }
 
-/// Removes what has been seen there for long enough; says how much that was. `now` is that
-/// of the monotonic clock. Blocks.
+/// Deletes the entries that have been seen for [`KEPT`], and returns the number deleted. `now` is
+/// monotonic time. Blocks.
 pub(crate) fn empty(fs: &dyn Fs, dir: &Path, seen: &Seen, now: Duration) -> io::Result<usize> {
     let trash = paths::trash(dir);
     if !fs.exists(&trash)? {
@@ -132,8 +134,7 @@ pub(crate) fn empty(fs: &dyn Fs, dir: &Path, seen: &Seen, now: Duration) -> io::
 // === impl Seen ===
 
 impl Seen {
-    /// Which of all that is there has been seen for long enough; what is known of the others is
-    /// written down for the next run.
+    /// Returns the entries that are due for deletion, and saves the times for the next run.
     fn due(
         &self,
         fs: &dyn Fs,
@@ -173,7 +174,7 @@ fn encode(seen: &Times) -> Vec<u8> {
     out.extend_from_slice(&MAGIC);
     out.extend_from_slice(&VERSION.to_le_bytes());
     for (name, seen) in seen {
-        // No file system takes a name that does not fit.
+        // No file system allows a name that is too long for a `u16`.
         let Ok(len) = u16::try_from(name.len()) else {
             continue;
         };

@@ -1,11 +1,13 @@
-//! Files of sealed segments on a disk that does not give back every sector any more.
+//! Reads sealed segments from a disk that has unreadable sectors.
 //!
-//! Zeros stand for a page that cannot be read. So it is damage like any other: checksums and digests tell
-//! which batches it has hit, those are refused and all others served, and parity restores it.
+//! An unreadable page is returned as zeros, and so becomes ordinary corruption. Checksums and
+//! digests identify the affected batches, all other batches are served, and parity restores the
+//! page.
 //!
-//! Errors of a disk may pass, and readers that skip damage do not come back: to them a page is lost only when
-//! it could not be read for a minute. An active segment, and whatever is written anew from what was read, is
-//! not read like this at all: there an error must not look like the end of what was written.
+//! A disk error may be transient, and a reader that skips corrupt batches does not come back. So
+//! for readers, a page counts as lost only after failing for a minute. Active segments, and data
+//! that is read in order to be rewritten, are not read this way at all: there an error must not
+//! look like the end of the written data.
 
 use std::{
     io::{self, IoSlice},
@@ -21,19 +23,19 @@ use mainstem_env::{Clock, File, Fs, OpenMode};
 use mainstem_record::PartitionName;
 use parking_lot::Mutex;
 
-/// What the disk gives back or does not; pages of the operating system.
+/// The size of an operating system page, the unit in which reads succeed or fail.
 const PAGE_BYTES: u64 = 4096;
 
-/// So many pages of one read may be lost; more, and the disk itself has failed.
+/// The most pages that one read may lose. With more, the disk itself counts as failed.
 const LOST_PAGES_MAX: usize = 16;
 
-/// How long a file must go on failing before its readers do without what is lost.
+/// The time for which a file must keep failing before readers get zeros for the lost pages.
 const LASTING: Duration = Duration::from_secs(60);
 
-/// After so long without a failure it counts anew.
+/// The time without a failure after which earlier failures are forgotten.
 const PASSED: Duration = Duration::from_secs(60);
 
-/// The error of a disk that cannot read.
+/// The `errno` of an unreadable sector.
 const EIO: i32 = 5;
 
 struct Lossy {
@@ -41,15 +43,16 @@ struct Lossy {
     /// `None` in offline tools, which read no metadata.
     partition: Option<PartitionName>,
     path: PathBuf,
-    /// `None` takes each error as lasting.
+    /// With `None`, every error counts as permanent at once.
     clock: Option<Arc<dyn Clock>>,
-    /// The first and the last failure.
+    /// The times of the first and the latest failure.
     failing: Mutex<Option<(Duration, Duration)>>,
-    /// That it has lost something is told once.
+    /// True once the loss has been logged, which happens only once.
     corruption_logged: AtomicBool,
 }
 
-/// Opens the file of a sealed segment for who only looks what is damaged there.
+/// Opens a sealed segment's file for a caller that looks for corruption. Unreadable pages read as
+/// zeros at once.
 pub(crate) fn open(
     fs: &dyn Fs,
     partition: &PartitionName,
@@ -59,12 +62,13 @@ pub(crate) fn open(
     Ok(of_sealed(fs.open(path, mode)?, Some(partition), path, None))
 }
 
-/// Whether the disk has not given back what was asked for.
+/// Returns true if the error is that of an unreadable sector.
 pub(crate) fn is_lost_sector(error: &io::Error) -> bool {
     error.raw_os_error() == Some(EIO)
 }
 
-/// The file of a sealed segment that is open; readers say what time it is.
+/// Wraps the open file of a sealed segment. Readers pass a `clock`, so that transient errors are
+/// not treated as losses.
 pub(crate) fn of_sealed(
     file: Arc<dyn File>,
     partition: Option<&PartitionName>,
@@ -84,7 +88,7 @@ pub(crate) fn of_sealed(
 // === impl Lossy ===
 
 impl Lossy {
-    /// Takes note of a failure.
+    /// Records a failure, and returns true if the file has been failing for [`LASTING`].
     fn is_lasting(&self) -> bool {
         let Some(clock) = &self.clock else {
             return true;
@@ -97,7 +101,7 @@ impl Lossy {
         now.saturating_sub(first) >= LASTING
     }
 
-    /// Fills the buffer page by page after `error`, which was all that the disk has said.
+    /// Retries a read that failed with `error` page by page, with zeros for the unreadable pages.
     fn read_around(&self, buffer: &mut [u8], offset: u64, error: io::Error) -> io::Result<usize> {
         if !is_lost_sector(&error) || !self.is_lasting() {
             return Err(error);

@@ -1,8 +1,8 @@
-//! Files of compacted segments, each part of which is compared with its digest before it is read.
+//! Reads compacted segments, comparing each chunk with its digest first.
 //!
-//! Offset, epoch and length of a batch are not covered by its checksum. In other segments the one before
-//! says what they must be; in a compacted one there are gaps, and a bit that has rotten there would give a
-//! record another offset, or hide those behind it.
+//! A batch's checksum does not cover the offset, epoch and length. In other segments, the previous
+//! batch determines these fields. A compacted segment has gaps, so bit rot there could give a
+//! record another offset, or hide the following records.
 
 use std::{
     fmt,
@@ -30,24 +30,26 @@ use crate::{
     },
 };
 
-/// What a file must be.
+/// A segment file with its expected size and chunk digests.
 pub(crate) struct Checks {
     file: Arc<dyn File>,
     bytes: u64,
     chunks: Vec<u128>,
-    /// With it, what a wrong checksum of a batch explains is left to whoever reads the batch.
+    /// With an index, a digest mismatch that a bad batch checksum explains is left to the batch's
+    /// reader.
     index: Option<Arc<Index>>,
 }
 
-/// Such a file for one reader. What it has met may be spoilt when the next one comes: memory is not the
-/// disk.
+/// A checked file for one reader. Readers share no results, since a chunk that one reader verified
+/// may be corrupt on disk by the time of the next.
 pub(crate) struct CheckedFile {
     checks: Arc<Checks>,
-    /// One more than the chunk that was right a moment ago: small reads follow each other.
+    /// The number of the last verified chunk plus one, or 0. Consecutive small reads skip the
+    /// check.
     last: AtomicUsize,
 }
 
-/// Which bytes of a file are not what was written.
+/// A byte range of a file that differs from what was written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct CorruptRange(pub(crate) Range<u64>);
 
@@ -63,12 +65,13 @@ impl fmt::Display for CorruptRange {
 
 impl std::error::Error for CorruptRange {}
 
-/// What the error of a read says to be spoilt.
+/// Returns the corrupt range that a read error carries, if any.
 pub(crate) fn corrupt_range(error: &io::Error) -> Option<&CorruptRange> {
     error.get_ref()?.downcast_ref()
 }
 
-/// Opens the file of a compacted segment of `bytes`; without an index file nothing can be compared.
+/// Opens the file of a compacted segment of size `bytes`. Without a valid index file, reads are
+/// unchecked.
 pub(crate) fn open(
     fs: &dyn Fs,
     partition: &PartitionName,
@@ -79,7 +82,7 @@ pub(crate) fn open(
     let index = fs.read(&path.with_extension(paths::INDEX), INDEX_FILE_BYTES_MAX);
     let contents = index
         .ok()
-        .and_then(|it| index_file::decode(&it, 1, i64::MAX).ok());
+        .and_then(|encoded| index_file::decode(&encoded, 1, i64::MAX).ok());
     let chunks = contents.and_then(|contents| contents.digest.chunks());
     Ok(match chunks {
         Some(chunks) => Checks::new(file, bytes, chunks, None).for_reader(),
@@ -111,8 +114,8 @@ impl Checks {
         })
     }
 
-    /// Whether a batch with a wrong checksum is the reason. Then the others are as they were: two bits
-    /// that rot in one chunk are not looked for.
+    /// Returns true if a batch with a bad checksum explains the mismatch in `range`. The other
+    /// batches then count as intact: two rotten bits in one chunk are not looked for.
     fn has_bad_batch(&self, range: &Range<u64>) -> io::Result<bool> {
         let Some(index) = &self.index else {
             return Ok(false);

@@ -1,5 +1,5 @@
-//! Segments that are known to be lost or damaged, as starts, readers, the scrub and the look for missing
-//! files have found them.
+//! The list of segments that are known to be missing or corrupt. Recovery, readers, the scrub and
+//! the check for missing files all add to the list.
 
 use std::{collections::BTreeMap, fmt, path::PathBuf, sync::Arc};
 
@@ -9,40 +9,35 @@ use prometheus::IntGauge;
 
 use crate::segment::Segment;
 
-/// What is wrong with a segment.
+/// The kind of damage that a segment has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DamageKind {
-    /// Its file is not there.
+    /// The segment file does not exist.
     Missing,
-    /// Its file cannot be opened.
+    /// The segment file cannot be opened.
     Unreadable,
-    /// Its file is shorter than it must be.
+    /// The segment file is shorter than expected.
     Short,
-    /// Batches in it are damaged.
+    /// Some batches in the segment are corrupt.
     Damaged,
 }
 
-/// A segment of which records are lost or cannot be read. The rest of its partition is served.
+/// A segment with lost or unreadable records. The rest of the partition is still served.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Damage {
-    /// Its partition.
     pub partition: PartitionId,
-    /// Which one it is.
     pub segment: SegmentId,
-    /// Its file.
     pub path: PathBuf,
-    /// Its first offset.
     pub base: Offset,
-    /// The offset after its last record; `None` if it is the active one.
+    /// The offset after the segment's last record. `None` for the active segment.
     pub end: Option<Offset>,
-    /// What is wrong with it.
     pub kind: DamageKind,
 }
 
-/// By partition and offset.
+/// The damaged segments, ordered by partition and base offset.
 type Known = BTreeMap<(PartitionId, Offset, SegmentId), (Arc<Segment>, DamageKind)>;
 
-/// All that are known.
+/// The registry of all segments that are known to be damaged.
 pub(crate) struct Damages {
     known: Mutex<Known>,
     count: IntGauge,
@@ -51,18 +46,18 @@ pub(crate) struct Damages {
 // === impl Damages ===
 
 impl Damages {
-    /// `count` tells how many there are.
+    /// Creates an empty registry that reports its size in the gauge `count`.
     pub(crate) fn new(count: IntGauge) -> Self {
         let known = Mutex::default();
         Self { known, count }
     }
 
-    /// Takes note of one; says whether it was not known.
+    /// Records a damaged segment. Returns true if the finding is new.
     pub(crate) fn note(&self, id: PartitionId, segment: &Arc<Segment>, kind: DamageKind) -> bool {
         let mut known = self.known.lock();
         let place = (id, segment.base, segment.id);
         let before = known.get(&place).map(|(_, before)| *before);
-        // Who reads a file that is gone finds damage, too.
+        // Reading a missing file also reports corruption, which must not replace the finding.
         let is_new = before.is_none_or(|before| before != kind && kind != DamageKind::Damaged);
         if is_new {
             known.insert(place, (segment.clone(), kind));
@@ -71,14 +66,15 @@ impl Damages {
         is_new
     }
 
-    /// It has been looked at and is whole.
+    /// Removes a segment that was checked and is intact.
     pub(crate) fn clear(&self, id: PartitionId, segment: &Segment) {
         let mut known = self.known.lock();
         known.remove(&(id, segment.base, segment.id));
         self.count.set(known.len() as i64);
     }
 
-    /// Those that were not dropped meanwhile, by partition and offset.
+    /// Returns the damaged segments that have not been dropped, ordered by partition and base
+    /// offset.
     pub(crate) fn all(&self) -> Vec<Damage> {
         let mut known = self.known.lock();
         known.retain(|_, (segment, _)| !segment.is_dropped());

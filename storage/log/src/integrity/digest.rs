@@ -1,8 +1,9 @@
-//! The digest of a segment file: XXH3-128 over the little-endian XXH3-128s of its chunks.
+//! The digest of a segment file is the XXH3-128 of the little-endian XXH3-128s of the file's
+//! chunks.
 //!
-//! Chunks are [`CHUNK_BYTES`] long, the last one may be shorter; an empty file has none. With the
-//! list of chunks a digest can be taken up again after a crash without reading what it covers
-//! already, and damage can be pinned to one chunk.
+//! Chunks are [`CHUNK_BYTES`] long, the last one may be shorter, and an empty file has none. With
+//! the list of chunk digests, hashing can resume after a crash without rereading the file, and
+//! corruption can be narrowed to one chunk.
 
 use std::{io, ops::Range};
 
@@ -11,46 +12,47 @@ use twox_hash::XxHash3_128;
 
 use crate::segment::scan::read_range;
 
-/// Bytes of one chunk.
+/// The size of one digest chunk.
 pub const CHUNK_BYTES: u64 = 1 << 20;
 
-/// The digest of a file that grows.
+/// The running digest of a growing file.
 #[derive(Clone)]
 pub(crate) struct Digest {
-    /// Of the chunks that are complete.
+    /// The digests of the complete chunks.
     chunks: Vec<u128>,
-    /// Bytes taken in.
+    /// The number of bytes hashed.
     bytes: u64,
     last: Last,
-    /// A chunk whose digest must be read from the file: it was appended to when only the digest
-    /// of its beginning was known. Its entry among `chunks`, if it has one, means nothing.
+    /// The number of a chunk that must be read from the file to be hashed, because bytes were
+    /// appended when only the digest of the chunk's beginning was known. The chunk's entry in
+    /// `chunks`, if any, is meaningless.
     unread: Option<usize>,
 }
 
 /// Computes the digest of a segment from its bytes.
 pub struct SegmentHasher(Digest);
 
-/// The last chunk, if it is not complete.
+/// The hash state of the last, incomplete chunk.
 #[derive(Clone)]
 enum Last {
-    /// Nothing of it was taken in, or it is the unread one.
+    /// The chunk is empty, or is the `unread` chunk.
     None,
     Running(Box<XxHash3_128>),
     Known(u128),
 }
 
-/// How many chunks a file of `bytes` has.
+/// Returns the number of chunks in a file of size `bytes`.
 pub(crate) fn chunk_count(bytes: u64) -> u64 {
     bytes.div_ceil(CHUNK_BYTES)
 }
 
-/// Where a chunk of a file of `bytes` lies.
+/// Returns the byte range of chunk `number` in a file of size `bytes`.
 pub(crate) fn chunk_range(number: u64, bytes: u64) -> Range<u64> {
     let start = number.saturating_mul(CHUNK_BYTES).min(bytes);
     start..bytes.min(start.saturating_add(CHUNK_BYTES))
 }
 
-/// The digest of a file whose chunks have these digests.
+/// Returns the digest of a file, given the digests of the file's chunks.
 pub(crate) fn digest_of_chunks(chunks: &[u128]) -> u128 {
     let mut hasher = XxHash3_128::new();
     for chunk in chunks {
@@ -59,8 +61,8 @@ pub(crate) fn digest_of_chunks(chunks: &[u128]) -> u128 {
     hasher.finish_128()
 }
 
-/// Whether chunk number `chunk` of a file of `bytes` has this digest; one that is not all there has
-/// not. Blocks.
+/// Returns true if chunk number `chunk` of a file of size `bytes` is complete and matches `digest`.
+/// Blocks.
 pub(crate) fn chunk_is(
     file: &dyn File,
     bytes: u64,
@@ -80,12 +82,12 @@ impl Default for SegmentHasher {
 }
 
 impl SegmentHasher {
-    /// Adds the bytes that follow.
+    /// Hashes the next bytes of the segment.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// The digest, as in [`crate::SealInfo::digest`].
+    /// Returns the digest, as in [`crate::SealInfo::digest`].
     pub fn finish(self) -> u128 {
         digest_of_chunks(&self.0.chunks().unwrap_or_default())
     }
@@ -94,7 +96,7 @@ impl SegmentHasher {
 // === impl Digest ===
 
 impl Digest {
-    /// Of an empty file.
+    /// Creates the digest of an empty file.
     pub(crate) fn new() -> Self {
         Self {
             chunks: Vec::new(),
@@ -104,7 +106,8 @@ impl Digest {
         }
     }
 
-    /// Of a file of `bytes` whose chunks have these digests; `None` if their number is wrong.
+    /// Restores the digest of a file of size `bytes`. Returns `None` if the number of chunks is
+    /// wrong.
     pub(crate) fn from_chunks(mut chunks: Vec<u128>, bytes: u64) -> Option<Self> {
         if chunks.len() as u64 != chunk_count(bytes) {
             return None;
@@ -122,8 +125,8 @@ impl Digest {
         })
     }
 
-    /// Reads what it covers of the last chunk, if that is not whole, and is ready for what
-    /// follows without another read. `None` if the file holds something else there. Blocks.
+    /// Rereads and verifies an incomplete last chunk, so that later updates need no further read.
+    /// Returns `None` if the file does not match. Blocks.
     pub(crate) fn verify_last(mut self, file: &dyn File) -> io::Result<Option<Self>> {
         let Last::Known(known) = self.last else {
             return Ok(Some(self));
@@ -139,7 +142,7 @@ impl Digest {
         Ok(Some(self))
     }
 
-    /// Takes in the bytes that follow.
+    /// Hashes the next bytes of the file.
     pub(crate) fn update(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let filled = self.bytes % CHUNK_BYTES;
@@ -172,18 +175,18 @@ impl Digest {
                 **hasher = XxHash3_128::new();
                 digest
             }
-            // The unread one.
+            // This is the unread chunk, so the entry is a placeholder.
             Last::None | Last::Known(_) => 0,
         };
         self.chunks.push(digest);
     }
 
-    /// Bytes of memory, about.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         self.chunks.len() * size_of::<u128>() + size_of::<XxHash3_128>()
     }
 
-    /// Reads the chunk whose digest is not known, if there is one. Blocks.
+    /// Reads and hashes the `unread` chunk, if there is one. Blocks.
     pub(crate) fn complete(&mut self, file: &dyn File) -> io::Result<()> {
         let Some(unread) = self.unread else {
             return Ok(());
@@ -203,8 +206,8 @@ impl Digest {
         Ok(())
     }
 
-    /// The digest of the first `bytes` bytes of the file, of which this is one. Reads no more than one
-    /// chunk, and that which is not known. Blocks.
+    /// Returns the digest of the file's first `bytes` bytes. Reads at most one chunk, plus the
+    /// `unread` chunk. Blocks.
     pub(crate) fn of_prefix(mut self, file: &dyn File, bytes: u64) -> io::Result<u128> {
         self.complete(file)?;
         let mut chunks = self.chunks().unwrap_or_default();
@@ -223,7 +226,8 @@ impl Digest {
         Ok(digest_of_chunks(&chunks))
     }
 
-    /// The digests of all chunks; `None` before [`Digest::complete`], if that has to read.
+    /// Returns the digests of all chunks, or `None` if [`Digest::complete`] must read a chunk
+    /// first.
     pub(crate) fn chunks(&self) -> Option<Vec<u128>> {
         if self.unread.is_some() {
             return None;
@@ -240,7 +244,7 @@ impl Digest {
         Some(chunks)
     }
 
-    /// Of the first `len` bytes of a file. Blocks.
+    /// Hashes the first `len` bytes of a file. Blocks.
     #[cfg(test)]
     pub(crate) fn of_file(file: &dyn File, len: u64) -> io::Result<Self> {
         let mut digest = Self::new();

@@ -1,16 +1,16 @@
-//! Finding a chunk from two copies of it that are corrupt in different places.
+//! Reconstructs a chunk from two copies that are corrupt in different places.
 
 use std::ops::Range;
 
 use twox_hash::XxHash3_128;
 
-/// Differences that are nearer to each other than this count as one place.
+/// Differences that are closer together than this count as one place.
 const GAP_BYTES: usize = 256;
 /// Each place doubles the number of candidates that are hashed.
 const PLACES_MAX: usize = 8;
 
-/// The bytes with `digest`, if they are those of `one` or of `other` at each place where the two differ.
-/// Blocks.
+/// Tries each combination of `one` and `other` at the places where the two differ, and returns the
+/// combination that matches `digest`. Blocks.
 pub(crate) fn merge(one: &[u8], other: &[u8], digest: u128) -> Option<Vec<u8>> {
     let mut places: Vec<Range<usize>> = Vec::new();
     let pairs = one.iter().zip(other).enumerate();

@@ -1,5 +1,5 @@
-//! Finding and repairing corruption: digests, parity, the list of corrupt segments, and the background
-//! work that keeps them up to date.
+//! Finds and repairs corruption: digests, parity, the list of corrupt segments, and the background
+//! work that maintains all three.
 
 pub(crate) mod bad_sectors;
 pub(crate) mod checked;

@@ -1,9 +1,9 @@
-//! The parity of a sealed segment: with it one damaged block of the file is told from all others.
+//! The parity of a sealed segment, which restores one corrupt block from all other blocks.
 //!
-//! It is the exclusive or of the file's blocks, each as long as a block, the last one filled up with
-//! zeros. What the blocks and the parity together leave over is the damage. The digests of the chunks
-//! say in which chunk it lies; of the blocks there, only the right one makes the digest right again, so
-//! nothing is ever mended by guess.
+//! The parity is the XOR of the file's blocks, with the last block padded with zeros. The XOR of
+//! the current blocks and the parity gives the flipped bits. The chunk digests identify the corrupt
+//! chunk, and within that chunk only the right block makes the digest match again. So a repair
+//! never guesses.
 
 use std::io;
 
@@ -15,39 +15,40 @@ use crate::{
     segment::scan::read_range,
 };
 
-/// Bytes of a block: what can be mended at once. Chunks consist of whole blocks.
+/// The size of a parity block, the most that one repair can restore. Chunks consist of whole
+/// blocks.
 pub(crate) const BLOCK_BYTES: usize = 64 << 10;
 
-/// The parity of the bytes taken in so far.
+/// The parity of the bytes added so far.
 #[derive(Debug, Default)]
 pub(crate) struct Parity {
     sum: Vec<u8>,
-    /// Where in its block the next byte lies.
+    /// The position of the next byte within its block.
     at: usize,
 }
 
-/// What a damaged block has held.
+/// The original contents of a corrupt block.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Restored {
-    /// Where the block begins in the file.
+    /// The block's byte position in the file.
     pub(crate) position: u64,
     pub(crate) bytes: Vec<u8>,
 }
 
-/// What comes of looking for damage.
+/// The result of checking a file against its digests and parity.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// All chunks have their digests.
+    /// All chunks match their digests.
     Whole,
     One(Restored),
-    /// More than one block is damaged, or the parity itself.
+    /// More than one block is corrupt, or the parity itself is.
     TooMuch,
 }
 
 // === impl Parity ===
 
 impl Parity {
-    /// Takes in the bytes that follow.
+    /// Adds the next bytes of the file.
     pub(crate) fn add(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let (now, later) = bytes.split_at(bytes.len().min(BLOCK_BYTES - self.at));
@@ -64,14 +65,14 @@ impl Parity {
         }
     }
 
-    /// As many bytes as the longest block.
+    /// Returns the parity, which is as long as the longest block.
     pub(crate) fn into_bytes(self) -> Vec<u8> {
         self.sum
     }
 }
 
-/// Compares a file of `bytes` with the digests of its chunks, and tells what a damaged block has held.
-/// Blocks.
+/// Compares a file of size `bytes` with its chunk digests, and computes the original contents of a
+/// single corrupt block. Does not write. Blocks.
 pub(crate) fn restore(
     file: &dyn File,
     (bytes, chunks): (u64, &[u128]),
@@ -85,7 +86,7 @@ pub(crate) fn restore(
     for (number, digest) in (0..chunk_count(bytes)).zip(chunks) {
         let range = chunk_range(number, bytes);
         let mut chunk = read_range(file, range.start, range.end)?.to_vec();
-        // Of a file that was cut off: zeros may be right, and are missing all the same.
+        // A truncated chunk counts as corrupt even if the missing bytes were all zeros.
         let cut = Some(chunk.len()).filter(|len| *len as u64 != range.end - range.start);
         chunk.resize((range.end - range.start) as usize, 0);
         damage.add(&chunk);

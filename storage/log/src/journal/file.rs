@@ -1,4 +1,4 @@
-//! The file of a ring: made, taken over, emptied.
+//! Creates, reuses and empties the file of a journal ring.
 
 use std::{
     io::{self, IoSlice},
@@ -18,21 +18,20 @@ use crate::{
     options::LogOptions,
 };
 
-/// How much is written at a time when a ring is made.
+/// The size of each write that fills a new ring with zeros.
 const ZEROS_BYTES: usize = 1 << 20;
 
-/// An empty ring.
+/// An open ring file with its current header.
 pub(crate) struct RingFile {
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<dyn File>,
     pub(crate) header: Header,
 }
 
-/// Takes over the empty ring of a shard, or makes one. Blocks; its name is durable when it returns
-/// `Ok`.
+/// Reuses the empty ring of a shard, or creates one. On success the ring's name is durable. Blocks.
 ///
 /// # Errors
-/// `StorageFull`, with nothing written, if the ring would take room that appends or the metadata
+/// `StorageFull`, with nothing written, if the ring would take space that appends or the metadata
 /// may need.
 pub(crate) fn open(env: &Env, options: &LogOptions, shard: usize) -> io::Result<RingFile> {
     let (fs, dir) = (&*env.fs, &*options.dir);
@@ -46,26 +45,26 @@ pub(crate) fn open(env: &Env, options: &LogOptions, shard: usize) -> io::Result<
             fs.create_dir_all(&journal)?;
             let temporary = path.with_added_extension(paths::TEMPORARY);
             make(fs, &temporary, path, (id, bytes)).inspect_err(|_| {
-                // What it took, others need; a start would remove it, too.
+                // Free the space for other writers. The next start would remove the file too.
                 let _ = fs.remove_file(&temporary);
             })?
         }
     };
-    // Also of one that was there: it may be of a process that ended, or failed, after it had given
-    // the file or the directory its name and before that was durable.
+    // Sync for an existing ring too: an earlier process may have ended or failed after naming the
+    // file or the directory, and before that name was durable.
     fs.sync_dir(&journal)?;
     fs.sync_dir(dir)?;
     Ok(ring)
 }
 
-/// The ring that is there, if it is empty and of that size.
+/// Reopens the existing ring, if the ring is empty and has the size `bytes`.
 fn take_over(fs: &dyn Fs, path: &Path, ring: u128, bytes: u64) -> io::Result<Option<RingFile>> {
     if !fs.exists(path)? {
         return Ok(None);
     }
     let file = fs.open(path, OpenMode::ReadWrite)?;
     let found = read_header(&*file, path).map_err(io::Error::other)?;
-    // Replay has emptied it.
+    // Replay normally leaves the ring empty.
     if found.open || found.bytes != bytes {
         return Ok(None);
     }
@@ -80,8 +79,8 @@ fn take_over(fs: &dyn Fs, path: &Path, ring: u128, bytes: u64) -> io::Result<Opt
     Ok(Some(RingFile { path, file, header }))
 }
 
-/// Whether the rings of all shards, which may be made at the same time, leave as much free again
-/// as must be free for appends to be taken.
+/// Fails unless the rings of all shards, which may be created concurrently, would leave twice the
+/// low-space limit free.
 fn check_room(fs: &dyn Fs, options: &LogOptions) -> io::Result<()> {
     let rings = options.ring_bytes().saturating_mul(options.shards as u64);
     let needed = rings.saturating_add(options.low_space_bytes.saturating_mul(2));
@@ -91,7 +90,7 @@ fn check_room(fs: &dyn Fs, options: &LogOptions) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes all blocks once: overwriting written ones makes the syncs cheap.
+/// Creates a ring file. Every block is written once, because syncing an overwrite is cheap.
 fn make(
     fs: &dyn Fs,
     temporary: &Path,
@@ -126,7 +125,7 @@ fn make(
     Ok(RingFile { path, file, header })
 }
 
-/// What the file says of itself.
+/// Reads the newest header, and checks the file's length against the header.
 pub(crate) fn read_header(file: &dyn File, path: &Path) -> Result<Header, LogError> {
     let damaged = |damage| LogError::Journal {
         path: path.to_owned(),
@@ -156,7 +155,7 @@ pub(crate) fn read_header(file: &dyn File, path: &Path) -> Result<Header, LogErr
     Ok(header)
 }
 
-/// Says that there are no records that count. Blocks; durable when it returns `Ok`.
+/// Marks the ring as having no live records. The mark is durable on success. Blocks.
 pub(crate) fn close(file: &dyn File, header: &Header) -> io::Result<()> {
     let closed = Header {
         generation: header.generation + 1,
@@ -171,7 +170,8 @@ fn write_header(file: &dyn File, header: &Header) -> io::Result<()> {
     let mut before = [0; BLOCK_BYTES];
     file.read_exact_at(&mut before, position)?;
     if let Err(error) = file.write_all_vectored_at(&[IoSlice::new(&header.encode())], position) {
-        // A part of it may be there, and half a slot is damage. The other slot counts, as before.
+        // The slot may be half written, which reads as corruption. With the old bytes restored, the
+        // other slot stays current.
         if let Err(error) = file.write_all_vectored_at(&[IoSlice::new(&before)], position) {
             tracing::error!(%error, position, "failed to restore a journal header slot: it may be partially written");
         }

@@ -1,57 +1,58 @@
-//! The first two blocks of a ring: which records are the ring's own.
+//! The header of a ring, in the first two blocks, identifies the records that belong to the ring.
 //!
 //! ```text
 //! slot   "MSJH"  version u32  generation u64  ring u128  bytes u64  state u32  crc32c u32
 //! ```
-//! Integers are little-endian. The slots are written in turn, and the one with the higher
-//! generation counts: while one is written the other one stands. A slot is much smaller than a
-//! sector, so no power cut leaves half of it, and if its write fails its bytes are put back: one that
-//! cannot be read is damage.
+//! Integers are little-endian. The two slots are written alternately, and the slot with the higher
+//! generation is current, so one slot stays valid while the other is written. A slot is much
+//! smaller than a sector, so a power cut cannot tear a slot, and a failed write is undone. An
+//! unreadable slot therefore means corruption.
 
 use mainstem_record::fields::Fields;
 
 use super::record::BLOCK_BYTES;
 
-/// How many blocks of the file the slots take; records come after them.
+/// The number of header blocks at the start of the file. The records follow.
 pub(crate) const SLOTS: u64 = 2;
 
 pub(crate) const SLOT_BYTES: usize = 48;
 
-/// The longest ring, in bytes.
+/// The largest size of a ring.
 pub(crate) const RING_BYTES_MAX: u64 = 4 << 30;
 
-/// The shortest ring, in bytes: some records, and room to write down that others are not needed.
+/// The smallest size of a ring: a few records, plus room for the records that advance the trim
+/// point.
 pub(crate) const RING_BYTES_MIN: u64 = 32 * BLOCK_BYTES as u64;
 
 pub(crate) const MAGIC: [u8; 4] = *b"MSJH";
 pub(crate) const VERSION: u32 = 1;
 
-/// What a slot says.
+/// The contents of a header slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Header {
-    /// Goes up by one each time.
+    /// Increases by one with each header write.
     pub(crate) generation: u64,
-    /// Records of another identity are leftovers.
+    /// The ring's identity. Records with another identity are leftovers.
     pub(crate) ring: u128,
-    /// Length of the file.
+    /// The length of the file.
     pub(crate) bytes: u64,
-    /// Records may follow; otherwise there are none to look for.
+    /// True if the ring may hold records.
     pub(crate) open: bool,
 }
 
-/// Why the slots say nothing.
+/// The reason why a ring's header cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HeaderDamage {
-    /// The slot of this number is damaged.
+    /// The slot with this number is corrupt.
     Slot(u64),
-    /// A newer version has written it.
+    /// A newer format version, with this number, wrote the slot.
     Version(u32),
 }
 
 // === impl Header ===
 
 impl Header {
-    /// Which slot this header goes to.
+    /// Returns the number of the slot to which this header is written.
     pub(crate) fn slot(&self) -> u64 {
         self.generation % SLOTS
     }
@@ -86,7 +87,8 @@ impl Header {
         }
         let version = fields.u32().ok_or(None)?;
         let is_whole = crc32c::crc32c(body) == u32::from_le_bytes(*crc);
-        // Later versions keep this much, so that they can be told from damage.
+        // Later versions keep the magic, version and checksum, so a newer slot differs from a
+        // corrupt one.
         if version != VERSION {
             return Err(is_whole.then_some(version));
         }
@@ -107,7 +109,7 @@ impl Header {
     }
 }
 
-/// What counts of the two slots; `blocks` are the first bytes of the file.
+/// Returns the current header of the two slots. `blocks` are the first bytes of the file.
 pub(crate) fn newest(blocks: &[u8]) -> Result<Header, HeaderDamage> {
     let mut newest: Option<Header> = None;
     for slot in 0..SLOTS {

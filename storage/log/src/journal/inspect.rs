@@ -1,4 +1,4 @@
-//! What a ring holds, for showing it: as much as can be read.
+//! Reads as much of a ring as possible, for display.
 
 use std::{path::Path, sync::Arc};
 
@@ -13,28 +13,28 @@ use super::{
 };
 use crate::error::LogError;
 
-/// A ring.
+/// The readable contents of a ring.
 pub(crate) struct Inspected {
     pub(crate) header: Header,
-    /// Those that can be read, from the trim point of the newest one on, as they were written.
+    /// The readable records from the newest record's trim point on, in write order.
     pub(crate) records: Vec<Record>,
-    /// A start would end with this one.
+    /// The missing record that would make a start fail, if any.
     pub(crate) hole: Option<Hole>,
 }
 
-/// A record of it.
+/// One readable record of a ring.
 pub(crate) struct Record {
-    /// Where it begins, in bytes.
+    /// The record's byte position in the ring.
     pub(crate) position: u64,
     pub(crate) head: Head,
-    /// One for each entry.
+    /// One piece for each entry.
     pub(crate) pieces: Vec<Piece>,
 }
 
 /// Reads the ring in `file`. Blocks.
 ///
 /// # Errors
-/// As for a start, except that a record may be missing.
+/// The errors of replay at a start, except that a missing record is no error.
 pub(crate) fn inspect(file: &Arc<dyn File>, path: &Path) -> Result<Inspected, LogError> {
     let header = file::read_header(&**file, path)?;
     let mut inspected = Inspected {

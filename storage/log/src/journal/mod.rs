@@ -2,39 +2,39 @@
 //! partitions durable.
 //!
 //! # Concepts
-//! - A batch is first written to its segment's file, into the page cache, like under any flush
-//!   policy. Under [`crate::Flush::Always`] a **round** then writes the batches of all partitions
-//!   that wait into one **record** of the ring and syncs that file alone. Its blocks have been
-//!   written before, which makes that sync cheap.
-//! - A partition with [`record::ENTRY_PAYLOAD_BYTES_MAX`] or more to be synced is synced **in
-//!   place**, in its segment's file, and not written twice. So is a segment that is being sealed.
-//! - A record **counts** while the file of some segment in it has not been synced since. The oldest
-//!   sequence that counts is the **trim point**. When half of the ring is in use, the segments of the
-//!   older half are synced in place in the background; if there is no room at all, rounds are synced
-//!   in place: nobody waits for the ring.
-//! - **Notes** are entries without payload: they say up to where a segment was synced in place.
-//!   They are written and not synced, for the start after a process that was killed. Nothing that an
-//!   earlier record has of the segment lies above its note, unless the segment was **cut** there:
-//!   that note is synced before the file is cut, and replay leaves out what was cut.
+//! - A batch is first written to the segment file's page cache, as under any flush policy. Under
+//!   [`crate::Flush::Always`], a **round** then writes the batches of all waiting partitions into
+//!   one **record** of the ring, and syncs only the ring file. The ring's blocks have been written
+//!   before, which makes that sync cheap.
+//! - A partition with [`record::ENTRY_PAYLOAD_BYTES_MAX`] or more to sync is synced **in place**,
+//!   in the segment file, and not written twice. So is a segment that is being sealed.
+//! - A record is **live** while one of the record's segments has not been synced in place since.
+//!   The oldest live sequence is the **trim point**. When half of the ring is in use, the segments
+//!   of the older half are synced in place in the background. If the ring is full, rounds are
+//!   synced in place, so no append waits for the ring.
+//! - **Notes** are entries without payload that record up to where a segment was synced in place.
+//!   Notes are written but not synced, and serve the start after a killed process. No earlier
+//!   record has data of the segment above the note, unless the segment was **cut** there. The note
+//!   of a cut is synced before the file is truncated, and replay skips the truncated data.
 //!
 //! # Invariants
-//! - Rounds are strictly one after the other, and each is synced: so at most the newest record with
-//!   payload may be torn, and nobody was told of it.
-//! - Each record tells which ones before it were durable. One of those that cannot be read is
-//!   damage below the synced point: the start reports it and shortens nothing.
-//! - A record is overwritten only when a later record on stable storage says that it does not count.
-//! - A failed write or sync of the ring fails the shard. It is never repeated.
+//! - Rounds run strictly one after another, and each round is synced. So only the newest record
+//!   with payload can be torn, and that record was never acknowledged.
+//! - Each record states which earlier records were durable. If such a record is unreadable, that is
+//!   corruption below the synced point: the start reports the corruption and truncates nothing.
+//! - A record is overwritten only after a later durable record has declared the record not live.
+//! - A failed write or sync of the ring fails the shard, and is never retried.
 //! - At the start ([`replay`]) the segments are written and synced, then the checkpoint, and only
-//!   then the ring is emptied. One with bytes that could not be written to their segment is moved to
-//!   the trash as it is: it may have the only copy.
-//! - **Ids of segments are never used again**, also not after the segment was dropped or a compacted
-//!   one took its place, and what was acknowledged at a position of a segment never changes, unless
-//!   it was cut off. Replay depends on it: it writes to whatever file has the id, and may do so again
-//!   at a later start.
+//!   then is the ring emptied. A ring with bytes that could not be written to a segment is moved to
+//!   the trash unchanged, since the ring may hold the only copy.
+//! - **Segment ids are never reused**, not even after the segment was dropped or replaced by
+//!   compaction. Acknowledged bytes at a position of a segment never change, unless truncated.
+//!   Replay depends on both: replay writes to whichever file has the id, and may do so again at a
+//!   later start.
 //!
-//! The file begins with two slots that tell which records are its own (`header.rs`), then come
-//! records (`record.rs`) round and round (`ring.rs`). `<dir>/journal/<shard>.ring` is made when the
-//! first partition of the shard needs it.
+//! The file begins with two header slots that identify the ring's records (`header.rs`). The
+//! records (`record.rs`) follow in a circle (`ring.rs`). `<dir>/journal/<shard>.ring` is created
+//! when the first partition of the shard needs the journal.
 
 mod file;
 mod header;
@@ -64,30 +64,30 @@ use worker::{Payloads, Write};
 
 use crate::shard::syncer::Mark;
 
-/// The magic of each thing in a ring, its version, and the bytes of its fixed part.
+/// The magic, version and fixed size in bytes of the header slot and of the record head.
 #[cfg(test)]
 pub(crate) const FORMATS: [([u8; 4], u32, usize); 2] = [
     (header::MAGIC, header::VERSION, header::SLOT_BYTES),
     (record::MAGIC, record::VERSION, record::HEAD_BYTES),
 ];
 
-/// Bytes of an entry of a record.
+/// The size of one entry of a record.
 #[cfg(test)]
 pub(crate) const ENTRY_BYTES: usize = record::ENTRY_BYTES;
 
-/// The journal of a shard, as the shard sees it: it decides, the worker does the input and output.
+/// The shard's handle to the journal. The handle places records, and the worker does the I/O.
 pub(crate) struct Journal {
     path: PathBuf,
     file: Arc<dyn File>,
     header: header::Header,
     ring: Ring,
-    /// Records that count, each with the slot of a partition that needs it: the oldest of each.
+    /// For each partition with live records, the oldest such sequence and the partition's slot.
     holders: BTreeSet<(u64, usize)>,
     worker: mpsc::Sender<Write>,
     writing: Option<Writing>,
 }
 
-/// What a partition gives to a round.
+/// One partition's contribution to a round.
 pub(crate) struct JournalJob {
     pub(crate) mark: Mark,
     pub(crate) entry: Entry,
@@ -103,11 +103,11 @@ struct Writing {
     syncs: bool,
 }
 
-/// A round that is over.
+/// The result of a finished round.
 pub(crate) struct RoundDone {
     pub(crate) marks: Vec<Mark>,
     pub(crate) started: Duration,
-    /// Bytes of the record.
+    /// The size of the record.
     pub(crate) bytes: u64,
     pub(crate) result: std::io::Result<()>,
 }
@@ -117,21 +117,21 @@ pub(crate) struct Round {
     pub(crate) jobs: Vec<JournalJob>,
     pub(crate) notes: Vec<Entry>,
     pub(crate) place: RecordPlace,
-    /// The notes must be on stable storage before it counts as done.
+    /// True if the notes must be durable before the round is done.
     pub(crate) sync_notes: bool,
 }
 
-/// Who writes a record.
+/// The thread that writes a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum By {
-    /// The journal's thread, while the shard goes on.
+    /// The journal's thread writes, while the shard continues.
     Worker,
-    /// The shard itself, which has nothing else to do: its thread blocks, and two hand-offs between
-    /// threads are saved.
+    /// The shard writes and blocks, because the shard is otherwise idle. This saves two hand-offs
+    /// between threads.
     Shard,
 }
 
-/// The place of a record, with what it will say of the records before it.
+/// The reserved place of a record, with the trim point that the record will carry.
 pub(crate) struct RecordPlace {
     place: ring::Place,
     trim: u64,
@@ -140,7 +140,7 @@ pub(crate) struct RecordPlace {
 // === impl Journal ===
 
 impl Journal {
-    /// Starts the worker of a ring that is empty.
+    /// Starts the worker of an empty ring.
     pub(crate) fn start(env: &Env, shard: usize, ring: RingFile) -> std::io::Result<Self> {
         let (worker, writes) = mpsc::channel(1);
         let run = worker::run(ring.file.clone(), writes);
@@ -168,30 +168,32 @@ impl Journal {
         self.ring.used_bytes()
     }
 
-    /// The most payload of a round.
+    /// Returns the largest payload of one round.
     pub(crate) fn payload_bytes_max(&self) -> usize {
         self.ring.payload_bytes_max()
     }
 
-    /// The sequence that the next record will have.
+    /// Returns the sequence that the next record will have.
     pub(crate) fn next_sequence(&self) -> u64 {
         self.ring.next_sequence()
     }
 
-    /// The oldest record that counts, or the next one.
+    /// Returns the oldest live sequence, or the next sequence if no record is live.
     fn trim(&self) -> u64 {
         let oldest = self.holders.first().map(|(sequence, _)| *sequence);
         oldest.unwrap_or(self.ring.next_sequence())
     }
 
-    /// Takes room for a record of so many entries and bytes.
+    /// Reserves room for a record with `entries` entries and `payload` bytes. `None` if the ring is
+    /// full.
     pub(crate) fn place(&mut self, entries: usize, payload: usize) -> Option<RecordPlace> {
         let trim = self.trim();
         let place = self.ring.place(blocks_of(entries, payload), false)?;
         Some(RecordPlace { place, trim })
     }
 
-    /// Takes room for a record that only says that older ones do not count, if some do not.
+    /// Reserves room for an empty record that only advances the trim point, if the trim point has
+    /// moved.
     pub(crate) fn place_trim(&mut self) -> Option<RecordPlace> {
         let trim = self.trim();
         if trim <= self.ring.durable_trim() {
@@ -201,17 +203,18 @@ impl Journal {
         Some(RecordPlace { place, trim })
     }
 
-    /// A partition needs the records from this one on.
+    /// Records that the partition in `slot` needs the records from `sequence` on.
     pub(crate) fn hold(&mut self, sequence: u64, slot: usize) {
         self.holders.insert((sequence, slot));
     }
 
-    /// It does not need them any more.
+    /// Undoes [`Journal::hold`].
     pub(crate) fn release(&mut self, sequence: u64, slot: usize) {
         self.holders.remove(&(sequence, slot));
     }
 
-    /// If the ring is getting full: some of those who hold its older half, the oldest first.
+    /// Returns up to `count_max` holders of the older half of the used space, oldest first. Returns
+    /// none unless the ring is more than half full.
     pub(crate) fn in_the_way(&self, count_max: usize) -> Vec<(u64, usize)> {
         let Some(middle) = self.ring.crowded(self.trim()) else {
             return Vec::new();
@@ -220,8 +223,9 @@ impl Journal {
         oldest.take(count_max).copied().collect()
     }
 
-    /// Begins to write a record; what has payload, or makes room, is synced. [`By::Shard`] blocks
-    /// until that is over; [`Journal::done`] tells how it went, either way.
+    /// Begins to write a record. A record that has payload or advances the trim point is also
+    /// synced. [`By::Shard`] blocks until the write is over. In both cases [`Journal::done`]
+    /// returns the result.
     pub(crate) fn write(&mut self, round: Round, by: By, now: Duration) {
         let Round {
             jobs,
@@ -261,8 +265,8 @@ impl Journal {
         match by {
             By::Shard => write.run(&*self.file),
             By::Worker => {
-                // There is room: the one before is over. If the worker is gone so is the process,
-                // and `done` never completes.
+                // The channel has room, since the previous write is over. If the worker is gone,
+                // the process is ending, and `done` never completes.
                 let _ = self.worker.try_send(write);
             }
         }
@@ -281,15 +285,15 @@ impl Journal {
         });
     }
 
-    /// Waits for the record that is being written; for ever if there is none.
+    /// Waits for the record that is being written. Never completes if there is none.
     pub(crate) async fn done(&mut self) -> RoundDone {
         let Some(writing) = &mut self.writing else {
             return std::future::pending().await;
         };
         let result = match (&mut writing.done).await {
             Ok(result) => result,
-            // The runtime is shutting down and dropped the work: nobody may be told that it is
-            // durable.
+            // The runtime is shutting down and dropped the write, so the record must not be
+            // reported as durable.
             Err(_) => return std::future::pending().await,
         };
         let Some(writing) = self.writing.take() else {
@@ -304,7 +308,7 @@ impl Journal {
         }
     }
 
-    /// Says in the file that nothing in it counts; all segments have been synced. Blocks.
+    /// Returns a blocking job that marks the ring as empty. All segments must have been synced.
     pub(crate) fn closing(self) -> impl FnOnce() -> std::io::Result<()> {
         move || file::close(&*self.file, &self.header)
     }

@@ -1,4 +1,4 @@
-//! A record of the journal: what one round of syncs made durable.
+//! The format of a journal record, which holds the data that one round makes durable.
 //!
 //! ```text
 //! head   "MSJR"  version u32  ring u128  sequence u64  trim u64  durable u64  entries u32
@@ -6,18 +6,19 @@
 //! entry  topic 16  index i32  segment 16  base i64  position u64  end i64  length u32  crc32c u32
 //! then the payloads, in the order of the entries, and zeros up to the next block
 //! ```
-//! Integers are little-endian. The checksum of the head covers the head before it and all entries;
-//! that of an entry covers its payload. A record begins on a block and never wraps.
+//! Integers are little-endian. The head's checksum covers the rest of the head and all entries. An
+//! entry's checksum covers the entry's payload. A record begins on a block boundary and never
+//! wraps.
 //!
-//! An entry says that a segment is durable up to `position + length`, which is before the record
-//! with offset `end`. Its payload belongs at `position` of the segment's file; one without payload
-//! is a note: the file itself holds all of it.
+//! An entry states that a segment is durable up to `position + length`, where the record with
+//! offset `end` begins. The payload belongs at `position` in the segment file. An entry without
+//! payload is a note: the segment file itself is durable up to that point.
 
 use mainstem_record::{Offset, PartitionId, PartitionIndex, SegmentId, TopicId, fields::Fields};
 use uuid::Uuid;
 
-/// A record begins at a multiple of this, and is filled up to one with zeros, so that no write has
-/// to read a page first. In bytes.
+/// The alignment of records. Each record is padded with zeros to a whole block, so that no write
+/// has to read a page first.
 pub(crate) const BLOCK_BYTES: usize = 4096;
 
 pub(crate) const HEAD_BYTES: usize = 64;
@@ -27,57 +28,58 @@ pub(crate) const ENTRY_BYTES: usize = 68;
 /// The most entries of one record.
 pub(crate) const ENTRIES_MAX: usize = 8192;
 
-/// The longest payload of one entry, in bytes: more is synced in the segment's file, and not
-/// written twice.
+/// The largest payload of one entry. More data is synced in the segment file, and not written
+/// twice.
 pub(crate) const ENTRY_PAYLOAD_BYTES_MAX: usize = 64 << 10;
 
-/// The most payload of one record, in bytes.
+/// The largest payload of one record.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = 4 << 20;
 
 pub(crate) const MAGIC: [u8; 4] = *b"MSJR";
 pub(crate) const VERSION: u32 = 1;
 
-/// What a record says of itself and of the records before it.
+/// The fixed-size head of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Head {
-    /// The ring's identity since it was last emptied.
+    /// The ring's identity since the ring was last emptied.
     pub(crate) ring: u128,
     /// Records are numbered from 1 without a gap.
     pub(crate) sequence: u64,
-    /// Nothing needs the records below this any more.
+    /// The trim point: records below this sequence are no longer needed.
     pub(crate) trim: u64,
-    /// All records up to this one were on stable storage when this one was written.
+    /// The sequence up to which all records were durable when this record was written.
     pub(crate) durable: u64,
-    /// How many entries follow.
+    /// The number of entries that follow.
     pub(crate) entries: usize,
-    /// Bytes of all payloads.
+    /// The total size of the payloads in bytes.
     pub(crate) payload: usize,
 }
 
-/// What a record says of one segment.
+/// The part of a record that describes one segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) partition: PartitionId,
     pub(crate) segment: SegmentId,
     /// The offset of the segment's first record.
     pub(crate) base: Offset,
-    /// Where in the segment's file the payload belongs.
+    /// The byte position in the segment file at which the payload belongs.
     pub(crate) position: u64,
     /// The offset after the payload's last record.
     pub(crate) end: Offset,
-    /// Bytes of payload.
+    /// The size of the payload in bytes.
     pub(crate) length: u32,
-    /// Of the payload.
+    /// The CRC-32C of the payload.
     pub(crate) crc: u32,
 }
 
-/// How many blocks a record takes.
+/// Returns the number of blocks that a record occupies.
 pub(crate) fn blocks_of(entries: usize, payload: usize) -> u64 {
     let bytes = HEAD_BYTES + entries * ENTRY_BYTES + payload;
     bytes.div_ceil(BLOCK_BYTES) as u64
 }
 
-/// Head and entries; the payloads and the filling follow.
+/// Encodes the head and the entries. The caller writes the payloads and the padding after the
+/// result.
 pub(crate) fn encode(head: &Head, entries: &[Entry]) -> Vec<u8> {
     debug_assert_eq!(head.entries, entries.len());
     let mut out = Vec::with_capacity(HEAD_BYTES + entries.len() * ENTRY_BYTES);
@@ -91,7 +93,7 @@ pub(crate) fn encode(head: &Head, entries: &[Entry]) -> Vec<u8> {
         let count = u32::try_from(count).expect("bounded by the size of a sync round");
         out.extend_from_slice(&count.to_le_bytes());
     }
-    // Filled in at the end; the four bytes after it are spare.
+    // The checksum is filled in last. The four bytes after the checksum are spare.
     out.extend_from_slice(&[0; 8]);
     debug_assert_eq!(out.len(), HEAD_BYTES);
     for entry in entries {
@@ -111,16 +113,16 @@ pub(crate) fn encode(head: &Head, entries: &[Entry]) -> Vec<u8> {
     out
 }
 
-/// Where the head's checksum lies.
+/// The byte position of the checksum within the head.
 const CRC_AT: usize = 56;
 
-/// Of a head and its entries, as if the checksum itself were not there.
+/// Returns the checksum of a head and the entries, skipping the checksum field.
 fn front_crc(front: &[u8]) -> u32 {
     let (before, rest) = front.split_at(CRC_AT.min(front.len()));
     crc32c::crc32c_append(crc32c::crc32c(before), rest.get(4..).unwrap_or_default())
 }
 
-/// The head of a record of this ring, if one may begin here; only [`decode`] tells for sure.
+/// Parses the head of a possible record of `ring`. Only [`decode`] verifies the checksum.
 pub(crate) fn peek(bytes: &[u8], ring: u128) -> Option<Head> {
     let mut fields = Fields(bytes.get(..HEAD_BYTES)?);
     if fields.take()? != MAGIC || fields.u32()? != VERSION {
@@ -142,8 +144,8 @@ pub(crate) fn peek(bytes: &[u8], ring: u128) -> Option<Head> {
     is_sane.then_some(head)
 }
 
-/// Head and entries of a record of this ring: `front` holds exactly those. `None` if they are
-/// damaged.
+/// Decodes `front`, which must hold exactly the head and entries of a record of `ring`. Returns
+/// `None` if the bytes are corrupt.
 pub(crate) fn decode(front: &[u8], ring: u128) -> Option<(Head, Vec<Entry>)> {
     let head = peek(front, ring)?;
     let table = front.get(HEAD_BYTES..)?;

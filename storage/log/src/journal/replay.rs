@@ -1,13 +1,15 @@
-//! Brings what only a ring holds into the segments' files, before any partition is opened.
+//! Replays the journal rings into the segment files, before any partition is opened.
 //!
-//! Everything is looked at before anything is changed. Then: segments are written and synced, the
-//! checkpoint is written, the rings are emptied. After a crash in between it is all done again.
+//! All rings are inspected before anything is changed. Then the segments are written and synced,
+//! the checkpoint is written, and the rings are emptied. After a crash in between, the whole replay
+//! is repeated.
 //!
-//! A ring with something that could not be written is not emptied but moved to the trash: its segment
-//! may have been dropped, and then nobody needs it, or may be lost, and then this is the only copy.
+//! A ring with data that could not be written is moved to the trash instead of being emptied. If
+//! the segment was dropped, the data is not needed. If the segment was lost, the ring holds the
+//! only copy.
 //!
-//! Bytes that are there already are written again: after a failed sync the page cache shows what the
-//! disk does not have.
+//! Bytes that a segment already has are written again, because after a failed sync the page cache
+//! shows data that the disk lacks.
 
 use std::{
     collections::BTreeMap,
@@ -34,51 +36,51 @@ use crate::{
     segment::open_files::is_lost,
 };
 
-/// How many segments are written and synced at the same time.
+/// The number of segments that are written and synced concurrently.
 const CONCURRENCY: usize = 8;
 
 /// A payload in a ring.
 pub(crate) struct Piece {
     pub(crate) file: Arc<dyn File>,
-    /// Where in the ring, in bytes.
+    /// The payload's byte position in the ring.
     pub(crate) at: u64,
     pub(crate) entry: Entry,
-    /// How much of it still counts, in bytes: the segment may have been cut.
+    /// The number of payload bytes that remain valid, since the segment may have been truncated.
     pub(crate) kept: u32,
 }
 
-/// Which segment, and where its file is.
+/// The partition, id and base offset of a segment, which together locate the segment's file.
 pub(crate) type Target = (PartitionId, SegmentId, Offset);
 
-/// What the rings hold.
+/// The contents of all rings, as needed for replay.
 #[derive(Default)]
 pub(crate) struct Plan {
-    /// In the order in which they were written.
+    /// The payloads of each segment, in write order.
     pub(crate) pieces: BTreeMap<Target, Vec<Piece>>,
-    /// Each with the base offset of its segment.
+    /// The newest synced point of each partition, with the base offset of the point's segment.
     pub(crate) points: BTreeMap<PartitionId, (SyncedPoint, Offset)>,
     rings: Rings,
 }
 
-/// What is to become of the rings.
+/// The rings to clean up after replay.
 #[derive(Default)]
 struct Rings {
-    /// To be emptied.
+    /// The rings to empty.
     open: Vec<RingFile>,
-    /// To be removed: of shards that are not there any more, or of another length than is set now.
+    /// The rings to delete, because the shard no longer exists or the configured size has changed.
     leftover: Vec<PathBuf>,
 }
 
-/// Files of rings, each once.
+/// A set of ring files, compared by identity.
 #[derive(Default)]
 struct RingSet(Vec<Arc<dyn File>>);
 
-/// Replays all rings of the log, whatever their shard and length, and leaves them empty. Those that no
-/// shard can take over are removed, so that the rest is within the limit of the total.
+/// Replays all rings of the log, of any shard and size, and leaves the rings empty. Rings that no
+/// shard can reuse are deleted, so that the rest stay within the total size limit.
 ///
 /// # Errors
-/// [`LogError::Journal`]: a ring is damaged so that it cannot be told what is lost. Nothing was
-/// changed. [`LogError::Io`].
+/// [`LogError::Journal`] if a ring is so corrupt that the loss cannot be determined. Nothing is
+/// changed in that case. [`LogError::Io`].
 pub(crate) async fn replay(
     env: &Env,
     options: &LogOptions,
@@ -131,8 +133,8 @@ pub(crate) async fn replay(
 
 // === look ===
 
-/// A ring that was in use is there. If not, the process may go on all the same: what it held was written to
-/// the segments, too, and is lost only if they had not been synced when the power went.
+/// Reports a missing ring that was in use. The start may continue: the ring's data was also written
+/// to the segments, and is lost only if the power failed before the segments were synced.
 fn report_if_missing(fs: &dyn Fs, path: &Path, checkpoint: &Checkpoint) -> Result<(), LogError> {
     if !fs.exists(path).map_err(LogError::io(path))? {
         checkpoint.set_journal_lost();
@@ -160,7 +162,7 @@ fn look(fs: &dyn Fs, dir: &Path, shards: usize, ring_bytes: u64) -> Result<Plan,
     for entry in fs.read_dir(&journal).map_err(LogError::io(&journal))? {
         let path = journal.join(&entry.name);
         if entry.name.ends_with(paths::TEMPORARY) {
-            // One that was being made when the process ended.
+            // This ring was being created when the process ended.
             fs.remove_file(&path).map_err(LogError::io(&path))?;
             continue;
         }
@@ -181,7 +183,8 @@ fn look(fs: &dyn Fs, dir: &Path, shards: usize, ring_bytes: u64) -> Result<Plan,
     Ok(plan)
 }
 
-/// Adds what the ring in `file` holds to the plan; gives it back unless it is empty. Changes nothing.
+/// Adds the contents of the ring in `file` to the plan, and returns the ring unless the ring is
+/// marked empty. Changes no file.
 pub(crate) fn look_at_ring(
     file: Arc<dyn File>,
     path: &Path,
@@ -206,7 +209,7 @@ pub(crate) fn look_at_ring(
             .ok_or_else(|| hole(found.head.sequence, Some(found.position)))?;
         let is_durable = head.sequence <= live.durable;
         for piece in pieces_of(&file, found.position, entries) {
-            // Of a record that may be torn, what is torn was never acknowledged.
+            // In a record that was not known to be durable, a torn payload was never acknowledged.
             if !is_durable && !piece.is_good().map_err(io)? {
                 continue;
             }
@@ -216,7 +219,7 @@ pub(crate) fn look_at_ring(
                 offset: entry.end,
                 position: entry.position + u64::from(entry.length),
             };
-            // The last one counts: what was synced before may have been cut.
+            // The last entry wins, since data that was synced earlier may have been truncated.
             points.insert(entry.partition, (point, entry.base));
             let target = (entry.partition, entry.segment, entry.base);
             if entry.length > 0 {
@@ -236,7 +239,8 @@ pub(crate) fn look_at_ring(
     Ok(Some(RingFile { path, file, header }))
 }
 
-/// A note has said that the segment ends at `position`, so far: what was written above it was cut.
+/// Applies a note that the segment ended at `position`, by dropping the earlier payload above that
+/// position.
 fn cut(pieces: &mut Vec<Piece>, position: u64) {
     for piece in pieces.iter_mut() {
         let room = position.saturating_sub(piece.entry.position);
@@ -245,7 +249,7 @@ fn cut(pieces: &mut Vec<Piece>, position: u64) {
     pieces.retain(|piece| piece.kept > 0);
 }
 
-/// The payloads of the record at `position`, one for each of its entries.
+/// Returns the payloads of the record at `position`, one for each entry.
 pub(super) fn pieces_of(
     file: &Arc<dyn File>,
     position: u64,
@@ -265,12 +269,12 @@ pub(super) fn pieces_of(
 }
 
 impl Piece {
-    /// Where in the segment's file the part of it ends that counts.
+    /// Returns the position in the segment file at which the valid part of the payload ends.
     pub(crate) fn end(&self) -> u64 {
         self.entry.position + u64::from(self.kept)
     }
 
-    /// Whether the payload is as it was written.
+    /// Returns true if the payload matches its checksum.
     pub(crate) fn is_good(&self) -> io::Result<bool> {
         let mut payload = vec![0; self.entry.length as usize];
         self.file.read_exact_at(&mut payload, self.at)?;
@@ -280,8 +284,8 @@ impl Piece {
 
 // === apply ===
 
-/// Writes and syncs, several segments at the same time. Gives back the rings with something that could
-/// not be written.
+/// Writes and syncs the payloads, several segments at a time. Returns the rings with data that
+/// could not be written.
 async fn apply(
     env: &Env,
     dir: &Path,
@@ -302,7 +306,7 @@ async fn apply(
                     apply_to(&*fs, &dir, (target, &pieces), &mut unapplied)
                 })
                 .map(|()| unapplied);
-            // The start was given up: nobody wants it.
+            // The receiver is gone only if the start was abandoned.
             let _ = sender.send(result);
         };
         env.tasks.blocking("log-replay", Box::new(work));
@@ -325,7 +329,7 @@ fn apply_to(
     let path = paths::segment(&paths::partition(dir, id), base, segment);
     let file = match fs.open(&path, OpenMode::ReadWrite) {
         Ok(file) => file,
-        // Either it was dropped meanwhile, or recovery will miss it.
+        // Either the segment was dropped, or recovery will report the segment as missing.
         Err(error) if is_lost(&error) => {
             tracing::warn!(path = %path.display(), %error, "journal holds data for a segment whose file is missing");
             pieces.iter().for_each(|piece| unapplied.add(&piece.file));
@@ -346,16 +350,16 @@ fn apply_to(
         ring.read_exact_at(&mut payload, *at).map_err(io)?;
         let position = entry.position;
         if position > length {
-            // What comes before was synced here, and is gone: recovery will see it, and nothing
-            // must be made of it.
+            // The preceding bytes were synced in this file and are gone. Recovery must see that
+            // loss, so the gap must not be filled.
             tracing::error!(path = %path.display(), length, position, "segment file is truncated: cannot replay the journal into it");
             let rest = pieces.iter().skip(index);
             rest.for_each(|piece| unapplied.add(&piece.file));
             break;
         }
         if crc32c::crc32c(&payload) != entry.crc && !planted(Bug::UncheckedJournal) {
-            // The file may have it, and then nothing is lost. Otherwise recovery will find less
-            // than was synced.
+            // If the segment file has the payload, nothing is lost. Otherwise recovery will find
+            // less than was synced.
             let there = read_if_there(&*file, position, &mut payload).map_err(io)?;
             let lost = !there || crc32c::crc32c(&payload) != entry.crc;
             let journal_position = at;
@@ -409,7 +413,7 @@ fn empty(
     }
     for path in &rings.leftover {
         match fs.remove_file(path) {
-            // It was moved.
+            // The ring was moved to the trash.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             result => result.map_err(LogError::io(path))?,
         }

@@ -1,30 +1,30 @@
-//! The space of a ring: where the next record goes, and which records are still needed.
+//! Allocates the space of a ring, and tracks which records must be kept.
 //!
-//! Blocks are counted on and on; the place in the file is that count modulo the ring's blocks. A
-//! record lies in one piece: what is left at the end of the file stays unused.
+//! Block numbers grow without bound, and the place in the file is the block number modulo the
+//! ring's size. A record is contiguous, so a remainder at the end of the file stays unused.
 //!
-//! A record may be overwritten once a *durable* record says that nothing needs it: otherwise a
-//! crash in the middle of the overwriting would leave a hole among records that still count.
+//! A record may be overwritten only once a *durable* record has moved the trim point past the
+//! record. Otherwise a crash during the overwrite would leave a hole among the live records.
 
 use std::collections::VecDeque;
 
 use super::{header::SLOTS, record::BLOCK_BYTES};
 
-/// Blocks that are left free for the records that only say what is not needed any more.
+/// The blocks that are reserved for records that only advance the trim point.
 const RESERVE_BLOCKS: u64 = 4;
 
-/// Where records lie.
+/// The allocator of a ring's blocks.
 #[derive(Debug)]
 pub(crate) struct Ring {
     blocks: u64,
-    /// Where the next record begins.
+    /// The block at which the next record begins.
     head: u64,
-    /// Not yet to be overwritten, oldest first: sequence and first block.
+    /// The sequence and first block of each record that must not be overwritten yet, oldest first.
     kept: VecDeque<(u64, u64)>,
     next_sequence: u64,
-    /// All records up to this one are on stable storage.
+    /// The sequence up to which all records are durable.
     durable: u64,
-    /// What the newest record on stable storage says of the trim point.
+    /// The trim point in the newest durable record.
     durable_trim: u64,
 }
 
@@ -32,14 +32,14 @@ pub(crate) struct Ring {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) sequence: u64,
-    /// In the file, in bytes.
+    /// The byte position in the file.
     pub(crate) position: u64,
 }
 
 // === impl Ring ===
 
 impl Ring {
-    /// An empty ring in a file of so many bytes.
+    /// Creates an empty ring for a file of size `bytes`.
     pub(crate) fn new(bytes: u64) -> Self {
         Self {
             blocks: (bytes / BLOCK_BYTES as u64).saturating_sub(SLOTS),
@@ -63,7 +63,7 @@ impl Ring {
         self.durable_trim
     }
 
-    /// Blocks from the oldest record that must be kept to the newest.
+    /// Returns the number of blocks from the oldest kept record to the end of the newest.
     fn used(&self) -> u64 {
         self.head - self.kept.front().map_or(self.head, |(_, start)| *start)
     }
@@ -72,13 +72,13 @@ impl Ring {
         self.used() * BLOCK_BYTES as u64
     }
 
-    /// The most payload that one record of this ring should have: several must fit.
+    /// Returns the largest payload for one record, chosen so that several records fit in the ring.
     pub(crate) fn payload_bytes_max(&self) -> usize {
         (self.blocks as usize / 8 * BLOCK_BYTES).min(super::record::PAYLOAD_BYTES_MAX)
     }
 
-    /// Takes the place for a record of so many blocks; `None` if there is no room for it. Only one
-    /// that makes room may take the reserve.
+    /// Allocates `blocks` blocks for a record, or returns `None` if the ring is full. Only a record
+    /// that `makes_room` may use the reserve.
     pub(crate) fn place(&mut self, blocks: u64, makes_room: bool) -> Option<Place> {
         let reserve = if makes_room { 0 } else { RESERVE_BLOCKS };
         let used = self.used();
@@ -100,8 +100,8 @@ impl Ring {
         Some(Place { sequence, position })
     }
 
-    /// All records up to this one are on stable storage, and this one says that those below `trim`
-    /// are not needed.
+    /// Marks all records up to `sequence` as durable, and frees the records below that record's
+    /// trim point `trim`.
     pub(crate) fn synced(&mut self, sequence: u64, trim: u64) {
         debug_assert!(self.durable < sequence && self.durable_trim <= trim);
         self.durable = sequence;
@@ -111,8 +111,8 @@ impl Ring {
         }
     }
 
-    /// With `trim` as the trim point: if more than half of the ring is in use, the sequence that
-    /// divides the older part of what is in use from the newer.
+    /// If the records from `trim` on fill more than half of the ring, returns the sequence that
+    /// divides the older half of those records from the newer half.
     pub(crate) fn crowded(&self, trim: u64) -> Option<u64> {
         let first = self.kept.partition_point(|(kept, _)| *kept < trim);
         let (_, oldest) = self.kept.get(first)?;

@@ -1,4 +1,4 @@
-//! Finds the records of a ring that count.
+//! Finds the live records of a ring.
 
 use std::{collections::BTreeMap, io};
 
@@ -9,35 +9,35 @@ use super::{
     record::{self, BLOCK_BYTES, ENTRY_BYTES, Entry, HEAD_BYTES, Head},
 };
 
-/// How much is read at a time.
+/// The size of one read.
 const WINDOW_BYTES: usize = 1 << 20;
 
-/// A record whose head and entries are good.
+/// A record with an intact head and intact entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Found {
-    /// Where it begins, in bytes.
+    /// The record's byte position in the ring.
     pub(crate) position: u64,
     pub(crate) head: Head,
 }
 
-/// The records that count.
+/// The live records of a ring.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Live {
-    /// In the order in which they were written.
+    /// The records in write order.
     pub(crate) records: Vec<Found>,
-    /// All records up to this one were on stable storage: those after it may be torn.
+    /// The sequence up to which all records were durable. Later records may be torn.
     pub(crate) durable: u64,
 }
 
-/// A record that was on stable storage cannot be read any more.
+/// A durable record that can no longer be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Hole {
     pub(crate) sequence: u64,
-    /// Where it must have begun, in bytes, if the record before it is there.
+    /// The byte position at which the record must have begun. `None` without the preceding record.
     pub(crate) position: Option<u64>,
 }
 
-/// All records of this ring in the file, whether they count or not, by sequence.
+/// Returns all records of `ring` in the file, live or not, by sequence.
 pub(crate) fn find(file: &dyn File, ring: u128, bytes: u64) -> io::Result<BTreeMap<u64, Found>> {
     let mut found = BTreeMap::new();
     let mut window = vec![0; WINDOW_BYTES.min(bytes as usize)];
@@ -46,7 +46,7 @@ pub(crate) fn find(file: &dyn File, ring: u128, bytes: u64) -> io::Result<BTreeM
         let length = (bytes - start).min(WINDOW_BYTES as u64) as usize;
         let (window, _) = window.split_at_mut(length);
         file.read_exact_at(window, start)?;
-        // A record may begin at any block: the blocks of one that was overwritten tell nothing.
+        // Check every block, since a record may begin among the remains of an overwritten record.
         for (at, block) in window.chunks(BLOCK_BYTES).enumerate() {
             let Some(head) = record::peek(block, ring) else {
                 continue;
@@ -61,8 +61,8 @@ pub(crate) fn find(file: &dyn File, ring: u128, bytes: u64) -> io::Result<BTreeM
     Ok(found)
 }
 
-/// Head and entries of the record at `position`; `None` if they are damaged or reach beyond the
-/// ring.
+/// Reads the head and entries of the record at `position`. Returns `None` if the record is corrupt
+/// or extends beyond the ring.
 pub(crate) fn read(
     file: &dyn File,
     position: u64,
@@ -78,8 +78,8 @@ pub(crate) fn read(
     Ok(record::decode(&front, head.ring))
 }
 
-/// Which of the records that were found count: from the trim point of the newest one on. Only those
-/// that nobody knew to be durable may be missing.
+/// Selects the live records: those from the newest record's trim point on. Fails if a record that
+/// was known to be durable is missing.
 pub(crate) fn live(mut found: BTreeMap<u64, Found>) -> Result<Live, Hole> {
     let Some(newest) = found.last_key_value().map(|(_, newest)| newest.head) else {
         return Ok(Live::default());

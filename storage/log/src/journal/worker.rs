@@ -1,4 +1,5 @@
-//! Writes records, mostly on a thread of its own: the shard goes on while the disk works.
+//! Writes journal records, usually on a dedicated thread, so that the shard can continue during the
+//! I/O.
 
 use std::{
     io::{self, IoSlice},
@@ -18,22 +19,22 @@ pub(crate) type Payloads = Vec<Bytes>;
 
 /// A record to write.
 pub(crate) struct Write {
-    /// Where it begins in the file, in bytes.
+    /// The record's byte position in the file.
     pub(crate) position: u64,
     pub(crate) head: Head,
-    /// Their checksums are still to be filled in.
+    /// The entries, with the checksums not yet filled in.
     pub(crate) entries: Vec<Entry>,
-    /// One for each entry.
+    /// One list of batches for each entry.
     pub(crate) payloads: Vec<Payloads>,
-    /// It must be on stable storage before it counts as done.
+    /// True if the record must be durable before the reply.
     pub(crate) syncs: bool,
     pub(crate) reply: oneshot::Sender<io::Result<()>>,
 }
 
-/// What fills up the last block.
+/// The padding for the last block of a record.
 static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
-/// Runs until the shard is gone. Blocks its thread.
+/// Writes records until the shard is gone. Blocks the thread.
 pub(crate) async fn run(file: Arc<dyn File>, mut writes: mpsc::Receiver<Write>) {
     while let Some(write) = writes.recv().await {
         write.run(&*file);
@@ -43,7 +44,7 @@ pub(crate) async fn run(file: Arc<dyn File>, mut writes: mpsc::Receiver<Write>) 
 // === impl Write ===
 
 impl Write {
-    /// Writes, syncs if asked to, and tells. Blocks.
+    /// Writes the record, syncs if requested, and sends the result. Blocks.
     pub(super) fn run(mut self, file: &dyn File) {
         for (entry, payload) in self.entries.iter_mut().zip(&self.payloads) {
             entry.crc = payload
@@ -66,7 +67,7 @@ impl Write {
                     Ok(())
                 }
             });
-        // The shard is gone only when nobody waits any more.
+        // If the shard is gone, no append waits for the result.
         let _ = self.reply.send(result);
     }
 }

@@ -47,7 +47,7 @@ use crate::{
     },
 };
 
-/// How many threads read files at the same time.
+/// The most threads that read files concurrently.
 const READERS_MAX: usize = 64;
 
 /// The log of a node. Cheap to clone.
@@ -56,7 +56,7 @@ pub struct Log {
     inner: Arc<Inner>,
 }
 
-/// A log that may be gone.
+/// A handle that does not keep the log alive.
 pub(crate) struct WeakLog(Weak<Inner>);
 
 struct Inner {
@@ -67,7 +67,7 @@ struct Inner {
     dirs: Arc<RwLock<()>>,
     checkpoint: Arc<Checkpoint>,
     events: mpsc::Sender<LogEvent>,
-    /// The last run ended with a clean stop.
+    /// True if the previous run ended with a clean stop.
     clean: bool,
     progress: Arc<Progress>,
     run_id: u128,
@@ -78,12 +78,12 @@ struct Inner {
 }
 
 enum Entry {
-    /// Somebody is opening or removing it.
+    /// The partition is being opened or removed.
     Busy,
     Open(Partition),
 }
 
-/// Frees a place among the partitions unless it was filled.
+/// A claim on a partition's entry in the map. Dropping an unfilled reservation frees the entry.
 struct Reservation<'a> {
     inner: &'a Inner,
     id: PartitionId,
@@ -93,8 +93,8 @@ struct Reservation<'a> {
 // === impl Log ===
 
 impl Log {
-    /// Starts the log in its directory, which is made if it is not there, without any partition.
-    /// The receiver gets what the owner should act on.
+    /// Starts the log with no partition open, creating the directory if necessary. The receiver
+    /// delivers the events on which the owner should act.
     ///
     /// # Errors
     /// [`LogError`].
@@ -106,11 +106,11 @@ impl Log {
         Box::pin(Self::start_in(env, options, metrics_registry, false))
     }
 
-    /// Starts the log as [`Log::start`] does, in a directory that an earlier start has made: one
-    /// that is gone is not made anew.
+    /// Starts the log like [`Log::start`], in a directory that an earlier start created. A missing
+    /// directory is not recreated.
     ///
     /// # Errors
-    /// [`LogError::Lost`], with everything left as it was; [`LogError`].
+    /// [`LogError::Lost`], with nothing changed, or any other [`LogError`].
     pub fn start_existing(
         env: Env,
         options: LogOptions,
@@ -198,8 +198,8 @@ impl Log {
         Ok((log, receiver))
     }
 
-    /// From now on dictionaries of these labels are made of sealed segments, so that
-    /// the [`Selector`] can look records up. Only the first call counts.
+    /// Starts building dictionaries of `labels` for sealed segments, so that the [`Selector`] can
+    /// look up records. Only the first call has an effect.
     pub fn set_labels(&self, labels: Arc<dyn Labels>) {
         let is_first = self.inner.selector.set_labels(labels);
         if is_first && self.inner.tools.options.scrub_bytes_per_second == 0 {
@@ -207,13 +207,14 @@ impl Log {
         }
     }
 
-    /// Replaces [`LogOptions::producer_expiry`] for the producers of all partitions, from their next
-    /// batch on. Transient QoS 2 sessions keep that option, on which the retry of a will relies.
+    /// Replaces [`LogOptions::producer_expiry`] for the producers of all partitions, from each
+    /// producer's next batch on. Transient QoS 2 sessions keep the original option, on which the
+    /// retry of a will relies.
     pub fn set_producer_expiry_ms(&self, expiry_ms: i64) {
         self.inner.tools.producer_expiry.set(expiry_ms);
     }
 
-    /// The indexes and caches for reads that select records by their labels.
+    /// Returns the indexes and caches for reads that select records by label.
     pub fn selector(&self) -> &Selector {
         &self.inner.selector
     }
@@ -232,19 +233,19 @@ impl Log {
         &self.inner.scrub
     }
 
-    /// Whether it was not closed.
+    /// Returns true until the log is closed.
     pub(crate) fn is_open(&self) -> bool {
         !self.inner.closed.load(Ordering::Acquire)
     }
 
-    /// Tells the owner, if it has room to listen.
+    /// Sends an event to the owner. The event is dropped if the queue is full.
     pub(crate) fn tell(&self, event: LogEvent) {
         let _ = self.inner.events.try_send(event);
     }
 
-    /// Opens a partition: a new one is made, one that is there is recovered. Many may be opened at
-    /// the same time. One that is damaged below its synced point is opened for reading only, and
-    /// [`LogEvent::PartitionFailed`] says why.
+    /// Opens a partition, creating a new one or recovering an existing one. Many partitions may be
+    /// opened concurrently. A partition that is corrupt below the synced point is opened read-only,
+    /// and [`LogEvent::PartitionFailed`] gives the reason.
     ///
     /// # Errors
     /// [`LogError::AlreadyOpen`], [`LogError::Chain`], [`LogError::Io`], [`LogError::Closed`].
@@ -271,8 +272,8 @@ impl Log {
         })
     }
 
-    /// Runs `work` even if the caller stops waiting: half done, two of a kind could get at the same
-    /// files.
+    /// Runs `work` to completion even if the caller stops waiting. Otherwise a second operation
+    /// could reach the files of a half-finished one.
     async fn to_its_end<T: Send + 'static>(
         &self,
         name: &'static str,
@@ -306,7 +307,7 @@ impl Log {
                     checkpoint.leave_before(&*recover_options.fs, id, last);
                 }
                 let recovered = recover(&recover_options, &recover_dir, &spec)?;
-                // The checkpoint may have lacked the space that recovery has freed.
+                // An earlier checkpoint write may have lacked the space that recovery has freed.
                 checkpoint.write_if_left(&*recover_options.fs);
                 if let Some(active) = &recovered.active
                     && open.on_loss == OnLoss::Salvage
@@ -356,18 +357,18 @@ impl Log {
                 partition: id,
                 failure,
             };
-            // The status of the partition tells it too.
+            // If the event is dropped, the partition's status still shows the failure.
             let _ = inner.events.try_send(event);
         }
         Ok(partition)
     }
 
-    /// Bytes of batches that the opening of partitions has checked so far, since the start.
+    /// Returns the bytes of batches that partition recovery has scanned since the start.
     pub fn scanned_bytes(&self) -> u64 {
         self.inner.progress.scanned_bytes()
     }
 
-    /// The partition, if it is open.
+    /// Returns the partition, or `None` if the partition is not open.
     pub fn partition(&self, id: PartitionId) -> Option<Partition> {
         match self.inner.partitions.read().get(&id) {
             Some(Entry::Open(partition)) => Some(partition.clone()),
@@ -375,7 +376,7 @@ impl Log {
         }
     }
 
-    /// All open partitions, in no order.
+    /// Returns all open partitions, in no particular order.
     pub fn partitions(&self) -> Vec<Partition> {
         let partitions = self.inner.partitions.read();
         partitions
@@ -387,29 +388,32 @@ impl Log {
             .collect()
     }
 
-    /// Segments that are known to be lost or damaged, by partition and offset.
+    /// Returns the segments that are known to be missing or corrupt, ordered by partition and
+    /// offset.
     pub fn damages(&self) -> Vec<Damage> {
         self.inner.tools.damages.all()
     }
 
-    /// The state of all shards.
+    /// Returns the health of each shard.
     pub fn health(&self) -> Vec<ShardHealth> {
         let shards = self.inner.shards.iter();
         shards.map(|inbox| inbox.health().report()).collect()
     }
 
-    /// The I/O of each shard so far.
+    /// Returns the I/O activity of each shard so far.
     pub fn activity(&self) -> Vec<ShardActivity> {
         let shards = self.inner.shards.iter();
-        shards.map(|it| it.health().activity.report()).collect()
+        shards
+            .map(|inbox| inbox.health().activity.report())
+            .collect()
     }
 
-    /// Takes no more appends, writes and syncs what was taken, and leaves a mark that lets the
-    /// next start trust the files. Reads go on.
+    /// Stops accepting appends, writes and syncs the accepted appends, and leaves a mark that lets
+    /// the next start trust the files. Reads remain possible.
     ///
     /// # Errors
-    /// [`LogError::NotClean`] if a shard or partition has failed, [`LogError::Io`]: the next start
-    /// will scan. [`LogError::Closed`] if it is closed already.
+    /// [`LogError::NotClean`] if a shard or partition has failed, or [`LogError::Io`]. After
+    /// either, the next start scans the files. [`LogError::Closed`] if the log is already closed.
     pub fn close(&self) -> BoxFuture<'_, Result<(), LogError>> {
         Box::pin(async move {
             let inner = &*self.inner;
@@ -429,7 +433,7 @@ impl Log {
                 .tools
                 .env
                 .blocking("log-close", move || {
-                    // The shards have emptied theirs.
+                    // The shards have emptied all rings.
                     checkpoint.take_rings();
                     checkpoint.close(&*fs)?;
                     leave_mark(&*fs, &dir, run_id)
@@ -452,7 +456,7 @@ impl WeakLog {
 // === impl Inner ===
 
 impl Inner {
-    /// `None` if the partition is open, or is being opened or removed.
+    /// Claims a partition. Returns `None` if the partition is open, or is being opened or removed.
     fn reserve(&self, id: PartitionId) -> Option<Reservation<'_>> {
         let mut partitions = self.partitions.write();
         if partitions.contains_key(&id) {

@@ -1,4 +1,4 @@
-//! Removing partitions: those that are open, and what nobody knows.
+//! Removes open partitions, and the directories of partitions that the metadata does not know.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -20,19 +20,19 @@ use crate::{
 // === impl Log ===
 
 impl Log {
-    /// Closes a partition and deletes its directory. What waits in it fails.
+    /// Closes a partition and deletes the partition's directory. Pending operations fail.
     ///
     /// # Errors
-    /// [`LogError::NotOpen`]; after [`LogError::Io`] it is closed, and
-    /// [`Log::remove_unknown`] will remove what is left.
+    /// [`LogError::NotOpen`]. After [`LogError::Io`] the partition is closed, and
+    /// [`Log::remove_unknown`] will remove the remaining files.
     pub async fn remove_partition(&self, id: PartitionId) -> Result<(), LogError> {
         let log = self.clone();
         self.to_its_end("log-remove", async move { log.remove(id, true).await })
             .await
     }
 
-    /// Closes a partition whose active segment metadata has sealed, and leaves its files for the next
-    /// [`Log::open_partition`]. What waits in it fails.
+    /// Closes a partition whose active segment the metadata has sealed, and keeps the files for the
+    /// next [`Log::open_partition`]. Pending operations fail.
     ///
     /// # Errors
     /// [`LogError::NotOpen`], [`LogError::Closed`].
@@ -60,12 +60,12 @@ impl Log {
             filled: false,
         };
         let shared = partition.shared().clone();
-        // A seal that is under way makes files: they must not come after those that are removed,
-        // where the next partition of that name would find them.
+        // Wait for a seal in flight. The seal must not create files after the removal, where the
+        // next partition of that name would find the files.
         let _admin = partition.admin().lock().await;
         match partition.inbox().ask(&shared, Control::Remove).await {
             Ok(()) | Err(PartitionError::Removed) => {}
-            // The log was closed meanwhile: its files are synced and stay, so that metadata and
+            // The log was closed meanwhile. The files are synced and kept, so that metadata and
             // disk agree at the next start.
             Err(_) => return Err(LogError::Closed),
         }
@@ -83,8 +83,9 @@ impl Log {
                 true => remove_dir(&*tools.env.fs, &dir),
                 false => Ok(()),
             };
-            // Who closes a removed file last waits until the file system has given its space back: that
-            // must not be a shard, which may hold the partition for as long as it caches something of it.
+            // The last close of a deleted file blocks until the file system has freed the space.
+            // That must not happen on a shard, which may hold the partition while caching the
+            // partition's data.
             for segment in &segments {
                 segment.close();
             }
@@ -99,8 +100,9 @@ impl Log {
             .map_err(LogError::io(error_path))
     }
 
-    /// Durably forgets how far all segments but these active ones were synced. A start calls it before it
-    /// opens or removes any partition, so that no file that it deletes looks lost afterwards.
+    /// Durably forgets the synced points of all segments except `active`. A start calls this before
+    /// opening or removing any partition, so that no file that the start deletes looks lost
+    /// afterwards.
     pub async fn retain_synced_points(&self, active: &BTreeSet<SegmentId>) {
         let checkpoint = self.inner.checkpoint.clone();
         if !checkpoint.retain(active) {
@@ -109,17 +111,17 @@ impl Log {
         let env = &self.inner.tools.env;
         let fs = env.fs.clone();
         let written = env.blocking("log-checkpoint", move || checkpoint.write(&*fs));
-        // The start goes on: deleting those files may be what makes room.
+        // The start continues, since deleting those files may be what frees space.
         if let Some(Err(error)) = written.await {
             tracing::warn!(%error, "failed to write the checkpoint file");
         }
     }
 
-    /// Moves the directories of partitions that are neither known nor open aside; they are removed
-    /// for good by [`Log::empty_trash`], a day later. Returns how many.
+    /// Moves the directories of partitions that are neither `known` nor open to the trash, and
+    /// returns the number moved. [`Log::empty_trash`] deletes the directories a day later.
     ///
     /// # Errors
-    /// [`LogError::Io`]: some may be left.
+    /// [`LogError::Io`], after which some directories may remain.
     pub async fn remove_unknown(&self, known: &HashSet<PartitionId>) -> Result<usize, LogError> {
         let error_path = paths::partitions(&self.inner.tools.options.dir);
         let (inner, known) = (self.inner.clone(), known.clone());
@@ -136,7 +138,7 @@ impl Log {
     /// offset, below which the object store has everything.
     ///
     /// # Errors
-    /// [`LogError::Io`]: some may be left.
+    /// [`LogError::Io`], after which some directories may remain.
     pub async fn remove_tiered(&self, tiered: Vec<(PartitionId, Offset)>) -> Result<(), LogError> {
         let error_path = paths::partitions(&self.inner.tools.options.dir);
         let inner = self.inner.clone();
@@ -150,11 +152,11 @@ impl Log {
             .map_err(LogError::io(error_path))
     }
 
-    /// Removes what was moved aside and the node has seen there for a day. Returns how much that
-    /// was.
+    /// Deletes the entries that the node has seen in the trash for a day, and returns the number
+    /// deleted.
     ///
     /// # Errors
-    /// [`LogError::Io`]: some may be left.
+    /// [`LogError::Io`], after which some entries may remain.
     pub async fn empty_trash(&self) -> Result<usize, LogError> {
         let Tools { env, options, .. } = &self.inner.tools;
         let (fs, dir, now) = (env.fs.clone(), options.dir.clone(), env.now());
@@ -175,7 +177,7 @@ impl Inner {
         let Some(_reservation) = self.reserve(id) else {
             return Ok(());
         };
-        // What cannot be listed is left for the trash.
+        // A directory that cannot be listed is left for the trash.
         let Ok(entries) = fs.read_dir(&dir) else {
             return Ok(());
         };
@@ -214,7 +216,8 @@ impl Inner {
                 if known.contains(&id) {
                     continue;
                 }
-                // Nobody can open it meanwhile, and nobody else waits.
+                // The reservation keeps this partition from being opened, and blocks no other
+                // partition.
                 let Some(_reservation) = self.reserve(id) else {
                     continue;
                 };
@@ -222,7 +225,8 @@ impl Inner {
                     &*format!("{}-{}", topic.0, index.0),
                     self.tools.env.wall_ms(),
                 );
-                // An empty one is usual: the replica of an unused partition was replaced after a crash.
+                // An empty directory is common: the replica of an unused partition was replaced
+                // after a crash.
                 let is_empty = fs
                     .read_dir(&partition_dir)
                     .is_ok_and(|files| files.iter().all(|file| !file.is_dir && file.len == 0));
@@ -240,11 +244,12 @@ impl Inner {
         Ok(moved)
     }
 
-    /// Removes the directory of a topic if nothing is in it, and nobody is about to use it.
+    /// Removes a topic's directory if the directory is empty and no partition of the topic is open
+    /// or being opened.
     fn remove_topic_dir(&self, topic: TopicId, dir: &Path) -> io::Result<()> {
         let fs = &*self.tools.env.fs;
-        // Who opens a partition from now on makes the directory once it is gone. The partitions
-        // themselves must not be locked during I/O: everybody looks them up.
+        // With this lock, a concurrent open creates the directory only after the removal. The
+        // partition map must not be locked during I/O, since every lookup needs the map.
         let _dirs = self.dirs.write();
         let is_used = {
             let partitions = self.partitions.read();
@@ -257,7 +262,8 @@ impl Inner {
     }
 }
 
-/// Renames first, so that a crash leaves nothing that looks like a partition.
+/// Deletes a directory. The rename comes first, so that a crash leaves nothing that looks like a
+/// partition.
 fn remove_dir(fs: &dyn Fs, dir: &Path) -> io::Result<()> {
     let deleted = dir.with_added_extension(paths::DELETED);
     if fs.exists(&deleted)? {

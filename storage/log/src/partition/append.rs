@@ -1,4 +1,4 @@
-//! What is appended, and the ticket that says what became of it.
+//! The kinds of append, and the ticket that reports an append's result.
 
 use std::{
     future::Future,
@@ -15,99 +15,85 @@ use tokio::sync::oneshot;
 
 use crate::{error::AppendError, partition::append_chain::AppendChain};
 
-/// The most bytes of the records of an [`Append::Burst`]: four reads of a connection.
+/// The largest total size of the records of an [`Append::Burst`]: four reads of a connection.
 pub const BURST_BYTES_MAX: usize = 64 << 10;
 
 /// One append.
 #[derive(Debug)]
 pub enum Append {
-    /// One whole v2 batch as a producer sent it, validated by the caller (CRC included). The log
-    /// stamps offset and epoch, and the time if the partition stamps its own. A buffer that
-    /// nobody else holds is stamped in place, another one is copied.
-    Batch {
-        /// The bytes of the batch.
-        batch: Bytes,
-        /// When the ticket completes.
-        ack: Ack,
-    },
-    /// One record of an MQTT client. All that wait for the partition become one batch.
+    /// One complete v2 batch as a producer sent it, validated by the caller (CRC included). The log
+    /// stamps the offset and epoch, and the time if the partition uses log append time. An unshared
+    /// buffer is stamped in place, and a shared buffer is copied.
+    Batch { batch: Bytes, ack: Ack },
+    /// One record of an MQTT client. All such records that wait for the partition become one batch.
     Record {
-        /// Key, value and headers. With `qos2`, the headers must hold it too, as
-        /// [`crate::QOS2_HEADER`], or it would be forgotten at the next start.
+        /// The key, value and headers. With `qos2`, the headers must include the identity as
+        /// [`crate::QOS2_HEADER`], or the identity would be forgotten at the next start.
         record: EncodedRecord,
         /// The record's own attributes byte.
         attributes: u8,
-        /// Its timestamp.
         timestamp: TimestampMs,
-        /// Its QoS 2 identity: a sequence that was seen is not appended again.
+        /// The record's QoS 2 identity. A sequence that was already seen is not appended again.
         qos2: Option<Qos2Id>,
-        /// When the ticket completes.
         ack: Ack,
     },
-    /// A QoS 2 publish that may be stored already. It fails with [`AppendError::Unsearched`] if the
-    /// partition does not recognise it, and may have forgotten a record that was not searched.
+    /// A QoS 2 publish that may already be stored. Fails with [`AppendError::Unsearched`] if the
+    /// partition does not recognise the publish, but may have forgotten a record outside the
+    /// searched range.
     Repeat {
         /// An [`Append::Record`] with an identity.
         record: Box<Append>,
-        /// Where it may be.
+        /// The range in which an earlier attempt may have stored the publish.
         doubt: Doubt,
     },
-    /// As [`Append::Record`] without a QoS 2 identity, for records that a client sent together. They
-    /// get consecutive offsets in one batch, and are stored or fail together.
+    /// Like [`Append::Record`] without a QoS 2 identity, for records that a client sent together.
+    /// The records get consecutive offsets in one batch, and are stored or fail together.
     Burst {
-        /// At least one, of at most [`BURST_BYTES_MAX`] bytes in total.
+        /// At least one record, of at most [`BURST_BYTES_MAX`] bytes in total.
         records: EncodedRecords,
-        /// The attributes byte of each.
+        /// The attributes byte of every record.
         attributes: u8,
-        /// The timestamp of each.
+        /// The timestamp of every record.
         timestamp: TimestampMs,
-        /// When the ticket completes.
         ack: Ack,
     },
-    /// Records of the broker's own (internal topics); they become one batch.
+    /// The broker's own records for an internal topic, which become one batch.
     Records {
-        /// The records with their timestamps; at least one.
+        /// At least one record, each with a timestamp.
         records: Vec<(EncodedRecord, TimestampMs)>,
-        /// When the ticket completes.
         ack: Ack,
     },
     /// As [`Append::Batch`], for a transactional batch that was verified with its coordinator.
     TransactionalBatch {
-        /// The bytes of the batch.
         batch: Bytes,
-        /// Taken before the verification. `None` under transaction version 2, whose markers bump the
-        /// epoch instead; a producer that is not known must then start at sequence 0.
+        /// The guard taken before the verification. `None` under transaction version 2, whose
+        /// markers bump the epoch instead. An unknown producer must then start at sequence 0.
         guard: Option<VerificationGuard>,
-        /// When the ticket completes.
         ack: Ack,
     },
     /// As [`Append::Records`], in a producer's transaction. The batch has no sequence.
     TransactionalRecords {
-        /// The records with their timestamps; at least one.
+        /// At least one record, each with a timestamp.
         records: Vec<(EncodedRecord, TimestampMs)>,
-        /// Whose transaction it is.
         producer: (ProducerId, ProducerEpoch),
         /// As for [`Append::TransactionalBatch`].
         guard: Option<VerificationGuard>,
-        /// When the ticket completes.
         ack: Ack,
     },
-    /// The end of a producer's transaction. It is written even if none is open, as after a retry.
+    /// The end of a producer's transaction. The marker is written even if no transaction is open,
+    /// as after a retry.
     Marker {
-        /// Whose transaction it is.
         producer: (ProducerId, ProducerEpoch),
-        /// The outcome.
         marker: Marker,
-        /// Transaction version 2: the epoch is above that of the transaction's batches.
+        /// True under transaction version 2, where the marker's epoch is above that of the
+        /// transaction's batches.
         bumps_epoch: bool,
-        /// The timestamp of its record.
         timestamp: TimestampMs,
-        /// When the ticket completes.
         ack: Ack,
     },
 }
 
-/// The state of a producer's transaction in a partition at one moment. An append that carries it
+/// A snapshot of a producer's transaction state in one partition. An append that carries the guard
 /// fails with [`AppendError::InvalidTransactionState`] if a marker has been written since.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VerificationGuard {
@@ -116,77 +102,78 @@ pub struct VerificationGuard {
     pub(crate) coordinator_epoch: Option<i32>,
 }
 
-/// Batches of a leader, for a follower.
+/// A leader's batches, to be appended by a follower.
 #[derive(Debug)]
 pub struct ReplicaAppend {
-    /// The segment that they are of.
+    /// The segment to which the batches belong.
     pub segment: SegmentId,
-    /// Where they begin: the end of this log.
+    /// The base offset of the first batch, which must equal this log's end.
     pub at: Offset,
-    /// Whole batches as they lie in the leader's log, one after the other, at least one.
+    /// One or more consecutive whole batches, exactly as stored in the leader's log.
     pub batches: Bytes,
-    /// When the ticket completes; [`Ack::Durable`] asks for no high watermark here, only for a sync
-    /// under [`crate::Flush::Always`].
+    /// The point at which the ticket completes. Here [`Ack::Durable`] does not wait for the high
+    /// watermark, only for a sync under [`crate::Flush::Always`].
     pub ack: Ack,
 }
 
-/// When a ticket completes.
+/// The point at which an append's ticket completes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Ack {
-    /// When written; for those who do not wait for it.
+    /// After the write, for callers that do not wait for the ticket.
     None,
-    /// When written: others may take it over, a power cut may lose it.
+    /// After the write. Followers may copy the append, and a power cut may lose the append.
     Written,
-    /// When durable, as the partition's [`crate::Flush`] says; with [`crate::Commit::External`] when
-    /// the committed end has passed it.
+    /// Once durable, as defined by the partition's [`crate::Flush`]. With
+    /// [`crate::Commit::External`], once the committed end has passed the append.
     Durable,
-    /// As [`Ack::Durable`], for a client that appends so seldom that its sync may wait for
+    /// Like [`Ack::Durable`], for a client that appends so seldom that the sync may wait for
     /// [`crate::LogOptions::journal_linger`].
     Unhurried,
-    /// As [`Ack::Unhurried`], and its write may wait for [`crate::LogOptions::forwarded_linger`], to share a
-    /// batch with those of other nodes' clients.
+    /// Like [`Ack::Unhurried`], and the write may also wait for
+    /// [`crate::LogOptions::forwarded_linger`], to share a batch with the appends of other nodes'
+    /// clients.
     Deferrable,
 }
 
-/// Which QoS 2 publish a record is.
+/// The identity of a QoS 2 publish, by which duplicates are detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Qos2Id {
-    /// The session.
+    /// The id of the MQTT session.
     pub session: [u8; 16],
-    /// The owner epoch of the session: an older one than seen is refused.
+    /// The owner epoch of the session. An epoch below the newest one seen is rejected.
     pub epoch: u32,
-    /// The number of the publish within the session; it goes on counting when the epoch rises.
+    /// The number of the publish within the session. The count continues when the epoch rises.
     pub sequence: u64,
 }
 
-/// Where an earlier attempt may have stored a QoS 2 publish.
+/// The part of the log in which an earlier attempt may have stored a QoS 2 publish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Doubt {
-    /// When it was first tried. A search of the log begins there.
+    /// The time of the first attempt, at which a search of the log begins.
     pub since: TimestampMs,
-    /// Its record is not below this offset.
+    /// The offset below which the publish is known not to be stored.
     pub searched_to: Offset,
 }
 
-/// What became of an append.
+/// The result of a successful append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Appended {
-    /// The offset of the first record; for [`Append::Record`] that of the record itself. -1 for a
-    /// duplicate whose offset is no longer known.
+    /// The offset of the first record. For [`Append::Record`], the offset of that record itself. -1
+    /// for a duplicate whose offset is no longer known.
     pub base_offset: Offset,
     /// The offset of the last record.
     pub last_offset: Offset,
-    /// The time that the log stamped, if it stamps.
+    /// The time that the log stamped. `None` unless the partition uses log append time.
     pub log_append_time: Option<TimestampMs>,
     /// The first offset of the partition that may be read.
     pub log_start: Offset,
-    /// Nothing was written: it had been appended before.
+    /// True if nothing was written because the append was a duplicate.
     pub duplicate: bool,
 }
 
-/// Completes when the append is as durable as asked, or has failed.
+/// A future that completes when the append is as durable as requested, or has failed.
 ///
-/// Dropping it does not take the append back.
+/// Dropping the ticket does not cancel the append.
 #[derive(Debug)]
 #[must_use = "an append may fail, and only its ticket reports the result"]
 pub struct AppendTicket {
@@ -202,13 +189,13 @@ pub(crate) struct TicketSender {
 /// The length of a [`crate::QOS2_HEADER`]'s value.
 const QOS2_HEADER_BYTES: usize = 28;
 
-/// What the id of a transient session begins with.
+/// The prefix of a transient session's id.
 const TRANSIENT_PREFIX: &[u8; 4] = b"temp";
 
 // === impl Append ===
 
 impl Append {
-    /// Makes it an [`Append::Repeat`] if there is a `doubt`.
+    /// Wraps the append in an [`Append::Repeat`] if there is a `doubt`.
     #[inline]
     #[must_use]
     pub fn with_doubt(self, doubt: Option<Doubt>) -> Self {
@@ -225,12 +212,14 @@ impl Append {
 // === impl VerificationGuard ===
 
 impl VerificationGuard {
-    /// Whether a transaction was open at the epoch, so that its coordinator need not be asked.
+    /// Returns true if a transaction was open at the producer's epoch, so that the coordinator need
+    /// not be asked.
     pub fn is_open(&self) -> bool {
         self.is_open
     }
 
-    /// The coordinator epoch of the producer's last marker. An earlier coordinator's word is void.
+    /// Returns the coordinator epoch of the producer's last marker. A verification by an earlier
+    /// coordinator is void.
     pub fn coordinator_epoch(&self) -> Option<i32> {
         self.coordinator_epoch
     }
@@ -239,8 +228,9 @@ impl VerificationGuard {
 // === impl Qos2Id ===
 
 impl Qos2Id {
-    /// Marks a random session id as that of a session that ends with its connection. Its state
-    /// expires like a producer's, and makes room first; that of other sessions does not expire.
+    /// Marks a random session id as transient, for a session that ends with its connection. The
+    /// state of a transient session expires like a producer's, and is evicted first. The state of
+    /// other sessions does not expire.
     pub fn transient_session(mut session: [u8; 16]) -> [u8; 16] {
         session[..TRANSIENT_PREFIX.len()].copy_from_slice(TRANSIENT_PREFIX);
         session
@@ -250,8 +240,8 @@ impl Qos2Id {
         session.starts_with(TRANSIENT_PREFIX)
     }
 
-    /// The value of the header [`crate::QOS2_HEADER`]: 16 bytes session, u32 epoch and u64
-    /// sequence, both big-endian.
+    /// Returns the value of the header [`crate::QOS2_HEADER`]: the 16-byte session id, then the u32
+    /// epoch and the u64 sequence, both big-endian.
     pub fn to_header(&self) -> [u8; QOS2_HEADER_BYTES] {
         let mut value = [0; QOS2_HEADER_BYTES];
         let (session, rest) = value.split_at_mut(16);
@@ -271,7 +261,7 @@ impl Qos2Id {
         text
     }
 
-    /// Reads either form of the header's value; `None` if it is neither.
+    /// Parses the binary or the text form of the header's value. Returns `None` for anything else.
     pub fn from_header(value: &[u8]) -> Option<Self> {
         if value.len() == 2 * QOS2_HEADER_BYTES {
             let text = std::str::from_utf8(value).ok()?;
@@ -297,12 +287,13 @@ impl Qos2Id {
 // === impl TicketSender ===
 
 impl TicketSender {
-    /// The error of an earlier append of its chain, which this one must not overtake.
+    /// Returns the error of an earlier append in the same chain, which this append must not
+    /// overtake.
     pub(crate) fn chain_failure(&self) -> Option<AppendError> {
         self.chain.as_ref()?.failure()
     }
 
-    /// Completes the ticket; nobody may be waiting for it.
+    /// Completes the ticket, even if the ticket was dropped.
     pub(crate) fn send(self, result: Result<Appended, AppendError>) {
         // The chain is broken and released before the caller can see the failure.
         if let (Some(chain), Err(error)) = (self.chain, result) {

@@ -1,14 +1,14 @@
-//! Appends that must not overtake one another when one of them fails.
+//! Keeps pipelined appends in order when one append fails.
 
 use std::sync::{Arc, OnceLock};
 
 use crate::error::AppendError;
 
-/// Links the appends of a writer that does not wait for one before it enqueues the next.
+/// Links the appends of a writer that enqueues each append without waiting for the previous one.
 ///
-/// Once a ticket fails with a [transient](AppendError::is_transient) error, all appends of the chain that
-/// have no offsets yet fail with that error too. The writer can then retry them in order, in a new chain.
-/// Clones are the same chain.
+/// Once a ticket fails with a [transient](AppendError::is_transient) error, all appends of the
+/// chain that have no offsets yet fail with the same error. The writer can then retry the appends
+/// in order, in a new chain. Clones refer to the same chain.
 #[derive(Debug, Clone, Default)]
 pub struct AppendChain {
     failure: Arc<OnceLock<AppendError>>,
@@ -17,25 +17,25 @@ pub struct AppendChain {
 // === impl AppendChain ===
 
 impl AppendChain {
-    /// The error that broke the chain, if it is broken.
+    /// Returns the error that broke the chain, or `None` if the chain is intact.
     pub fn failure(&self) -> Option<AppendError> {
         self.failure.get().copied()
     }
 
-    /// Records that an append of the chain has failed. One that is rejected for good is not retried, so
-    /// it breaks nothing.
+    /// Records that an append of the chain has failed. A permanent rejection is not retried, and so
+    /// does not break the chain.
     pub fn fail(&self, error: AppendError) {
         if error.is_transient() {
             self.failure.get_or_init(|| error);
         }
     }
 
-    /// How many handles it has, this one included.
+    /// Returns the number of handles to the chain, including this one.
     pub fn handles(&self) -> usize {
         Arc::strong_count(&self.failure)
     }
 
-    /// Repairs a broken chain if this is its only handle, so that none of its appends is in flight.
+    /// Resets a broken chain if this is the only handle, which means that no append is in flight.
     pub fn reset_if_unshared(&mut self) {
         if self.failure().is_some()
             && let Some(failure) = Arc::get_mut(&mut self.failure)

@@ -1,7 +1,7 @@
-//! Changes of the chain of segments, as metadata has decided them: seal, drop, log start.
+//! Applies the metadata's changes to the chain of segments: seals, drops and a new log start.
 //!
-//! File work is done on the blocking pool while the shard holds the partition's appends back; the
-//! shard itself never waits for it.
+//! The file work runs on the blocking pool while the shard holds back the partition's appends. The
+//! shard itself never waits for the file work.
 
 use std::{
     io,
@@ -62,10 +62,11 @@ pub(super) async fn seal_begin(inner: &Inner) -> Result<SealInfo, PartitionError
     Ok(info)
 }
 
-/// The last segment as it is sealed, if it is not yet, and the one that follows it.
+/// One roll of the chain: the last segment in sealed form, and the next segment.
 #[derive(Clone, Copy)]
 pub(super) struct Step {
-    /// `None`: it ends where this log ends, and is here whole.
+    /// The last segment as sealed. `None` means that the segment is complete here and ends at the
+    /// log end.
     pub(super) sealed: Option<SegmentSpec>,
     pub(super) next: SegmentSpec,
 }
@@ -80,7 +81,7 @@ pub(super) async fn seal_commit(inner: &Inner, step: Step) -> Result<(), Partiti
     }
     let last = shared.chain.read().last().cloned();
     let active = last.filter(|last| last.end().is_none());
-    // What an earlier call sealed, before it was dropped, is not frozen any more.
+    // A segment that an earlier, dropped call has already sealed is no longer frozen.
     let frozen_id = admin.as_ref().map(|frozen| frozen.segment.id);
     let written = active.as_ref().filter(|active| active.held);
     if written.map(|active| active.id) != frozen_id {
@@ -90,7 +91,7 @@ pub(super) async fn seal_commit(inner: &Inner, step: Step) -> Result<(), Partiti
     let (end, held) = check_step(&step, active.as_deref(), shared.ends().log_end)?;
     let last_is_here = shared.chain.read().last().is_none_or(|last| last.held);
     let needs_producer_state = shared.needs_producer_state.load(Ordering::Acquire);
-    // The frozen segment stays with the caller until the next one is there.
+    // The frozen segment stays in `admin` until the next segment is installed.
     let frozen = admin.clone().filter(|frozen| held && frozen.bytes > 0);
     let job = NextJob {
         shared: shared.clone(),
@@ -101,7 +102,7 @@ pub(super) async fn seal_commit(inner: &Inner, step: Step) -> Result<(), Partiti
         saves_producer_state: frozen.is_none() && lacks_previous(shared),
         next: step.next,
     };
-    // Appends wait for both.
+    // Appends wait for both jobs, so the jobs run concurrently.
     let (fs, sealed) = (inner.tools.env.fs.clone(), shared.clone());
     let index = blocking(inner, move || match frozen {
         Some(frozen) => write_index(&*fs, &frozen, &sealed),
@@ -111,8 +112,8 @@ pub(super) async fn seal_commit(inner: &Inner, step: Step) -> Result<(), Partiti
     let (indexed, made) = tokio::join!(index, next);
     indexed?;
     let install = Box::new(Install { end, held, ..made? });
-    // The shard changes the chain and the writer together: dropping this call between the two
-    // must not leave one without the other.
+    // The shard changes the chain and the writer together, so dropping this call cannot leave only
+    // one of the two changed.
     inner
         .inbox
         .ask(shared, |reply| Control::Install(install, reply))
@@ -129,15 +130,15 @@ pub(super) async fn seal_commit(inner: &Inner, step: Step) -> Result<(), Partiti
     Ok(())
 }
 
-/// Whether the partition is tiered and no index file here has the producer state at the base of its
-/// last segment.
+/// Returns true if the partition is tiered and no local index file has the producer state at the
+/// base of the last segment.
 fn lacks_previous(shared: &Shared) -> bool {
     let chain = shared.chain.read();
     let previous = chain.iter().rev().nth(1);
     shared.is_tiered.load(Ordering::Acquire) && previous.is_none_or(|previous| !previous.held)
 }
 
-/// Holds the last segment, which was not to be had here, from its base on.
+/// Starts to store the last segment on this node, from the segment's base on.
 pub(super) async fn hold(inner: &Inner, id: SegmentId) -> Result<(), PartitionError> {
     let last = inner.shared.chain.read().last().cloned();
     let last = last.filter(|last| last.id == id && last.end().is_none());
@@ -148,7 +149,7 @@ pub(super) async fn hold(inner: &Inner, id: SegmentId) -> Result<(), PartitionEr
     if last.held {
         return Ok(());
     }
-    // It ends empty, without a trace, and begins again.
+    // The segment is sealed as empty, which leaves no trace, and is opened again as held.
     let mut sealed = last.spec();
     sealed.end = Some(sealed.base);
     let mut next = last.spec();
@@ -157,7 +158,8 @@ pub(super) async fn hold(inner: &Inner, id: SegmentId) -> Result<(), PartitionEr
     seal_commit(inner, Step { sealed, next }).await
 }
 
-/// Where the last segment ends and whether all of it is here, if the step can be made.
+/// Validates a step. Returns the end of the last segment, and whether that segment is complete on
+/// this node.
 fn check_step(
     step: &Step,
     active: Option<&Segment>,
@@ -167,12 +169,12 @@ fn check_step(
     let rejected = PartitionError::NotNext { end: log_end };
     let (end, held) = match (&step.sealed, active) {
         (None, _) => (log_end, true),
-        // It was sealed before.
+        // The last segment is already sealed.
         (Some(sealed), None) => (sealed.end.unwrap_or(next.base), true),
         (Some(sealed), Some(active)) => {
             let end = sealed.end.ok_or(rejected)?;
             let whole = sealed.held && active.held;
-            // Who has more must be cut first.
+            // A log that is longer than the sealed end must be truncated first.
             let fits = if whole {
                 end == log_end
             } else {
@@ -184,7 +186,7 @@ fn check_step(
             (end, whole)
         }
     };
-    // An unclean recovery leaves a hole, and metadata tells of it.
+    // An unclean recovery leaves a gap in the offsets, which the metadata records.
     let follows = match step.sealed {
         None => next.base == end,
         Some(_) => next.base >= end,
@@ -195,7 +197,8 @@ fn check_step(
     Ok((end, held))
 }
 
-/// An empty file is nobody's loss; one that stays is removed when the log start passes it.
+/// Deletes the files of an empty segment. A failure loses nothing, and the files are then removed
+/// when the log start passes the segment.
 async fn remove_empty(inner: &Inner, segment: Arc<Segment>) {
     let files = inner.tools.files.clone();
     let _ = blocking(inner, move || {
@@ -206,8 +209,8 @@ async fn remove_empty(inner: &Inner, segment: Arc<Segment>) {
     .await;
 }
 
-/// Writes the index file of a segment that is being sealed, with what is remembered at its end: nothing is
-/// appended meanwhile.
+/// Writes the index file of a segment that is being sealed. Nothing is appended meanwhile, so the
+/// current producer state is the state at the segment's end.
 fn write_index(fs: &dyn Fs, frozen: &Frozen, shared: &Shared) -> io::Result<()> {
     let bytes = frozen.index_file(&shared.dedupe.lock());
     let bytes = bytes.ok_or(io::ErrorKind::InvalidInput)?;
@@ -216,16 +219,17 @@ fn write_index(fs: &dyn Fs, frozen: &Frozen, shared: &Shared) -> io::Result<()> 
     delete_file(fs, &frozen.segment.path.with_extension(paths::SNAPSHOT))
 }
 
-/// Makes the segment that comes next.
+/// The blocking job that creates the next segment.
 struct NextJob {
     shared: Arc<Shared>,
     tools: Tools,
     pool: ShardPool,
-    /// The next segment is the last one, which was not held.
+    /// True if the next segment is the last segment again, which was not held before.
     begins_again: bool,
-    /// The producer state up to the next segment is complete here.
+    /// True if this node has the complete producer state up to the next segment.
     has_producer_state: bool,
-    /// It goes to [`base_state`] too: the last segment is empty, and leaves no index file.
+    /// True if the producer state also goes to [`base_state`], because the last segment is empty
+    /// and leaves no index file.
     saves_producer_state: bool,
     next: SegmentSpec,
 }
@@ -233,7 +237,8 @@ struct NextJob {
 // === impl NextJob ===
 
 impl NextJob {
-    /// Makes it with what is remembered at its base. May be repeated after an error.
+    /// Creates the segment, with the producer state at the segment's base. May be retried after an
+    /// error.
     fn run(self) -> io::Result<Install> {
         let fs = &*self.tools.env.fs;
         let producer_state = Arc::new(self.shared.dedupe.lock().clone());
@@ -264,11 +269,12 @@ impl NextJob {
         let wall_ms = self.tools.env.wall_ms();
         let dir = &self.shared.dir;
         if self.begins_again {
-            // What an earlier life has left of it counts for nobody.
+            // Files that an earlier incarnation left of this segment are void.
             let batches = paths::segment(dir, self.next.base, self.next.id);
             delete_segments(fs, dir, &[batches])?;
         }
-        // A start would take the point for all there is to remember, and not ask others.
+        // Incomplete state is not saved: a start would trust the recovery point and not ask other
+        // replicas.
         if self.has_producer_state {
             put_base_point(fs, dir, &self.next, (interval, wall_ms), producer_state)?;
             if self.saves_producer_state {
@@ -276,7 +282,7 @@ impl NextJob {
                 base_state::save(fs, dir, &point)?;
             }
         }
-        // Syncs the directory.
+        // `create_active` also syncs the directory.
         create_active(
             (fs, &self.pool),
             &self.shared.name,
@@ -307,7 +313,7 @@ pub(super) async fn drop_segments(
             return Err(PartitionError::CannotDrop(segment.id));
         }
     }
-    // First the start, so that no reader finds a hole.
+    // Raise the log start first, so that no reader finds a hole.
     raise_log_start(shared, log_start)?;
     shared
         .chain
@@ -316,8 +322,8 @@ pub(super) async fn drop_segments(
     delete_files(inner, dropped).await
 }
 
-/// Removes the files of segments that are not in the chain any more: at once, or by and by, if they
-/// are to stay for those who read them.
+/// Deletes the files of segments that have left the chain: at once, or after the partition's delete
+/// delay, so that readers can finish.
 pub(super) async fn delete_files(
     inner: &Inner,
     gone: Vec<Arc<Segment>>,
@@ -337,14 +343,15 @@ pub(super) async fn delete_files(
     let (partition, dir) = (inner.shared.name.clone(), inner.shared.dir.clone());
     inner.tools.env.spawn("log-delete", async move {
         tools.env.sleep(delay).await;
-        // Logged; what stays goes when the partition is opened.
+        // A failure is logged, and the remaining files are removed when the partition is opened.
         let _ = blocking_in(&tools, &partition, &dir, delete).await;
     });
     Ok(())
 }
 
-/// The work of removing the files of segments. If the partition is removed before it runs they have gone with
-/// it, and what has their names belongs to a later opening.
+/// Returns a blocking job that deletes the files of segments. If the partition is removed first,
+/// the job deletes nothing: the files are already gone, and files with the same names belong to a
+/// later opening.
 pub(super) fn deletion(
     inner: &Inner,
     gone: Vec<Arc<Segment>>,
@@ -355,7 +362,7 @@ pub(super) fn deletion(
         let _deleting = shared.deleting.lock();
         if shared.status() != Status::Removed {
             files.delete(&shared.dir, &gone)?;
-            // The checkpoint may have lacked the space that is free now.
+            // An earlier checkpoint write may have lacked the space that is now free.
             checkpoint.write_if_left(&*files.fs);
             return Ok(());
         }

@@ -1,11 +1,11 @@
-//! Sealed segments that others copy, and what becomes of copies here.
+//! Serves sealed segments to other replicas, and adds and removes the copies on this node.
 //!
-//! Whoever copies a segment asks first for its **facts**: length, digests of all chunks, and what the
-//! partition remembers of producers at its end. They are checked against the digest that metadata has;
-//! every chunk is checked against them when it comes, and so is what is here already, so that a copy
-//! that was interrupted, a log that was short, or a file with one spoilt chunk costs only what is
-//! missing. Facts have the form of an index file without entries: one format, with a version and a
-//! checksum.
+//! A copying replica first asks for the segment's **facts**: the length, the digests of all chunks,
+//! and the producer state at the segment's end. The facts are checked against the digest in the
+//! metadata. Every received chunk, and every chunk that is already on disk, is checked against the
+//! facts. So after an interrupted copy, a short log or one corrupt chunk, only the missing chunks
+//! are transferred. Facts are encoded as an index file without entries, which provides a version
+//! and a checksum.
 
 use std::{io, sync::Arc};
 
@@ -32,16 +32,16 @@ use crate::{
     },
 };
 
-/// Bytes of one read of [`Partition::verify_copy`].
+/// The size of one read of [`Partition::verify_copy`].
 const VERIFY_BYTES: usize = 4 << 20;
 
 impl Partition {
-    /// What whoever copies sealed segment `id` must know of it, for [`Partition::begin_copy`] of
-    /// another replica.
+    /// Returns the facts of sealed segment `id`, which another replica passes to
+    /// [`Partition::begin_copy`].
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if it is not to be had here; [`ReadError::Damaged`] if its index file
-    /// is not.
+    /// [`ReadError::NotHeld`] if the segment is not stored here. [`ReadError::Damaged`] if the
+    /// index file is missing or corrupt.
     pub async fn copy_facts(&self, id: SegmentId) -> Result<Bytes, ReadError> {
         let segment = held(&self.inner.shared, id)?;
         let tools = &self.inner.tools;
@@ -60,10 +60,12 @@ impl Partition {
         .await
     }
 
-    /// A chunk of sealed segment `id`, by its number: as it lies there, checked by whoever copies it.
+    /// Reads chunk `number` of sealed segment `id` as stored. The copying replica verifies the
+    /// chunk.
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if it is not to be had here; [`ReadError::Damaged`] if it ends before.
+    /// [`ReadError::NotHeld`] if the segment is not stored here. [`ReadError::Damaged`] if the file
+    /// ends before the chunk does.
     pub async fn read_chunk(&self, id: SegmentId, number: u32) -> Result<Bytes, ReadError> {
         let (shared, tools) = (&self.inner.shared, &self.inner.tools);
         let segment = held(shared, id)?;
@@ -81,7 +83,8 @@ impl Partition {
     /// is repaired from parity, or else listed in [`crate::Log::damages`].
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if it is not held here; [`ReadError::Damaged`]; [`ReadError::Io`].
+    /// [`ReadError::NotHeld`] if the segment is not stored here; [`ReadError::Damaged`];
+    /// [`ReadError::Io`].
     pub async fn verify_copy(&self, id: SegmentId) -> Result<(), ReadError> {
         let (shared, tools) = (&self.inner.shared, &self.inner.tools);
         let segment = held(shared, id)?;
@@ -99,9 +102,12 @@ impl Partition {
             }
             read.from = chunk.next;
         }
-        // An open file can be read after it was deleted.
+        // An open file stays readable after deletion, so check that the file still exists.
         let (fs, path) = (tools.env.fs.clone(), segment.path.clone());
-        let exists = move || fs.exists(&path).map_err(|it| ReadError::Io(it.kind()));
+        let exists = move || {
+            fs.exists(&path)
+                .map_err(|error| ReadError::Io(error.kind()))
+        };
         let exists = reader::blocking(tools, exists).await?;
         held(shared, id)?;
         if !exists {
@@ -111,16 +117,17 @@ impl Partition {
         Ok(())
     }
 
-    /// Looks whether all of sealed segment `id`, which is not held, is here all the same: the file of
-    /// a log that was not short, or of an earlier life that proved nothing. `bytes` and `digest` are
-    /// what metadata has. `None` if it is not; otherwise [`Partition::add_copy`] takes it.
+    /// Checks whether sealed segment `id`, which is not held, is nevertheless complete on disk. The
+    /// file may be from a log that was not short, or from an incarnation that could not prove its
+    /// data. `bytes` and `digest` come from the metadata. Returns a copy for
+    /// [`Partition::add_copy`], or `None` if the file is not the complete segment.
     ///
-    /// For a segment that nobody else has: [`Partition::begin_copy`] finds the same, and its facts
-    /// tell what is remembered at the end. Here that is told by an index file of an earlier life, else
-    /// by the batches of those segments that are held.
+    /// This is for a segment that no other replica has. [`Partition::begin_copy`] finds the same
+    /// file, and gets the producer state from the facts. Here the state comes from an earlier
+    /// incarnation's index file, or else from the batches of the held segments.
     ///
     /// # Errors
-    /// [`PartitionError::CannotCopy`] if it is held, active, or not of the chain;
+    /// [`PartitionError::CannotCopy`] if the segment is held, active or not in the chain;
     /// [`PartitionError::Removed`]; [`PartitionError::Io`].
     pub async fn check_copy(
         &self,
@@ -136,14 +143,13 @@ impl Partition {
         .await
     }
 
-    /// Begins a copy of sealed segment `id`, which is not held here, or goes on with one. `facts` are
-    /// what [`Partition::copy_facts`] of another replica has given, and `digest` is what metadata
-    /// has.
+    /// Begins or resumes a copy of sealed segment `id`, which is not held here. `facts` come from
+    /// another replica's [`Partition::copy_facts`], and `digest` from the metadata.
     ///
     /// # Errors
-    /// [`PartitionError::BadCopy`] if the facts are damaged, too long, or of another segment or
-    /// digest; [`PartitionError::CannotCopy`] if it is held, active, or not of the chain;
-    /// [`PartitionError::Removed`]; [`PartitionError::Io`], also if there is not room enough on the disk.
+    /// [`PartitionError::BadCopy`] if the facts are corrupt, too long, or for another segment or
+    /// digest; [`PartitionError::CannotCopy`] if the segment is held, active or not in the chain;
+    /// [`PartitionError::Removed`]; [`PartitionError::Io`], also if the disk has too little space.
     pub async fn begin_copy(
         &self,
         id: SegmentId,
@@ -155,22 +161,22 @@ impl Partition {
         begin(&self.inner, find, (digest, facts), reserve_bytes).await
     }
 
-    /// Takes a whole copy: its batches are checked, it is made durable under its name, and its records
-    /// are to be had here from then on.
+    /// Adds a complete copy to the chain. The batches are verified, the file becomes durable under
+    /// the segment's name, and the records are then served from this node.
     ///
     /// # Errors
-    /// [`PartitionError::BadCopy`] if chunks are missing, or it is not what its segment must be: the
-    /// file is removed then; [`PartitionError::CannotCopy`] if the segment was dropped meanwhile;
+    /// [`PartitionError::BadCopy`] if chunks are missing or verification fails, in which case the
+    /// file is deleted; [`PartitionError::CannotCopy`] if the segment was dropped meanwhile;
     /// [`PartitionError::Removed`]; [`PartitionError::Io`].
     pub async fn add_copy(&self, copy: SegmentCopy) -> Result<(), PartitionError> {
         self.put_in_chain(copy, false).await
     }
 
-    /// As [`Partition::begin_copy`], of a sealed segment that is held here and corrupt. The copy is
-    /// made beside its file, which is read until [`Partition::finish_rebuild`].
+    /// Like [`Partition::begin_copy`], for a sealed segment that is held here and corrupt. The copy
+    /// is written beside the corrupt file, which serves reads until [`Partition::finish_rebuild`].
     ///
     /// # Errors
-    /// As [`Partition::begin_copy`]; [`PartitionError::CannotCopy`] if it is not held.
+    /// As [`Partition::begin_copy`]; [`PartitionError::CannotCopy`] if the segment is not held.
     pub async fn begin_rebuild(
         &self,
         id: SegmentId,
@@ -182,7 +188,7 @@ impl Partition {
         begin(&self.inner, find, (digest, facts), reserve_bytes).await
     }
 
-    /// As [`Partition::add_copy`], in place of the corrupt file.
+    /// Like [`Partition::add_copy`], but replaces the corrupt file.
     ///
     /// # Errors
     /// As [`Partition::add_copy`]: the corrupt file stays.
@@ -208,18 +214,19 @@ impl Partition {
             .unwrap_or(Err(PartitionError::Closed))
     }
 
-    /// Gives up sealed segment `id`, whose file is not what it must be: its records answer
-    /// [`ReadError::NotHeld`] from here on. The file stays for [`Partition::begin_copy`]. One that is
-    /// not held is left as it is.
+    /// Marks sealed segment `id` as not held, because the segment's file is corrupt. Reads of the
+    /// segment then fail with [`ReadError::NotHeld`]. The file is kept for
+    /// [`Partition::begin_copy`]. Does nothing if the segment is not held.
     ///
     /// # Errors
-    /// [`PartitionError::CannotCopy`] if it is active, or not of the chain.
+    /// [`PartitionError::CannotCopy`] if the segment is active or not in the chain.
     pub async fn remove_copy(&self, id: SegmentId) -> Result<(), PartitionError> {
         let _admin = self.inner.admin.lock().await;
         self.give_up(id).await.map(drop)
     }
 
-    /// As [`Partition::remove_copy`], and deletes the files: other brokers have enough copies.
+    /// Like [`Partition::remove_copy`], but also deletes the files, because other brokers have
+    /// enough copies.
     ///
     /// # Errors
     /// As [`Partition::remove_copy`]; [`PartitionError::Io`].
@@ -229,7 +236,7 @@ impl Partition {
         chain::blocking(&self.inner, chain::deletion(&self.inner, gone)).await
     }
 
-    /// Marks a sealed segment as not held; returns it if it was.
+    /// Marks a sealed segment as not held. Returns the old segment if that was held.
     async fn give_up(&self, id: SegmentId) -> Result<Option<Arc<Segment>>, PartitionError> {
         let shared = &self.inner.shared;
         let rejected = PartitionError::CannotCopy(id);
@@ -250,7 +257,8 @@ impl Partition {
         let tools = &self.inner.tools;
         tools.files.evict(&removed);
         tools.damages.clear(shared.id, &removed);
-        // Who is replacing its index file ends before another file comes in its place.
+        // Wait for a running replacement of the index file to end before another file takes the
+        // name.
         let names = move || {
             drop(removed.names.lock());
             removed
@@ -258,8 +266,8 @@ impl Partition {
         Ok(tools.env.blocking("log-copy", names).await)
     }
 
-    /// Tells the highest timestamp of a sealed segment that is not held here, as metadata has it:
-    /// look-ups by time pass over it if it is too old. Of one that is held nothing changes.
+    /// Sets the highest timestamp of a sealed segment that is not held here, from the metadata, so
+    /// that timestamp lookups can skip the segment. Does nothing for a held segment.
     pub fn tell_max_timestamp(&self, id: SegmentId, max_timestamp: TimestampMs) {
         let chain = self.inner.shared.chain.read();
         let segment = chain.iter().find(|segment| segment.id == id);
@@ -284,7 +292,7 @@ async fn read_chunk(tools: &Tools, segment: Arc<Segment>, number: u32) -> Result
     .await
 }
 
-/// Begins a copy of the segment that `find` finds, if that leaves `reserve_bytes` free.
+/// Begins a copy of the segment that `find` returns, if the copy leaves `reserve_bytes` free.
 pub(super) async fn begin(
     inner: &Inner,
     find: impl FnOnce(&Shared) -> Result<Arc<Segment>, PartitionError>,
@@ -292,7 +300,7 @@ pub(super) async fn begin(
     reserve_bytes: u64,
 ) -> Result<SegmentCopy, PartitionError> {
     let opened = {
-        // A segment that is dropped meanwhile must not leave a file.
+        // The lock keeps a concurrent drop of the segment from leaving a file behind.
         let _admin = inner.admin.lock().await;
         let segment = find(&inner.shared)?;
         let (tools, id) = (inner.tools.clone(), segment.id);
@@ -305,8 +313,8 @@ pub(super) async fn begin(
     chain::blocking(inner, move || opened.look_at_what_is_there()).await
 }
 
-/// Makes a whole copy durable under its name, if `may_come` still, and has `place` put it where it
-/// belongs.
+/// Verifies a complete copy and makes the copy durable under the segment's name, if `may_come`
+/// still allows that. `place` then installs the segment.
 pub(super) async fn add(
     inner: &Inner,
     copy: SegmentCopy,
@@ -323,7 +331,7 @@ pub(super) async fn add(
     let tools = inner.tools.clone();
     let corrupt = inner.shared.segment(id).filter(|segment| segment.held);
     let name = move || {
-        // Nobody replaces the index file of the corrupt segment from here on.
+        // The lock keeps the corrupt segment's index file from being replaced.
         let _names = corrupt.as_ref().map(|corrupt| corrupt.names.lock());
         let segment = checked.name(&tools)?;
         if let Some(corrupt) = &corrupt {
@@ -337,7 +345,7 @@ pub(super) async fn add(
     Ok(())
 }
 
-/// The sealed segment, if it is held here; also a compacted one that is not in the chain yet.
+/// Returns the sealed segment if held here. Also finds a replacement that is not in the chain yet.
 pub(super) fn held(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, ReadError> {
     if let Some(waiting) = shared.replacement(id) {
         return Ok(waiting);
@@ -349,14 +357,14 @@ pub(super) fn held(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, ReadE
     sealed.ok_or(ReadError::NotHeld { segment: id, end })
 }
 
-/// The sealed segment, if it is not held here.
+/// Returns the sealed segment if not held here.
 pub(super) fn lacking(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, PartitionError> {
     sealed(shared, id, false)
 }
 
-/// The sealed segment, if whether it is held here is as `is_held` says.
+/// Returns the sealed segment whose `held` flag equals `is_held`.
 fn sealed(shared: &Shared, id: SegmentId, is_held: bool) -> Result<Arc<Segment>, PartitionError> {
-    // Its directory is gone, or that of a later opening.
+    // The directory of a removed partition is gone, or belongs to a later opening.
     if shared.status() == Status::Removed {
         return Err(PartitionError::Removed);
     }
@@ -374,7 +382,7 @@ pub(super) fn damaged(segment: &Segment) -> ReadError {
     }
 }
 
-/// The facts that the index file of a segment tells, if it is a good one.
+/// Extracts the facts from a segment's index file. Returns `None` if the file is invalid.
 fn facts(spec: &SegmentSpec, index_file: &[u8], interval: u32) -> Option<Bytes> {
     let contents = index_file::decode(index_file, interval, i64::MAX).ok()?;
     let header = &contents.header;

@@ -1,11 +1,11 @@
-//! A sealed segment on its way here.
+//! Receives the copy of a sealed segment.
 //!
 //! ```text
 //! <name>.log.copy   chunk by chunk, each checked -> all batches checked -> fsync
 //!                   -> .idx (atomically) -> rename to <name>.log -> fsync of the directory -> in the chain
 //! ```
-//! A crash leaves the file that was begun, which the next copy goes on with, or a whole file that
-//! nobody has been told of, which the next look finds ([`super::Partition::check_copy`]).
+//! A crash leaves either a partial file, which the next copy resumes, or a complete file that was
+//! never reported, which [`super::Partition::check_copy`] finds.
 
 use std::{
     collections::BTreeSet,
@@ -41,38 +41,39 @@ use crate::{
     },
 };
 
-/// The longest facts that are taken: what is remembered, and the digests of as many chunks as the
-/// longest segment has.
+/// The largest accepted facts: the producer state, plus the chunk digests of the largest segment.
 const FACTS_BYTES_MAX: usize =
     PRODUCER_STATE_BYTES_MAX + (SEGMENT_BYTES_MAX / CHUNK_BYTES + 1) as usize * size_of::<u128>();
 
-/// After so many bytes what was copied is synced, so that the last sync is short.
+/// The bytes copied between syncs, which keep the final sync short.
 const SYNC_BYTES: u64 = 32 << 20;
 
-/// A copy of a sealed segment that is being made. Dropped, what it has so far stays on the disk.
+/// A copy of a sealed segment in progress. When dropped, the chunks copied so far stay on disk.
 pub struct SegmentCopy {
     tools: Tools,
-    /// The name of its partition, for messages.
+    /// The partition's name, for log messages.
     partition: PartitionName,
     spec: SegmentSpec,
-    /// The name that the segment will have, in the directory of its partition.
+    /// The segment's final path in the partition's directory.
     path: PathBuf,
-    /// The name that the file has.
+    /// The file's current path.
     named: PathBuf,
     file: Arc<dyn File>,
     bytes: u64,
     chunks: Vec<u128>,
-    /// The producer state at the end of the segment, if a source has sent it.
+    /// The producer state at the end of the segment. `None` unless the facts or a local index file
+    /// supplied the state.
     producer_state: Option<ProducerState>,
     created_wall_ms: i64,
     missing: BTreeSet<u32>,
     unsynced: u64,
-    /// The first bytes of the file that were found here, without an index file to prove that they were
-    /// synced. A failed sync may have left them only in the page cache, so they are written again.
+    /// The length of the file's prefix that was found on disk without an index file to prove a
+    /// sync. A failed sync may have left these bytes only in the page cache, so the prefix is
+    /// written again.
     doubtful_bytes: u64,
 }
 
-/// A copy whose every batch was checked, on stable storage under the name of a copy.
+/// A copy with all batches verified, which is durable but not yet renamed.
 pub(super) struct Checked {
     copy: SegmentCopy,
     scan: Scan,
@@ -82,32 +83,32 @@ pub(super) struct Checked {
 // === impl SegmentCopy ===
 
 impl SegmentCopy {
-    /// Of which segment.
+    /// Returns the id of the segment that is being copied.
     pub fn id(&self) -> SegmentId {
         self.spec.id
     }
 
-    /// The length of the segment in bytes.
+    /// Returns the length of the segment in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The numbers of the chunks that are not here yet, in order.
+    /// Returns the numbers of the chunks that are still missing, in order.
     pub fn missing(&self) -> impl Iterator<Item = u32> + use<'_> {
         self.missing.iter().copied()
     }
 
-    /// Bytes of a chunk.
+    /// Returns the size of chunk `number`.
     pub fn chunk_bytes(&self, number: u32) -> u64 {
         let range = chunk_range(u64::from(number), self.bytes);
         range.end - range.start
     }
 
-    /// Writes a chunk that is missing.
+    /// Writes a missing chunk. Does nothing if the chunk is not missing.
     ///
     /// # Errors
-    /// [`PartitionError::BadCopy`] if it is not that chunk: nothing was written.
-    /// [`PartitionError::Io`]: this copy is of no use any more.
+    /// [`PartitionError::BadCopy`], with nothing written, if the bytes do not match the chunk's
+    /// length and digest. After [`PartitionError::Io`] this copy is unusable.
     pub async fn put(&mut self, number: u32, bytes: Bytes) -> Result<(), PartitionError> {
         if !self.missing.contains(&number) {
             return Ok(());
@@ -163,8 +164,8 @@ impl SegmentCopy {
         self.put(number, merged.into()).await
     }
 
-    /// Opens the file of a copy of `segment`, which must leave `reserve_bytes` free; `None` if the facts are
-    /// not its facts. Blocks.
+    /// Opens the file for a copy of `segment`. The copy must leave `reserve_bytes` free. Returns
+    /// `None` if the facts do not match the segment. Blocks.
     pub(super) fn open(
         tools: &Tools,
         segment: Arc<Segment>,
@@ -211,7 +212,7 @@ impl SegmentCopy {
         }))
     }
 
-    /// Finds out which chunks need not be copied. Blocks.
+    /// Finds the chunks that are already on disk and need not be copied. Blocks.
     pub(super) fn look_at_what_is_there(mut self) -> io::Result<Self> {
         let there = self.file.len()?;
         if there > 0 && own_index(&self.tools, &self.path, &self.spec).is_none() {
@@ -231,7 +232,7 @@ impl SegmentCopy {
         Ok(self)
     }
 
-    /// A copy with nothing missing, if the file that is here is the segment. Blocks.
+    /// Returns a complete copy if the file on disk holds the whole segment. Blocks.
     pub(super) fn of_own_file(
         tools: &Tools,
         (options, shared): (&RecoverOptions, &Shared),
@@ -281,14 +282,15 @@ impl SegmentCopy {
             missing: BTreeSet::new(),
             unsynced: 0,
         };
-        // Without a digest only the batches can tell. A file that fails stays: it may be the last copy.
+        // Without a digest, only the batches can verify the file. A file that fails is kept, since
+        // the file may be the last copy.
         match digest {
             Some(_) => Ok(Some(whole)),
             None => Ok(whole.verify(options, shared)?.map(|checked| checked.copy)),
         }
     }
 
-    /// As [`SegmentCopy::verify`], but removes a file that is not the segment. Blocks.
+    /// Like [`SegmentCopy::verify`], but deletes a file that fails verification. Blocks.
     pub(super) fn check(
         self,
         options: &RecoverOptions,
@@ -302,7 +304,8 @@ impl SegmentCopy {
         Ok(checked)
     }
 
-    /// Checks every batch, and syncs the file. `None` if it is not the segment. Blocks.
+    /// Verifies every batch and syncs the file. Returns `None` if the file is not the segment.
+    /// Blocks.
     fn verify(mut self, options: &RecoverOptions, shared: &Shared) -> io::Result<Option<Checked>> {
         let scan_options = ScanOptions {
             rule: BatchRule::of(&self.spec),
@@ -314,7 +317,7 @@ impl SegmentCopy {
         let begin = Scan::new(self.spec.base, options.index_interval);
         let (scan, dedupe) = match self.producer_state.take() {
             Some(received) => {
-                // What the batches would tell is in it already.
+                // The received state already reflects these batches.
                 let mut replayed = ProducerState::new(options.expiry_ms);
                 let scan = scan(&*self.file, &scan_options, begin, &mut replayed)?;
                 (scan, received)
@@ -351,7 +354,7 @@ impl SegmentCopy {
         }))
     }
 
-    /// The segments before it.
+    /// Returns the segments that precede this segment in the chain.
     fn before(&self, shared: &Shared) -> Vec<SegmentSpec> {
         let chain = shared.chain.read();
         let before = chain.iter().filter(|s| s.base < self.spec.base);
@@ -372,7 +375,7 @@ impl std::fmt::Debug for SegmentCopy {
 // === impl Checked ===
 
 impl Checked {
-    /// Gives the segment its name and its index file, durably. Blocks.
+    /// Durably writes the index file and gives the segment file its final name. Blocks.
     pub(super) fn name(self, tools: &Tools) -> io::Result<Segment> {
         let Self { copy, scan, dedupe } = self;
         let fs = &*tools.env.fs;
@@ -391,7 +394,8 @@ impl Checked {
             digest: digest_of_chunks(&copy.chunks),
         };
         let index_file = index_file::encode(&header, &copy.chunks, &scan.index, &dedupe);
-        // First: batches of a compacted segment do not tell alone that none is missing.
+        // The index file comes first, because the batches of a compacted segment alone cannot show
+        // that none is missing.
         fs.write_atomic(&copy.path.with_extension(paths::INDEX), &index_file)?;
         delete_file(fs, &copy.path.with_extension(paths::SNAPSHOT))?;
         let dir = copy.path.parent().unwrap_or(&copy.path);
@@ -419,7 +423,7 @@ pub(super) fn copy_path(path: &std::path::Path) -> PathBuf {
     path.with_added_extension(paths::COPY)
 }
 
-/// Removes a copy that is of no use, and the index file that an earlier life may have left of it.
+/// Deletes an unusable copy, and any index file that an earlier incarnation left of the copy.
 fn discard(fs: &dyn Fs, named: &std::path::Path) -> io::Result<()> {
     let is_copy = named.extension().is_some_and(|e| e == paths::COPY);
     let path = if is_copy {
@@ -434,11 +438,12 @@ fn discard(fs: &dyn Fs, named: &std::path::Path) -> io::Result<()> {
     delete_segments(fs, dir, std::slice::from_ref(&path))
 }
 
-/// Syncs a copy. After a failure the file stays, since it may be the last copy, unless it was made beside
-/// the segment's own. Without an index file, the next attempt checks it and writes it again.
+/// Syncs a copy. After a failure the file is kept, since the file may be the last copy, unless the
+/// segment's own file also exists. Without an index file, the next attempt verifies and rewrites
+/// the file.
 fn sync(fs: &dyn Fs, file: &dyn File, named: &std::path::Path) -> io::Result<()> {
     file.sync_all().inspect_err(|_| {
-        // Chunks are put only into a file with the name of a copy.
+        // Chunks are written only to a file with the `.copy` extension.
         if named.extension().is_some_and(|e| e == paths::COPY) {
             let path = named.with_extension("");
             let _ = match fs.exists(&path) {
@@ -474,7 +479,7 @@ fn is_of(header: &Header, spec: &SegmentSpec) -> bool {
         && header.compacted_from == spec.compacted_from
 }
 
-/// The index file that was here before, if it is a good one of this segment.
+/// Reads the existing index file, if that file is valid and belongs to this segment.
 fn own_index(tools: &Tools, path: &std::path::Path, spec: &SegmentSpec) -> Option<Contents> {
     let path = path.with_extension(paths::INDEX);
     let bytes = tools.env.fs.read(&path, index_file::INDEX_FILE_BYTES_MAX);
@@ -483,7 +488,7 @@ fn own_index(tools: &Tools, path: &std::path::Path, spec: &SegmentSpec) -> Optio
     is_of(&contents.header, spec).then_some(contents)
 }
 
-/// The digests of the chunks of the first `bytes` bytes of a file that has as many.
+/// Returns the chunk digests of a file's first `bytes` bytes. The file must be at least that long.
 fn chunks_of(file: &dyn File, bytes: u64) -> io::Result<Vec<u128>> {
     file.read_once();
     let mut chunks = Vec::new();

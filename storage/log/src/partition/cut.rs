@@ -1,8 +1,8 @@
-//! Cutting the active segment to an end that was decided elsewhere (R33).
+//! Truncates the active segment to an end that was decided elsewhere (R33).
 //!
-//! A crash in between must leave either what was there or what is to be there, and after the cut
-//! nothing may bring back what was cut: not the journal, whose records still hold it, and no start
-//! may take its absence for damage. So, in this order, each step durable before the next:
+//! A crash must leave either the old or the new state. After the truncation, the journal must not
+//! bring back the removed records, and no start may mistake their absence for corruption. So the
+//! steps run in this order, each durable before the next:
 //!
 //! ```text
 //! freeze               all of the segment is synced in its own file: the journal has nothing new
@@ -11,7 +11,7 @@
 //! note in the journal  what older records hold above the cut does not count any more
 //! file                 is cut and synced
 //! ```
-//! Recovery points never reach above the committed end, so none is in the way.
+//! Recovery points never lie above the committed end, so no recovery point is affected.
 
 use std::{io, sync::Arc};
 
@@ -42,7 +42,7 @@ pub(super) async fn cut(inner: &Inner, end: Offset) -> Result<(), PartitionError
     if end > ends.log_end || end < ends.committed_end {
         return Err(PartitionError::CannotCut { end });
     }
-    // A seal that was begun had another end.
+    // A seal in progress is void, since the end changes.
     *admin = None;
     let frozen = inner.inbox.ask(shared, Control::Freeze).await??;
     let rebuilt = match prepare(inner, &frozen, end).await {
@@ -82,7 +82,7 @@ pub(super) async fn cut(inner: &Inner, end: Offset) -> Result<(), PartitionError
         .await?
 }
 
-/// Finds out what stays, and lowers the synced point to it. Changes nothing else.
+/// Rebuilds the state up to `end`, and lowers the synced point to `end`. Changes nothing else.
 async fn prepare(inner: &Inner, frozen: &Frozen, end: Offset) -> Result<Rebuilt, PartitionError> {
     let (shared, tools) = (inner.shared.clone(), inner.tools.clone());
     let options = recover_options(inner);
@@ -108,7 +108,7 @@ async fn prepare(inner: &Inner, frozen: &Frozen, end: Offset) -> Result<Rebuilt,
     .ok_or(PartitionError::CannotCut { end })
 }
 
-/// What recovery is to know to look at files of an open partition.
+/// Returns the options with which recovery code inspects the files of an open partition.
 pub(super) fn recover_options(inner: &Inner) -> RecoverOptions {
     let tools = &inner.tools;
     RecoverOptions {

@@ -1,5 +1,5 @@
-//! What a segment holds up to an offset near its end, told without reading it again: replicas compare
-//! it before they agree on the end (R26).
+//! Computes a segment's digest up to an offset near the end, without rereading the segment.
+//! Replicas compare these digests before agreeing on the end (R26).
 
 use std::io;
 
@@ -19,10 +19,10 @@ use crate::{
 };
 
 impl Partition {
-    /// What segment `id` holds up to `end`: [`SealInfo`] as if it had been sealed there. `None` if the
-    /// segment is not held, or no batch of it ends there. Nothing is synced for it.
+    /// Returns the [`SealInfo`] that segment `id` would have if sealed at `end`. Returns `None` if
+    /// the segment is not held, or no batch ends at `end`. Syncs nothing.
     ///
-    /// The segment may go on growing meanwhile; it must not be cut.
+    /// The segment may keep growing meanwhile, but must not be truncated.
     ///
     /// # Errors
     /// [`PartitionError`].
@@ -89,7 +89,8 @@ fn up_to(frozen: Frozen, end: Offset) -> io::Result<Option<SealInfo>> {
     }))
 }
 
-/// Where the batch ends that ends at `end`, and the highest timestamp up to there.
+/// Returns the byte position at which offset `end` begins, and the highest timestamp before that
+/// position. Returns `None` if no batch ends at `end`.
 fn place_of(frozen: &Frozen, end: Offset) -> io::Result<Option<(u64, TimestampMs)>> {
     let segment: &Segment = &frozen.segment;
     let (mut position, mut next, mut highest) = {

@@ -1,4 +1,4 @@
-//! Sizes of ranges of offsets, without touching a file.
+//! Estimates the size of offset ranges without reading a file.
 
 use mainstem_record::Offset;
 
@@ -6,8 +6,9 @@ use super::Partition;
 use crate::segment::Segment;
 
 impl Partition {
-    /// About how many bytes of batches lie between two offsets (`end` is exclusive): by the index
-    /// where it is in memory, by proportion in sealed segments. Above 0 whenever `from < end`.
+    /// Estimates the bytes of batches from `from` to `end` (exclusive). Uses the index where that
+    /// is in memory, and a proportion of the size in sealed segments. The result is above 0
+    /// whenever `from < end`.
     pub fn estimate_bytes(&self, from: Offset, end: Offset) -> u64 {
         if from >= end {
             return 0;
@@ -25,7 +26,7 @@ impl Partition {
         bytes.max(1)
     }
 
-    /// How many segments the chain has.
+    /// Returns the number of segments in the chain.
     pub fn segment_count(&self) -> usize {
         self.inner.shared.chain.read().len()
     }

@@ -1,4 +1,4 @@
-//! Exporting a sealed segment, to be stored outside the log and read without it.
+//! Exports a sealed segment, to be stored outside the log and read without the log.
 
 use std::{io, sync::Arc};
 
@@ -25,11 +25,10 @@ use crate::{
 
 /// A sealed segment that is being exported.
 pub struct Export {
-    /// What the log knows of it.
     pub info: SegmentInfo,
-    /// The bytes of its [`SegmentIndex`].
+    /// The encoded [`SegmentIndex`].
     pub index_bytes: Bytes,
-    /// The bytes of its [`crate::SegmentDictionary`], if it has one.
+    /// The encoded [`crate::SegmentDictionary`], if the segment has one.
     pub dictionary: Option<Bytes>,
     index: Arc<SegmentIndex>,
     partition: Partition,
@@ -40,9 +39,9 @@ impl Partition {
     /// Begins to export sealed segment `id`, which must end at or below the last stable offset.
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`]; [`ReadError::Damaged`] if its index file is corrupt and cannot be
-    /// rebuilt; [`ReadError::Io`] with `WouldBlock` while the outcome of a transaction in it is not
-    /// known here.
+    /// [`ReadError::NotHeld`]; [`ReadError::Damaged`] if the index file is corrupt and cannot be
+    /// rebuilt; [`ReadError::Io`] with `WouldBlock` while this node does not know the outcome of a
+    /// transaction in the segment.
     pub async fn export(&self, id: SegmentId) -> Result<Export, ReadError> {
         let segment = held(&self.inner.shared, id)?;
         let spanning: Arc<[_]> = self.spanning_aborted(&segment)?.into();
@@ -66,7 +65,7 @@ impl Partition {
         })
     }
 
-    /// The aborted transactions that overlap a segment and are not wholly inside it.
+    /// Returns the aborted transactions that overlap a segment and extend beyond the segment.
     fn spanning_aborted(&self, segment: &Segment) -> Result<Vec<AbortedTransaction>, ReadError> {
         let (base, end) = (segment.base, segment.end().unwrap_or(segment.base));
         let is_stable = end <= self.ends().stable_end && !self.needs_producer_state();
@@ -79,7 +78,8 @@ impl Partition {
         Ok(spanning.overlapping(base, end).collect())
     }
 
-    /// Reports damage for repair. A segment that was dropped meanwhile is not damaged.
+    /// Registers corruption for repair. A segment that was dropped meanwhile counts as not held
+    /// instead.
     fn export_failed(&self, segment: &Arc<Segment>, error: ReadError) -> ReadError {
         let shared = &self.inner.shared;
         if !shared.has_segment(segment.id) {
@@ -96,15 +96,16 @@ impl Partition {
 // === impl Export ===
 
 impl Export {
-    /// Its index.
+    /// Returns the segment's index.
     pub fn index(&self) -> &SegmentIndex {
         &self.index
     }
 
-    /// Reads a chunk of its batches and checks it against its digest, off the async workers.
+    /// Reads a chunk of the segment and verifies the chunk's digest, off the async workers.
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if it was dropped; [`ReadError::Damaged`]; [`ReadError::Io`].
+    /// [`ReadError::NotHeld`] if the segment was dropped; [`ReadError::Damaged`];
+    /// [`ReadError::Io`].
     pub async fn chunk(&self, number: u32) -> Result<Bytes, ReadError> {
         let checked = async {
             let bytes = self.partition.read_chunk(self.segment.id, number).await?;
@@ -120,7 +121,7 @@ impl Export {
     }
 }
 
-/// The exported index, parsed and as bytes, and the dictionary. Blocks.
+/// Returns the exported index, both parsed and encoded, and the dictionary. Blocks.
 fn read_index(
     fs: &dyn mainstem_env::Fs,
     segment: &Segment,
@@ -134,8 +135,9 @@ fn read_index(
     let exported = || {
         let mut contents = index_file::decode(&file, 1, i64::MAX).ok()?;
         contents.index.aborted.merge(spanning);
-        // A cluster of any feature level may restore a pack. Below level 4 a node takes a seekable
-        // dictionary for a corrupt one and scans, but it rejects this header and a larger dictionary.
+        // A cluster of any feature level may restore a pack. Below level 4, a node treats a
+        // seekable dictionary as corrupt and scans instead, but rejects this header value and a
+        // larger dictionary.
         if contents.header.labelled == Labelled::Seekable {
             contents.header.labelled = Labelled::Yes;
         }

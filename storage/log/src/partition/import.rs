@@ -1,4 +1,4 @@
-//! Taking a sealed segment from outside the cluster.
+//! Imports a sealed segment from outside the cluster.
 
 use bytes::Bytes;
 use mainstem_record::SegmentId;
@@ -17,8 +17,8 @@ use crate::{
 };
 
 impl Partition {
-    /// Stores `batches` as sealed segment `id`, which is not held here, with an empty producer state.
-    /// They must be of no transaction. `digest` is what metadata has.
+    /// Stores `batches` as sealed segment `id`, which is not held here, with an empty producer
+    /// state. The batches must be non-transactional. `digest` comes from the metadata.
     ///
     /// # Errors
     /// As [`Partition::begin_copy`] and [`Partition::add_copy`].

@@ -1,4 +1,4 @@
-//! Reading only the batches that have what is looked for, by the dictionary of a sealed segment.
+//! Uses a sealed segment's dictionary to read only the batches with a matching label.
 
 use std::sync::Arc;
 
@@ -22,23 +22,24 @@ use crate::{
     },
 };
 
-/// What a repacked batch and the header behind it usually fit in.
+/// A read size that usually covers a repacked batch and the following header.
 const HIT_BYTES: usize = 1536;
 
-/// What a look-up has found; see [`super::Partition::matching`].
+/// The result of a dictionary lookup. See [`super::Partition::matching`].
 #[derive(Debug, Clone)]
 pub enum Lookup {
-    /// Up to the end of these only they need to be read.
+    /// Up to [`Hits::end`], only these batches need to be read.
     Hits(Hits),
-    /// Up to this offset everything must be read: there is no dictionary, or too much matches.
+    /// Everything up to this offset must be read, because there is no dictionary or too many
+    /// batches match.
     All(Offset),
 }
 
-/// The batches of one sealed segment that have what was looked for.
+/// The batches of one sealed segment that have a matching label.
 #[derive(Clone)]
 pub struct Hits {
     segment: Arc<Segment>,
-    /// Byte positions, rising.
+    /// The byte positions of the batches, in ascending order.
     positions: Arc<[u32]>,
     end: Offset,
 }
@@ -46,7 +47,7 @@ pub struct Hits {
 // === impl Lookup ===
 
 impl Lookup {
-    /// The hits, if not everything must be read.
+    /// Returns the hits, or `None` if everything must be read.
     pub fn hits(self) -> Option<Hits> {
         match self {
             Self::Hits(hits) => Some(hits),
@@ -58,18 +59,18 @@ impl Lookup {
 // === impl Hits ===
 
 impl Hits {
-    /// The offset after the segment: none of the records below it that are not in these batches has
-    /// what was looked for.
+    /// Returns the segment's end offset. Below this offset, no record outside these batches
+    /// matches.
     pub fn end(&self) -> Offset {
         self.end
     }
 
-    /// How many batches they are.
+    /// Returns the number of batches.
     pub fn len(&self) -> usize {
         self.positions.len()
     }
 
-    /// Whether there is none.
+    /// Returns true if no batch matches.
     pub fn is_empty(&self) -> bool {
         self.positions.is_empty()
     }
@@ -92,7 +93,7 @@ pub(super) async fn matching(
     matches: impl FnMut(&[u8]) -> bool + Send + 'static,
 ) -> Result<Lookup, ReadError> {
     let segment = shared.segment_at(from);
-    // Checked second: a segment that is dropped in between must not look like a gap.
+    // The range is checked second, so that a segment dropped in between does not look like a gap.
     let committed = in_range(shared, from)?;
     let sealed = segment.and_then(|segment| Some((segment.end()?, segment)));
     let Some((end, segment)) = sealed.filter(|(end, _)| *end <= committed) else {
@@ -139,7 +140,7 @@ pub(super) async fn matching(
     .await
 }
 
-/// Reads those of `hits` that have records from `from` on.
+/// Reads the batches of `hits` that have records at or above `from`.
 pub(super) async fn read_hits(
     shared: &Arc<Shared>,
     tools: &Tools,
@@ -148,7 +149,8 @@ pub(super) async fn read_hits(
 ) -> Result<Chunk, ReadError> {
     in_range(shared, from)?;
     if !shared.has_segment(hits.segment.id) {
-        // Compaction has replaced it. Its file may still be there, with the overwritten records.
+        // Compaction has replaced the segment. The old file may still exist, with superseded
+        // records.
         return Err(not_held(&hits.segment));
     }
     let (files, hits) = (tools.files.clone(), hits.clone());
@@ -159,7 +161,7 @@ pub(super) async fn read_hits(
             Ok(chunk)
         }
         Err(error) => {
-            // The segment may have been dropped meanwhile: that is no damage.
+            // The segment may have been dropped meanwhile, which is not corruption.
             in_range(shared, from)?;
             Err(error)
         }
@@ -167,8 +169,9 @@ pub(super) async fn read_hits(
 }
 
 impl Hits {
-    /// A compacted segment is read by whole chunks, which are compared with their digests. A repacked one
-    /// has that form but no gaps, so a hit's neighbours vouch for its offset, at a fraction of the cost.
+    /// Reads the hits. A compacted segment is read in whole chunks, which are compared with the
+    /// digests. A repacked segment has the same form but no gaps, so the adjacent batches confirm a
+    /// hit's offset at a fraction of the cost.
     fn read(&self, files: &Files, from: Offset, bytes_max: usize) -> Result<Chunk, ReadError> {
         let gapless = self.segment.rule.without_gaps();
         match gapless.map(|rule| self.read_by(Some(rule), files, from, bytes_max)) {
@@ -177,7 +180,7 @@ impl Hits {
         }
     }
 
-    /// With `gapless`, it reads without the digests, and fails at the first gap or damage that it meets.
+    /// Reads the hits. With `gapless`, skips the digests and fails at the first gap or corruption.
     fn read_by(
         &self,
         gapless: Option<BatchRule>,
@@ -208,7 +211,7 @@ impl Hits {
             let batch = match walk.batch(files, &mut reader, (u64::from(*position), from)) {
                 Ok(Some(batch)) => batch,
                 Ok(None) => continue,
-                // First what lies before the damage, then the damage itself.
+                // Return the batches before the corruption first. The next read reports the error.
                 Err(ReadError::Damaged { base, .. }) if base > from && gapless.is_none() => {
                     chunk.next = base;
                     return Ok(chunk);
@@ -227,8 +230,8 @@ impl Hits {
     }
 }
 
-/// Walks over the headers of a segment to batches whose positions are known: only so can the offset
-/// of a batch be trusted, which its checksum does not cover.
+/// A walk over a segment's batch headers to batches at known positions. Only the walk makes a
+/// batch's offset trustworthy, since the checksum does not cover the offset.
 struct Walk<'a> {
     segment: &'a Segment,
     gapless: Option<BatchRule>,
@@ -236,8 +239,8 @@ struct Walk<'a> {
 }
 
 impl Walk<'_> {
-    /// The batch at `position`; `None` if its records are below `from`. The walk stays before it
-    /// until the next call.
+    /// Returns the batch at `position`, or `None` if all the batch's records are below `from`. The
+    /// walk stays before that batch until the next call.
     fn batch(
         &mut self,
         files: &Files,
@@ -268,7 +271,7 @@ impl Walk<'_> {
                 Ok(_) | Err(_) => return Err(damaged(&self.at)),
             };
             if self.at.start > position {
-                // The dictionary does not fit the batches.
+                // The dictionary does not match the batches.
                 return Err(damaged(&self.at));
             }
             if self.at.start < position {
@@ -276,7 +279,8 @@ impl Walk<'_> {
                 self.at.next = header.next_offset();
                 continue;
             }
-            // A batch behind a gap whose offset has rotted could close that gap, but not the next one too.
+            // Bit rot in a batch's offset could close the gap before the batch, but not also the
+            // gap after.
             if self.gapless.is_some() {
                 let after = position + header.size_bytes() as u64;
                 let next = match after == self.at.limit {
@@ -285,7 +289,7 @@ impl Walk<'_> {
                         .header(after)
                         .map_err(io)?
                         .ok()
-                        .map(|it| it.base_offset),
+                        .map(|following| following.base_offset),
                 };
                 if next != Some(header.next_offset()) {
                     return Err(damaged(&self.at));

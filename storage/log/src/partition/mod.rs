@@ -66,7 +66,7 @@ pub struct Partition {
     inner: Arc<Inner>,
 }
 
-/// What all partitions of a log use.
+/// The resources that all partitions of a log share.
 #[derive(Clone)]
 pub(crate) struct Tools {
     pub(crate) env: Env,
@@ -77,7 +77,7 @@ pub(crate) struct Tools {
     pub(crate) alarm: Arc<SpaceAlarm>,
     pub(crate) damages: Arc<Damages>,
     pub(crate) checkpoint: Arc<Checkpoint>,
-    /// Bounds the threads that read files: syncs need some of the same pool.
+    /// Limits the threads that read files, since syncs need threads from the same pool.
     pub(crate) readers: Arc<Semaphore>,
     pub(crate) producer_expiry: ProducerExpiry,
 }
@@ -86,11 +86,12 @@ struct Inner {
     shared: Arc<Shared>,
     inbox: Inbox,
     tools: Tools,
-    /// One administrative call at a time; holds the segment that is being sealed.
+    /// Serialises administrative calls, and holds the segment that is being sealed.
     admin: tokio::sync::Mutex<Option<Frozen>>,
 }
 
-/// Runs `work` even if the caller stops waiting for it; `None` only if the runtime dropped it.
+/// Runs `work` to completion even if the caller stops waiting. Returns `None` only if the runtime
+/// dropped the task.
 pub(crate) async fn to_its_end<T: Send + 'static>(
     env: &Env,
     name: &'static str,
@@ -130,46 +131,46 @@ impl Partition {
         &self.inner.inbox
     }
 
-    /// Held during an administrative call.
+    /// Returns the lock that is held during an administrative call.
     pub(crate) fn admin(&self) -> &tokio::sync::Mutex<Option<Frozen>> {
         &self.inner.admin
     }
 
-    /// Which partition this is.
+    /// Returns the partition's id.
     pub fn id(&self) -> PartitionId {
         self.inner.shared.id
     }
 
-    /// The number of the I/O shard that writes it, from 0 on.
+    /// Returns the number of the I/O shard that writes the partition, counted from 0.
     pub fn shard(&self) -> usize {
         self.inner.inbox.health().shard
     }
 
-    /// The leader epoch of the newest segment, which is the active one if there is one;
-    /// [`LeaderEpoch::NONE`] without segments.
+    /// Returns the leader epoch of the newest segment, or [`LeaderEpoch::NONE`] without segments.
     pub fn epoch(&self) -> LeaderEpoch {
         let chain = self.inner.shared.chain.read();
         chain.last().map_or(LeaderEpoch::NONE, |last| last.epoch)
     }
 
-    /// Whether it can only be read any more: it is damaged, or its file cannot be cut back.
+    /// Returns true if the partition is read-only, because of corruption or a failed truncation.
     pub fn has_failed(&self) -> bool {
         self.inner.shared.status() == crate::partition::shared::Status::Failed
     }
 
-    /// Its offsets, all of the same moment.
+    /// Returns a consistent snapshot of the partition's offsets.
     pub fn ends(&self) -> Ends {
         self.inner.shared.ends()
     }
 
-    /// Brings the ends into the processor's cache. A look at them takes a lock, so a loop over many partitions
-    /// waits for one cache miss after the other. In a loop of these calls, the misses overlap.
+    /// Brings the ends into the CPU cache. Reading the ends takes a lock, so a loop over many
+    /// partitions waits for one cache miss after another. In a loop of prefetches, the misses
+    /// overlap.
     #[inline]
     pub fn prefetch_ends(&self) {
         std::hint::black_box(self.inner.shared.state.is_locked());
     }
 
-    /// [`Partition::ends`], if it is open and `from` is in its local range.
+    /// Returns [`Partition::ends`] if the partition is open and `from` is in the local range.
     pub fn ends_if_readable(&self, from: Offset) -> Option<Ends> {
         let state = *self.inner.shared.state.read();
         let is_readable = state.status == shared::Status::Open
@@ -178,20 +179,21 @@ impl Partition {
         is_readable.then_some(state.ends)
     }
 
-    /// Appends. Waits for room, which a rolling partition has only so much of; when it returns, the
-    /// append has its place in the order, and the ticket tells what becomes of it.
+    /// Enqueues an append, waiting for room in the queue, which is limited during a roll. On return
+    /// the append's order is fixed, and the ticket reports the result.
     ///
     /// # Errors
-    /// What can be told at once; nothing was appended then.
+    /// The errors that can be detected at once. Nothing was appended in that case.
     pub async fn append(&self, append: Append) -> Result<AppendTicket, AppendError> {
         let Inner { inbox, shared, .. } = &*self.inner;
         inbox.append(shared, append, None).await
     }
 
-    /// As [`Partition::append`], but its ticket fails if an earlier ticket of `chain` has.
+    /// Like [`Partition::append`], but the ticket fails if an earlier ticket of `chain` has failed.
     ///
     /// # Errors
-    /// As [`Partition::append`]. They do not break the chain: the caller sees them before its next append.
+    /// As [`Partition::append`]. These errors do not break the chain, since the caller sees the
+    /// error before the next append.
     pub async fn append_in(
         &self,
         chain: Option<&AppendChain>,
@@ -201,19 +203,19 @@ impl Partition {
         inbox.append(shared, append, chain).await
     }
 
-    /// Reads whole batches of one segment, from memory without leaving the task if they are there,
-    /// else from the file. Nothing at or above the committed end is returned; at that end the
-    /// chunk is empty.
+    /// Reads whole batches of one segment: from memory on the calling task if possible, otherwise
+    /// from the file. Nothing at or above the committed end is returned. At that end the chunk is
+    /// empty.
     ///
     /// # Errors
-    /// [`ReadError`]; a range that is damaged does not keep others from being read.
+    /// [`ReadError`]. A corrupt range does not prevent reads of other ranges.
     pub async fn read(&self, read: Read) -> Result<Chunk, ReadError> {
         reader::read(&self.inner.shared, &self.inner.tools, read).await
     }
 
-    /// The batches of the sealed segment that holds `from` whose records may have a label that
-    /// `matches` (see [`crate::Log::set_labels`]), if they are few. It uses only dictionaries of the
-    /// first format; the [`crate::Selector`] serves every segment.
+    /// Looks up the batches that may have a label that `matches` (see [`crate::Log::set_labels`]),
+    /// in the sealed segment that holds `from`. Returns hits only if there are few. Uses only
+    /// dictionaries of the first format, whereas the [`crate::Selector`] serves every segment.
     ///
     /// # Errors
     /// [`ReadError::OutOfRange`], [`ReadError::Removed`].
@@ -225,12 +227,13 @@ impl Partition {
         matching::matching(&self.inner.shared, &self.inner.tools, from, matches).await
     }
 
-    /// As [`Partition::read`], but only those of `hits` that have records from `from` on: at least
-    /// one, and up to `bytes_max` bytes. Each batch is a run of its own. What lies between them,
-    /// and up to [`Chunk::next`], has no record with a label that was looked for.
+    /// Like [`Partition::read`], but reads only the batches of `hits` with records at or above
+    /// `from`: at least one batch, and up to `bytes_max` bytes. Each batch is a separate run. No
+    /// record between the batches, or up to [`Chunk::next`], has a matching label.
     ///
     /// # Errors
-    /// As [`Partition::read`]; [`ReadError::NotHeld`] if their segment has been compacted since.
+    /// As [`Partition::read`]; [`ReadError::NotHeld`] if the segment has been compacted since the
+    /// lookup.
     pub fn read_hits<'a>(
         &'a self,
         hits: &'a Hits,
@@ -243,8 +246,8 @@ impl Partition {
         })
     }
 
-    /// Wakes `notify` (`notify_one`) whenever the committed end, the stable end or the log start has
-    /// moved, or the partition fails or is removed. To miss nothing, subscribe first and then look at
+    /// Wakes `notify` (`notify_one`) whenever the committed end, the stable end or the log start
+    /// moves, or the partition fails or is removed. To miss nothing, subscribe first and then read
     /// [`Partition::ends`].
     pub fn subscribe(&self, notify: &Arc<Notify>) -> Subscription {
         self.inner
@@ -252,12 +255,12 @@ impl Partition {
             .subscribe(Wake::One(notify.clone()), false)
     }
 
-    /// Offset and timestamp of the first readable record from `from` on with a timestamp of at least
-    /// `at_least`, exact inside compressed batches.
+    /// Finds the offset and timestamp of the first readable record at or above `from` with a
+    /// timestamp of at least `at_least`. The result is exact even inside compressed batches.
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if it may be in a segment that is not here, and not before it;
-    /// [`ReadError::Damaged`] if it cannot be told because of damage; [`ReadError`].
+    /// [`ReadError::NotHeld`] if the search reaches a segment that is not stored here and may hold
+    /// the record; [`ReadError::Damaged`] if corruption hides the answer; any other [`ReadError`].
     pub fn find_timestamp(
         &self,
         at_least: TimestampMs,
@@ -268,16 +271,17 @@ impl Partition {
         })
     }
 
-    /// The readable record with the highest timestamp, the first of several.
+    /// Finds the readable record with the highest timestamp. Among equal timestamps, the first
+    /// record wins.
     ///
     /// # Errors
-    /// [`ReadError::Damaged`] if it cannot be told because of damage; [`ReadError`].
+    /// [`ReadError::Damaged`] if corruption hides the answer; any other [`ReadError`].
     pub fn max_timestamp(&self) -> BoxFuture<'_, Result<Highest, ReadError>> {
         Box::pin(async move { time::max(&self.inner.shared, &self.inner.tools).await })
     }
 
-    /// The same of the records from `from` on of one sealed segment, wherever the log begins: for
-    /// others, who do not hold it.
+    /// Searches by timestamp in one sealed segment, from `from` on, regardless of the log start.
+    /// Serves nodes that do not hold the segment.
     ///
     /// # Errors
     /// [`ReadError::NotHeld`], [`ReadError::Damaged`], [`ReadError::Io`].
@@ -293,21 +297,21 @@ impl Partition {
         })
     }
 
-    /// Its segments, oldest first. Empty sealed ones are not among them.
+    /// Returns the partition's segments, oldest first, except for empty sealed segments.
     pub fn segments(&self) -> Vec<SegmentInfo> {
         let chain = self.inner.shared.chain.read();
         chain.iter().map(|segment| segment.info()).collect()
     }
 
-    /// Bytes of all segments.
+    /// Returns the total size of all segments.
     pub fn size_bytes(&self) -> u64 {
         let chain = self.inner.shared.chain.read();
         chain.iter().map(|segment| segment.state.read().bytes).sum()
     }
 
-    /// Begins to seal the active segment: appends wait from here on, what came before is written
-    /// and synced. May be called again; ends with [`Partition::seal_commit`] or
-    /// [`Partition::seal_abort`], also if this call was dropped before it returned.
+    /// Begins to seal the active segment: earlier appends are written and synced, and later appends
+    /// wait. May be called repeatedly. Must be followed by [`Partition::seal_commit`] or
+    /// [`Partition::seal_abort`], even if this call was dropped before returning.
     ///
     /// # Errors
     /// [`PartitionError`]; after an I/O error the partition stays frozen.
@@ -315,8 +319,9 @@ impl Partition {
         chain::seal_begin(&self.inner).await
     }
 
-    /// Seals the frozen segment, or removes it if it is empty, opens the next one and lets the
-    /// appends go on in it. Opens the first segment of a partition without an active one, too.
+    /// Seals the frozen segment, or removes the segment if empty. Then opens the next segment, in
+    /// which the appends resume. Also opens the first segment of a partition that has no active
+    /// segment.
     ///
     /// # Errors
     /// [`PartitionError::NotFrozen`], [`PartitionError::NotNext`]; after an I/O error the
@@ -334,7 +339,7 @@ impl Partition {
             .unwrap_or(Err(PartitionError::Closed))
     }
 
-    /// Gives the seal up; appends go on in the same segment.
+    /// Aborts the seal. Appends resume in the same segment.
     pub async fn seal_abort(&self) {
         let mut frozen = self.inner.admin.lock().await;
         *frozen = None;
@@ -342,13 +347,13 @@ impl Partition {
         let _ = self.ask(Control::Thaw).await;
     }
 
-    /// Forgets sealed segments that end at or below the new log start, and removes their files.
-    /// Those that are not known (any more) count as dropped.
+    /// Drops sealed segments that end at or below the new log start, and deletes their files.
+    /// Unknown ids count as already dropped.
     ///
     /// # Errors
-    /// [`PartitionError::CannotDrop`], [`PartitionError::AboveCommitted`]: nothing was dropped.
-    /// After an I/O error the segments are gone, and files that stayed are removed at the next
-    /// start.
+    /// After [`PartitionError::CannotDrop`] or [`PartitionError::AboveCommitted`], nothing was
+    /// dropped. After an I/O error the segments are dropped, and the remaining files are removed at
+    /// the next start.
     pub async fn drop_segments(
         &self,
         segments: &[SegmentId],
@@ -361,8 +366,8 @@ impl Partition {
             .unwrap_or(Err(PartitionError::Closed))
     }
 
-    /// Begins a compaction of the sealed segments: reads what is not compacted yet and remembers the
-    /// newest offset of each key, up to the last stable offset. One at a time.
+    /// Begins a compaction of the sealed segments, by reading the dirty records up to the last
+    /// stable offset to find each key's newest offset. Only one compaction may run at a time.
     ///
     /// # Errors
     /// [`CompactError`].
@@ -373,7 +378,8 @@ impl Partition {
         Box::pin(async move {
             let (shared, tools) = (self.inner.shared.clone(), self.inner.tools.clone());
             let ends = shared.ends();
-            // A marker in the active segment must not be lost after it has decided what is removed.
+            // A marker in the active segment decides what is removed, so the marker must be durable
+            // first.
             if ends.synced_end < ends.committed_end && shared.dedupe.lock().has_transactions() {
                 self.sync().await.map_err(|error| match error {
                     PartitionError::Removed => CompactError::Removed,
@@ -385,10 +391,10 @@ impl Partition {
         })
     }
 
-    /// Writes the oldest segment `old` anew as `new`, without as many of its first batches as fit in
-    /// `bytes_max`. Returns the offset after those, which must become the log start before the
-    /// replacement is committed. `None` if it is not sealed and held here, or if none or all of its
-    /// batches fit. Not beside a compaction.
+    /// Rewrites the oldest segment `old` as `new`, without as many leading batches as fit in
+    /// `bytes_max`. Returns the offset after the removed batches, which must become the log start
+    /// before the replacement is committed. Returns `None` if `old` is not sealed and held here, or
+    /// if no batch or every batch fits. Must not run during a compaction.
     ///
     /// # Errors
     /// [`CompactError`].
@@ -406,19 +412,20 @@ impl Partition {
         ))
     }
 
-    /// How long the files of segments that are dropped or replaced stay, so that whoever reads them
-    /// can go on; at first not at all. Files that are left at a stop go when the partition is opened.
+    /// Sets the time for which the files of dropped or replaced segments are kept, so that readers
+    /// can finish. The default is zero. Files that remain at a stop are removed when the partition
+    /// is opened.
     pub fn delete_files_after(&self, delay: Duration) {
         self.inner.shared.set_delete_delay(delay);
     }
 
-    /// Whether sealed segments are given parity, a block of 64 KiB in their index files, with which one
-    /// damaged block of each is mended when it is met; at first not.
+    /// Sets whether sealed segments get parity: a 64 KiB block in the index file, which can repair
+    /// one corrupt block of the segment on detection. Off by default.
     pub fn keep_parity(&self, keep: bool) {
         self.inner.shared.set_keeps_parity(keep);
     }
 
-    /// Moves the log start up; a lower one than now changes nothing.
+    /// Raises the log start. A value below the current log start changes nothing.
     ///
     /// # Errors
     /// [`PartitionError::AboveCommitted`].
@@ -427,10 +434,10 @@ impl Partition {
         chain::raise_log_start(&self.inner.shared, log_start)
     }
 
-    /// Takes over settings, in order with appends. A new flush policy does not take back what was
-    /// acknowledged under the old one.
+    /// Applies new settings, in order with appends. A new flush policy does not revoke
+    /// acknowledgements given under the old policy.
     pub async fn update_settings(&self, settings: PartitionSettings) {
-        // A partition that is gone or closed needs none.
+        // A removed or closed partition needs no settings.
         let _ = self.ask(|reply| Control::Settings(settings, reply)).await;
     }
 
@@ -442,8 +449,8 @@ impl Partition {
         self.ask(Control::Flush).await?
     }
 
-    /// Waits until everything that is written is on stable storage. What waits for the next segment does not
-    /// count.
+    /// Waits until everything already written is on stable storage. Appends that wait for the next
+    /// segment are not included.
     ///
     /// # Errors
     /// [`PartitionError`].
@@ -451,7 +458,7 @@ impl Partition {
         self.ask(Control::Sync).await?.map(drop)
     }
 
-    /// Whether it remembers the sequences of an idempotent producer.
+    /// Returns true if the partition has the producer state of idempotent producer `id`.
     pub fn knows_producer(&self, id: ProducerId) -> bool {
         let now_ms = self.inner.tools.env.wall_ms();
         let expiry = &self.inner.tools.producer_expiry;
@@ -459,12 +466,13 @@ impl Partition {
         state.producers.knows(id, now_ms)
     }
 
-    /// Whether it may have evicted the state of an MQTT session, and so may not recognise a repeat of QoS 2.
+    /// Returns true if the partition may have evicted an MQTT session's state, and so may not
+    /// recognise a repeated QoS 2 publish.
     pub fn may_have_evicted_qos2(&self) -> bool {
         self.inner.shared.dedupe.lock().qos2.may_have_evicted()
     }
 
-    /// What it remembers of idempotent producers, by producer id.
+    /// Returns the state of each idempotent producer, ordered by producer id.
     pub fn producers(&self) -> Vec<ProducerSnapshot> {
         let dedupe = self.inner.shared.dedupe.lock();
         let ids = dedupe.producers.iter().map(|(id, _)| *id);
@@ -473,7 +481,7 @@ impl Partition {
         all
     }
 
-    /// One of [`Partition::producers`].
+    /// Returns the entry of [`Partition::producers`] for producer `id`.
     pub fn producer(&self, id: ProducerId) -> Option<ProducerSnapshot> {
         self.inner.shared.dedupe.lock().snapshot(id)
     }

@@ -1,4 +1,4 @@
-//! Which of many partitions have moved, for one who looks after all of them.
+//! Lets one task watch many partitions, and learn which partitions have changed.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,8 @@ use mainstem_record::PartitionId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// A set of partitions that fills up until it is taken; for one waiter at a time.
+/// The set of partitions that have changed since the set was last taken. Supports one waiter at a
+/// time.
 #[derive(Debug, Default)]
 pub struct Moved {
     ids: Mutex<BTreeSet<PartitionId>>,
@@ -16,26 +17,26 @@ pub struct Moved {
 // === impl Moved ===
 
 impl Moved {
-    /// That partition has moved.
+    /// Marks a partition as changed.
     pub fn add(&self, id: PartitionId) {
         if self.ids.lock().insert(id) {
             self.notify.notify_one();
         }
     }
 
-    /// Those partitions have moved.
+    /// Marks several partitions as changed.
     pub fn add_all(&self, ids: impl IntoIterator<Item = PartitionId>) {
         self.ids.lock().extend(ids);
         self.notify.notify_one();
     }
 
-    /// What has moved since it was last taken, without waiting.
+    /// Takes the partitions that have changed since the last call, without waiting.
     pub fn take(&self) -> BTreeSet<PartitionId> {
         std::mem::take(&mut *self.ids.lock())
     }
 
-    /// Waits until something has moved, and takes it. What was taken is not told again, so it is to
-    /// be looked at even if this call's caller goes away.
+    /// Waits until a partition has changed, and takes the set. The returned partitions are not
+    /// reported again, so the caller must not discard the result.
     pub async fn next(&self) -> BTreeSet<PartitionId> {
         loop {
             let ids = self.take();

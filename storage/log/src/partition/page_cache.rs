@@ -1,7 +1,7 @@
 //! Reads from the page cache, on the reader's own task (decision 0075).
 //!
-//! They check each batch as any read of a file does, and report no error: whatever is unusual or not in memory
-//! is left to [`super::reader`], on a thread that may block.
+//! These reads check each batch like any file read, and report no error. Anything unusual or not in
+//! memory is left to [`super::reader`], on a thread that may block.
 
 use std::sync::atomic::Ordering;
 
@@ -13,11 +13,12 @@ use crate::{
     segment::{Located, Segment, open_files::Files, scan::SEEK_WINDOW_BYTES},
 };
 
-/// Longer reads go to another thread, whose cost is small beside theirs.
+/// The longest inline read. Longer reads go to another thread, since the hand-off is cheap by
+/// comparison.
 const READ_BYTES_MAX: usize = 2 << 20;
 
-/// Reads without blocking, if the segment's last read found its bytes in memory. So the first read of a segment,
-/// and those of a cold one, start their disk I/O on another thread.
+/// Reads without blocking, if the segment's previous read was served from memory. So the first read
+/// of a segment, and reads of a cold segment, start their disk I/O on another thread.
 pub(super) fn read_inline(
     tools: &Tools,
     segment: &Segment,
@@ -37,7 +38,7 @@ pub(super) fn read_inline(
     chunk
 }
 
-/// Reads from `located` on without blocking, and notes in the segment whether that succeeded.
+/// Reads from `located` on without blocking, and records in the segment whether the read succeeded.
 pub(super) fn try_read(
     files: &Files,
     segment: &Segment,
@@ -45,8 +46,8 @@ pub(super) fn try_read(
     read: &Read,
     bound: Offset,
 ) -> Option<Chunk> {
-    // A compacted segment has gaps, and is checked against its digests. A reader that is served by read-ahead
-    // must keep that going.
+    // A compacted segment has gaps, and must be checked against the digests. A reader that is
+    // served by read-ahead must keep the read-ahead going.
     if segment.rule.compacted_from.is_some()
         || read.from < segment.base
         || segment.read_ahead.serves(located.start)
@@ -83,7 +84,8 @@ fn read_batches(
     Some(Chunk::of_file(bytes.slice(..length), next))
 }
 
-/// The batch that holds `from` and its position, if it is near `located` and has records.
+/// Returns the position and header of the batch that holds `from`, if that batch is near `located`
+/// and has records.
 fn seek(segment: &Segment, located: &Located, from: Offset) -> Option<(u64, BatchHeader)> {
     let mut window = [0; SEEK_WINDOW_BYTES];
     let window = window.get_mut(..readable(located, located.start, SEEK_WINDOW_BYTES))?;
@@ -105,7 +107,7 @@ fn seek(segment: &Segment, located: &Located, from: Offset) -> Option<(u64, Batc
     }
 }
 
-/// How many of `wanted` bytes from `position` on may be read.
+/// Returns the number of the `wanted` bytes at `position` that lie below the read limit.
 fn readable(located: &Located, position: u64, wanted: usize) -> usize {
     let left = located.limit.saturating_sub(position);
     usize::try_from(left).map_or(wanted, |left| left.min(wanted))

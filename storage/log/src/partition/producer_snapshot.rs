@@ -1,7 +1,7 @@
-//! What a partition remembers where a segment begins, on its way from one replica to another.
+//! Transfers the producer state at the base of a segment from one replica to another.
 //!
-//! It has the form of the recovery point of a segment that is still empty, so that there is one
-//! format of it, with a version and a checksum.
+//! The state is encoded as the recovery point of an empty segment, so there is a single format with
+//! a version and a checksum.
 
 use std::{
     io,
@@ -29,8 +29,8 @@ use crate::{
     shard::inbox::Control,
 };
 
-/// The longest memory that is taken over, in bytes: as many producers and sessions as a partition
-/// remembers, their transactions, and a header.
+/// The largest encoded producer state that is accepted: the most producers and sessions that a
+/// partition keeps, plus the transactions and a header.
 pub(super) const PRODUCER_STATE_BYTES_MAX: usize = PRODUCERS_MAX * PRODUCER_BYTES_MAX
     + SESSIONS_MAX * SESSION_BYTES_MAX
     + TRANSACTIONS_BYTES_MAX
@@ -54,7 +54,7 @@ pub(super) async fn producer_state(inner: &Inner, id: SegmentId) -> Result<Bytes
             .inbox
             .ask(&inner.shared, Control::ProducerState)
             .await?;
-        // After a roll in between, it is the state of the next segment.
+        // After a roll in between, the returned state belongs to the next segment.
         let chain = inner.shared.chain.read();
         led = led.filter(|_| chain.last().is_some_and(|last| last.id == id));
     }
@@ -65,7 +65,7 @@ pub(super) async fn producer_state(inner: &Inner, id: SegmentId) -> Result<Bytes
         let dedupe = match (led, before.filter(|before| before.held)) {
             (Some(led), _) => Some(led),
             (None, Some(before)) => at_end(&*fs, &before, expiry_ms(&options))?,
-            // Nothing comes before the first one.
+            // The first segment begins with an empty state.
             (None, None) if segment.base == Offset::ZERO => {
                 Some(Arc::new(ProducerState::new(expiry_ms(&options))))
             }
@@ -81,7 +81,7 @@ pub(super) async fn producer_state(inner: &Inner, id: SegmentId) -> Result<Bytes
     .ok_or(PartitionError::NoProducerState)
 }
 
-/// What the index file of a sealed segment remembers.
+/// Reads the producer state from the index file of a sealed segment.
 fn at_end(
     fs: &dyn mainstem_env::Fs,
     segment: &Segment,

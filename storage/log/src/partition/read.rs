@@ -1,4 +1,4 @@
-//! Reads: from the tail cache without leaving the task, else from the file.
+//! The request and the result of a read.
 
 use bytes::Bytes;
 use mainstem_record::{BatchHeader, Offset};
@@ -8,31 +8,32 @@ use crate::producer_state::{
     transactions::is_transactional_data,
 };
 
-/// What to read.
+/// A read request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Read {
-    /// From the batch that holds this offset on.
+    /// The read begins with the batch that holds this offset.
     pub from: Offset,
-    /// The most bytes of batches.
+    /// The most bytes of batches to return.
     pub bytes_max: usize,
-    /// Return the first batch even if it alone has more than `bytes_max`.
+    /// If true, the first batch is returned even if larger than `bytes_max`.
     pub at_least_one_batch: bool,
-    /// Batches that begin at or above it are not returned. The committed end bounds a read too.
+    /// Batches that begin at or above this offset are not returned. The committed end also bounds a
+    /// read.
     pub end: Offset,
 }
 
-/// What was read.
+/// The result of a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
-    /// Each a run of whole batches, in order. The first batch holds or follows `from`.
+    /// Runs of whole batches, in order. The first batch holds or follows `from`.
     pub batches: Vec<Bytes>,
-    /// The length of all `batches`.
+    /// The total length of `batches`.
     pub bytes: usize,
-    /// Where to go on: after the last batch, or `from` if there is none.
+    /// The offset for the next read: after the last batch, or `from` if there is no batch.
     pub next: Offset,
-    /// Whether it came from memory.
+    /// True if the batches came from the tail cache and not from a file.
     pub from_cache: bool,
-    /// The aborted transactions with a batch in it, by first offset. Filled only by
+    /// The aborted transactions with a batch in this chunk, sorted by first offset. Filled only by
     /// [`crate::Partition::read_committed`] and [`crate::Partition::read_with_aborted`].
     pub aborted: Vec<AbortedTransaction>,
 }
@@ -40,7 +41,7 @@ pub struct Chunk {
 // === impl Chunk ===
 
 impl Chunk {
-    /// Nothing, to be continued at `next`.
+    /// Returns an empty chunk, after which reading continues at `next`.
     pub fn empty(next: Offset) -> Self {
         Self {
             batches: Vec::new(),
@@ -62,25 +63,28 @@ impl Chunk {
         }
     }
 
-    /// Whether it has a transactional batch or a marker.
+    /// Returns true if the chunk has a transactional batch or a marker.
     pub fn is_transactional(&self) -> bool {
         transactional_batches(&self.batches).next().is_some()
     }
 
-    /// Whether one of its batches holds records of a transaction in [`Chunk::aborted`].
+    /// Returns true if the given batch of this chunk holds records of a transaction in
+    /// [`Chunk::aborted`].
     pub fn is_aborted(&self, header: &BatchHeader) -> bool {
         if !is_transactional_data(header) {
             return false;
         }
         let offset = header.base_offset;
-        let begun = self.aborted.partition_point(|it| it.first_offset <= offset);
+        let begun = self
+            .aborted
+            .partition_point(|aborted| aborted.first_offset <= offset);
         let mut newest_first = self.aborted.iter().take(begun).rev();
-        let own = newest_first.find(|it| it.producer_id == header.producer_id);
-        own.is_some_and(|it| offset < it.last_offset)
+        let own = newest_first.find(|aborted| aborted.producer_id == header.producer_id);
+        own.is_some_and(|aborted| offset < aborted.last_offset)
     }
 
-    /// Whether all that was read is one batch without records, as compaction leaves at the end of a
-    /// segment. There are clients that do not get past an answer of such batches alone.
+    /// Returns true if the chunk is a single batch without records, as compaction leaves at the end
+    /// of a segment. Some clients cannot advance past a response with only such batches.
     pub fn is_without_records(&self) -> bool {
         let first = self.batches.first();
         let header = first.and_then(|batch| BatchHeader::parse(batch).ok());

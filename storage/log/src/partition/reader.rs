@@ -1,4 +1,4 @@
-//! Reading batches.
+//! Reads batches from the tail cache or from the segment files.
 
 use std::{
     io,
@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// One read of a file returns no more, however much was asked for; a single batch may be larger.
+/// The most bytes that one file read returns, whatever was requested. A single batch may be larger.
 const READ_BYTES_MAX: usize = 16 << 20;
 
 pub(super) async fn read(
@@ -38,7 +38,7 @@ pub(super) async fn read(
     read_below(shared, tools, read, bound).await
 }
 
-/// What is in memory below the log end, for followers.
+/// Reads from the tail cache up to the log end, for followers. Returns `None` on a cache miss.
 pub(super) fn cached_tail(
     shared: &Shared,
     tools: &Tools,
@@ -60,7 +60,8 @@ pub(super) fn cached_tail(
     Some(chunk)
 }
 
-/// Reads up to the log end, for followers. What a cut takes away meanwhile is not damaged.
+/// Reads up to the log end, for followers. A read that overlaps a truncation is retried, so the
+/// truncation does not look like corruption.
 pub(super) async fn read_tail(
     shared: &Arc<Shared>,
     tools: &Tools,
@@ -96,8 +97,8 @@ async fn read_below(
         tools.metrics.read_bytes_cache.inc_by(chunk.bytes as u64);
         return Ok(chunk);
     }
-    // A segment that compaction has left no records of ends in a batch without any: what follows is
-    // looked for first.
+    // A segment that compaction has emptied ends in a batch without records. That batch is returned
+    // only if no later records are found.
     let mut passed: Option<Chunk> = None;
     let mut ahead = read;
     loop {
@@ -116,7 +117,7 @@ async fn read_below(
     }
 }
 
-/// Reads from the file of the segment that holds `read.from`, or else begins after it.
+/// Reads from the file of the segment that holds `read.from`, or else of the next segment.
 pub(super) async fn read_file(
     shared: &Arc<Shared>,
     tools: &Tools,
@@ -129,7 +130,7 @@ pub(super) async fn read_file(
             return Ok(Chunk::empty(read.from));
         };
         if read.from < segment.base {
-            // Not a gap, if the segment before was dropped since the read began.
+            // This is not a gap if the previous segment was dropped since the read began.
             check_local(&shared.state.read(), read.from)?;
         }
         if !segment.held {
@@ -151,12 +152,13 @@ pub(super) async fn read_file(
                 return Ok(chunk);
             }
             Err(error) => {
-                // The segment may have been dropped meanwhile: that is no damage.
+                // The segment may have been dropped meanwhile, which is not corruption.
                 in_range(shared, read.from)?;
-                // Or replaced by a compacted or a rebuilt one, which has what was looked for.
+                // Or a compacted or rebuilt segment has replaced the segment, and the read is
+                // retried there.
                 let current = shared.segment(segment.id);
                 if current.is_some_and(|current| Arc::ptr_eq(&current, &segment)) {
-                    // An error of the disk may be a sector that cannot be read any more.
+                    // A disk error may be an unreadable sector, which parity can repair.
                     if repair_segment(tools, shared, &segment, repairs).await {
                         continue;
                     }
@@ -170,7 +172,7 @@ pub(super) async fn read_file(
     }
 }
 
-/// That a segment is not here.
+/// Returns the error for a segment that is not stored on this node.
 pub(super) fn not_held(segment: &Segment) -> ReadError {
     ReadError::NotHeld {
         segment: segment.id,
@@ -178,7 +180,8 @@ pub(super) fn not_held(segment: &Segment) -> ReadError {
     }
 }
 
-/// A replica holds what lies below the log start too: who is to be one needs it.
+/// Fails unless `from` is at most the log end. Offsets below the log start are allowed, because a
+/// new replica needs whole segments.
 fn in_log(shared: &Shared, from: Offset) -> Result<(), ReadError> {
     let state = *shared.state.read();
     match state.status {
@@ -191,7 +194,7 @@ fn in_log(shared: &Shared, from: Offset) -> Result<(), ReadError> {
     }
 }
 
-/// The committed end, if `from` may be read, and is not only in the object store.
+/// Returns the committed end. Fails if `from` is out of range, or is only in the object store.
 pub(super) fn in_range(shared: &Shared, from: Offset) -> Result<Offset, ReadError> {
     let state = *shared.state.read();
     check_range(&state, from)?;
@@ -224,21 +227,22 @@ pub(super) fn check_range(state: &State, from: Offset) -> Result<(), ReadError> 
     Ok(())
 }
 
-/// Opens the sealed segment that begins at `base` and asks for its first bytes, for a reader that
-/// will be there soon.
+/// Opens the sealed segment that begins at `base` and prefetches the first bytes, for a reader that
+/// will arrive soon.
 fn read_ahead(shared: &Shared, tools: &Tools, base: Offset) {
-    // A leftover of one that is not held would stay open, without an index, in place of its later copy.
+    // Skip a segment that is not held: a leftover file would stay open, without an index, in place
+    // of the later copy.
     let next = shared
         .segment_at(base)
         .filter(|next| next.held && next.end().is_some());
-    // Where all readers are at work the disk needs no more of it.
+    // If all reader threads are busy, the disk needs no additional load.
     let (Some(next), Ok(reader)) = (next, tools.readers.clone().try_acquire_owned()) else {
         return;
     };
     let files = tools.files.clone();
     let work = move || {
         let _reader = reader;
-        // Who reads it will meet the error again, and report it.
+        // An error is ignored here, since the real read will report the same error.
         if let Ok(located) = next.locate_offset(&files, next.base) {
             ask_ahead(&next, &located, 0);
         }
@@ -246,8 +250,8 @@ fn read_ahead(shared: &Shared, tools: &Tools, base: Offset) {
     tools.env.tasks.blocking("log-read-ahead", Box::new(work));
 }
 
-/// Asks for what comes after a read at `position`, unless it is in memory. Returns whether that reaches
-/// the end of the segment.
+/// Prefetches the bytes after a read at `position`, unless already in memory. Returns true if the
+/// prefetch reaches the end of the segment.
 fn ask_ahead(segment: &Segment, located: &Located, position: u64) -> bool {
     let Some(ahead) = segment.read_ahead.begin(position, located.limit) else {
         return false;
@@ -255,7 +259,8 @@ fn ask_ahead(segment: &Segment, located: &Located, position: u64) -> bool {
     let Range { start, end } = ahead.range;
     let is_cached = |at: u64| located.file.read_cached_at(&mut [0], at);
     if is_cached(end - 1) && is_cached(start) {
-        // Or one missing page would keep the reader on this pool up to the active segment.
+        // Without the withdrawal, one missing page would keep the reader on this pool up to the
+        // active segment.
         segment.read_ahead.withdraw(position);
         return false;
     }
@@ -263,12 +268,13 @@ fn ask_ahead(segment: &Segment, located: &Located, position: u64) -> bool {
     ahead.reaches_end
 }
 
-/// Reads off the async workers.
+/// Runs a read on the blocking pool, within the limit on reader threads.
 pub(crate) async fn blocking<T: Send + 'static>(
     tools: &Tools,
     work: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
 ) -> Result<T, ReadError> {
-    // Held by the work itself, which goes on if its reader is gone. Never closed.
+    // The work owns the permit, because the work continues if the reader goes away. The semaphore
+    // is never closed.
     let reader = tools.readers.clone().acquire_owned().await;
     let work = move || {
         let _reader = reader;
@@ -281,7 +287,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
         .unwrap_or(Err(ReadError::Io(io::ErrorKind::Interrupted)))
 }
 
-/// Says that a segment is damaged, or what the file system said.
+/// Converts an I/O error into a [`ReadError`]. Missing, short or invalid data counts as corruption.
 pub(crate) fn io_error(
     error: &io::Error,
     segment: &Segment,
@@ -291,7 +297,7 @@ pub(crate) fn io_error(
     match error.kind() {
         io::ErrorKind::NotFound
         | io::ErrorKind::UnexpectedEof
-        // Another digest than was written.
+        // `InvalidData` means a digest mismatch.
         | io::ErrorKind::InvalidData => ReadError::Damaged {
             segment: segment.id,
             base,
@@ -307,7 +313,8 @@ pub(crate) fn io_error(
     }
 }
 
-/// What was read, and where the next segment begins if the reader will soon be there.
+/// Reads from a segment's file. Also returns the next segment's base if the reader will soon arrive
+/// there.
 fn read_segment(
     files: &Files,
     segment: &Segment,
@@ -343,7 +350,7 @@ fn read_segment(
         }
     };
 
-    // What has another digest is left out as a whole.
+    // A chunk with a digest mismatch is skipped as a whole.
     let io = |error: io::Error| match checked::corrupt_range(&error) {
         Some(corrupt) => damaged(corrupt.0.end.saturating_sub(1), None),
         None => io(error),
@@ -353,7 +360,7 @@ fn read_segment(
         Err(CorruptBatch { position, end }) => return Err(damaged(position, end)),
     };
     if first.base_offset >= bound {
-        // All before it was compacted away.
+        // Everything below the bound was compacted away.
         return Ok((Chunk::empty(bound), None));
     }
     let bytes_max = read.bytes_max.min(READ_BYTES_MAX);
@@ -364,7 +371,7 @@ fn read_segment(
     } else {
         return Ok((Chunk::empty(from), None));
     };
-    // What is being written is in the page cache.
+    // The active segment needs no read-ahead, since recent writes are in the page cache.
     let reaches_end = sealed_end.is_some() && ask_ahead(segment, &located, position);
     let stop = located.limit.min(position.saturating_add(wanted as u64));
     let bytes = read_intact(&located, position..stop).map_err(io)?;
@@ -377,7 +384,7 @@ fn read_segment(
     Ok((chunk, sealed_end.filter(|_| reaches_end)))
 }
 
-/// Reads `range`, or the part of it before a chunk whose digest is wrong.
+/// Reads a byte range, or only the part before a chunk with a digest mismatch.
 fn read_intact(located: &Located, Range { start, end }: Range<u64>) -> io::Result<Bytes> {
     read_range(&*located.file, start, end).or_else(|error| {
         match checked::corrupt_range(&error).map(|corrupt| corrupt.0.start) {
@@ -387,16 +394,17 @@ fn read_intact(located: &Located, Range { start, end }: Range<u64>) -> io::Resul
     })
 }
 
-/// A batch that is damaged, and what its header says to come after it, if that can be told.
+/// The position of a corrupt batch, and the offset after the batch if known.
 struct CorruptBatch {
     position: u64,
     end: Option<Offset>,
 }
 
-/// The batch that a reader from `from` on gets first, and its position; else what is damaged.
+/// Finds the position and header of the first batch for a reader at `from`, or else the corrupt
+/// batch in the way.
 ///
-/// Batches are passed over by their headers. One that would have had to be read if its header were
-/// spoilt is checked whole first: nothing is left out because of what the disk says of it.
+/// Batches are skipped by header. A skipped batch that could hold `from` if the header were corrupt
+/// is verified in full first, so corruption never makes a reader miss records silently.
 fn seek(
     segment: &Segment,
     located: &Located,
@@ -434,7 +442,8 @@ fn seek(
     }
 }
 
-/// How many bytes of good batches there are that begin below `bound`, and what comes after them.
+/// Returns the length of the leading valid batches that begin below `bound`, and the offset after
+/// the last such batch.
 pub(super) fn whole_batches(
     bytes: &[u8],
     rule: BatchRule,
@@ -453,7 +462,7 @@ pub(super) fn whole_batches(
         if header.base_offset >= bound {
             break;
         }
-        // What the disk has spoilt must not reach a reader that does not look at checksums.
+        // Corrupt data must not reach a reader that does not verify checksums.
         if rule.check(&header, next).is_err() || check_stored(batch).is_err() {
             break;
         }

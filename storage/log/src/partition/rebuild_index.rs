@@ -1,4 +1,5 @@
-//! Index files of sealed segments that are damaged: what is in them is derived, and made again.
+//! Rebuilds the corrupt index file of a sealed segment, whose contents are derived from the
+//! batches.
 
 use std::sync::Arc;
 
@@ -9,8 +10,8 @@ use crate::{
 };
 
 impl Partition {
-    /// Makes the index file of a sealed segment anew if it is damaged; `false` if it is not, or cannot
-    /// be: its batches are not what was sealed either.
+    /// Rebuilds the index file of a sealed segment if that file is corrupt. Returns false if the
+    /// file is intact, or if the batches are corrupt too.
     pub(crate) async fn rebuild_index(&self, segment: &Arc<Segment>) -> bool {
         let tools = &self.inner.tools;
         let (options, files) = (recover_options(&self.inner), tools.files.clone());
@@ -27,7 +28,7 @@ impl Partition {
             }
             let is_new = rebuild_index(&options, &of, &before)?;
             if is_new {
-                // Who reads it next opens it with the new one.
+                // Close the segment, so that the next reader loads the new index.
                 files.close(of.id);
             }
             Ok(is_new)

@@ -1,5 +1,6 @@
-//! What a replica has of a sealed segment that it never got all of. It is read only once no whole copy is
-//! left anywhere. Every replica of a segment is a prefix of one log, so the batches are the segment's.
+//! Reads the part of a sealed segment that a replica has, when the replica never received the whole
+//! segment. This remnant is read only once no complete copy is left anywhere. Every replica of a
+//! segment is a prefix of one log, so the remnant's batches are the segment's batches.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -24,7 +25,7 @@ use crate::{
     },
 };
 
-/// The sound batches at the start of a segment's file, if any. Cheap to clone.
+/// The valid batches at the start of a segment's file, if any. Cheap to clone.
 #[derive(Clone)]
 pub struct Remnant {
     tools: Tools,
@@ -42,8 +43,8 @@ struct Prefix {
 }
 
 impl Partition {
-    /// Reads what is here of sealed segment `id`, which is not held, and lists the segment in
-    /// [`crate::Log::damages`] until it is copied or deleted.
+    /// Opens the local part of sealed segment `id`, which is not held. The segment is listed in
+    /// [`crate::Log::damages`] until copied or deleted.
     ///
     /// # Errors
     /// As [`Partition::check_copy`].
@@ -54,7 +55,10 @@ impl Partition {
         let longest = chain::blocking(&self.inner, move || {
             let own = Prefix::scan(&with, &of, &of.path)?;
             let copied = Prefix::scan(&with, &of, &copy_path(&of.path))?;
-            Ok(own.into_iter().chain(copied).max_by_key(|it| it.end))
+            Ok(own
+                .into_iter()
+                .chain(copied)
+                .max_by_key(|prefix| prefix.end))
         });
         let prefix = longest.await?.map(Arc::new);
         let kind = match prefix {
@@ -64,7 +68,7 @@ impl Partition {
         tools.damages.note(shared.id, &lacking(shared, id)?, kind);
         Ok(Remnant {
             tools: tools.clone(),
-            end: prefix.as_ref().map_or(segment.base, |it| it.end),
+            end: prefix.as_ref().map_or(segment.base, |prefix| prefix.end),
             prefix,
         })
     }
@@ -73,17 +77,18 @@ impl Partition {
 // === impl Remnant ===
 
 impl Remnant {
-    /// The offset after its last batch.
+    /// Returns the offset after the remnant's last batch.
     pub fn end(&self) -> Offset {
         self.end
     }
 
-    /// Whole batches from the one that holds `from` on: at least one, and else at most `bytes_max` bytes.
-    /// `None` from its end on. A transaction that does not end in it counts as aborted, because its
-    /// outcome or some of its records may be lost.
+    /// Reads whole batches, beginning with the batch that holds `from`: at least one batch, and
+    /// otherwise at most `bytes_max` bytes. Returns `None` at or above the remnant's end. A
+    /// transaction that does not end in the remnant counts as aborted, because the outcome or some
+    /// records may be lost.
     ///
     /// # Errors
-    /// [`ReadError::Io`], also if the file has changed since it was opened.
+    /// [`ReadError::Io`], also if the file has changed since the remnant was opened.
     pub async fn read(&self, from: Offset, bytes_max: usize) -> Result<Option<Chunk>, ReadError> {
         let Some(prefix) = self.prefix.clone().filter(|_| from < self.end) else {
             return Ok(None);
@@ -91,7 +96,7 @@ impl Remnant {
         let read = move || {
             prefix
                 .read(from, bytes_max)
-                .map_err(|it| ReadError::Io(it.kind()))
+                .map_err(|error| ReadError::Io(error.kind()))
         };
         reader::blocking(&self.tools, read).await.map(Some)
     }
@@ -108,7 +113,7 @@ impl Remnant {
         let find = move || {
             prefix
                 .find(from, sought, limit)
-                .map_err(|it| ReadError::Io(it.kind()))
+                .map_err(|error| ReadError::Io(error.kind()))
         };
         reader::blocking(&self.tools, find).await
     }
@@ -123,7 +128,8 @@ impl std::fmt::Debug for Remnant {
 // === impl Prefix ===
 
 impl Prefix {
-    /// `None` if there is no such file. Blocks.
+    /// Scans the valid batches at the start of the file. Returns `None` if the file does not exist.
+    /// Blocks.
     fn scan(tools: &Tools, segment: &Segment, path: &Path) -> io::Result<Option<Self>> {
         let file = match tools.env.fs.open(path, OpenMode::Read) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -190,7 +196,9 @@ impl Prefix {
                 let found = find_in_batch(&batch, sought, from..self.end, limit);
                 match (found.ok_or(io::ErrorKind::InvalidData)?, sought) {
                     (found @ Some(_), Sought::AtLeast(_)) => return Ok(found),
-                    (found, _) if found.map(|it| it.1) > best.map(|it| it.1) => best = found,
+                    (found, _) if found.map(|record| record.1) > best.map(|record| record.1) => {
+                        best = found
+                    }
                     _ => {}
                 }
             }

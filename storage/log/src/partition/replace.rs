@@ -1,5 +1,6 @@
-//! Putting compacted segments in the place of those that they were made from: by who wrote them, and by
-//! replicas that have copied them, before metadata named them or not yet.
+//! Swaps rewritten segments into the chain in place of the originals. This happens on the node that
+//! wrote the new segment, and on replicas that copy the segment before or after the metadata names
+//! the segment.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -26,9 +27,10 @@ use crate::{
 };
 
 impl Partition {
-    /// Writes sealed segment `old` anew as `new`, with its small MQTT batches merged and compressed, and
-    /// at most `io_bytes_per_second` read and written. `None` if it is not held here, its index file
-    /// is unusable, or that saves too little. Not beside a compaction.
+    /// Rewrites sealed segment `old` as `new`, with the small MQTT batches merged and compressed.
+    /// Reads plus writes are limited to `io_bytes_per_second`. Returns `None` if `old` is not held
+    /// here, the index file is unusable, or the repack saves too little. Must not run during a
+    /// compaction.
     ///
     /// # Errors
     /// [`CompactError`].
@@ -48,15 +50,17 @@ impl Partition {
         ))
     }
 
-    /// Puts a compacted segment in the place of the neighbours that it was made from, and removes
-    /// their files after the delay of [`Partition::delete_files_after`]. If it is in its place
-    /// already, nothing happens. Returns whether it is to be had here: whether this node has written
-    /// it ([`Partition::compact`]) or copied it ([`Partition::add_replacement`]). If not, readers get
-    /// [`crate::ReadError::NotHeld`], and [`Partition::begin_copy`] begins a copy.
+    /// Replaces the adjacent segments `old` with the compacted segment `new`, and deletes the old
+    /// files after the delay of [`Partition::delete_files_after`]. Does nothing if `new` is already
+    /// in the chain.
+    ///
+    /// Returns true if `new` is stored here, because this node wrote ([`Partition::compact`]) or
+    /// copied ([`Partition::add_replacement`]) the segment. Otherwise readers get
+    /// [`crate::ReadError::NotHeld`] until a copy is made with [`Partition::begin_copy`].
     ///
     /// # Errors
-    /// [`PartitionError::CannotReplace`] if `old` is no run of the chain that it covers, or it is said
-    /// to be `held` and is not to be had here; the chain is as before.
+    /// [`PartitionError::CannotReplace`], with the chain unchanged, if `old` is not a run of the
+    /// chain that `new` covers, or if `new` is marked `held` but is not stored here.
     pub async fn replace_segments(
         &self,
         old: &[SegmentId],
@@ -69,17 +73,18 @@ impl Partition {
             .unwrap_or(Err(PartitionError::Closed))
     }
 
-    /// Removes the files of a compacted segment that was not committed, or what has been copied of it.
-    /// One that is in the chain stays. What cannot be removed goes when the partition is opened.
+    /// Deletes the files of an uncommitted compacted segment, or a partial copy of one. A segment
+    /// that is in the chain is kept. Files that cannot be deleted are removed when the partition is
+    /// opened.
     pub async fn discard_replacement(&self, new: SegmentSpec) {
         discard(&self.inner, new).await;
     }
 
-    /// Begins a copy of a compacted segment that metadata does not know, or goes on with one. `facts`
-    /// are what [`Partition::copy_facts`] of who has written it has given.
+    /// Begins or resumes a copy of a compacted segment that the metadata does not know. `facts`
+    /// come from [`Partition::copy_facts`] on the node that wrote the segment.
     ///
     /// # Errors
-    /// As [`Partition::begin_copy`]; [`PartitionError::CannotCopy`] if it is in the chain.
+    /// As [`Partition::begin_copy`]; [`PartitionError::CannotCopy`] if the segment is in the chain.
     pub async fn begin_replacement(
         &self,
         new: SegmentSpec,
@@ -90,17 +95,18 @@ impl Partition {
             may_wait(shared, new.id)?;
             Ok(Arc::new(Segment::not_held(&shared.name, &shared.dir, &new)))
         };
-        // It frees space, which a full disk needs most.
+        // A replacement frees space, which a full disk needs most, so the reserve is smaller.
         let reserve_bytes = self.inner.tools.options.low_space_bytes / INTERNAL_PART;
         copies::begin(&self.inner, unknown, (Some(digest), facts), reserve_bytes).await
     }
 
-    /// Takes a whole copy of a compacted segment that metadata does not know: its batches are checked,
-    /// it is durable under its name when this returns, and waits for [`Partition::replace_segments`].
+    /// Verifies a complete copy of a compacted segment that the metadata does not know, and makes
+    /// the copy durable under the segment's name. The segment then waits for
+    /// [`Partition::replace_segments`].
     ///
     /// # Errors
-    /// As [`Partition::add_copy`]; [`PartitionError::CannotCopy`] if it has come into the chain
-    /// meanwhile: what was copied stays for [`Partition::begin_copy`].
+    /// As [`Partition::add_copy`]; [`PartitionError::CannotCopy`] if the segment has entered the
+    /// chain meanwhile. The copied file is then kept for [`Partition::begin_copy`].
     pub async fn add_replacement(&self, copy: SegmentCopy) -> Result<(), PartitionError> {
         let inner = self.inner.clone();
         let work = async move {
@@ -114,7 +120,7 @@ impl Partition {
     }
 }
 
-/// Whether a segment may be here without being in the chain.
+/// Fails unless segment `id` may be added as a pending replacement.
 fn may_wait(shared: &Shared, id: SegmentId) -> Result<(), PartitionError> {
     if shared.status() == Status::Removed {
         return Err(PartitionError::Removed);
@@ -141,7 +147,7 @@ async fn replace_segments(
     }
     let segment = match shared.replacement(new.id) {
         Some(here) => here,
-        // The old ones are all that there is.
+        // The old segments are the only local data, and must not be deleted.
         None if new.held => return Err(PartitionError::CannotReplace(new.id)),
         None => Arc::new(Segment::not_held(&shared.name, &shared.dir, &new)),
     };
@@ -152,7 +158,8 @@ async fn replace_segments(
     Ok(held)
 }
 
-/// Changes the chain; returns what was replaced. Readers see all of the old segments or the new one.
+/// Replaces `old` with `new` in the chain, and returns the replaced segments. Readers see either
+/// all old segments or the new segment.
 fn splice(
     inner: &Inner,
     old: &[SegmentId],
@@ -170,14 +177,14 @@ fn splice(
     let covers = run.first().is_some_and(|first| first.base == new.base)
         && run.last().is_some_and(|last| last.end() == new.end());
     let end = new.end().filter(|_| same && covers).ok_or(rejected)?;
-    // The cache has the batches as they were appended, with what compaction has removed.
+    // The cache holds the original batches, including records that compaction has removed.
     inner.shared.cache.lock().pop(end);
     inner.shared.replaced.fetch_add(1, Ordering::AcqRel);
     Ok(chain.splice(range, [new]).collect())
 }
 
 async fn discard(inner: &Inner, new: SegmentSpec) {
-    // Under the lock: it must not be what is being put in its place.
+    // The lock ensures that the segment is not being put into the chain concurrently.
     let _admin = inner.admin.lock().await;
     if inner.shared.has_segment(new.id) {
         return;
@@ -191,6 +198,6 @@ async fn discard(inner: &Inner, new: SegmentSpec) {
         ))
     });
     let delete = deletion(inner, vec![segment]);
-    // Logged; the log is closing if it does not run.
+    // A failure is logged. The job fails to run only if the log is closing.
     let _ = blocking(inner, delete).await;
 }

@@ -1,5 +1,6 @@
-//! What a replica needs of the log: its role, the batches of a leader, the high watermark, the tail
-//! above it, and what is remembered where a segment begins.
+//! The operations that replication needs: setting the role, appending a leader's batches, setting
+//! the high watermark, reading the tail above the high watermark, and transferring the producer
+//! state.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -21,39 +22,40 @@ use crate::{
 };
 
 impl Partition {
-    /// Takes on a role, in order with appends: those that came before are written, those that come
-    /// after are refused or taken by the new one. Appends of the old role that still wait fail with
-    /// [`AppendError::NotLeader`] or [`AppendError::NotFollower`], which leaves their outcome open.
+    /// Changes the role, in order with appends: earlier appends are written, and the new role
+    /// accepts or rejects later ones. Appends of the old role that still wait fail with
+    /// [`AppendError::NotLeader`] or [`AppendError::NotFollower`], which leaves the outcome open.
     ///
-    /// Returns the ends at that moment: from [`Role::Fenced`] on the committed end does not move, and
-    /// the log end only with [`Partition::append_copied`] (R22, R24). Under [`crate::Flush::Always`] what was written last is not synced yet:
-    /// [`Partition::flush`].
+    /// Returns the ends at the moment of the change. Under [`Role::Fenced`] the committed end does
+    /// not move, and the log end moves only with [`Partition::append_copied`] (R22, R24). Under
+    /// [`crate::Flush::Always`] the latest writes are not synced yet; see [`Partition::flush`].
     ///
     /// # Errors
-    /// [`PartitionError::NoProducerState`] for a leader that must call [`Partition::install_producer_state`]
-    /// first; [`PartitionError`]. The role is as before.
+    /// [`PartitionError::NoProducerState`] for a leader that must call
+    /// [`Partition::install_producer_state`] first, or any other [`PartitionError`]. The role is
+    /// then unchanged.
     pub async fn set_role(&self, role: Role) -> Result<Ends, PartitionError> {
         self.ask(|reply| Control::Role(role, reply)).await?
     }
 
-    /// Appends what the leader has appended, as a follower. Waits only for room.
+    /// Appends the leader's batches on a follower. Waits only for room in the queue.
     ///
-    /// Every batch is checked as recovery does, and must go on where this log ends, in the active
-    /// segment, with its epoch (R9). Index, cache and what is remembered of producers and QoS 2
-    /// sessions are what the leader's are.
+    /// Every batch is checked as in recovery, and must continue at this log's end, in the active
+    /// segment, with that segment's epoch (R9). The index, the cache and the producer and QoS 2
+    /// state become the same as the leader's.
     ///
     /// # Errors
-    /// What can be told at once: [`AppendError::InvalidBatch`]. The ticket tells the rest:
-    /// [`AppendError::NotFollower`], [`AppendError::NotAtEnd`], [`AppendError::WrongSegment`],
-    /// [`AppendError::NoProducerState`]. Nothing was appended then.
+    /// [`AppendError::InvalidBatch`] is returned at once. The ticket reports
+    /// [`AppendError::NotFollower`], [`AppendError::NotAtEnd`], [`AppendError::WrongSegment`] and
+    /// [`AppendError::NoProducerState`]. In all these cases nothing was appended.
     pub async fn append_replica(&self, append: ReplicaAppend) -> Result<AppendTicket, AppendError> {
         let (inbox, shared) = (&self.inner.inbox, &self.inner.shared);
         inbox.append_replica(shared, append, false).await
     }
 
-    /// As [`Partition::append_replica`], fenced: what another replica holds of a segment that is
-    /// being sealed (R24). Nothing that its leader sends is taken in that role, and none of this in
-    /// another one.
+    /// Like [`Partition::append_replica`], for a fenced replica that copies the tail of a segment
+    /// being sealed from another replica (R24). The fenced role accepts only these appends, and no
+    /// other role accepts them.
     ///
     /// # Errors
     /// As [`Partition::append_replica`].
@@ -62,10 +64,10 @@ impl Partition {
         inbox.append_replica(shared, append, true).await
     }
 
-    /// Says that all below is committed in the partition (R12): the committed end follows, as far as
-    /// this log reaches and, under [`crate::Flush::Always`], is synced; durable appends complete
-    /// and readers are woken. A lower one than before changes nothing, nor does any with
-    /// [`crate::Commit::Own`]. Never waits.
+    /// Declares everything below `high_watermark` committed (R12). The committed end follows as far
+    /// as this log is written and, under [`crate::Flush::Always`], synced. Durable appends then
+    /// complete, and readers are woken. A lower value than before changes nothing, and neither does
+    /// any value under [`crate::Commit::Own`]. Never waits.
     pub fn set_high_watermark(&self, high_watermark: Offset) {
         let shared = &self.inner.shared;
         if shared.tell_high_watermark(high_watermark) {
@@ -73,14 +75,15 @@ impl Partition {
         }
     }
 
-    /// Whether a subscriber waits for committed records of this replica.
+    /// Returns true if a subscriber waits for committed records of this replica.
     pub fn has_readers(&self) -> bool {
         self.inner.shared.has_readers()
     }
 
-    /// As [`Partition::read`], up to the log end: what may still be cut, for followers and for
-    /// nobody else. Returns at least one batch below the log end, and no more than about
-    /// `bytes_max` bytes. What lies below the log start is read too, while it is there.
+    /// Like [`Partition::read`], but up to the log end. The result may still be truncated, so only
+    /// followers may use this. Returns at least one batch if `from` is below the log end, and no
+    /// more than about `bytes_max` bytes. Offsets below the log start are readable too, while still
+    /// stored.
     ///
     /// # Errors
     /// As [`Partition::read`].
@@ -89,9 +92,9 @@ impl Partition {
         reader::read_tail(shared, tools, (from, bytes_max)).await
     }
 
-    /// What [`Partition::read_tail`] would return if that is in memory, without waiting; nothing if
-    /// the first batch alone has more than `bytes_max` bytes, unless `at_least_one_batch`. `None` if
-    /// it must be read from the file.
+    /// Like [`Partition::read_tail`], but only from memory and without waiting. Returns `None` if
+    /// the file must be read. The chunk is empty if the first batch is larger than `bytes_max`,
+    /// unless `at_least_one_batch`.
     pub fn cached_tail(
         &self,
         from: Offset,
@@ -102,15 +105,16 @@ impl Partition {
         reader::cached_tail(shared, tools, (from, bytes_max), at_least_one_batch)
     }
 
-    /// Drops the batches that begin below `end` from the tail cache. The shard's limit counts them
-    /// until they would have been evicted.
+    /// Drops the batches that begin below `end` from the tail cache. The shard's limit still counts
+    /// the batches until their normal eviction time.
     pub fn uncache(&self, end: Offset) {
         self.inner.shared.cache.lock().pop(end);
     }
 
-    /// Where the batch with the base offset `base` lies in the file of the active segment, if that is known
-    /// without reading, and if it is neither committed nor synced: such a batch is fresh, and in the page cache.
-    /// A cut may take it out of the file at any time.
+    /// Returns the position in the active segment's file of the batch with base offset `base`. The
+    /// position must be known without reading, and the batch must be neither committed nor synced,
+    /// so that the batch is fresh and in the page cache. A truncation may remove the batch from the
+    /// file at any time.
     pub fn fresh_at(&self, base: Offset) -> Option<FilePosition> {
         let shared = &self.inner.shared;
         let ends = shared.ends();
@@ -127,24 +131,25 @@ impl Partition {
         })
     }
 
-    /// As [`Partition::subscribe`], and also when the log end or the synced end has moved.
+    /// Like [`Partition::subscribe`], but also wakes when the log end or the synced end moves.
     pub fn subscribe_tail(&self, notify: &Arc<Notify>) -> Subscription {
         self.inner.shared.subscribe(Wake::One(notify.clone()), true)
     }
 
-    /// As [`Partition::subscribe_tail`], for one who looks after many partitions: `moved` tells which
-    /// of them to look at.
+    /// Like [`Partition::subscribe_tail`], for a task that watches many partitions. `moved`
+    /// collects the partitions that have changed.
     pub fn subscribe_moved(&self, moved: &Arc<Moved>) -> Subscription {
         self.inner.shared.subscribe(Wake::Many(moved.clone()), true)
     }
 
-    /// Goes on with `next` once metadata has sealed the active segment as `sealed`. Appends wait
-    /// since [`Partition::seal_begin`], unless there is no segment that is written.
+    /// Continues with `next` once the metadata has sealed the active segment as `sealed`. Appends
+    /// have been waiting since [`Partition::seal_begin`], unless no segment is being written.
     ///
-    /// With `sealed.held` this log must end where the segment does ([`Partition::cut`]). Otherwise
-    /// it is not all here: its records answer [`ReadError::NotHeld`] from here on, and its file
-    /// stays for whoever completes it. `next` may be one that is not held, and may begin above the
-    /// end: an unclean recovery leaves a hole (R37). Everything below `next` counts as committed.
+    /// With `sealed.held`, this log must end exactly at the segment's end (see [`Partition::cut`]).
+    /// Otherwise the segment is incomplete here: reads then fail with [`ReadError::NotHeld`], and
+    /// the file is kept for a later copy to complete. `next` need not be held, and may begin above
+    /// the sealed end, since an unclean recovery leaves a hole (R37). Everything below `next`
+    /// counts as committed.
     ///
     /// # Errors
     /// As [`Partition::seal_commit`].
@@ -157,11 +162,12 @@ impl Partition {
         self.step(chain::Step { sealed, next }).await
     }
 
-    /// Begins to hold the active segment `id`, which was not to be had here, from its base on: this
-    /// node helps to seal it (R23). Nothing happens if it is held.
+    /// Starts to store the active segment `id` on this node, from the base on, so that this node
+    /// can help to seal the segment (R23). Does nothing if the segment is already held.
     ///
     /// # Errors
-    /// [`PartitionError::NotNext`] if it is not the active one; as [`Partition::seal_commit`].
+    /// [`PartitionError::NotNext`] if `id` is not the active segment; otherwise as
+    /// [`Partition::seal_commit`].
     pub async fn hold(&self, id: SegmentId) -> Result<(), PartitionError> {
         let inner = self.inner.clone();
         let work = async move { chain::hold(&inner, id).await };
@@ -170,14 +176,15 @@ impl Partition {
             .unwrap_or(Err(PartitionError::Closed))
     }
 
-    /// Cuts the active segment to `end` (R33), as a follower or fenced: what lies above is gone, also
-    /// from what is remembered of producers and QoS 2 sessions, and stays gone after a crash. A
-    /// [`Partition::seal_begin`] before it does not count any more.
+    /// Truncates the active segment to `end` (R33), as a follower or a fenced replica. The records
+    /// above `end` are removed, also from the producer and QoS 2 state, and stay removed after a
+    /// crash. Cancels an earlier [`Partition::seal_begin`].
     ///
     /// # Errors
-    /// [`PartitionError::CannotCut`] if no batch ends at `end`, it is above the log end, or below
-    /// what was committed here: such a copy must be dropped. [`PartitionError::Leading`];
-    /// [`PartitionError::Failed`] if the file could not be cut. Otherwise nothing was changed.
+    /// [`PartitionError::CannotCut`] if no batch ends at `end`, or `end` is above the log end or
+    /// below the local committed end. Such a replica must be dropped. [`PartitionError::Leading`];
+    /// [`PartitionError::Failed`] if the file could not be truncated. After any other error nothing
+    /// was changed.
     pub async fn cut(&self, end: Offset) -> Result<(), PartitionError> {
         let inner = self.inner.clone();
         let work = async move { super::cut::cut(&inner, end).await };
@@ -186,8 +193,8 @@ impl Partition {
             .unwrap_or(Err(PartitionError::Closed))
     }
 
-    /// Whether [`Partition::install_producer_state`] must be called before anything is appended: this node
-    /// has not what came before the active segment.
+    /// Returns true if this node lacks the state from before the active segment, so that
+    /// [`Partition::install_producer_state`] must be called before any append.
     pub fn needs_producer_state(&self) -> bool {
         self.inner
             .shared
@@ -195,9 +202,10 @@ impl Partition {
             .load(Ordering::Acquire)
     }
 
-    /// What the partition remembers of producers and QoS 2 sessions where segment `id` begins, for
-    /// [`Partition::install_producer_state`] of another replica. It is had where the segment is led or
-    /// still empty, where it was installed since the start, and where the segment before it is held.
+    /// Returns the producer and QoS 2 state at the base of segment `id`, for another replica's
+    /// [`Partition::install_producer_state`]. The state is available if this node leads the
+    /// segment, the segment is still empty, the state was installed since the start, or the
+    /// previous segment is held.
     ///
     /// # Errors
     /// [`PartitionError::NoProducerState`]; [`PartitionError`].
@@ -205,13 +213,14 @@ impl Partition {
         super::producer_snapshot::producer_state(&self.inner, id).await
     }
 
-    /// Takes over what the partition remembers where the active segment begins, as
-    /// [`Partition::producer_state`] of another replica has given it. Nothing may have been appended to the
-    /// segment yet. It is durable when this returns.
+    /// Installs the producer state at the base of the active segment, as returned by another
+    /// replica's [`Partition::producer_state`]. The segment must still be empty. The state is
+    /// durable on return.
     ///
     /// # Errors
-    /// [`PartitionError::BadProducerState`] if it is damaged, too long or of another place;
-    /// [`PartitionError::NoActiveSegment`] if the segment is not at its base.
+    /// [`PartitionError::BadProducerState`] if the state is corrupt, too long or for another
+    /// segment; [`PartitionError::NoActiveSegment`] if the log does not end at the base of an
+    /// active segment.
     pub async fn install_producer_state(&self, memory: bytes::Bytes) -> Result<(), PartitionError> {
         super::producer_snapshot::install(&self.inner, memory).await
     }

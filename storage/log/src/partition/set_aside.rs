@@ -1,4 +1,4 @@
-//! Keeping the records that an unclean recovery has left out of a segment (R48).
+//! Preserves the records that an unclean recovery has left out of a segment (R48).
 
 use std::{
     io::{self, IoSlice},
@@ -17,8 +17,8 @@ use crate::{
 };
 
 impl Partition {
-    /// Copies what the file of segment `id` holds after its first `bytes` into the trash, as a segment
-    /// file with the base offset `end`. Returns where it is; `None` if the file holds no more.
+    /// Copies the part of segment `id`'s file after the first `bytes` into the trash, as a segment
+    /// file with base offset `end`. Returns the new path, or `None` if the file has no such part.
     ///
     /// # Errors
     /// [`PartitionError::Io`], [`PartitionError::Closed`].
@@ -54,7 +54,7 @@ impl Partition {
     }
 }
 
-/// Writes `file` from `start` on to `path`, and syncs that. Blocks.
+/// Copies `file` from `start` on to `path`, and syncs the copy. Blocks.
 fn copy_from(fs: &dyn Fs, (file, start): (&dyn File, u64), path: &Path) -> io::Result<()> {
     let copy = fs.open(path, OpenMode::Truncate)?;
     let mut at = start;

@@ -1,4 +1,4 @@
-//! What the shard, readers and handles of one partition share.
+//! The state that the shard, the readers and the handles of one partition share.
 
 use std::{
     path::PathBuf,
@@ -21,53 +21,55 @@ use crate::{
     shard::inbox::Pause,
 };
 
-/// A partition. Only its shard moves the ends up; only administrative calls move the log start.
+/// The shared state of a partition. Only the shard advances the ends, and only administrative calls
+/// move the log start.
 pub(crate) struct Shared {
     pub(crate) id: PartitionId,
-    /// What messages call it.
+    /// The partition's name in log messages.
     pub(crate) name: PartitionName,
     pub(crate) dir: PathBuf,
-    /// Where the shard keeps its writer; set before the first handle is given out.
+    /// The index of the partition's writer in the shard. Set before the first handle is given out.
     pub(crate) slot: AtomicUsize,
     pub(crate) state: RwLock<State>,
-    /// Oldest first.
+    /// The segments, oldest first.
     pub(crate) chain: RwLock<Vec<Arc<Segment>>>,
-    /// Compacted segments that are whole on the disk and in no chain: metadata has not named them, or
-    /// not yet.
+    /// Compacted segments that are complete on disk but not in the chain, because the metadata has
+    /// not named the segments.
     pub(crate) replacements: Mutex<Vec<Arc<Segment>>>,
     pub(crate) cache: Mutex<TailCache>,
     /// May be locked while `state` is, never the other way round.
     pub(crate) dedupe: Mutex<ProducerState>,
-    /// How long files of segments that are gone stay, in milliseconds.
+    /// The time for which the files of removed segments are kept.
     delete_delay_ms: AtomicU64,
-    /// Held while files of segments are deleted, and while the directory is: so a deletion that has found
-    /// the partition open ends before a later opening can have files of the same names.
+    /// Held while segment files or the directory are deleted. So a deletion that found the
+    /// partition open ends before a later opening can create files with the same names.
     pub(crate) deleting: Mutex<()>,
     keeps_parity: AtomicBool,
-    /// Held while a sealed segment is repaired: one at a time, and all who need it wait for it.
+    /// Held while a sealed segment is repaired. Repairs run one at a time, and other readers of the
+    /// corrupt data wait.
     pub(crate) repair_lock: tokio::sync::Mutex<()>,
     repairs: AtomicU32,
     pub(super) subscribers: Subscribers,
-    /// The highest high watermark that the log was told: all below it is committed in the partition,
-    /// whether it is here yet or not.
+    /// The highest high watermark that the log was given. Everything below is committed in the
+    /// partition, whether or not already stored here.
     high_watermark: AtomicI64,
-    /// The shard will look at it.
+    /// True while a high watermark update is queued for the shard.
     pub(crate) hw_update_queued: AtomicBool,
-    /// The producer state at the base of the active segment must be installed before anything is
-    /// appended to it.
+    /// True if the producer state at the base of the active segment must be installed before any
+    /// append.
     pub(crate) needs_producer_state: AtomicBool,
     /// See [`crate::Partition::set_tiered`].
     pub(crate) is_tiered: AtomicBool,
     pub(crate) pause: Pause,
-    /// How often its end was cut.
+    /// The number of truncations so far.
     pub(crate) cuts: AtomicU64,
-    /// How often compacted segments have replaced others.
+    /// The number of segment replacements so far.
     pub(crate) replaced: AtomicU64,
     /// No segment of the chain has an aborted record below this offset.
     pub(crate) clean_end: AtomicI64,
 }
 
-/// What changes with each append.
+/// The part of a partition's state that changes with each append.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct State {
     pub(crate) ends: Ends,
@@ -76,14 +78,12 @@ pub(crate) struct State {
     pub(crate) dropped_end: Offset,
 }
 
-/// Whether a partition can be used.
+/// The availability of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
-    /// Yes.
     Open,
-    /// It can be read only.
+    /// The partition is read-only.
     Failed,
-    /// It is gone.
     Removed,
 }
 
@@ -133,7 +133,7 @@ impl Shared {
         self.state.read().status
     }
 
-    /// A partition that is gone stays gone.
+    /// Sets the status and wakes all subscribers. A removed partition stays removed.
     pub(crate) fn set_status(&self, status: Status) {
         {
             let mut state = self.state.write();
@@ -144,7 +144,7 @@ impl Shared {
         self.wake();
     }
 
-    /// The segment that holds `offset`, or else the next one after it.
+    /// Returns the segment that holds `offset`, or else the first segment after `offset`.
     pub(crate) fn segment_at(&self, offset: Offset) -> Option<Arc<Segment>> {
         let chain = self.chain.read();
         let after = chain.partition_point(|segment| segment.base <= offset);
@@ -155,8 +155,7 @@ impl Shared {
         holds.or_else(|| chain.get(after)).cloned()
     }
 
-    /// Whether no sealed segment has records, here or in the object store: there were none, or they
-    /// were deleted.
+    /// Returns true if no sealed segment has records, locally or in the object store.
     pub(crate) fn has_dropped_all_sealed(&self) -> bool {
         let state = *self.state.read();
         if state.ends.log_start < state.dropped_end {
@@ -167,25 +166,25 @@ impl Shared {
         ends.all(|(base, end)| end.is_none_or(|end| end <= base))
     }
 
-    /// Whether the chain has that segment (still).
+    /// Returns true if segment `id` is in the chain.
     pub(crate) fn has_segment(&self, id: SegmentId) -> bool {
         self.segment(id).is_some()
     }
 
-    /// That segment of the chain, if it has it (still).
+    /// Returns segment `id` if in the chain.
     pub(crate) fn segment(&self, id: SegmentId) -> Option<Arc<Segment>> {
         let chain = self.chain.read();
         chain.iter().find(|segment| segment.id == id).cloned()
     }
 
-    /// A compacted segment that is not in the chain.
+    /// Returns the pending replacement `id`, which is not in the chain.
     pub(crate) fn replacement(&self, id: SegmentId) -> Option<Arc<Segment>> {
         let replacements = self.replacements.lock();
         let found = replacements.iter().find(|segment| segment.id == id);
         found.cloned()
     }
 
-    /// The same, which does not wait any more.
+    /// Removes and returns the pending replacement `id`.
     pub(crate) fn take_replacement(&self, id: SegmentId) -> Option<Arc<Segment>> {
         let mut replacements = self.replacements.lock();
         let at = replacements.iter().position(|segment| segment.id == id)?;
@@ -201,12 +200,12 @@ impl Shared {
         self.keeps_parity.store(keeps, Ordering::Release);
     }
 
-    /// Whether its sealed segments are given parity.
+    /// Returns true if the partition's sealed segments get parity.
     pub(crate) fn keeps_parity(&self) -> bool {
         self.keeps_parity.load(Ordering::Acquire)
     }
 
-    /// How many blocks of sealed segments have been mended in this life.
+    /// Returns the number of block repairs in this incarnation.
     pub(crate) fn repairs(&self) -> u32 {
         self.repairs.load(Ordering::Acquire)
     }
@@ -219,7 +218,8 @@ impl Shared {
         Duration::from_millis(self.delete_delay_ms.load(Ordering::Acquire))
     }
 
-    /// Takes a high watermark over; says whether it is news, and nobody has told the shard yet.
+    /// Raises the high watermark. Returns true if the value rose and the caller must notify the
+    /// shard.
     pub(crate) fn tell_high_watermark(&self, high_watermark: Offset) -> bool {
         let before = self
             .high_watermark
@@ -231,8 +231,8 @@ impl Shared {
         Offset(self.high_watermark.load(Ordering::Acquire))
     }
 
-    /// Seals the last segment of the chain at `end` if it is active (an empty one goes), and appends
-    /// `next`. Unless it is `held` whole, its records are not to be had here.
+    /// Seals the last segment at `end` if still active, and appends `next` to the chain. An empty
+    /// segment is removed instead. Unless `held`, the sealed segment is marked as not stored here.
     pub(crate) fn replace_last(
         &self,
         files: &Files,

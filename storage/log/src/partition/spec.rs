@@ -1,4 +1,4 @@
-//! What the log is told of a partition, and what it tells of its segments.
+//! The descriptions of partitions and segments that the log receives and reports.
 
 use std::time::Duration;
 
@@ -7,125 +7,129 @@ use mainstem_record::{
     SegmentId, Sequence, TimestampMs, TimestampType,
 };
 
-/// A partition as metadata knows it.
+/// A partition as the metadata describes it.
 #[derive(Debug, Clone)]
 pub struct PartitionSpec {
-    /// Which one.
     pub id: PartitionId,
-    /// What messages call it.
+    /// The partition's name in log messages.
     pub name: PartitionName,
     /// The first offset that may be read.
     pub log_start: Offset,
-    /// The object store has the records from the log start up to this offset; 0 if it has none.
+    /// The offset up to which the object store has the records from the log start on, or 0 if the
+    /// store has none.
     pub tier_end: Offset,
-    /// The chain, oldest first, without holes; only the last one may be active. Without an active
-    /// one, appends wait until [`crate::Partition::seal_commit`] brings it.
+    /// The chain, oldest first, without holes. Only the last segment may be active. Without an
+    /// active segment, appends wait until [`crate::Partition::seal_commit`] opens one.
     pub segments: Vec<SegmentSpec>,
-    /// How it is written.
     pub settings: PartitionSettings,
-    /// What this node does in it.
+    /// This node's role in the partition.
     pub role: Role,
 }
 
-/// What the owner knows of a partition's other copies when it opens it.
+/// The owner's knowledge about a partition's replicas at the time of opening.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct OpenOptions {
-    /// Another node or the object store has the last sealed segment. If that segment is incomplete here,
-    /// the producer state must come from there.
+    /// True if another node or the object store has the last sealed segment. If that segment is
+    /// incomplete here, the producer state must come from the other copy.
     pub has_other_copy: bool,
-    /// What is done if the active segment has lost records.
+    /// The behaviour if the active segment has lost records.
     pub on_loss: OnLoss,
-    /// The metadata counts on this replica to have every acknowledged record of the active segment.
+    /// True if the metadata counts on this replica to have every acknowledged record of the active
+    /// segment.
     pub is_in_sync: bool,
-    /// The page cache has survived since the active segment was written, so only its last batch can be
-    /// torn, and only by being short.
+    /// True if the page cache has survived since the active segment was written. Then only the last
+    /// batch can be torn, and only by being short.
     pub is_intact: bool,
 }
 
-/// What opening a partition does if its active segment has lost records.
+/// The behaviour of opening a partition whose active segment has lost records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum OnLoss {
-    /// The partition fails if they were synced. A missing file is otherwise created.
+    /// The partition fails if the lost records were synced. Otherwise a missing file is created.
     #[default]
     Fail,
-    /// For one of several replicas: [`crate::LogError::ActiveSegmentLost`] if the file is missing, and
-    /// there is a sign that it existed. Otherwise as [`OnLoss::Fail`].
+    /// For one of several replicas: opening fails with [`crate::LogError::ActiveSegmentLost`] if
+    /// the file is missing and there is evidence that the file existed. Otherwise like
+    /// [`OnLoss::Fail`].
     RejectMissing,
-    /// For the only replica: that error also if the file is short or corrupt.
+    /// For the only replica: opening fails with the same error also if the file is short or
+    /// corrupt.
     Reject,
-    /// The loss is on record, so no offset will be reused: every sound batch is kept.
+    /// Every valid batch is kept. The owner has recorded the loss, so no offset will be reused.
     Salvage,
 }
 
-/// What a node does in a partition, as far as its log must know.
+/// A node's role in a partition, as far as the log needs to know.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// It appends what clients send.
+    /// The node appends the clients' records.
     Leader(Commit),
-    /// It appends what the leader has appended, byte for byte.
+    /// The node appends the leader's batches, byte for byte.
     Follower,
-    /// It appends what it copies from other replicas ([`crate::Partition::append_copied`]), and
-    /// nothing else: the end of the active segment is being decided (R22, R24).
+    /// The node appends only batches copied from other replicas
+    /// ([`crate::Partition::append_copied`]), while the end of the active segment is being decided
+    /// (R22, R24).
     Fenced,
 }
 
-/// Who decides what counts as committed, that is as acknowledged and readable.
+/// The authority that decides which records are committed, which means acknowledged and readable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Commit {
-    /// This log: there is no other replica.
+    /// This log decides, because there is no other replica.
     Own,
-    /// Its owner, who hears of the other replicas: [`crate::Partition::set_high_watermark`].
+    /// The log's owner decides from the other replicas' progress, with
+    /// [`crate::Partition::set_high_watermark`].
     External,
 }
 
-/// A segment as metadata knows it.
+/// A segment as the metadata describes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentSpec {
-    /// Its identity.
     pub id: SegmentId,
-    /// The offset of its first record.
+    /// The offset of the first record.
     pub base: Offset,
-    /// The one leader epoch of all its batches; in a compacted segment that of the last ones.
+    /// The leader epoch of all batches. In a compacted segment, the epoch of the last batches.
     pub epoch: LeaderEpoch,
-    /// The offset after its last record if it is sealed, `None` while it is active.
+    /// The offset after the last record. `None` while the segment is active.
     pub end: Option<Offset>,
-    /// Set if it is compacted: the lowest leader epoch that its batches may have. Its offsets may
-    /// have gaps.
+    /// The lowest leader epoch that a batch may have. `Some` marks a compacted segment, whose
+    /// offsets may have gaps.
     pub compacted_from: Option<LeaderEpoch>,
-    /// Whether its records are to be had on this node. Of one that is not, files may be there:
-    /// nobody reads them.
+    /// True if this node stores and serves the segment's records. Files of a segment that is not
+    /// held may exist, but are not read.
     pub held: bool,
 }
 
-/// When an append counts as durable.
+/// The flush policy, which defines when an append counts as durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Flush {
-    /// When it is in the page cache; the operating system writes it back.
+    /// Durable once in the page cache. The operating system writes the data back.
     Os,
-    /// When it is in the page cache; a sync begins soon, by bytes or by time, whichever comes first.
+    /// Durable once in the page cache. A sync begins after `bytes` or `time`, whichever comes
+    /// first.
     Interval {
-        /// Unsynced bytes of the partition that start a sync; at least 1.
+        /// The partition's unsynced bytes that trigger a sync. At least 1.
         bytes: u64,
-        /// How long after a write a sync begins at the latest.
+        /// The longest delay from a write to the start of a sync.
         time: Duration,
     },
-    /// When it is on stable storage.
+    /// Durable once on stable storage.
     Always,
 }
 
-/// How a partition is written.
+/// The settings that control how a partition is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PartitionSettings {
-    /// When an append counts as durable.
     pub flush: Flush,
-    /// From this size on, in bytes, the active segment should be rolled (a wish, not a bound).
+    /// The size from which the active segment should be rolled. This is a request, not a hard
+    /// limit.
     pub segment_bytes: u64,
-    /// From this age on, in milliseconds, the active segment should be rolled.
+    /// The age from which the active segment should be rolled.
     pub segment_ms: i64,
-    /// Whose clock stamps the records.
+    /// The clock that stamps the records: the producer's or the log's.
     pub timestamp_type: TimestampType,
-    /// How the batches that are built from MQTT records are compressed. Other batches are stored as
-    /// they are appended.
+    /// The codec for the batches that the log builds from MQTT records. Other batches are stored
+    /// unchanged.
     pub compression: Compression,
 }
 
@@ -138,87 +142,85 @@ pub struct PartitionSettings {
 pub struct Ends {
     /// The first offset that may be read.
     pub log_start: Offset,
-    /// After the last record written.
+    /// The offset after the last record written.
     pub log_end: Offset,
-    /// After the last record that is known to be on stable storage.
+    /// The offset after the last record that is known to be on stable storage.
     pub synced_end: Offset,
-    /// After the last record that counts as acknowledged and may be read. With [`Commit::Own`] that
-    /// is under [`Flush::Always`] the synced end, else the log end; otherwise no more than that, and
-    /// no more than the high watermark. Never goes back.
+    /// The offset after the last record that counts as acknowledged and may be read. With
+    /// [`Commit::Own`], this is the synced end under [`Flush::Always`], and otherwise the log end.
+    /// With external commits, the high watermark is a further upper bound. Never decreases.
     pub committed_end: Offset,
     /// The last stable offset: the first offset of the earliest transaction that is open or whose
-    /// marker is not committed, or else the committed end. Never goes back. It stands still while
-    /// the replica [needs producer state](crate::Partition::needs_producer_state).
+    /// marker is not committed, or else the committed end. Never decreases, and does not advance
+    /// while the replica [needs producer state](crate::Partition::needs_producer_state).
     pub stable_end: Offset,
 }
 
-/// What is known of a segment.
+/// The log's description of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentInfo {
-    /// Its identity.
     pub id: SegmentId,
-    /// The offset of its first record.
+    /// The offset of the first record.
     pub base: Offset,
-    /// The offset after its last record if it is sealed, `None` while it is active.
+    /// The offset after the last record. `None` while the segment is active.
     pub end: Option<Offset>,
-    /// The leader epoch of its batches; in a compacted segment that of the last ones.
+    /// The leader epoch of all batches. In a compacted segment, the epoch of the last batches.
     pub epoch: LeaderEpoch,
-    /// Set if it is compacted: the lowest leader epoch of its batches.
+    /// The lowest leader epoch of the batches. `None` unless the segment is compacted.
     pub compacted_from: Option<LeaderEpoch>,
-    /// Bytes written.
+    /// The number of bytes written.
     pub bytes: u64,
-    /// The highest timestamp of its batches; [`TimestampMs::NONE`] if there is none.
+    /// The highest batch timestamp, or [`TimestampMs::NONE`].
     pub max_timestamp: TimestampMs,
-    /// Whether its records are to be had here.
+    /// True if this node stores and serves the segment's records.
     pub held: bool,
-    /// When it was created, in milliseconds since the Unix epoch. For a segment without timestamps that
-    /// was reopened, copied or compacted, when it was last written to.
+    /// The creation time, in milliseconds since the Unix epoch. For a segment without timestamps
+    /// that was reopened, copied or compacted, the time of the last write.
     pub created_wall_ms: i64,
-    /// The time from which its records age: the highest timestamp, or the last write if no record has
-    /// one (Kafka's `largestTimestamp`). `None` if it is empty, or not held and neither is known.
+    /// The time from which the records age: the highest timestamp, or the last write if no record
+    /// has a timestamp (Kafka's `largestTimestamp`). `None` if the segment is empty, or is not held
+    /// and neither time is known.
     pub newest_ms: Option<i64>,
 }
 
 /// A frozen, synced segment that is about to be sealed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SealInfo {
-    /// Its identity.
     pub segment: SegmentId,
-    /// The offset after its last record; its base if it is empty.
+    /// The offset after the last record, which is the base for an empty segment.
     pub end: Offset,
-    /// Bytes of its file.
+    /// The size of the segment file.
     pub bytes: u64,
-    /// The highest timestamp of its batches; [`TimestampMs::NONE`] if there is none.
+    /// The highest batch timestamp, or [`TimestampMs::NONE`].
     pub max_timestamp: TimestampMs,
     /// XXH3-128 of the little-endian XXH3-128s of the file's chunks of 1 MiB.
     pub digest: u128,
 }
 
-/// What the partition remembers of an idempotent producer.
+/// A partition's state for one idempotent producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProducerSnapshot {
-    /// Which producer.
     pub id: ProducerId,
-    /// Its newest epoch.
+    /// The producer's newest epoch.
     pub epoch: ProducerEpoch,
-    /// The last sequence of its newest batch; [`Sequence::NONE`] if it has none.
+    /// The last sequence of the producer's newest batch. [`Sequence::NONE`] without a batch.
     pub last_sequence: Sequence,
-    /// The offset of the last record of its newest batch; -1 if it has none.
+    /// The last offset of the producer's newest batch. -1 without a batch.
     pub last_offset: Offset,
-    /// When it wrote last, in milliseconds since the Unix epoch.
+    /// The time of the producer's last write, in milliseconds since the Unix epoch.
     pub last_seen_ms: i64,
-    /// The highest timestamp of its newest batch; [`TimestampMs::NONE`] if it has none.
+    /// The highest timestamp of the producer's newest batch. [`TimestampMs::NONE`] without a batch.
     pub last_timestamp: TimestampMs,
-    /// The coordinator epoch of its newest marker; -1 if it has none.
+    /// The coordinator epoch of the producer's newest marker. -1 without a marker.
     pub coordinator_epoch: i32,
-    /// The first offset of its open transaction.
+    /// The first offset of the producer's open transaction. `None` if no transaction is open.
     pub transaction_start: Option<Offset>,
 }
 
 // === impl PartitionSpec ===
 
 impl PartitionSpec {
-    /// Whether the object store has readable records.
+    /// Returns true if the object store has readable records.
     pub(crate) fn has_tiered(&self) -> bool {
         self.log_start < self.tier_end
     }

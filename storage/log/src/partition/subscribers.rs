@@ -1,4 +1,4 @@
-//! Who waits for a partition to move.
+//! Wakes the subscribers of a partition when the partition's offsets or status change.
 
 use std::sync::{
     Arc,
@@ -11,10 +11,10 @@ use tokio::sync::Notify;
 
 use super::{moved::Moved, shared::Shared};
 
-/// How far a partition has come. Neither field ever goes back without a wake-up of all subscribers.
+/// The progress of a partition. Neither field ever decreases without a wake-up of all subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// The bytes written since the partition was opened, whether they are readable yet or not.
+    /// The bytes written since the partition was opened, whether readable yet or not.
     pub written_bytes: u64,
     /// The last stable offset.
     pub stable_end: Offset,
@@ -24,12 +24,13 @@ pub struct Progress {
 #[derive(Default)]
 pub(crate) struct Subscribers {
     slots: Mutex<Slots>,
-    /// How many of them are told of the log end too.
+    /// The number of subscribers that are also woken when the log end moves.
     tails: AtomicUsize,
     written_bytes: AtomicU64,
 }
 
-/// A slab: thousands of parked fetches come and go in constant time each.
+/// A slab of subscribers, so that each of thousands of parked fetches is added and removed in
+/// constant time.
 #[derive(Default)]
 struct Slots {
     all: Vec<Option<Subscriber>>,
@@ -38,21 +39,21 @@ struct Slots {
 
 struct Subscriber {
     wake: Wake,
-    /// It is told of the log end too.
+    /// True if the subscriber is also woken when the log end moves.
     tail: bool,
-    /// New records do not wake it before the partition is this far.
+    /// The progress that the partition must reach before new records wake the subscriber.
     threshold: Progress,
 }
 
-/// How a subscriber is woken.
+/// The way in which a subscriber is woken.
 pub(crate) enum Wake {
-    /// It looks after this partition.
+    /// The subscriber watches only this partition.
     One(Arc<Notify>),
-    /// It looks after many.
+    /// The subscriber watches many partitions.
     Many(Arc<Moved>),
 }
 
-/// Wakes its subscriber until it is dropped.
+/// A registration for wake-ups, which lasts until dropped.
 #[must_use = "dropping it ends the subscription"]
 pub struct Subscription {
     shared: Arc<Shared>,
@@ -62,7 +63,7 @@ pub struct Subscription {
 // === impl Progress ===
 
 impl Progress {
-    /// What every partition has reached.
+    /// The threshold that every partition has already reached.
     pub const START: Self = Self {
         written_bytes: 0,
         stable_end: Offset(i64::MIN),
@@ -76,7 +77,7 @@ impl Progress {
 // === impl Shared ===
 
 impl Shared {
-    /// Counts bytes that were written. Called with the state locked, as the log end moves past them.
+    /// Counts written bytes. Called with the state locked, as the log end moves past the bytes.
     pub(crate) fn note_written(&self, bytes: u64) {
         let written = &self.subscribers.written_bytes;
         written.fetch_add(bytes, Ordering::AcqRel);
@@ -89,18 +90,19 @@ impl Shared {
         }
     }
 
-    /// Wakes all subscribers. The new state must be visible before.
+    /// Wakes all subscribers. The new state must already be visible.
     pub(crate) fn wake(&self) {
         self.wake_if(|_| true);
     }
 
-    /// As [`Shared::wake`], if all that has changed is that more records are readable.
+    /// Wakes the subscribers whose threshold is reached. Used when the only change is that more
+    /// records are readable.
     pub(crate) fn wake_for_records(&self) {
         let progress = self.progress();
         self.wake_if(|subscriber| progress.has_reached(subscriber.threshold));
     }
 
-    /// Wakes those who are told of the log end.
+    /// Wakes the subscribers that follow the log end.
     pub(crate) fn wake_tail(&self) {
         if self.subscribers.tails.load(Ordering::Acquire) > 0 {
             self.wake_if(|subscriber| subscriber.tail);
@@ -109,15 +111,25 @@ impl Shared {
 
     fn wake_if(&self, is_due: impl Fn(&Subscriber) -> bool) {
         let slots = self.subscribers.slots.lock();
-        for subscriber in slots.all.iter().flatten().filter(|it| is_due(it)) {
+        for subscriber in slots
+            .all
+            .iter()
+            .flatten()
+            .filter(|subscriber| is_due(subscriber))
+        {
             subscriber.wake.wake(self.id);
         }
     }
 
-    /// Whether anybody waits for what is committed; replication waits for the log end.
+    /// Returns true if a subscriber waits for committed records. Replication follows the log end
+    /// and does not count.
     pub(crate) fn has_readers(&self) -> bool {
         let slots = self.subscribers.slots.lock();
-        slots.all.iter().flatten().any(|it| !it.tail)
+        slots
+            .all
+            .iter()
+            .flatten()
+            .any(|subscriber| !subscriber.tail)
     }
 
     pub(crate) fn subscribe(self: &Arc<Self>, wake: Wake, tail: bool) -> Subscription {
@@ -154,16 +166,16 @@ impl Wake {
 // === impl Subscription ===
 
 impl Subscription {
-    /// How far its partition has come.
+    /// Returns the partition's current progress.
     pub fn progress(&self) -> Progress {
         self.shared.progress()
     }
 
-    /// From here on, new records wake the subscriber only once the partition has reached both fields
-    /// of `threshold`. Everything else, such as a roll or a removal, wakes it as before.
+    /// Makes new records wake the subscriber only once the partition has reached both fields of
+    /// `threshold`. Other changes, such as a roll or a removal, still wake the subscriber at once.
     ///
-    /// To miss nothing, set [`Progress::START`] before a look at the partition, and the threshold
-    /// that follows from the look after it.
+    /// To miss nothing, set [`Progress::START`] before inspecting the partition, and set the
+    /// resulting threshold afterwards.
     pub fn set_threshold(&self, threshold: Progress) {
         if let Some(subscriber) = &mut self.shared.subscribers.slots.lock().all[self.slot] {
             subscriber.threshold = threshold;
@@ -175,7 +187,10 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         let subscribers = &self.shared.subscribers;
         let mut slots = subscribers.slots.lock();
-        if slots.all[self.slot].take().is_some_and(|it| it.tail) {
+        if slots.all[self.slot]
+            .take()
+            .is_some_and(|subscriber| subscriber.tail)
+        {
             subscribers.tails.fetch_sub(1, Ordering::AcqRel);
         }
         if slots.free.len() + 1 < slots.all.len() {

@@ -1,7 +1,8 @@
 //! A partition whose oldest records are only in the object store.
 //!
-//! The log start stays where metadata has it, and the chain begins at the local start. A read between
-//! the two fails with [`ReadError::NotHeld`], like a read of a segment that only other brokers have.
+//! The log start stays at the metadata's value, and the chain begins at the local start. A read
+//! between the two fails with [`ReadError::NotHeld`], like a read of a segment that only other
+//! brokers have.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -20,8 +21,8 @@ use crate::{
 };
 
 impl Partition {
-    /// The first readable offset in the chain: the log start, unless segments were dropped for the
-    /// object store.
+    /// Returns the first readable offset in the chain. This is the log start, unless tiered
+    /// segments were dropped locally.
     pub fn local_start(&self) -> Offset {
         let shared = &self.inner.shared;
         let first = shared.chain.read().first().map(|first| first.base);
@@ -29,19 +30,19 @@ impl Partition {
         first.map_or(log_start, |first| first.max(log_start))
     }
 
-    /// Whether the partition is tiered, so that the producer state at the base of its active segment
-    /// must outlive the previous segment; at first not.
+    /// Sets whether the partition is tiered. If so, the producer state at the base of the active
+    /// segment must outlive the previous segment. Off by default.
     pub fn set_tiered(&self, is_tiered: bool) {
         let shared = &self.inner.shared;
         shared.is_tiered.store(is_tiered, Ordering::Release);
     }
 
-    /// Forgets the sealed segments below `local_start`, which the object store has, and removes their
-    /// files at once. The log start stays.
+    /// Drops the sealed segments below `local_start`, which the object store has, and deletes the
+    /// files at once. The log start does not move.
     ///
     /// # Errors
-    /// [`PartitionError::Io`]: the segments are gone, and files that stayed are removed at the next
-    /// start.
+    /// After [`PartitionError::Io`] the segments are dropped, and the remaining files are removed
+    /// at the next start.
     pub async fn drop_tiered(&self, local_start: Offset) -> Result<(), PartitionError> {
         let inner = self.inner.clone();
         let work = async move { drop_tiered(&inner, local_start).await };
@@ -92,18 +93,19 @@ async fn drop_tiered(inner: &Inner, local_start: Offset) -> Result<(), Partition
     if let [active] = kept.as_slice() {
         save_base_state(inner, active.id).await;
     }
-    // First the offset, so that no reader takes the dropped records for a gap.
+    // Raise `dropped_end` first, so that no reader mistakes the dropped records for a gap.
     {
         let mut state = shared.state.write();
         state.dropped_end = state.dropped_end.max(end);
     }
     shared.chain.write().retain(|segment| !is_below(segment));
-    // A reader that is interrupted goes on in the store, so the files need not stay for it.
+    // An interrupted reader continues in the object store, so the files are deleted without delay.
     chain::blocking(inner, chain::deletion(inner, dropped)).await
 }
 
-/// Keeps the producer state at the base of the active segment, if it is known here. A failure is logged
-/// and does not stop the drop, which may be what makes room on the disk: the store has the state too.
+/// Saves the producer state at the base of the active segment, if known here. A failure is logged
+/// and does not stop the drop: the drop may be what frees disk space, and the object store has the
+/// state too.
 async fn save_base_state(inner: &Inner, active: SegmentId) {
     let Ok(point) = producer_snapshot::producer_state(inner, active).await else {
         return;

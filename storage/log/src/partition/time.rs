@@ -1,4 +1,4 @@
-//! Looking records up by their timestamp.
+//! Looks up records by timestamp.
 
 use std::{io, sync::Arc};
 
@@ -19,29 +19,29 @@ use crate::{
     },
 };
 
-/// Offset and timestamp of a record.
+/// The offset and timestamp of a record that was found. `None` if no record matches.
 pub type TimeFound = Option<(Offset, TimestampMs)>;
 
-/// Which record is looked for.
+/// The criterion of a timestamp lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sought {
-    /// The first with a timestamp of at least this.
+    /// The first record with a timestamp of at least this value.
     AtLeast(TimestampMs),
-    /// The one with the highest timestamp, the first of several.
+    /// The record with the highest timestamp. Among equal timestamps, the first record.
     Highest,
 }
 
-/// What is known here of the record with the highest timestamp.
+/// The local result of a search for the highest timestamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Highest {
-    /// The one among those that are here.
+    /// The best record in the segments that are stored here.
     pub here: TimeFound,
-    /// Sealed segments that are not here and may have a higher one, or the same one earlier; oldest
-    /// first.
+    /// The sealed segments that are not stored here and may have a higher timestamp, or the same
+    /// timestamp earlier. Oldest first.
     pub remote: Vec<SegmentId>,
 }
 
-/// Which records count.
+/// The offsets to search, and the decompression limit.
 #[derive(Clone, Copy)]
 struct Range {
     start: Offset,
@@ -70,7 +70,7 @@ pub(super) async fn find(
     });
     check_local(&shared.state.read(), from)?;
     let found = found.await;
-    // The search has passed over what was dropped meanwhile.
+    // Check again, since the search skips segments that were dropped meanwhile.
     check_local(&shared.state.read(), from)?;
     found
 }
@@ -78,7 +78,8 @@ pub(super) async fn find(
 pub(super) async fn max(shared: &Arc<Shared>, tools: &Tools) -> Result<Highest, ReadError> {
     search(shared, tools, Offset::ZERO, |files, chain, range| {
         let mut best: TimeFound = None;
-        // The newest segments are the likeliest; an older one with the same timestamp wins.
+        // Search the newest segments first, as the likeliest. An older segment with the same
+        // timestamp wins.
         let (held, remote): (Vec<_>, Vec<_>) = chain.iter().partition(|segment| segment.held);
         for segment in held.into_iter().rev() {
             if let Some(found) = max_in(files, segment, best, range)?
@@ -87,7 +88,7 @@ pub(super) async fn max(shared: &Arc<Shared>, tools: &Tools) -> Result<Highest, 
                 best = Some(found);
             }
         }
-        // A later one with the same timestamp is no better.
+        // A later segment with the same timestamp is no better.
         let beats = |segment: &&&Arc<Segment>| {
             best.is_none_or(|(offset, timestamp)| {
                 let later = segment.base > offset;
@@ -103,7 +104,7 @@ pub(super) async fn max(shared: &Arc<Shared>, tools: &Tools) -> Result<Highest, 
     .await
 }
 
-/// Of the records from `from` on of a sealed segment that is held.
+/// Searches the records at or above `from` in a held sealed segment.
 pub(super) async fn find_in_sealed(
     tools: &Tools,
     (segment, from): (Arc<Segment>, Offset),
@@ -137,7 +138,7 @@ async fn search<T: Send + 'static>(
         let repairs = shared.repairs();
         let start = starts();
         let found = search_once(shared, tools, from, look.clone()).await;
-        // A segment may have been dropped or replaced meanwhile: that is no damage.
+        // A segment may have been dropped or replaced meanwhile, which is not corruption.
         let is_gone = match found {
             Ok(_) => false,
             Err(ReadError::Damaged { segment, .. }) => match shared.segment(segment) {
@@ -215,7 +216,8 @@ fn max_in(
     if whole && let Some(found) = find_in(files, segment, highest, range)? {
         return Ok(Some(found));
     }
-    // Part of it does not count: its highest timestamp may be there. Look at all that does.
+    // Part of the segment is outside the range, and may hold the highest timestamp. Scan every
+    // batch in the range.
     let mut top: TimeFound = None;
     let start = segment.base.max(range.start);
     let from = (TimestampMs(i64::MIN), start);
@@ -232,11 +234,11 @@ fn max_in(
     Ok(top)
 }
 
-/// A batch is not what it must be.
+/// The error for a batch that is corrupt or cannot be decoded.
 struct BadBatch;
 
-/// Walks the batches of the range until `visit` returns something. Each is checked before: one whose
-/// header says that it is too old may be damaged just there.
+/// Walks the batches of the range until `visit` finds a record. Each batch is verified first,
+/// because a header that claims an old timestamp may itself be corrupt.
 fn walk(
     files: &Files,
     segment: &Segment,
@@ -279,7 +281,7 @@ fn walk(
         next = header.next_offset();
         position += header.size_bytes() as u64;
     }
-    // Fewer batches than the segment must have: what was looked for may be among the missing.
+    // The segment has fewer batches than expected, and the record may be among the missing ones.
     if next < end.min(range.end) {
         return Err(ReadError::Damaged {
             segment: segment.id,
@@ -290,7 +292,7 @@ fn walk(
     Ok(None)
 }
 
-/// The sought record among those of one batch that are in `offsets`; `None` if the batch is corrupt.
+/// Searches the records of one batch that lie in `offsets`. Returns `None` if the batch is corrupt.
 pub fn find_in_batch(
     batch: &[u8],
     sought: Sought,

@@ -1,4 +1,4 @@
-//! Transactions as the broker sees them: verification guards, and `read_committed` reads.
+//! The broker's interface to transactions: verification guards and `read_committed` reads.
 
 use std::{
     io,
@@ -22,26 +22,28 @@ use crate::{
     segment::Segment,
 };
 
-/// The transactions that have records below a committed end, and no marker.
+/// The transactions that have records below a committed end, and no marker below that end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenAtEnd {
-    /// That end.
+    /// The committed end.
     pub end: Offset,
-    /// The producer and the first offset of each.
+    /// The producer and the first offset of each transaction.
     pub transactions: Vec<(ProducerId, Offset)>,
 }
 
 impl Partition {
-    /// The state of a producer's transaction here, to be taken before its coordinator is asked.
+    /// Returns a snapshot of a producer's transaction state, to be taken before asking the
+    /// coordinator.
     pub fn verification_guard(&self, id: ProducerId, epoch: ProducerEpoch) -> VerificationGuard {
         let state = self.inner.shared.dedupe.lock();
         state.producers.verification_guard(id, epoch)
     }
 
-    /// The committed end, and the transactions that are open there.
+    /// Returns the committed end, and the transactions that are open at that offset.
     pub fn open_transactions(&self) -> OpenAtEnd {
         let shared = &self.inner.shared;
-        // Held, because a transaction is forgotten when the committed end passes its marker.
+        // The lock is held, because a transaction is forgotten when the committed end passes the
+        // marker.
         let state = shared.state.read();
         let end = state.ends.committed_end;
         let transactions = shared.dedupe.lock().transactions.open_at(end);
@@ -60,8 +62,8 @@ impl Partition {
         Ok(chunk)
     }
 
-    /// Notes that compaction has cleaned the segments of this chain below `clean_end`, so that the
-    /// aborted transactions there need not be kept. It is not stored.
+    /// Records that compaction has cleaned the segments below `clean_end`, so that the aborted
+    /// transactions there need not be kept. The value is not persisted.
     pub fn set_clean_end(&self, clean_end: Offset) {
         let shared = &self.inner.shared;
         shared.clean_end.fetch_max(clean_end.0, Ordering::AcqRel);
@@ -69,20 +71,21 @@ impl Partition {
         state.transactions.spanning.drop_cleaned(clean_end);
     }
 
-    /// The highest [`Partition::set_clean_end`].
+    /// Returns the highest value given to [`Partition::set_clean_end`].
     pub fn clean_end(&self) -> Offset {
         Offset(self.inner.shared.clean_end.load(Ordering::Acquire))
     }
 
-    /// Whether so many aborted transactions are kept that new ones will be rejected, unless
-    /// compaction or retention removes their records.
+    /// Returns true if the partition keeps so many aborted transactions that new transactions will
+    /// be rejected, unless compaction or retention removes the aborted records.
     pub fn has_many_aborted(&self) -> bool {
         let state = self.inner.shared.dedupe.lock();
         state.transactions.spanning.len() >= SPANNING_MAX / 2
     }
 
-    /// As [`Partition::read`], with the aborted transactions that the index of the segment lists.
-    /// For another replica, which completes them with [`Partition::add_spanning_aborted`].
+    /// Like [`Partition::read`], but includes the aborted transactions that the segment's index
+    /// lists. Serves another replica, which completes the list with
+    /// [`Partition::add_spanning_aborted`].
     ///
     /// # Errors
     /// As [`Partition::read`].
@@ -95,11 +98,12 @@ impl Partition {
                 return Ok(chunk);
             }
             let aborted = self.indexed_aborted(read.from, chunk.next).await;
-            // The index of a compacted segment does not list what was removed from it.
+            // Retry after a replacement, since a compacted segment's index omits the removed
+            // transactions.
             if shared.replaced.load(Ordering::Acquire) != replaced {
                 continue;
             }
-            // Nor is there one of a segment that was deleted meanwhile.
+            // A segment that was deleted meanwhile has no index either.
             reader::in_range(shared, read.from)?;
             chunk.aborted = aborted?;
             retain_in(&mut chunk.aborted, &chunk.batches);
@@ -107,14 +111,15 @@ impl Partition {
         }
     }
 
-    /// Adds the aborted transactions that span segments to a chunk that was read from `from` on,
-    /// here or elsewhere, and that ends at or below the last stable offset of this replica.
-    /// `clean_end` is [`Partition::clean_end`] from before that read.
+    /// Adds the aborted transactions that span segments to a chunk that was read at `from`, locally
+    /// or remotely. The chunk must end at or below this replica's last stable offset. `clean_end`
+    /// is [`Partition::clean_end`] from before that read.
     ///
     /// # Errors
     /// [`ReadError::OutOfRange`] if the log start has passed `from`; [`ReadError::Removed`];
-    /// [`ReadError::Io`] if the chunk may hold records of transactions that are no longer listed: a
-    /// read succeeds again once this replica has followed the compaction that removed them.
+    /// [`ReadError::Io`] if the chunk may hold records of transactions that are no longer listed. A
+    /// read succeeds again once this replica has followed the compaction that removed those
+    /// records.
     pub fn add_spanning_aborted(
         &self,
         chunk: &mut Chunk,
@@ -134,13 +139,14 @@ impl Partition {
             }
             chunk.aborted.extend(spanning.overlapping(from, chunk.next));
         }
-        // Checked last: the log start moves before the transactions below it are removed.
+        // The range is checked last, because the log start moves before the transactions below are
+        // removed.
         reader::check_range(&shared.state.read(), from)?;
         retain_in(&mut chunk.aborted, &chunk.batches);
         Ok(())
     }
 
-    /// What the indexes of the segments list between two offsets.
+    /// Returns the aborted transactions that the segment indexes list between two offsets.
     async fn indexed_aborted(
         &self,
         from: Offset,

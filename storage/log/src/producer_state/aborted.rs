@@ -1,26 +1,26 @@
-//! Aborted transactions, and which of them a reader of some batches must know.
+//! Lists aborted transactions, and selects the ones that a reader of given batches must know.
 
 use bytes::Bytes;
 use mainstem_record::{BatchHeader, Offset, ProducerId, fields::Fields};
 
-/// Bytes that an aborted transaction takes in a file.
+/// The encoded size of an aborted transaction.
 pub(crate) const ABORTED_BYTES: usize = 24;
 
-/// The producer of the entry that stands for all that [`AbortedList::drop_cleaned`] has dropped.
+/// The producer id of the placeholder for the entries that [`AbortedList::drop_cleaned`] has
+/// dropped.
 const DROPPED: ProducerId = ProducerId(-1);
 
-/// So many cleaned transactions are dropped together at least. Most partitions never have as many,
-/// and so never reject a read for them.
+/// The fewest cleaned transactions that are dropped at once. Most partitions never have this many,
+/// and so never reject a read because of dropped entries.
 const DROPPED_MIN: usize = 1024;
 
 /// A transaction that was aborted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AbortedTransaction {
-    /// Its producer.
     pub producer_id: ProducerId,
-    /// The offset of its first record.
+    /// The offset of the transaction's first record.
     pub first_offset: Offset,
-    /// The offset of its marker.
+    /// The offset of the abort marker.
     pub last_offset: Offset,
 }
 
@@ -28,7 +28,7 @@ pub struct AbortedTransaction {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AbortedList {
     list: Vec<AbortedTransaction>,
-    /// No transaction spans more offsets, which bounds a search.
+    /// The longest offset span of any transaction in the list, which bounds a search.
     span_max: i64,
 }
 
@@ -51,39 +51,41 @@ impl AbortedList {
         self.list.len()
     }
 
-    /// Bytes of memory.
+    /// Returns the memory use in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         self.list.capacity() * size_of::<AbortedTransaction>()
     }
 
-    /// Adds one whose marker follows all others.
+    /// Adds a transaction whose marker follows all others.
     pub(crate) fn push(&mut self, aborted: AbortedTransaction) {
         self.span_max = self.span_max.max(aborted.span());
         self.list.push(aborted);
     }
 
-    /// Adds others. Of two with the same marker, the one that begins earlier stays.
+    /// Merges `others` into the list. Of two entries with the same marker, the one that begins
+    /// earlier is kept.
     pub(crate) fn merge(&mut self, others: &[AbortedTransaction]) {
         let spans = others.iter().map(AbortedTransaction::span);
         self.span_max = spans.fold(self.span_max, i64::max);
         self.list.extend_from_slice(others);
         self.list
-            .sort_unstable_by_key(|it| (it.last_offset, it.first_offset));
-        self.list.dedup_by_key(|it| it.last_offset);
+            .sort_unstable_by_key(|aborted| (aborted.last_offset, aborted.first_offset));
+        self.list.dedup_by_key(|aborted| aborted.last_offset);
     }
 
-    /// Removes those whose marker is at or above `end`.
+    /// Removes the transactions whose marker is at or above `end`.
     pub(crate) fn truncate(&mut self, end: Offset) {
         self.list.truncate(self.below(end));
     }
 
-    /// Removes those whose marker is below `start`.
+    /// Removes the transactions whose marker is below `start`.
     pub(crate) fn remove_below(&mut self, start: Offset) {
         self.list.drain(..self.below(start));
     }
 
-    /// Drops those whose marker is below `clean_end`, if there are many. The last one stays as an
-    /// entry without producer, so that every copy of the list says where it is incomplete.
+    /// Drops the transactions whose marker is below `clean_end`, if there are many. The last such
+    /// entry remains as a placeholder, so that every copy of the list shows where the list is
+    /// incomplete.
     pub(crate) fn drop_cleaned(&mut self, clean_end: Offset) {
         let cleaned = self.below(clean_end);
         if cleaned < DROPPED_MIN {
@@ -99,17 +101,21 @@ impl AbortedList {
         self.span_max = spans.max().unwrap_or(0);
     }
 
-    /// The offset below which the records of dropped transactions were.
+    /// Returns the offset from which the list is complete. The dropped transactions lie below.
     pub(crate) fn complete_from(&self) -> Offset {
-        let dropped = self.list.first().filter(|it| it.producer_id == DROPPED);
-        dropped.map_or(Offset::ZERO, |it| it.last_offset)
+        let dropped = self
+            .list
+            .first()
+            .filter(|aborted| aborted.producer_id == DROPPED);
+        dropped.map_or(Offset::ZERO, |placeholder| placeholder.last_offset)
     }
 
     fn below(&self, offset: Offset) -> usize {
-        self.list.partition_point(|it| it.last_offset < offset)
+        self.list
+            .partition_point(|aborted| aborted.last_offset < offset)
     }
 
-    /// Those with an offset from `from` up to, but not including, `end`.
+    /// Returns the transactions that overlap the offsets `from..end`.
     pub(crate) fn overlapping(
         &self,
         from: Offset,
@@ -118,8 +124,8 @@ impl AbortedList {
         let later = self.list.iter().skip(self.below(from)).copied();
         let last_max = end.0.saturating_add(self.span_max);
         later
-            .take_while(move |it| it.last_offset.0 < last_max)
-            .filter(move |it| it.first_offset < end)
+            .take_while(move |aborted| aborted.last_offset.0 < last_max)
+            .filter(move |aborted| aborted.first_offset < end)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
@@ -130,7 +136,7 @@ impl AbortedList {
         }
     }
 
-    /// `None` if the bytes are malformed or out of order.
+    /// Decodes a list. Returns `None` if the bytes are malformed or out of order.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (mut all, mut fields) = (Self::default(), Fields(bytes));
         while !fields.0.is_empty() {
@@ -139,7 +145,7 @@ impl AbortedList {
                 first_offset: Offset(fields.i64()?),
                 last_offset: Offset(fields.i64()?),
             };
-            let previous = all.list.last().map(|it| it.last_offset);
+            let previous = all.list.last().map(|last| last.last_offset);
             let is_possible = (Offset::ZERO..aborted.last_offset).contains(&aborted.first_offset);
             if !is_possible || previous >= Some(aborted.last_offset) {
                 return None;
@@ -158,8 +164,8 @@ impl PartialEq for AbortedList {
 
 impl Eq for AbortedList {}
 
-/// The headers of the transactional batches in runs of whole batches. A marker that compaction has
-/// emptied is left out, because it ends no transaction for a client.
+/// Returns the headers of the transactional batches in runs of whole batches. A marker that
+/// compaction has emptied is skipped, because such a marker ends no transaction for a client.
 pub(crate) fn transactional_batches(runs: &[Bytes]) -> impl Iterator<Item = BatchHeader> {
     let headers = runs.iter().flat_map(|run| {
         let mut position = 0;
@@ -175,26 +181,30 @@ pub(crate) fn transactional_batches(runs: &[Bytes]) -> impl Iterator<Item = Batc
     })
 }
 
-/// Keeps those of `aborted` that have a batch in `runs`, once each, sorted by first offset.
+/// Keeps the transactions in `aborted` that have a batch in `runs`, once each, sorted by first
+/// offset.
 ///
 /// A client skips a producer's batches from a listed first offset up to the next abort marker. So a
-/// transaction of which compaction has left nothing must not be listed: it would hide the next one.
+/// transaction that compaction has removed entirely must not be listed, or the entry would hide the
+/// producer's next transaction.
 pub(crate) fn retain_in(aborted: &mut Vec<AbortedTransaction>, runs: &[Bytes]) {
     if aborted.is_empty() {
         return;
     }
-    let batches = transactional_batches(runs).map(|it| (it.producer_id, it.base_offset));
+    let batches =
+        transactional_batches(runs).map(|header| (header.producer_id, header.base_offset));
     let mut batches: Vec<_> = batches.collect();
     batches.sort_unstable();
-    aborted.retain(|it| {
-        let at = batches.partition_point(|batch| *batch < (it.producer_id, it.first_offset));
+    aborted.retain(|transaction| {
+        let at = batches
+            .partition_point(|batch| *batch < (transaction.producer_id, transaction.first_offset));
         let first = batches.get(at);
-        first.is_some_and(|batch| *batch <= (it.producer_id, it.last_offset))
+        first.is_some_and(|batch| *batch <= (transaction.producer_id, transaction.last_offset))
     });
     // An index built from its segment alone lists the end of a transaction that began earlier.
-    aborted.sort_unstable_by_key(|it| (it.last_offset, it.first_offset));
-    aborted.dedup_by_key(|it| it.last_offset);
-    aborted.sort_unstable_by_key(|it| it.first_offset);
+    aborted.sort_unstable_by_key(|transaction| (transaction.last_offset, transaction.first_offset));
+    aborted.dedup_by_key(|transaction| transaction.last_offset);
+    aborted.sort_unstable_by_key(|transaction| transaction.first_offset);
 }
 
 #[cfg(test)]

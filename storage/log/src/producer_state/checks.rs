@@ -6,19 +6,19 @@ use mainstem_record::{BatchHeader, Marker, ProducerEpoch};
 use super::{ProducerState, transactions::is_transactional_data};
 use crate::{error::AppendError, partition::append::VerificationGuard};
 
-/// What keeps a late append out of its producer's next transaction.
+/// The mechanism that keeps a late append out of the producer's next transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fencing {
-    /// Nothing but an epoch that is not older than the newest.
+    /// The only check is that the epoch is not older than the newest.
     None,
-    /// Transaction version 1: no marker may have come since this was taken.
+    /// Transaction version 1: no marker may have been written since the guard was taken.
     Guard(VerificationGuard),
     /// Transaction version 2: each marker bumps the epoch.
     EpochBump,
 }
 
 impl ProducerState {
-    /// Whether a batch that is no duplicate fits the state of its producer's transaction.
+    /// Fails unless a non-duplicate batch fits the state of the producer's transaction.
     pub(crate) fn check_transaction(
         &self,
         header: &BatchHeader,
@@ -26,24 +26,25 @@ impl ProducerState {
         fencing: Fencing,
     ) -> Result<(), AppendError> {
         let producer = self.producers.get(header.producer_id);
-        let is_open = producer.is_some_and(|it| it.in_transaction);
-        let last_marker = producer.and_then(|it| it.last_marker);
+        let is_open = producer.is_some_and(|producer| producer.in_transaction);
+        let last_marker = producer.and_then(|producer| producer.last_marker);
         if let Some(marker) = marker {
-            // Such a marker ended the previous transaction. The last epoch cannot be bumped.
+            // A marker without a bumped epoch belongs to the previous transaction. The maximum
+            // epoch is exempt, since that epoch cannot be bumped.
             let is_late = fencing == Fencing::EpochBump
                 && is_open
-                && producer.is_some_and(|it| it.epoch == header.producer_epoch)
+                && producer.is_some_and(|producer| producer.epoch == header.producer_epoch)
                 && header.producer_epoch != ProducerEpoch(i16::MAX);
             if is_late {
                 return Err(AppendError::InvalidProducerEpoch);
             }
-            if last_marker.is_some_and(|it| it.coordinator_epoch > marker.coordinator_epoch) {
+            if last_marker.is_some_and(|last| last.coordinator_epoch > marker.coordinator_epoch) {
                 return Err(AppendError::CoordinatorFenced);
             }
             return Ok(());
         }
         let has_ended = matches!(fencing, Fencing::Guard(guard)
-            if guard.last_marker != last_marker.map(|it| it.offset));
+            if guard.last_marker != last_marker.map(|last| last.offset));
         match is_transactional_data(header) {
             true if has_ended => Err(AppendError::InvalidTransactionState),
             true if !is_open && self.transactions.is_full() => {

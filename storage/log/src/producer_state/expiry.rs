@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::ProducerState;
 
-/// The expiry in force for all partitions of a log. Clones share it.
+/// The current expiry for all partitions of a log. Clones share the value.
 #[derive(Clone)]
 pub(crate) struct ProducerExpiry {
     clock: Arc<dyn Clock>,
@@ -33,8 +33,9 @@ impl ProducerExpiry {
         self.expiry_ms.store(expiry_ms, Ordering::Relaxed);
     }
 
-    /// Locks a partition's state to check or record a producer's batch. The state takes the expiry
-    /// each time, because a truncation or a copy can replace it with one that was loaded earlier.
+    /// Locks a partition's state to check or record a producer's batch. The expiry is applied on
+    /// every call, because a truncation or a copy can replace the state with one that was loaded
+    /// earlier.
     pub(crate) fn lock<'a>(
         &self,
         state: &'a Mutex<ProducerState>,

@@ -1,5 +1,6 @@
-//! What a partition remembers, so that nothing is appended twice: idempotent producers, their
-//! transactions, and QoS 2 sessions. Sans-I/O: the shard feeds it, recovery replays the log into it.
+//! The per-partition state that prevents duplicate appends: idempotent producers, their
+//! transactions, and QoS 2 sessions. Sans-I/O: the shard records appends, and recovery replays the
+//! log into the state.
 
 pub(crate) mod aborted;
 mod checks;
@@ -24,8 +25,8 @@ use self::{
 };
 use crate::{ProducerSnapshot, QOS2_HEADER, partition::append::Qos2Id};
 
-/// The longest section of transactions. A follower's log start lags, so it may have more aborted
-/// transactions than its leader admits.
+/// The largest encoded transactions section. A follower's log start lags, so a follower may have
+/// more aborted transactions than the leader admits.
 pub(crate) const TRANSACTIONS_BYTES_MAX: usize =
     4 + PRODUCERS_MAX * (8 + 8 + 8 + 4) + 2 * SPANNING_MAX * ABORTED_BYTES;
 
@@ -37,7 +38,7 @@ pub(crate) struct ProducerState {
     pub(crate) qos2: Qos2,
 }
 
-/// What reverts a [`ProducerState::record`].
+/// The data needed to revert a [`ProducerState::record`].
 pub(crate) struct ProducerUndo {
     id: ProducerId,
     previous: Option<Producer>,
@@ -55,12 +56,11 @@ impl ProducerState {
         }
     }
 
-    /// Forgets everything.
     pub(crate) fn clear(&mut self) {
         *self = Self::new(self.qos2.expiry_ms());
     }
 
-    /// Whether nothing is remembered.
+    /// Returns true if the state has no producer, aborted transaction or session.
     pub(crate) fn is_empty(&self) -> bool {
         self.producers.iter().next().is_none()
             && self.transactions.spanning.len() == 0
@@ -77,18 +77,21 @@ impl ProducerState {
             last_offset: last.map_or(Offset(-1), |mark| mark.last_offset),
             last_seen_ms: producer.last_seen_ms,
             last_timestamp: last.map_or(TimestampMs::NONE, |mark| mark.timestamp),
-            coordinator_epoch: producer.last_marker.map_or(-1, |it| it.coordinator_epoch),
+            coordinator_epoch: producer
+                .last_marker
+                .map_or(-1, |marker| marker.coordinator_epoch),
             transaction_start: self.transactions.first_offset(id),
         })
     }
 
-    /// Bytes of memory, about.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         self.producers.size_bytes() + self.transactions.size_bytes() + self.qos2.size_bytes()
     }
 
-    /// Applies a batch with a producer and its final offsets, in the segment that begins at `base`.
-    /// Returns also the transaction that it aborts if that belongs in the segment's index.
+    /// Applies a batch that has a producer and final offsets, in the segment that begins at `base`.
+    /// Also returns the transaction that the batch aborts, if that transaction belongs in the
+    /// segment's index.
     pub(crate) fn record(
         &mut self,
         header: &BatchHeader,
@@ -106,7 +109,9 @@ impl ProducerState {
             self.producers.set_transaction(id, false, Some(marker));
         }
         let change = self.transactions.record(header, marker, base);
-        let aborted = change.aborted(id).filter(|it| it.first_offset >= base);
+        let aborted = change
+            .aborted(id)
+            .filter(|aborted| aborted.first_offset >= base);
         let undo = ProducerUndo {
             id,
             previous,
@@ -121,9 +126,9 @@ impl ProducerState {
         self.transactions.undo(undo.id, undo.change);
     }
 
-    /// Applies a checked batch of the segment that begins at `base`, and returns an aborted
-    /// transaction as [`ProducerState::record`] does. `now_ms` counts as the time at which its
-    /// writer was last seen: a client's own timestamp may be years old.
+    /// Applies a validated batch of the segment that begins at `base`, and returns an aborted
+    /// transaction like [`ProducerState::record`]. `now_ms` is used as the producer's last-seen
+    /// time, because a client's own timestamp may be years old.
     pub(crate) fn replay(
         &mut self,
         (header, batch): (&BatchHeader, &[u8]),
@@ -137,7 +142,8 @@ impl ProducerState {
         if !header.has_producer() {
             return None;
         }
-        // No producer expires here: the expiry in force may be longer than this state knows.
+        // No producer expires during replay, since the current expiry may be longer than this
+        // state's value.
         let expiry_ms = self.producers.expiry_ms();
         self.producers.set_expiry_ms(i64::MAX);
         let (_, aborted) = self.record(header, Marker::of(header, batch), base, now_ms);
@@ -145,30 +151,38 @@ impl ProducerState {
         aborted
     }
 
-    /// Whether [`ProducerState::encode_transactions`] has anything to write.
+    /// Returns true if [`ProducerState::encode_transactions`] has anything to write.
     pub(crate) fn has_transactions(&self) -> bool {
         let mut producers = self.producers.iter();
-        self.transactions.spanning.len() > 0 || producers.any(|(_, it)| it.is_transactional())
+        self.transactions.spanning.len() > 0
+            || producers.any(|(_, producer)| producer.is_transactional())
     }
 
     /// Appends the transactions section of an index file.
     pub(crate) fn encode_transactions(&self, out: &mut Vec<u8>) {
         let producers = self.producers.iter();
-        let mut sorted: Vec<_> = producers.filter(|(_, it)| it.is_transactional()).collect();
+        let mut sorted: Vec<_> = producers
+            .filter(|(_, producer)| producer.is_transactional())
+            .collect();
         sorted.sort_unstable_by_key(|(id, _)| **id);
         out.extend_from_slice(&(sorted.len() as u32).to_le_bytes());
         for (id, producer) in sorted {
             let first = self.transactions.first_offset(*id);
             let marker = producer.last_marker;
             out.extend_from_slice(&id.0.to_le_bytes());
-            out.extend_from_slice(&first.map_or(-1, |it| it.0).to_le_bytes());
-            out.extend_from_slice(&marker.map_or(-1, |it| it.offset.0).to_le_bytes());
-            out.extend_from_slice(&marker.map_or(-1, |it| it.coordinator_epoch).to_le_bytes());
+            out.extend_from_slice(&first.map_or(-1, |offset| offset.0).to_le_bytes());
+            out.extend_from_slice(&marker.map_or(-1, |marker| marker.offset.0).to_le_bytes());
+            out.extend_from_slice(
+                &marker
+                    .map_or(-1, |marker| marker.coordinator_epoch)
+                    .to_le_bytes(),
+            );
         }
         self.transactions.spanning.encode(out);
     }
 
-    /// Reads that section, once the producers are read; `None` if it is malformed.
+    /// Decodes the transactions section, after the producers are decoded. Returns `None` if
+    /// malformed.
     pub(crate) fn decode_transactions(&mut self, section: &[u8]) -> Option<()> {
         let mut fields = Fields(section);
         let mut previous = None;
@@ -190,7 +204,7 @@ impl ProducerState {
     }
 }
 
-/// The QoS 2 publishes in a batch that is known to be whole, in order.
+/// Calls `take` for each QoS 2 publish in a validated batch, in order.
 pub(crate) fn qos2_of(
     header: &BatchHeader,
     batch: &[u8],
@@ -200,8 +214,8 @@ pub(crate) fn qos2_of(
     if !header.attributes.is_mqtt() {
         return;
     }
-    // The checksum held, so these are our own bytes; a record that cannot be read has no
-    // identity that could be remembered.
+    // The checksum is valid, so the broker wrote these bytes. An undecodable record has no identity
+    // to record.
     let Ok(records) = records(batch, decompressed_bytes_max) else {
         return;
     };

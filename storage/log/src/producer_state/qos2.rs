@@ -1,11 +1,13 @@
-//! QoS 2 publishes: per session the newest owner epoch and the last sequences.
+//! Deduplicates QoS 2 publishes, by tracking the newest owner epoch and the last sequences of each
+//! session.
 //!
-//! The sequence goes on counting when the epoch rises: the new owner of a session appends what the
-//! old one had begun once more, and it must not be stored twice.
+//! The sequence keeps counting when the epoch rises, because a session's new owner repeats the
+//! appends that the old owner had begun, and no record may be stored twice.
 //!
-//! A persistent session may repeat a publish for as long as it lives, and each reconnect extends
-//! that: so its state does not expire, and goes only when [`SESSIONS_MAX`] is reached. Transient
-//! sessions ([`Qos2Id::transient_session`]) expire, and make room before any other.
+//! A persistent session may repeat a publish at any time in its lifetime, which each reconnect
+//! extends. So the state of a persistent session does not expire, and is evicted only at
+//! [`SESSIONS_MAX`]. Transient sessions ([`Qos2Id::transient_session`]) expire, and are evicted
+//! first.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -16,33 +18,35 @@ use mainstem_record::{Offset, fields::Fields};
 
 use crate::{error::AppendError, partition::append::Qos2Id};
 
-/// How many sequences are remembered of a session.
+/// The most sequences that are tracked per session.
 pub(crate) const SEQUENCES_MAX: usize = 128;
 
-/// How many sessions are remembered of a partition; beyond it the longest silent go.
+/// The most sessions that a partition tracks. Beyond this, the longest idle sessions are evicted.
 pub(crate) const SESSIONS_MAX: usize = 65_536;
 
-/// The sessions that an eviction leaves, at least.
+/// The fewest sessions that remain after an eviction.
 const SESSIONS_KEPT_MIN: usize = SESSIONS_MAX - SESSIONS_MAX / 8;
 
-/// Bytes that a session takes in a file, at most.
+/// The largest encoded size of a session.
 pub(crate) const SESSION_BYTES_MAX: usize = 16 + 4 + 8 + 1 + SEQUENCES_MAX * 8;
 
-/// From how many sessions on the expired ones are looked for.
+/// The number of sessions from which expired ones are swept.
 const SWEEP_AT_MIN: usize = 256;
 
-/// The bound on offsets that were not noted: only a leader notes them, and no file has them.
+/// The offset bound when the real bound is unknown. Only a leader records bounds, and no file
+/// stores any.
 const UNKNOWN: Offset = Offset(i64::MAX);
 
 #[derive(Debug, Clone)]
 struct Session {
     epoch: u32,
     last_seen_ms: i64,
-    /// The number of the last publish, counted since the process began: orders those of one time.
+    /// The partition-wide number of the session's last publish in this process. Orders sessions
+    /// with equal times.
     place: u64,
-    /// Its records are below this offset.
+    /// An exclusive upper bound on the offsets of the session's records.
     below: Offset,
-    /// Oldest first.
+    /// The session's recent sequences, oldest first.
     seen: VecDeque<u64>,
 }
 
@@ -50,24 +54,25 @@ struct Session {
 #[derive(Debug, Clone)]
 pub(crate) struct Qos2 {
     map: HashMap<[u8; 16], Session>,
-    /// Publishes taken note of since the process began.
+    /// The number of publishes recorded since the process began.
     places: u64,
-    /// Of transient sessions.
+    /// The expiry of transient sessions.
     expiry_ms: i64,
-    /// The wall time that steps of the clock have skipped, by which the expiry is longer.
+    /// The wall time that clock steps have skipped, which is added to the expiry.
     pub(super) skipped_ms: i64,
     sweep_at: usize,
     /// The records of evicted sessions are below this offset.
     evicted_below: Offset,
 }
 
-/// What [`Qos2::restore`] needs to take a record back.
+/// The data that [`Qos2::restore`] needs to revert a publish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Qos2Undo {
     session: [u8; 16],
-    /// Epoch, time and place before; `None` if the session was not known.
+    /// The session's previous epoch, last-seen time and publish number. `None` if the session was
+    /// unknown.
     previous: Option<(u32, i64, u64)>,
-    /// The sequence that had to make room.
+    /// The sequence that was evicted to make room.
     evicted: Option<u64>,
 }
 
@@ -79,7 +84,7 @@ impl Session {
     }
 }
 
-/// As far as a file tells.
+/// Compares only the fields that are stored in a file.
 impl PartialEq for Session {
     fn eq(&self, other: &Self) -> bool {
         let told = |session: &Self| (session.epoch, session.last_seen_ms);
@@ -91,7 +96,7 @@ impl Eq for Session {}
 
 // === impl Qos2 ===
 
-/// As far as a file tells.
+/// Compares only the expiry and the stored fields of the sessions.
 impl PartialEq for Qos2 {
     fn eq(&self, other: &Self) -> bool {
         self.map == other.map && self.expiry_ms == other.expiry_ms
@@ -116,7 +121,7 @@ impl Qos2 {
         self.expiry_ms
     }
 
-    /// How many sessions are remembered.
+    /// Returns the number of tracked sessions.
     pub(crate) fn len(&self) -> usize {
         self.map.len()
     }
@@ -125,25 +130,26 @@ impl Qos2 {
         self.expiry_ms.saturating_add(self.skipped_ms)
     }
 
-    /// Whether a session may have been evicted. Persistent ones go last and do not expire, so once one of
-    /// them has gone, this stays true.
+    /// Returns true if a session may have been evicted. Persistent sessions are evicted last and do
+    /// not expire, so after one was evicted, the result stays true.
     pub(crate) fn may_have_evicted(&self) -> bool {
         self.map.len() >= SESSIONS_KEPT_MIN
     }
 
-    /// Whether an evicted session may have a record in `tail`, which reaches to the end of the log.
+    /// Returns true if an evicted session may have a record in `tail`, which extends to the log
+    /// end.
     pub(crate) fn may_have_forgotten(&mut self, tail: Range<Offset>) -> bool {
-        // Kept, so that a search up to here is enough however the log grows.
+        // The bound is stored, so that a search up to here suffices however much the log grows.
         self.evicted_below = self.evicted_below.min(tail.end);
         self.may_have_evicted() && tail.start < self.evicted_below
     }
 
-    /// Bytes of memory, at most about.
+    /// Returns an approximate upper bound on the memory use in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         self.map.len() * (size_of::<Session>() + SEQUENCES_MAX * size_of::<u64>())
     }
 
-    /// Whether the publish was appended before.
+    /// Returns true if the publish was already appended. Fails if the owner epoch is stale.
     pub(crate) fn check(&self, id: &Qos2Id, now_ms: i64) -> Result<bool, AppendError> {
         match self.map.get(&id.session) {
             Some(session) if !session.is_expired(&id.session, now_ms, self.wall_expiry_ms()) => {
@@ -156,12 +162,12 @@ impl Qos2 {
         }
     }
 
-    /// Takes note of a publish.
+    /// Records a publish whose offset is unknown.
     pub(crate) fn record(&mut self, id: &Qos2Id, now_ms: i64) -> Qos2Undo {
         self.record_below(id, now_ms, UNKNOWN)
     }
 
-    /// As [`Qos2::record`], for a publish with which the log ends at `end`.
+    /// Like [`Qos2::record`], for a publish after which the log ends at `end`.
     pub(crate) fn record_below(&mut self, id: &Qos2Id, now_ms: i64, end: Offset) -> Qos2Undo {
         if !self.map.contains_key(&id.session) {
             self.make_room(now_ms);
@@ -197,7 +203,7 @@ impl Qos2 {
         }
     }
 
-    /// Takes the newest [`Qos2::record`] of its session back.
+    /// Reverts the session's newest [`Qos2::record`].
     pub(crate) fn restore(&mut self, undo: Qos2Undo) {
         let Some((epoch, last_seen_ms, place)) = undo.previous else {
             self.map.remove(&undo.session);
@@ -222,8 +228,9 @@ impl Qos2 {
         self.map
             .retain(|id, session| !session.is_expired(id, now_ms, expiry_ms));
         if self.map.len() >= SESSIONS_MAX {
-            // A scan sees all at one time: their order tells then who was silent longest. No two are
-            // alike, so that the same log leaves the same memory.
+            // After a scan all sessions have the same last-seen time, so the publish order decides
+            // which was idle longest. The order is total, so the same log always yields the same
+            // state.
             let age = |(id, session): (&[u8; 16], &Session)| {
                 (
                     !Qos2Id::is_transient(id),
@@ -237,7 +244,8 @@ impl Qos2 {
                 .iter()
                 .filter(|(is_persistent, ..)| !is_persistent)
                 .count();
-            // Persistent ones go only if they leave next to no room for others.
+            // Persistent sessions are evicted only if almost no transient sessions are left to
+            // evict.
             let evicted = transient.clamp(ages.len() / 64, ages.len() / 8);
             let (_, &mut limit, _) = ages.select_nth_unstable(evicted);
             let gone = self.map.iter().filter(|entry| age(*entry) < limit);
@@ -248,7 +256,7 @@ impl Qos2 {
         self.sweep_at = (self.map.len() * 2).clamp(SWEEP_AT_MIN, SESSIONS_MAX);
     }
 
-    /// Appends the section of an index file, in the order of the sessions.
+    /// Appends the QoS 2 section of an index file, sorted by session id.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut sorted: Vec<_> = self.map.iter().collect();
         sorted.sort_unstable_by_key(|(id, _)| **id);
@@ -263,7 +271,7 @@ impl Qos2 {
         }
     }
 
-    /// Reads the section of an index file; `None` if it is malformed.
+    /// Decodes the QoS 2 section of an index file. Returns `None` if malformed.
     pub(crate) fn decode(section: &[u8], expiry_ms: i64) -> Option<Self> {
         let mut qos2 = Self::new(expiry_ms);
         qos2.evicted_below = UNKNOWN;

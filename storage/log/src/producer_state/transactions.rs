@@ -9,18 +9,19 @@ use mainstem_record::{BatchHeader, Marker, Offset, ProducerId};
 
 use super::aborted::{AbortedList, AbortedTransaction};
 
-/// Transactions that may be open in a partition: half of the producers that it keeps.
+/// The most transactions that may be open in a partition: half of the producer limit.
 pub(crate) const OPEN_MAX: usize = super::PRODUCERS_MAX / 2;
 
-/// Aborted transactions that span segments from which on a partition begins no transaction. None may
-/// be dropped before retention or compaction has removed its records: they would be read as committed.
+/// The number of segment-spanning aborted transactions at which a partition rejects new
+/// transactions. No entry may be dropped before retention or compaction has removed the records,
+/// which would otherwise be read as committed.
 pub(crate) const SPANNING_MAX: usize = 1 << 18;
 
 /// The first offset of each open transaction.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct OpenTransactions(BTreeMap<ProducerId, Offset>);
 
-/// What a batch did to its producer's transaction.
+/// The effect of a batch on the producer's transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
     None,
@@ -36,19 +37,19 @@ pub(crate) enum Change {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Transactions {
     open: OpenTransactions,
-    /// The producer, first offset and marker of those whose marker may not be committed yet, in the
-    /// order of the markers. Not stored: files cover only committed offsets.
+    /// The producer, first offset and marker offset of each transaction whose marker may not be
+    /// committed yet, in marker order. Not stored, since files cover only committed offsets.
     ended: VecDeque<(ProducerId, Offset, Offset)>,
     /// The first offsets of `open` and `ended`.
     unstable: BTreeSet<Offset>,
-    /// Aborted transactions that began in an earlier segment than that of their marker.
+    /// The aborted transactions that began in an earlier segment than the marker's.
     pub(crate) spanning: AbortedList,
 }
 
 // === impl Change ===
 
 impl Change {
-    /// The transaction, if a marker of that producer has aborted one.
+    /// Returns the aborted transaction, if this change is an abort.
     pub(crate) fn aborted(self, producer_id: ProducerId) -> Option<AbortedTransaction> {
         match self {
             Self::Ended {
@@ -68,7 +69,7 @@ impl Change {
 // === impl OpenTransactions ===
 
 impl OpenTransactions {
-    /// Applies the next batch; `marker` is [`Marker::of`] it.
+    /// Applies the next batch. `marker` is the batch's [`Marker::of`].
     pub(crate) fn observe(&mut self, header: &BatchHeader, marker: Option<Marker>) -> Change {
         let (id, offset) = (header.producer_id, header.base_offset);
         if let Some(Marker { commit, .. }) = marker {
@@ -90,7 +91,8 @@ impl OpenTransactions {
         self.0.keys().copied()
     }
 
-    /// All of them as aborted. They have no marker, so each gets an offset of its own that no log reaches.
+    /// Returns all open transactions as aborted. For lack of a marker, each gets a distinct end
+    /// offset that no log reaches.
     pub(crate) fn abandon(self) -> impl Iterator<Item = AbortedTransaction> {
         let open = self.0.into_iter();
         open.map(|(producer_id, first_offset)| AbortedTransaction {
@@ -100,13 +102,13 @@ impl OpenTransactions {
         })
     }
 
-    /// The first offset of the earliest one.
+    /// Returns the first offset of the earliest open transaction.
     pub(crate) fn first(&self) -> Option<Offset> {
         self.0.values().min().copied()
     }
 }
 
-/// Whether a batch holds records of a transaction.
+/// Returns true if a batch holds records of a transaction, and is not a marker.
 pub(crate) fn is_transactional_data(header: &BatchHeader) -> bool {
     let attributes = header.attributes;
     attributes.is_transactional() && !attributes.is_control() && header.has_producer()
@@ -133,7 +135,7 @@ impl Transactions {
             }
         }
         let aborted = change.aborted(header.producer_id);
-        if let Some(aborted) = aborted.filter(|it| it.first_offset < base) {
+        if let Some(aborted) = aborted.filter(|aborted| aborted.first_offset < base) {
             self.spanning.push(aborted);
         }
         change
@@ -155,7 +157,8 @@ impl Transactions {
         }
     }
 
-    /// Adds an open transaction from a file; `false` if its producer or offset has one already.
+    /// Adds an open transaction from a file. Returns false if the producer or the offset already
+    /// has one.
     pub(crate) fn restore_open(&mut self, id: ProducerId, first: Offset) -> bool {
         self.open.0.insert(id, first).is_none() && self.unstable.insert(first)
     }
@@ -169,7 +172,8 @@ impl Transactions {
         first.map_or(committed_end, |first| first.min(committed_end))
     }
 
-    /// The producer and first offset of those that begin below `committed_end`, and have no marker there.
+    /// Returns the producer and first offset of each transaction that begins below `committed_end`
+    /// and has no marker below that offset.
     pub(crate) fn open_at(&self, committed_end: Offset) -> Vec<(ProducerId, Offset)> {
         let ending = self.ended.iter().filter(|(.., at)| *at >= committed_end);
         let ending = ending.map(|(id, first, _)| (*id, *first));
@@ -187,13 +191,13 @@ impl Transactions {
         self.open.producers()
     }
 
-    /// Whether no further transaction may begin.
+    /// Returns true if no further transaction may begin.
     pub(crate) fn is_full(&self) -> bool {
         let open = self.open.0.len();
         open >= OPEN_MAX || open + self.spanning.len() >= SPANNING_MAX
     }
 
-    /// Bytes of memory, about.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         self.unstable.len() * 3 * size_of::<Offset>() + self.spanning.size_bytes()
     }

@@ -1,4 +1,4 @@
-//! Opening the active segment.
+//! Opens and recovers the active segment.
 
 use std::{
     io,
@@ -33,16 +33,17 @@ use crate::{
     },
 };
 
-/// The active segment as it was found.
+/// The active segment after recovery.
 pub(super) struct Found {
     pub(super) segment: Arc<Segment>,
     pub(super) active: Option<Active>,
     pub(super) end: Offset,
     pub(super) dedupe: ProducerState,
     pub(super) failure: Option<PartitionFailure>,
-    /// It was begun here: what is remembered at its base was known then.
+    /// True if the segment was begun on this node, so that the producer state at the base was known
+    /// then.
     pub(super) began: bool,
-    /// It was salvaged, and has all its bytes: some of them are corrupt.
+    /// True if the segment was salvaged at full length, with some bytes corrupt.
     pub(super) is_corrupt: bool,
 }
 
@@ -52,22 +53,22 @@ struct Opening<'a> {
     dir: &'a Path,
     spec: &'a SegmentSpec,
     path: PathBuf,
-    /// Up to where it is known to be on stable storage.
+    /// The point up to which the segment is known to be on stable storage.
     synced: Option<SyncedPoint>,
-    /// The producer state at its base is known.
+    /// True if the producer state at the segment's base is known.
     producer_state_known: bool,
     began: bool,
 }
 
-/// Where to begin, and what is known there.
+/// The position at which the scan begins, with the state at that position.
 struct Start {
     scan: Scan,
     dedupe: ProducerState,
     created_wall_ms: i64,
 }
 
-/// Opens the active segment, or makes it. `before` tells what the partition remembers where the
-/// segment begins, if that must be known; as far as it can be told.
+/// Opens or creates the active segment. If needed, `before` is called for the best available
+/// producer state at the segment's base.
 pub(super) fn open(
     options: &RecoverOptions,
     dir: &Path,
@@ -76,7 +77,7 @@ pub(super) fn open(
 ) -> Result<Found, LogError> {
     let fs = &*options.fs;
     let path = paths::segment(dir, spec.base, spec.id);
-    // An index file of a segment that is not sealed would soon be out of date.
+    // An index file of an unsealed segment would soon be out of date.
     let index_path = path.with_extension(paths::INDEX);
     delete_file(fs, &index_path).map_err(LogError::io(&index_path))?;
     let mut point = read_point(options, &path, spec)?;
@@ -108,7 +109,7 @@ pub(super) fn open(
         Err(error) => return Err(LogError::io(opening.path)(error)),
     };
     let len = file.len().map_err(LogError::io(&opening.path))?;
-    // Nothing is appended before it is known.
+    // Nothing is appended until the producer state is known.
     opening.began |= len > 0;
     let is_new = point.is_none();
     let start = match opening.start_at(point, &*file, len)? {
@@ -117,7 +118,7 @@ pub(super) fn open(
             scan: Scan::new(spec.base, options.index_interval),
             dedupe: match is_new {
                 true => opening.save_base_producer_state(before()?)?,
-                // One that does not fit tells of damage, and stays.
+                // A recovery point that does not match is evidence of corruption, and is kept.
                 false => before()?,
             },
             created_wall_ms: options.wall_ms,
@@ -126,7 +127,7 @@ pub(super) fn open(
     opening.scan((file, len), start)
 }
 
-/// Makes the file of a new active segment, or takes an empty one that is there.
+/// Creates the file of a new active segment, or reuses an existing empty file.
 pub(crate) fn create_active(
     (fs, pool): (&dyn Fs, &ShardPool),
     partition: &PartitionName,
@@ -165,7 +166,7 @@ fn active_segment(
     Arc::new(Segment::new(partition, dir, spec, created_wall_ms, state))
 }
 
-/// The recovery point of the segment, if there is a good one.
+/// Reads the segment's recovery point, if a valid one exists.
 pub(super) fn read_point(
     options: &RecoverOptions,
     path: &Path,
@@ -179,7 +180,8 @@ pub(super) fn read_point(
     Ok(read_contents(options, &path)?.filter(ours))
 }
 
-/// A recovery point covers nothing but what is synced, and may be newer than the checkpoint.
+/// Returns the later of the two synced points. A recovery point covers only synced data, and may be
+/// newer than the checkpoint.
 fn later(synced: Option<SyncedPoint>, point: Option<&Contents>) -> Option<SyncedPoint> {
     let point = point.map(|contents| SyncedPoint {
         segment: contents.header.segment,
@@ -203,7 +205,8 @@ impl Opening<'_> {
         self.options.open.on_loss == OnLoss::Salvage
     }
 
-    /// Makes what is remembered at the base durable with the segment: what told it may be dropped.
+    /// Saves the producer state at the base with the segment, because the state's source may be
+    /// dropped.
     fn save_base_producer_state(&self, dedupe: ProducerState) -> Result<ProducerState, LogError> {
         if !self.producer_state_known {
             return Ok(dedupe);
@@ -268,8 +271,8 @@ impl Opening<'_> {
         })
     }
 
-    /// What the recovery point tells, if the file goes on from there. Else it is of no use any
-    /// more, and the scan from the start will find what is wrong.
+    /// Returns the start that the recovery point gives, if the point matches the file. Otherwise
+    /// the point is useless, and a scan from the beginning will find the fault.
     fn start_at(
         &self,
         point: Option<Contents>,
@@ -280,7 +283,7 @@ impl Opening<'_> {
             return Ok(None);
         };
         let header = &contents.header;
-        // In a salvage the point knows better than the corrupt file.
+        // In a salvage, the recovery point is trusted over the corrupt file.
         let goes_on = header.bytes <= len
             && (self.salvages()
                 || self
@@ -291,7 +294,7 @@ impl Opening<'_> {
         } else if self.options.clean || self.salvages() {
             Some(contents.digest)
         } else {
-            // After a crash of the machine the end of what was synced is looked at once more.
+            // After a crash of the machine, the last synced chunk is verified again.
             contents
                 .digest
                 .verify_last(file)
@@ -318,9 +321,9 @@ impl Opening<'_> {
         }))
     }
 
-    /// Whether the batches from the last one on that the index of a recovery point names end at the
-    /// byte and the offset at which it says that it ends: what follows is numbered from there, and
-    /// its digests cover bytes only. That is a few headers.
+    /// Returns true if the batches from the recovery point's last index entry on end at the point's
+    /// byte position and offset. Later batches are numbered from that offset, and the point's
+    /// digests cover only bytes. This reads a few headers.
     fn leads_to_its_end(&self, contents: &Contents, file: &dyn File) -> io::Result<bool> {
         let header = &contents.header;
         let last = header.bytes.saturating_sub(1);
@@ -340,7 +343,7 @@ impl Opening<'_> {
         Ok(next == header.end)
     }
 
-    /// Finds out how much of the segment is good.
+    /// Scans the segment to find the valid prefix, and truncates a torn tail.
     fn scan(mut self, (file, len): (Arc<dyn File>, u64), start: Start) -> Result<Found, LogError> {
         let scan_options = ScanOptions {
             rule: BatchRule::of(self.spec),
@@ -359,13 +362,14 @@ impl Opening<'_> {
                 salvage::scan_past_corruption(&*file, (&scan_options, synced), scan, &mut dedupe)
                     .map_err(LogError::io(&self.path))?;
             self.synced
-                .take_if(|it| may_end && scan.position < it.position);
+                .take_if(|synced| may_end && scan.position < synced.position);
         }
         if self.salvages()
             && scan.position >= self.synced_bytes()
             && let Some(end) = self.sound_end(&*file, &scan_options, &scan)?
         {
-            // What follows a range that may hide a marker is cut, as by a power cut.
+            // Batches after a corrupt range that may hide a marker are truncated, as if by a power
+            // cut.
             scan = salvage::scan_past_corruption(&*file, (&scan_options, end), scan, &mut dedupe)
                 .map_err(LogError::io(&self.path))?
                 .0;
@@ -398,7 +402,8 @@ impl Opening<'_> {
             scan.position,
         );
         if scan.position > saved_position {
-            // Written some time after the recovery point. Too late a guess deletes nothing early.
+            // The last write happened some time after the recovery point. Guessing too late is
+            // safe, since retention then deletes nothing early.
             segment.note_write(self.options.wall_ms);
         }
         let at = (scan.next, scan.position);
@@ -415,7 +420,8 @@ impl Opening<'_> {
         })
     }
 
-    /// The end of the sound batches that follow a corrupt one, where a power cut cannot explain them.
+    /// Returns the end of the valid batches that follow a corrupt batch, if a power cut cannot
+    /// explain the corruption.
     fn sound_end(
         &self,
         file: &dyn File,
@@ -428,7 +434,8 @@ impl Opening<'_> {
         salvage::sound_end(file, (options, self.spec.id), scan).map_err(LogError::io(&self.path))
     }
 
-    /// Fails if acknowledged records above the synced position may be lost, and the owner asks to be told.
+    /// Fails if acknowledged records above the synced position may be lost, and the owner asked for
+    /// such losses to be reported.
     fn check_tail(
         &self,
         file: &dyn File,
@@ -455,9 +462,10 @@ impl Opening<'_> {
         Ok(())
     }
 
-    /// What was written before a crash may be in the page cache only, and a sync of the earlier
-    /// process may have failed, which leaves it clean there and lost: written again it counts from
-    /// now on, whatever the policy, since the synced point will say so.
+    /// Rewrites and syncs the bytes above the synced point, under any flush policy, because the new
+    /// synced point will cover those bytes. Data written before a crash may be only in the page
+    /// cache. If a sync of the earlier process failed, the pages are marked clean although not on
+    /// disk.
     fn make_durable(&self, file: &dyn File, (position, len): (u64, u64)) -> Result<(), LogError> {
         let synced_bytes = self.synced_bytes();
         if position > synced_bytes && !planted(Bug::NoRewrite) {
@@ -466,7 +474,7 @@ impl Opening<'_> {
         if len > synced_bytes {
             file.sync_all().map_err(LogError::io(&self.path))?;
         }
-        // Its name was made durable before anything in it was synced.
+        // If any byte was synced, the file's name was already made durable.
         if synced_bytes == 0 {
             let fs = &self.options.fs;
             fs.sync_dir(self.dir).map_err(LogError::io(self.dir))?;
@@ -474,7 +482,7 @@ impl Opening<'_> {
         Ok(())
     }
 
-    /// Damage below the synced point: everything is left as it is, and what can be read is read.
+    /// Handles corruption below the synced point: changes no file, and serves the readable batches.
     fn damaged(
         self,
         (file, len): (Arc<dyn File>, u64),
@@ -508,7 +516,7 @@ impl Opening<'_> {
                 len,
             ),
             active: None,
-            // Readers must meet the damage, not an end of the log before it.
+            // Readers must get an error at the corruption, not an early end of the log.
             end: self
                 .synced
                 .map_or(scan.next, |point| point.offset.max(scan.next)),

@@ -1,12 +1,13 @@
 //! The file `producer-state`: the producer state at the base offset of the active segment, in a tiered
 //! partition whose previous segment is not on this node.
 //!
-//! The index file of that segment would have it otherwise, and the active segment's recovery point has it
-//! only until it is replaced by a later one. A restart and other replicas need it, and must not depend on
-//! the object store for it.
+//! Normally that segment's index file holds the state. The active segment's recovery point holds
+//! the state only until a later point replaces that one. A restart and other replicas need the
+//! state, and must not depend on the object store.
 //!
-//! It has the form of a [base point](super::points::base_point). Committed offsets never change, so it is
-//! valid for any segment that begins at its offset, and harmless when none does.
+//! The file has the format of a [base point](super::points::base_point). Committed offsets never
+//! change, so the file is valid for any segment that begins at the saved offset, and harmless if
+//! none does.
 
 use std::{io, path::Path};
 
@@ -27,7 +28,7 @@ pub(crate) fn save(fs: &dyn Fs, dir: &Path, point: &[u8]) -> io::Result<()> {
     fs.write_atomic(&dir.join(paths::PRODUCER_STATE), point)
 }
 
-/// The saved state, if it is that at `base`. Blocks.
+/// Loads the saved state, if the state is for offset `base`. Blocks.
 pub(crate) fn load(
     fs: &dyn Fs,
     dir: &Path,
@@ -39,33 +40,36 @@ pub(crate) fn load(
     Ok(contents.map(|contents| contents.dedupe))
 }
 
-/// The offset of the saved state. This node need not have the segments below it. Blocks.
+/// Returns the offset of the saved state. This node need not have the segments below that offset.
+/// Blocks.
 pub(crate) fn saved_offset(fs: &dyn Fs, dir: &Path) -> Option<Offset> {
     let contents = read(fs, &dir.join(paths::PRODUCER_STATE), i64::MAX).ok()??;
     Some(contents.header.end)
 }
 
-/// A file in the format of an index file; `None` if it is missing or corrupt. Blocks.
+/// Reads a file in the index file format. Returns `None` if the file is missing or corrupt. Blocks.
 pub(crate) fn read(fs: &dyn Fs, path: &Path, expiry_ms: i64) -> io::Result<Option<Contents>> {
     use io::ErrorKind::{FileTooLarge, NotFound, UnexpectedEof};
     match fs.read(path, INDEX_FILE_BYTES_MAX) {
-        // The interval matters only to an index that is used.
+        // The index interval is irrelevant, since the index is not used.
         Ok(bytes) => Ok(index_file::decode(&bytes, 1, expiry_ms).ok()),
         Err(error) if matches!(error.kind(), NotFound | FileTooLarge | UnexpectedEof) => Ok(None),
         Err(error) => Err(error),
     }
 }
 
-/// The state at the base of a tiered partition's active segment, unless the previous segment is held.
-/// If that one was dropped while the node was down, its index file is still there: this must run before
-/// such files are removed. Blocks.
+/// Returns the state at the base of a tiered partition's active segment, unless the previous
+/// segment is held. If the previous segment was dropped while the node was down, the leftover index
+/// file has the state. So this must run before such files are removed. Blocks.
 pub(super) fn recover(
     options: &RecoverOptions,
     dir: &Path,
     spec: &PartitionSpec,
 ) -> Result<Option<ProducerState>, LogError> {
     let mut newest_first = spec.segments.iter().rev();
-    let active = newest_first.next().filter(|it| it.end.is_none() && it.held);
+    let active = newest_first
+        .next()
+        .filter(|last| last.end.is_none() && last.held);
     let follows_held = newest_first.next().is_some_and(|before| before.held);
     let Some(active) = active.filter(|_| spec.has_tiered() && !follows_held) else {
         return Ok(None);
@@ -78,15 +82,15 @@ pub(super) fn recover(
     if let Some(state) = &state {
         let made = (options.index_interval, options.wall_ms);
         if let Err(error) = save(fs, dir, &base_point(active, made, state)) {
-            // Removing the dropped segments may be what makes room.
+            // The start continues, since removing the dropped segments may be what frees space.
             tracing::warn!(partition = %spec.name, %error, "failed to save the producer state");
         }
     }
     Ok(state)
 }
 
-/// The state in an index file that ends at `base`. One is written only for a segment that is sealed and
-/// whole.
+/// Returns the state in a leftover index file that ends at `base`. An index file is written only
+/// for a sealed and complete segment.
 fn of_leftover_index(
     fs: &dyn Fs,
     dir: &Path,

@@ -1,18 +1,21 @@
-//! Up to where each active segment is known to be synced, and which shards have a ring in use: kept in one
-//! file of the node.
+//! The checkpoint is one file per node that records how far each active segment is synced, and
+//! which shards have a journal ring in use.
 //!
-//! Recovery cuts a torn tail only above this point. The file is written now and then, not at each
-//! sync: an older claim is still true, since what was synced once stays synced. Before a segment that
-//! this file or a journal may name is deleted, either a later segment has a file, or this file says that the
-//! node has **left** the segment. Otherwise `verify` would miss it. If that write fails, the temporary file
-//! tells `verify` so. A disk that cannot create one can still rename the empty **spare** file to it.
+//! Recovery truncates a torn tail only above the synced point. The file is written periodically,
+//! not at each sync: an older point is still true, since synced data stays synced.
+//!
+//! Before deleting a segment that the checkpoint or a journal may name, either a later segment has
+//! a file, or the checkpoint records that the node has **left** the segment. Otherwise `verify`
+//! would report the segment as missing. If that write fails, the leftover temporary file shows
+//! `verify` that the checkpoint is outdated. A disk that cannot create a file can still rename the
+//! empty **spare** file to the temporary name.
 //!
 //! ```text
 //! "MSCP"  version u32  { topic 16  index i32  segment 16  offset i64  position u64 }*  crc32c u32
 //! ```
-//! An entry of topic 0 speaks of a ring: its index is the shard, the rest is 0. One of segment 0 says
-//! that the node has left the partition's segments below its offset. Recovery goes by a partition's last entry,
-//! and `verify` by its first.
+//! An entry with topic 0 names a ring: the index is the shard, and the rest is 0. An entry with
+//! segment 0 records that the node has left the partition's segments below the offset. Recovery
+//! uses a partition's last entry, and `verify` the first.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,31 +35,33 @@ use uuid::Uuid;
 
 use crate::{directory::paths, partition::spec::SegmentSpec};
 
-/// The longest time between a sync and its being noted here.
+/// The longest delay between a sync and the checkpoint write that records the sync.
 pub(crate) const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The largest file that is read: some millions of partitions.
+/// The largest file that is read, enough for some millions of partitions.
 pub(crate) const FILE_BYTES_MAX: usize = 256 << 20;
 
 pub(crate) const MAGIC: [u8; 4] = *b"MSCP";
 pub(crate) const VERSION: u32 = 1;
 
-/// Where each partition is synced, as the file says; sorted, so that the same points give the same file.
+/// The synced point of each partition. The map is sorted, so that equal points give an identical
+/// file.
 pub(crate) type Points = BTreeMap<PartitionId, SyncedPoint>;
 
-/// What the file says.
+/// The contents of the checkpoint file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Saved {
     pub(crate) points: Points,
-    /// The shards whose rings may hold what no other file does: noted before the first record, forgotten
-    /// when all is in the segments.
+    /// The shards whose rings may hold the only copy of some data. A shard is added before the
+    /// ring's first record, and removed once all data is in the segments.
     pub(crate) rings: BTreeSet<usize>,
-    /// Where the node had left a partition whose point is from a journal and of a segment that begins there.
-    /// Only the metadata tells whether that segment is the active one, or was sealed empty and deleted.
+    /// The offset at which the node had left a partition, if the partition's point comes from a
+    /// journal and names a segment that begins at that offset. Only the metadata shows whether that
+    /// segment is active, or was sealed empty and deleted.
     pub(crate) maybe_left: Points,
 }
 
-/// Up to where a segment is synced.
+/// The offset and byte position up to which a segment is synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SyncedPoint {
     pub(crate) segment: SegmentId,
@@ -65,7 +70,8 @@ pub(crate) struct SyncedPoint {
 }
 
 impl SyncedPoint {
-    /// If it names no segment: the offset below which the node has left all segments.
+    /// Returns the offset below which the node has left all segments, if the point names no
+    /// segment.
     pub(crate) fn left_at(self) -> Option<Offset> {
         self.segment.0.is_nil().then_some(self.offset)
     }
@@ -76,12 +82,14 @@ pub(crate) struct Checkpoint {
     env: Env,
     path: PathBuf,
     saved: Mutex<Saved>,
-    /// The file or a journal was lost, so segments may have been written that no point names.
+    /// True if the file or a journal was lost, so that segments may exist that no point names.
     is_incomplete: AtomicBool,
-    /// A journal that was in use is missing, so segments may lack records that no point covers.
+    /// True if a journal that was in use is missing, so that segments may lack records that no
+    /// point covers.
     is_journal_lost: AtomicBool,
     writing: AtomicBool,
-    /// How often a segment was left, and how many of those times the file knows of.
+    /// The number of times that a segment was left. `left_written` is the count that the file
+    /// reflects.
     left: AtomicU64,
     left_written: AtomicU64,
     /// Held while the file is written, since two writers would share the temporary file. True once
@@ -92,8 +100,8 @@ pub(crate) struct Checkpoint {
 // === impl Checkpoint ===
 
 impl Checkpoint {
-    /// Reads the file if it is there. One that cannot be understood counts as none, since it only
-    /// guards against damage that is rarer than a crash while it is replaced.
+    /// Loads the file if present. A corrupt file counts as absent, since the checkpoint only guards
+    /// against corruption that is rarer than a crash during the file's replacement.
     pub(crate) fn load(env: Env, path: PathBuf) -> io::Result<Self> {
         let saved = match env.fs.read(&path, FILE_BYTES_MAX) {
             Ok(bytes) => decode(&bytes).or_else(|| {
@@ -139,7 +147,7 @@ impl Checkpoint {
         self.saved.lock().points.get(&id).copied()
     }
 
-    /// Returns whether the node had left the partition's segments.
+    /// Sets a partition's synced point. Returns true if the node had left the partition's segments.
     pub(crate) fn set(&self, id: PartitionId, point: SyncedPoint) -> bool {
         let mut saved = self.saved.lock();
         let before = saved.points.insert(id, point);
@@ -147,9 +155,10 @@ impl Checkpoint {
         before.and_then(SyncedPoint::left_at).is_some()
     }
 
-    /// Takes over a journal's point of a segment that begins at `base`, unless the node has left that segment.
+    /// Applies a journal's point for a segment that begins at `base`, unless the node has left that
+    /// segment.
     pub(crate) fn replay(&self, id: PartitionId, point: SyncedPoint, base: Offset) {
-        if let Some(left) = self.get(id).filter(|it| it.left_at() >= Some(base)) {
+        if let Some(left) = self.get(id).filter(|known| known.left_at() >= Some(base)) {
             if left.offset > base {
                 return;
             }
@@ -158,7 +167,7 @@ impl Checkpoint {
         self.raise(id, point);
     }
 
-    /// Takes over a point that is newer than what is known; offsets of a partition only rise.
+    /// Applies `point` if newer than the known point. A partition's offsets only rise.
     pub(crate) fn raise(&self, id: PartitionId, point: SyncedPoint) {
         let mut saved = self.saved.lock();
         let known = saved.points.entry(id).or_insert(point);
@@ -175,7 +184,8 @@ impl Checkpoint {
         self.left.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Notes that the segments which were written here are sealed, and that the next one begins at `offset`.
+    /// Records that the segments written here are sealed, and that the next segment begins at
+    /// `offset`.
     pub(crate) fn leave(&self, id: PartitionId, offset: Offset) {
         let point = SyncedPoint {
             segment: SegmentId(Uuid::nil()),
@@ -191,7 +201,7 @@ impl Checkpoint {
         let known = self.get(id);
         let is_first = last.base == Offset::ZERO && last.epoch == LeaderEpoch(0);
         // Recovery needs the point of the active segment.
-        if is_first || known.is_some_and(|it| it.segment == last.id) {
+        if is_first || known.is_some_and(|point| point.segment == last.id) {
             return;
         }
         // A journal may name a segment of a partition that was removed and has come back.
@@ -202,8 +212,8 @@ impl Checkpoint {
         self.write_if_left(fs);
     }
 
-    /// Writes the file unless it knows of all segments that were left. Blocks. A failure stops nothing:
-    /// deleting those segments may be what makes room.
+    /// Writes the file if a segment was left since the last write. Blocks. A failure is only
+    /// logged, since deleting those segments may be what frees space.
     pub(crate) fn write_if_left(&self, fs: &dyn Fs) {
         let left = self.left.load(Ordering::Acquire);
         let is_behind = || self.left_written.load(Ordering::Acquire) < left;
@@ -220,11 +230,13 @@ impl Checkpoint {
         }
     }
 
-    /// Forgets the points of all other segments. Returns whether there were any.
+    /// Forgets the points of all segments except `segments`. Returns true if anything changed.
     pub(crate) fn retain(&self, segments: &BTreeSet<SegmentId>) -> bool {
         let mut saved = self.saved.lock();
         let before = saved.points.len();
-        saved.points.retain(|_, it| segments.contains(&it.segment));
+        saved
+            .points
+            .retain(|_, point| segments.contains(&point.segment));
         let is_changed = saved.points.len() < before || !saved.maybe_left.is_empty();
         saved.maybe_left.clear();
         if is_changed {
@@ -233,20 +245,20 @@ impl Checkpoint {
         is_changed
     }
 
-    /// Notes that the ring of a shard is in use, durably; blocks.
+    /// Durably records that a shard's ring is in use. Blocks.
     pub(crate) fn use_ring(&self, fs: &dyn Fs, shard: usize) -> io::Result<()> {
         self.saved.lock().rings.insert(shard);
         self.write(fs)
     }
 
-    /// The shards whose rings were in use. They are forgotten: the next file says so.
+    /// Takes the set of shards whose rings were in use, so that the next write omits those shards.
     pub(crate) fn take_rings(&self) -> BTreeSet<usize> {
         std::mem::take(&mut self.saved.lock().rings)
     }
 
-    /// Starts writing the file in the background, unless that is under way.
+    /// Starts writing the file in the background, unless a write is in flight.
     ///
-    /// Returns whether it was started; otherwise try again later.
+    /// Returns true if the write was started. Otherwise the caller should try again later.
     pub(crate) fn write_soon(self: &Arc<Self>) -> bool {
         if self.writing.swap(true, Ordering::AcqRel) {
             return false;
@@ -279,8 +291,8 @@ impl Checkpoint {
         }
     }
 
-    /// Writes the file for the last time. A background write that is still queued then does nothing:
-    /// the directory may belong to the next log.
+    /// Writes the file for the last time. A background write that is still queued then does
+    /// nothing, since the directory may belong to the next log.
     pub(crate) fn close(&self, fs: &dyn Fs) -> io::Result<()> {
         let mut is_closed = self.is_closed.lock();
         *is_closed = true;
@@ -306,7 +318,8 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// Leaves a temporary file, without needing a block or an inode.
+    /// Leaves a temporary file as the sign of an outdated checkpoint, without needing a block or an
+    /// inode.
     fn mark_outdated(&self, fs: &dyn Fs, spare: &Path) -> io::Result<()> {
         let temporary = self.path.with_added_extension(paths::TEMPORARY);
         if fs.exists(&temporary)? {
@@ -317,7 +330,7 @@ impl Checkpoint {
     }
 }
 
-/// What follows the number of a shard whose ring is in use.
+/// The all-zero point that follows the shard number in a ring's entry.
 const IN_USE: SyncedPoint = SyncedPoint {
     segment: SegmentId(Uuid::nil()),
     offset: Offset::ZERO,
@@ -348,7 +361,7 @@ pub(crate) fn encode(saved: &Saved) -> Vec<u8> {
     out
 }
 
-/// What a file says; `None` if it is damaged.
+/// Decodes a checkpoint file. Returns `None` if the file is corrupt.
 pub(crate) fn decode(file: &[u8]) -> Option<Saved> {
     let (body, trailer) = file.split_last_chunk::<4>()?;
     if crc32c::crc32c(body) != u32::from_le_bytes(*trailer) {

@@ -1,4 +1,4 @@
-//! What an active segment is up to an offset at which it is to be cut: found out as recovery does,
+//! Computes the state of an active segment at a truncation offset, by the same scan as recovery and
 //! before anything is changed.
 
 use std::path::Path;
@@ -15,14 +15,15 @@ use crate::{
     segment::scan::{BatchRule, Scan, ScanOptions, scan},
 };
 
-/// A segment up to an offset.
+/// The scan result and producer state of a segment up to an offset.
 pub(crate) struct Rebuilt {
     pub(crate) scan: Scan,
     pub(crate) dedupe: ProducerState,
 }
 
-/// The last of the segments of `chain`, which has `bytes` in `file`, up to `end`; `None` if no batch
-/// ends there, or its recovery point lies above. Blocks.
+/// Scans the last segment of `chain` up to `end`. `file` holds the segment's `bytes`. Returns
+/// `None` if no batch ends at `end`, or the recovery point lies above `end` or does not match.
+/// Blocks.
 pub(crate) fn rebuild(
     options: &RecoverOptions,
     dir: &Path,

@@ -1,5 +1,6 @@
-//! An active segment without a file. It was lost, or the process ended before it had created the file, and
-//! then nothing was acknowledged in it. Only a sign that the log has got further tells these apart.
+//! Handles an active segment without a file. Either the file was lost, or the process ended before
+//! creating the file, in which case nothing was acknowledged in the segment. Only evidence that the
+//! log got further distinguishes the two cases.
 
 use std::path::{Path, PathBuf};
 
@@ -10,11 +11,11 @@ use crate::{
     partition::spec::{OnLoss, PartitionSpec, SegmentSpec},
 };
 
-/// The path of the active segment, if it has no file and the owner asks to be told. This must run before
-/// old files are removed. Blocks.
+/// Returns the path of the active segment, if the file is missing and the owner asked for losses to
+/// be reported. This must run before old files are removed. Blocks.
 ///
 /// # Errors
-/// [`LogError::ActiveSegmentLost`] if it had one, or if what would say so is lost too.
+/// [`LogError::ActiveSegmentLost`] if the file existed, or if the evidence is lost too.
 pub(super) fn find(
     options: &RecoverOptions,
     dir: &Path,
@@ -23,7 +24,7 @@ pub(super) fn find(
     let on_loss = options.open.on_loss;
     let asks = matches!(on_loss, OnLoss::RejectMissing | OnLoss::Reject);
     let active = spec.segments.last();
-    let Some(active) = active.filter(|it| asks && it.end.is_none() && it.held) else {
+    let Some(active) = active.filter(|last| asks && last.end.is_none() && last.held) else {
         return Ok(None);
     };
     let path = paths::segment(dir, active.base, active.id);
@@ -34,8 +35,10 @@ pub(super) fn find(
     let keeps_up = on_loss == OnLoss::Reject || options.open.is_in_sync;
     let has_deleted_all = keeps_up && spec.segments.len() == 1;
     let existed = options.is_checkpoint_incomplete
-        || options.synced.is_some_and(|it| it.segment == active.id)
-        || read_point(options, &path, active)?.is_some_and(|it| it.header.bytes > 0)
+        || options
+            .synced
+            .is_some_and(|synced| synced.segment == active.id)
+        || read_point(options, &path, active)?.is_some_and(|point| point.header.bytes > 0)
         || (has_deleted_all && has_only_older_files(options, dir, active)?);
     if existed {
         return Err(LogError::ActiveSegmentLost(path));
@@ -43,11 +46,11 @@ pub(super) fn find(
     Ok(Some(path))
 }
 
-/// Takes the file that [`find`] has missed for one that was never created.
+/// Accepts that the file that [`find`] reported missing was never created.
 ///
 /// # Errors
-/// [`LogError::ActiveSegmentLost`] if the segment before it is incomplete: the directory is older than
-/// the metadata, or has lost files.
+/// [`LogError::ActiveSegmentLost`] if the previous segment is incomplete, which means that the
+/// directory is older than the metadata or has lost files.
 pub(super) fn accept(
     options: &RecoverOptions,
     path: PathBuf,
@@ -65,7 +68,8 @@ pub(super) fn accept(
     Ok(())
 }
 
-/// Whether the newest file is of an earlier segment, other than one that an unclean recovery left empty.
+/// Returns true if the newest file belongs to an earlier segment, other than one that an unclean
+/// recovery left empty.
 fn has_only_older_files(
     options: &RecoverOptions,
     dir: &Path,

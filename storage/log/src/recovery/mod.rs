@@ -1,13 +1,15 @@
-//! Opening a partition: what is on disk is checked against the chain that metadata knows.
+//! Opens a partition by checking the files on disk against the chain in the metadata.
 //!
-//! - A sealed segment with a good index file is taken as it is; damage in it is found by whoever
-//!   reads it. Without one it is scanned, cut to its sealed end, and the index file made again; if
-//!   it does not reach its end, the range that is missing answers [`crate::ReadError::Damaged`].
-//! - The active segment is scanned from its recovery point on, from its start if it has none. A
-//!   bad tail is cut if it begins at or above the synced point; below it the partition has failed
-//!   and nothing is cut. What lies below the recovery point is not looked at: damage there is met
-//!   by readers.
-//! - An owner that can record the loss is told of it instead, and then has the segment [`salvage`]d.
+//! - A sealed segment with a valid index file is accepted unread, and readers detect any
+//!   corruption. Without a valid index file, the segment is scanned, truncated to the sealed end,
+//!   and indexed again. If the file ends early, reads of the missing range fail with
+//!   [`crate::ReadError::Damaged`].
+//! - The active segment is scanned from the recovery point, or from the start if there is no point.
+//!   A bad tail that begins at or above the synced point is truncated. Below the synced point, the
+//!   partition fails and nothing is truncated. Data below the recovery point is not checked, and
+//!   readers detect corruption there.
+//! - An owner that can record the loss gets an error instead, and then has the segment
+//!   [`salvage`]d.
 //!
 //! Everything here blocks.
 
@@ -55,7 +57,7 @@ use crate::{
     },
 };
 
-/// What recovery needs to know besides the chain.
+/// The inputs of recovery other than the chain.
 pub(crate) struct RecoverOptions {
     /// The name of the partition, for messages.
     pub(crate) partition: PartitionName,
@@ -66,38 +68,37 @@ pub(crate) struct RecoverOptions {
     pub(crate) expiry_ms: i64,
     pub(crate) decompressed_bytes_max: usize,
     pub(crate) open: OpenOptions,
-    /// The last run ended with a clean stop.
+    /// True if the previous run ended with a clean stop.
     pub(crate) clean: bool,
-    /// Up to where the active segment is known to be synced.
+    /// The point up to which the active segment is known to be synced.
     pub(crate) synced: Option<SyncedPoint>,
-    /// The checkpoint or a journal was lost, so `synced` may know of too little.
+    /// True if the checkpoint or a journal was lost, so that `synced` may be too low.
     pub(crate) is_checkpoint_incomplete: bool,
-    /// A journal was lost, and with it perhaps the only synced copy of acknowledged records.
+    /// True if a journal was lost, and perhaps the only synced copy of acknowledged records.
     pub(crate) is_journal_lost: bool,
-    /// The directory of the log.
     pub(crate) log_dir: PathBuf,
     pub(crate) progress: Arc<Progress>,
-    /// Held while directories are made: the directory of a topic is not removed meanwhile. Only
-    /// threads that may block wait for it.
+    /// Held while directories are created, so that a topic's directory is not removed meanwhile.
+    /// Only threads that may block wait for this lock.
     pub(crate) dirs: Arc<RwLock<()>>,
 }
 
-/// A partition that can be used.
+/// The result of recovering a partition.
 pub(crate) struct Recovered {
     pub(crate) chain: Vec<Arc<Segment>>,
     pub(crate) active: Option<Active>,
     pub(crate) ends: Ends,
     pub(crate) dedupe: ProducerState,
-    /// Sealed segments that are not whole.
+    /// The segments that are missing, short or corrupt.
     pub(crate) damaged: Vec<(Arc<Segment>, DamageKind)>,
     pub(crate) failure: Option<PartitionFailure>,
-    /// The producer state at its base is not known.
+    /// True if the producer state at the base of the active segment is unknown.
     pub(crate) needs_producer_state: bool,
     /// The records from the log start up to this offset are only in the object store.
     pub(crate) dropped_end: Offset,
 }
 
-/// Opens the partition in `dir`, and makes what is new.
+/// Opens the partition in `dir`, creating any directory or segment that is new.
 pub(crate) fn recover(
     options: &RecoverOptions,
     dir: &Path,
@@ -127,7 +128,7 @@ pub(crate) fn recover(
     let incomplete = sealed
         .last()
         .zip(damaged.last())
-        .filter(|(last, (it, _))| it.id == last.id);
+        .filter(|(last, (segment, _))| segment.id == last.id);
     if let Some(path) = missing {
         missing::accept(options, path, incomplete.is_some())?;
     }
@@ -137,11 +138,13 @@ pub(crate) fn recover(
     let mut end = last_end.unwrap_or(first);
     let (mut active, mut failure) = (None, None);
     let mut needs_producer_state = saved.is_none() && !is_producer_state_known(spec, &sealed, end);
-    // Others know what a segment that is short here, and has no index file, cannot tell.
+    // If the last sealed segment is short and has no index file, the producer state must come from
+    // another copy.
     needs_producer_state |= (spec.role == Role::Follower || options.open.has_other_copy)
         && saved.is_none()
-        && incomplete
-            .is_some_and(|(last, (it, _))| good_header(&*options.fs, &it.path, last).is_none());
+        && incomplete.is_some_and(|(last, (segment, _))| {
+            good_header(&*options.fs, &segment.path, last).is_none()
+        });
     let mut dedupe;
     let last = spec.segments.last().filter(|s| s.end.is_none());
     if let Some(last) = last.filter(|last| last.held) {
@@ -183,14 +186,16 @@ pub(crate) fn recover(
     })
 }
 
-/// The offsets of a log whose chain reaches to `end`. It may start in a gap before the chain.
+/// Returns the ends of a log whose chain reaches `end`. The log start may lie in a gap before the
+/// chain.
 fn ends_of(spec: &PartitionSpec, end: Offset) -> Ends {
-    // Where records were lost that had not been synced, the log may end below its start: offsets
-    // are given out again from there on, and those records must be readable.
+    // If unsynced records were lost, the log may end below the log start. Offsets are then assigned
+    // again from the end, and those records must be readable.
     let log_start = spec.log_start.min(end);
     let committed_end = match spec.role {
         Role::Leader(Commit::Own) => end,
-        // What the high watermark was is not known; all below the segment is sealed (R14).
+        // The previous high watermark is unknown, but everything below the active segment is sealed
+        // (R14).
         Role::Leader(Commit::External) | Role::Follower | Role::Fenced => {
             let active = spec.segments.last().filter(|s| s.end.is_none());
             let sealed = active.map_or(end, |active| active.base);
@@ -202,13 +207,14 @@ fn ends_of(spec: &PartitionSpec, end: Offset) -> Ends {
         log_end: end,
         synced_end: end,
         committed_end,
-        // Moved up by the writer, which knows whether the producer state counts.
+        // The writer raises this offset, since only the writer knows whether the producer state is
+        // valid.
         stable_end: log_start,
     }
 }
 
-/// What the partition remembers at the end of these sealed segments, as far as those say that are here
-/// and come last. Blocks.
+/// Returns the producer state at the end of the sealed segments `before`, from the trailing run of
+/// held segments. Blocks.
 fn dedupe_before(
     options: &RecoverOptions,
     dir: &Path,
@@ -217,10 +223,10 @@ fn dedupe_before(
     sealed::dedupe_after(options, dir, held_run(before))
 }
 
-/// Scans a sealed segment without an index file; returns also what the partition remembers at its end.
-/// What came before it is told by the recovery point that it has from when it was written here, even if
-/// it is the first that this node ever had; else by those of `before` that are here and come last.
-/// Blocks.
+/// Scans a sealed segment that has no index file, and also returns the producer state at the
+/// segment's end. The earlier state comes from the recovery point that remains from writing the
+/// segment here, even if this is the node's first segment. Without such a point, the state comes
+/// from the trailing held segments of `before`. Blocks.
 pub(crate) fn scan_without_index(
     options: &RecoverOptions,
     dir: &Path,
@@ -236,7 +242,7 @@ pub(crate) fn scan_without_index(
     Ok((scan.map_err(LogError::io(dir))?, dedupe))
 }
 
-/// Those of these neighbours that come last and are here: what they tell of producers is whole.
+/// Returns the trailing run of held segments, which has no gap in the producers' history.
 fn held_run(sealed: &[SegmentSpec]) -> &[SegmentSpec] {
     let begins = sealed.iter().rposition(|segment| !segment.held);
     sealed
@@ -244,12 +250,14 @@ fn held_run(sealed: &[SegmentSpec]) -> &[SegmentSpec] {
         .unwrap_or(sealed)
 }
 
-/// Whether the producer state is known here after the sealed segments, which end at `end`.
+/// Returns true if this node knows the producer state after the sealed segments, which end at
+/// `end`.
 fn is_producer_state_known(spec: &PartitionSpec, sealed: &[SegmentSpec], end: Offset) -> bool {
     match sealed.last() {
         Some(last) => last.held,
         None if spec.has_tiered() => false,
-        // Nothing was ever dropped, or by a node that was ever alone, which remembers it.
+        // The state is known if nothing was ever dropped, or if the node was always alone and so
+        // kept the state.
         None => {
             let nothing = spec.log_start == Offset::ZERO || end == Offset::ZERO;
             nothing || spec.role == Role::Leader(Commit::Own)
@@ -257,13 +265,13 @@ fn is_producer_state_known(spec: &PartitionSpec, sealed: &[SegmentSpec], end: Of
     }
 }
 
-/// Sealed, and not empty: an empty segment has no file.
+/// Returns true if the segment is sealed and not empty. An empty segment has no file.
 fn is_sealed(segment: &SegmentSpec) -> bool {
     segment.end.is_some_and(|end| end > segment.base)
 }
 
-/// Segments follow each other, and only the last may be active. Holes between them are possible:
-/// an unclean recovery leaves them.
+/// Fails unless the segments are in order and only the last is active. Holes between segments are
+/// allowed, since an unclean recovery leaves holes.
 fn check_chain(spec: &PartitionSpec) -> Result<(), LogError> {
     let mut next = Some(Offset::ZERO);
     for segment in &spec.segments {
@@ -281,26 +289,26 @@ fn check_chain(spec: &PartitionSpec) -> Result<(), LogError> {
     Ok(())
 }
 
-/// Makes the directory of a partition so that it is there after a crash.
+/// Creates the directory of a partition durably.
 fn make_dir(fs: &dyn Fs, dir: &Path) -> Result<(), LogError> {
-    // Files come after all of this; a directory without any may be of a start that died before its
-    // name was durable.
+    // Files are created only after these syncs. An empty directory may be from a start that died
+    // before the name was durable.
     let exists = fs.exists(dir).map_err(LogError::io(dir))?;
     if exists && !fs.read_dir(dir).map_err(LogError::io(dir))?.is_empty() {
         return Ok(());
     }
     fs.create_dir_all(dir).map_err(LogError::io(dir))?;
-    // The partition in its topic, the topic among the partitions.
+    // Sync the partition's entry in the topic directory, and the topic's entry in `partitions`.
     for parent in dir.ancestors().skip(1).take(2) {
         fs.sync_dir(parent).map_err(LogError::io(parent))?;
     }
     Ok(())
 }
 
-/// Removes what interrupted operations left, segments older than the chain (they were dropped by
-/// metadata, and the process ended before their files were gone), and those of which a compacted one
-/// has taken the place. Other segments that metadata does not name are moved aside. Returns the
-/// recovery points of what the active segment has replaced, which stay.
+/// Deletes the leftovers of interrupted operations, dropped segments that are older than the chain,
+/// and segments that a compacted segment has replaced. Moves other segments that the metadata does
+/// not name to the trash. Returns the recovery points of segments that the active segment has
+/// replaced, which are kept.
 fn tidy(
     options: &RecoverOptions,
     dir: &Path,
@@ -311,7 +319,8 @@ fn tidy(
     let (mut rubbish, mut gone) = (Vec::new(), BTreeSet::new());
     let first = spec.segments.first().map(|segment| segment.base);
     let mut entries = fs.read_dir(dir).map_err(LogError::io(dir))?;
-    // Batches go after what lies beside them, which would be the trace of a loss without them.
+    // Segment files come last, since an index file or recovery point without one would look like a
+    // loss.
     entries.sort_by_key(|entry| entry.name.ends_with(paths::LOG));
     for entry in entries {
         let path = dir.join(&entry.name);
@@ -336,16 +345,17 @@ fn tidy(
         }
         let known = spec.segments.iter().find(|s| s.id == id && s.base == base);
         if let Some(known) = known {
-            // A recovery point of what has been sealed, once the index file is there.
+            // The recovery point of a sealed segment is obsolete once the index file exists.
             let is_behind = extension == paths::SNAPSHOT && good_header(fs, &path, known).is_some();
-            // A copy of it was begun, and completed under its own name.
+            // A `.copy` file is obsolete if the segment was completed under the final name.
             let is_copied = known.held && path.extension().is_some_and(|e| e == paths::COPY);
             if is_behind || is_copied {
                 fs.remove_file(&path).map_err(LogError::io(&path))?;
             }
             continue;
         }
-        // An unclean recovery that kept nothing of it has left no record of it (R48).
+        // If an unclean recovery kept nothing of a segment, the metadata has no record of that
+        // segment (R48).
         let is_left_out = |first: Offset| {
             first.follows_gap_from(base) && spec.log_start < first && spec.tier_end <= base
         };
@@ -354,7 +364,7 @@ fn tidy(
             gone.insert(paths::segment(dir, base, id));
             continue;
         }
-        // An empty file is nobody's loss.
+        // Deleting an empty file loses nothing.
         if entry.len == 0 {
             delete_file(fs, &path).map_err(LogError::io(&path))?;
             continue;
@@ -371,15 +381,16 @@ fn tidy(
         let gone: Vec<PathBuf> = gone.into_iter().collect();
         delete_segments(fs, dir, &gone).map_err(LogError::io(dir))?;
     }
-    // Last: it tells of what else was on its way.
+    // Temporary files are deleted last, since such a file explains the other leftovers of an
+    // operation.
     for path in rubbish {
         remove_file(fs, &path).map_err(LogError::io(&path))?;
     }
     Ok(replaced)
 }
 
-/// Whether another, sealed segment has the records of an unknown one with that base: it was replaced
-/// by that one, or was to replace it and that was not committed.
+/// Returns true if a known sealed segment has the records of an unknown segment at `base`. The
+/// unknown segment was then either replaced, or is an uncommitted replacement.
 fn is_replaced(
     fs: &dyn Fs,
     dir: &Path,
@@ -391,7 +402,7 @@ fn is_replaced(
     let Some(known) = spec.segments.iter().find(holds) else {
         return Ok(false);
     };
-    // If that one is lost, this may be all that is left.
+    // If the known segment's file is lost, the unknown file may be the only copy.
     let path = paths::segment(dir, known.base, known.id);
     fs.exists(&path).map_err(LogError::io(&path))
 }

@@ -1,19 +1,19 @@
-//! Recovery points: what lets a start after a crash scan the end of an active segment only.
+//! Recovery points let a start after a crash scan only the end of an active segment.
 //!
-//! A point is the file `.snap` beside an active segment. It has the form of an index file and holds
-//! what a scan up to some offset and position would find: the index, the digests of the chunks, the
-//! memories of what was appended. It covers nothing but what is synced, so it may be as old as it
-//! likes: what follows it is scanned. A segment begins with one that covers nothing but what is
-//! remembered of the segments before it, unless that is nothing: they may be dropped, and their index
-//! files with them.
+//! A point is the `.snap` file beside an active segment. The file has the index file format, and
+//! holds the result of a scan up to some offset and position: the index, the chunk digests and the
+//! producer state. A point covers only synced data, and may be of any age, since the rest is
+//! scanned. A segment begins with a point that holds only the producer state of the earlier
+//! segments, unless that state is empty. The reason is that the earlier segments and their index
+//! files may be dropped.
 //!
-//! The shard chooses whose turn it is, by how much each segment has grown since its last point, and
-//! copies what changes with each append; the index, which only grows, is copied later and in
-//! slices. When a sync has passed the point, the file is written on the blocking pool. One point is
-//! under way per shard.
+//! The shard chooses the next segment by the growth since each segment's last point, and copies the
+//! state that changes with each append. The index only grows, and is copied later in slices. Once a
+//! sync has passed the point, the file is written on the blocking pool. Each shard has at most one
+//! point in flight.
 //!
-//! A replica may have to cut what is not committed: its points cover nothing above the committed end,
-//! so that a cut never has to make up what was remembered before.
+//! A replica may have to truncate uncommitted records. So points cover nothing above the committed
+//! end, and a truncation never has to reconstruct an earlier producer state.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -35,47 +35,47 @@ use crate::{
     },
 };
 
-/// When all together have grown too much, a point is worth its syncs from this part of the usual
-/// growth on.
+/// When the total growth exceeds the limit, a segment gets a point after the usual growth divided
+/// by this number.
 const GROWTH_PART: u64 = 128;
 
-/// What the shard copies for a point is a small part of what was written since the last one.
+/// The bytes that a segment must grow for each byte that the shard copies for a point.
 const GROWTH_PER_COPIED_BYTE: u64 = 4;
 
-/// So many entries of an index are copied while its lock is held: 1 MiB.
+/// The index entries that are copied per hold of the index's lock: 1 MiB.
 const SLICE_ENTRIES: usize = 65_536;
 
-/// A point smaller than this is not synced at a clean stop: losing it with the power costs a scan
-/// of as much.
+/// The largest segment whose point is not synced at a clean stop. Losing such a point in a power
+/// cut costs a scan of at most this size.
 const UNSYNCED_BYTES_MAX: u64 = 1 << 20;
 
-/// An active segment as it was at an offset, for a file that says so.
+/// A snapshot of an active segment, from which a recovery point is written.
 pub(crate) struct Draft {
     pub(crate) segment: Arc<Segment>,
     pub(crate) file: Arc<dyn File>,
     pub(crate) end: Offset,
     pub(crate) bytes: u64,
-    /// How many entries the index had.
+    /// The number of index entries at the time of the snapshot.
     pub(crate) entries: usize,
-    /// Lowest and highest timestamp.
+    /// The lowest and the highest timestamp.
     pub(crate) time_range: (i64, i64),
     pub(crate) digest: Digest,
     pub(crate) dedupe: ProducerState,
 }
 
-/// The recovery points of a shard's partitions.
+/// The scheduler of the recovery points of a shard's partitions.
 pub(crate) struct Points {
-    /// From this growth on a segment wants a point.
+    /// The growth from which a segment needs a point.
     growth_bytes: u64,
-    /// From this growth of all segments together on the one that has grown most wants one.
+    /// The total growth of all segments from which the most grown segment needs a point.
     total_bytes_max: u64,
     slots: Vec<Slot>,
-    /// What is unsaved of all slots.
+    /// The sum of `unsaved` over all slots.
     total: u64,
-    /// Somebody may want a point.
+    /// True if some segment may need a point.
     due: bool,
-    /// Bytes ever written, and where the next attempt may be made: after a failure there is a
-    /// pause.
+    /// The total bytes written. After a failure, no point is attempted until this count reaches
+    /// `not_before`.
     written: u64,
     not_before: u64,
     current: Option<Current>,
@@ -85,23 +85,23 @@ pub(crate) struct Points {
 struct Slot {
     /// Bytes that a start would have to scan.
     unsaved: u64,
-    /// From how many on a point is worth what the shard must copy for it.
+    /// The value of `unsaved` from which a point is worth the shard's copying.
     worth_from: u64,
 }
 
 struct Current {
-    /// `None` if the segment is not the slot's any more.
+    /// `None` if the slot has moved on to another segment.
     slot: Option<usize>,
     segment: SegmentId,
-    /// What it saves the next start.
+    /// The bytes that this point saves the next start from scanning.
     bytes: u64,
-    /// Bytes ever written when it was begun.
+    /// The value of `written` when the point was begun.
     began: u64,
     stage: Stage,
 }
 
 enum Stage {
-    /// A sync has to pass it first, and what is committed.
+    /// The point waits until the synced and committed ends have passed the draft.
     Unsynced(Box<Draft>),
     Writing(oneshot::Receiver<bool>),
 }
@@ -122,7 +122,7 @@ impl Points {
         }
     }
 
-    /// The segment at `slot` is another one from now on, `bytes` of it past its point.
+    /// Starts tracking a new segment in `slot`, with `bytes` beyond the segment's point.
     pub(crate) fn track(&mut self, slot: usize, bytes: u64) {
         if slot >= self.slots.len() {
             self.slots.resize(slot + 1, Slot::default());
@@ -140,7 +140,7 @@ impl Points {
         }
     }
 
-    /// The segment at `slot` has grown.
+    /// Records that the segment in `slot` has grown by `bytes`.
     pub(crate) fn grew(&mut self, slot: usize, bytes: u64) {
         self.written += bytes;
         self.total += bytes;
@@ -151,12 +151,12 @@ impl Points {
         self.due |= self.total > self.total_bytes_max;
     }
 
-    /// Bytes of the segment at `slot` that its point does not cover.
+    /// Returns the bytes of the segment in `slot` that the segment's point does not cover.
     pub(crate) fn unsaved(&self, slot: usize) -> u64 {
         self.slots.get(slot).map_or(0, |slot| slot.unsaved)
     }
 
-    /// The slot that should begin a point now.
+    /// Returns the slot that should begin a point, if any.
     pub(crate) fn next(&mut self) -> Option<usize> {
         if !self.due {
             return None;
@@ -178,8 +178,8 @@ impl Points {
         most.map(|(slot, _)| slot)
     }
 
-    /// The point of `slot` would take a copy of so many bytes: lets it wait until it is worth that.
-    /// Returns whether it has to.
+    /// Postpones the point of `slot` until the growth justifies copying `copied_bytes`. Returns
+    /// true if the point must wait.
     pub(crate) fn put_off(&mut self, slot: usize, copied_bytes: u64) -> bool {
         let Some(slot) = self.slots.get_mut(slot) else {
             return false;
@@ -188,7 +188,7 @@ impl Points {
         slot.unsaved < slot.worth_from
     }
 
-    /// Takes the point on; it is written once a sync has passed it.
+    /// Begins a point, which is written once a sync has passed the draft.
     pub(crate) fn begin(&mut self, slot: usize, draft: Draft) {
         self.current = Some(Current {
             slot: Some(slot),
@@ -199,7 +199,8 @@ impl Points {
         });
     }
 
-    /// A segment is synced up to `position`, and will not be cut below `kept`.
+    /// Reports that a segment is synced up to `position`, and will not be truncated below `kept`.
+    /// Starts writing the pending point if both have passed the draft.
     pub(crate) fn synced(
         &mut self,
         env: &Env,
@@ -236,7 +237,8 @@ impl Points {
         }
     }
 
-    /// A point that what is committed does not pass must not keep others from theirs.
+    /// Abandons a point that the committed end has long failed to pass, so that other segments get
+    /// a turn.
     fn give_up_late(&mut self) {
         let late = |current: &&Current| {
             let waits = matches!(current.stage, Stage::Unsynced(_));
@@ -247,7 +249,7 @@ impl Points {
         };
         self.current = None;
         if let Some(slot) = slot.and_then(|slot| self.slots.get_mut(slot)) {
-            // It is its turn again when it has grown as much.
+            // The segment gets another turn once the unsaved bytes have doubled.
             slot.worth_from = slot.unsaved.saturating_mul(2);
         }
     }
@@ -287,19 +289,19 @@ impl Points {
 // === impl Draft ===
 
 impl Draft {
-    /// Bytes of memory, once the index is copied too.
+    /// Returns the memory use in bytes, including the later copy of the index.
     pub(crate) fn size_bytes(&self) -> usize {
         let index = self.entries * size_of::<Entry>();
         self.digest.size_bytes() + self.dedupe.size_bytes() + index
     }
 
-    /// Writes the point, and says whether it is there. Without it more is scanned at the next
-    /// start, so an error is told and no more. Blocks.
+    /// Writes the point, and returns true on success. An error is only logged, since a missing
+    /// point merely lengthens the next start's scan. Blocks.
     pub(crate) fn save(self, fs: &dyn Fs, interval: u32, sync: bool) -> bool {
         let segment = self.segment.clone();
         let path = segment.path.with_extension(paths::SNAPSHOT);
-        // The one whose place it takes may hold what no other file does: the memories of dropped
-        // segments.
+        // The old point may hold the only copy of the producer state of dropped segments, so a
+        // replacement is always synced.
         let replaces = fs.exists(&path).unwrap_or(true);
         let sync = sync || replaces || self.bytes > UNSYNCED_BYTES_MAX;
         let saved = match self.write(fs, interval, sync) {
@@ -315,7 +317,7 @@ impl Draft {
         if segment.end().is_none() {
             return saved;
         }
-        // It was sealed meanwhile. What stays is removed at the next start.
+        // The segment was sealed meanwhile. If the deletion fails, the next start removes the file.
         let _ = delete_file(fs, &path);
         false
     }
@@ -341,12 +343,12 @@ impl Draft {
         };
         let bytes = index_file::encode(&header, &chunks, &index, &self.dedupe);
         let path = self.segment.path.with_extension(paths::SNAPSHOT);
-        // If the power goes now it is the old one or the new one, and either will do.
+        // After a power cut the file is the old point or the new point, and both are valid.
         put_point(fs, &path, &bytes, sync)?;
         Ok(true)
     }
 
-    /// The index as it was; `None` if the segment is not active any more.
+    /// Copies the index as of the snapshot. Returns `None` if the segment is no longer active.
     fn index(&self, interval: u32) -> Option<Index> {
         let mut entries: Vec<Entry> = Vec::with_capacity(self.entries);
         while entries.len() < self.entries {
@@ -362,7 +364,7 @@ impl Draft {
     }
 }
 
-/// Puts a point in the place of the one that is there. The directory is not synced. Blocks.
+/// Atomically replaces a point's file. Does not sync the directory. Blocks.
 fn put_point(fs: &dyn Fs, path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
     let temporary = path.with_added_extension(paths::TEMPORARY);
     let file = fs.open(&temporary, OpenMode::Truncate)?;
@@ -373,9 +375,9 @@ fn put_point(fs: &dyn Fs, path: &Path, bytes: &[u8], sync: bool) -> io::Result<(
     fs.rename(&temporary, path)
 }
 
-/// Writes the first point of a segment that is to be active: it covers none of its bytes, and holds
-/// what was appended before it, since every segment that could tell may be dropped. Nothing is
-/// written if nothing is remembered. The caller syncs the directory. Blocks.
+/// Writes the first point of a new active segment. The point covers no bytes, and holds the earlier
+/// producer state, since every earlier segment may be dropped. Writes nothing if the state is
+/// empty. The caller syncs the directory. Blocks.
 pub(crate) fn put_base_point(
     fs: &dyn Fs,
     dir: &Path,
@@ -389,7 +391,7 @@ pub(crate) fn put_base_point(
     put_producer_state(fs, dir, spec, &base_point(spec, made, dedupe))
 }
 
-/// Writes such a point, also one that says that nothing is remembered. Blocks.
+/// Writes an encoded base point, even one with an empty state. Blocks.
 pub(crate) fn put_producer_state(
     fs: &dyn Fs,
     dir: &Path,
@@ -400,7 +402,7 @@ pub(crate) fn put_producer_state(
     put_point(fs, &path, point, true)
 }
 
-/// The first point of a segment.
+/// Encodes the first point of a segment.
 pub(crate) fn base_point(
     spec: &SegmentSpec,
     (interval, wall_ms): (u32, i64),

@@ -1,8 +1,8 @@
-//! How far a start is.
+//! Counts the progress of recovery at a start.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What all recoveries of a log have done so far.
+/// The work that all recoveries of a log have done so far.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     scanned_bytes: AtomicU64,
@@ -11,7 +11,7 @@ pub(crate) struct Progress {
 // === impl Progress ===
 
 impl Progress {
-    /// So many bytes of batches more were checked.
+    /// Counts `bytes` more of scanned batches.
     pub(crate) fn scanned(&self, bytes: u64) {
         self.scanned_bytes.fetch_add(bytes, Ordering::Relaxed);
     }

@@ -1,5 +1,6 @@
-//! Empty active segments that metadata has replaced: nothing of them is left but, if the process
-//! ended before the next one was made, the recovery point with what was remembered at their base.
+//! Handles empty active segments that the metadata has replaced. If the process ended before the
+//! next segment was created, the only remainder is the recovery point with the producer state at
+//! the base.
 
 use std::path::Path;
 
@@ -9,7 +10,8 @@ use crate::{
     producer_state::ProducerState, segment::open_files::delete_file,
 };
 
-/// Whether the file is the recovery point of a segment in whose place the active one is.
+/// Returns true if the file is the recovery point of a segment that the active segment has
+/// replaced.
 pub(super) fn is_point(spec: &PartitionSpec, name: &str) -> bool {
     let Ok((base, id, extension)) = paths::parse_segment(name) else {
         return false;
@@ -19,7 +21,7 @@ pub(super) fn is_point(spec: &PartitionSpec, name: &str) -> bool {
         && active.is_some_and(|active| active.base == base && active.id != id)
 }
 
-/// What the newest of these points remembers.
+/// Returns the producer state in the newest of `points`.
 pub(super) fn dedupe(
     options: &RecoverOptions,
     dir: &Path,
@@ -39,7 +41,7 @@ pub(super) fn dedupe(
     Ok(newest.map(|(_, dedupe)| dedupe))
 }
 
-/// Removes these points. The active segment has a point of its own that is durable.
+/// Deletes `points`. The active segment must have a durable point of its own.
 pub(super) fn remove_points(
     options: &RecoverOptions,
     dir: &Path,

@@ -1,5 +1,6 @@
-//! Keeping the sound batches of an active segment that has lost records. Corrupt bytes stay where they
-//! are, and the index leads past them, so the segment can be sealed and read like any corrupt sealed one.
+//! Salvages the valid batches of an active segment that has lost records. Corrupt bytes stay in
+//! place, and the index leads past the corrupt range. So the segment can be sealed and read like
+//! any corrupt sealed segment.
 
 use std::{io, ops::Range, path::Path};
 
@@ -24,11 +25,11 @@ use crate::{
     },
 };
 
-/// Bytes of a batch that holds a transaction marker.
+/// The size of a batch that holds a transaction marker.
 const MARKER_BYTES: usize = 78;
 
-/// The recovery point of the segment file at `path`. One that covers more than the file has is deleted.
-/// Blocks.
+/// Returns `point`, the recovery point of the segment file at `path`. A point that covers more than
+/// the file has is deleted instead. Blocks.
 pub(super) fn fitting_point(
     options: &RecoverOptions,
     path: &Path,
@@ -39,15 +40,15 @@ pub(super) fn fitting_point(
         Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
         len => len.map_err(LogError::io(path))?,
     };
-    if point.as_ref().is_none_or(|it| it.header.bytes <= len) {
+    if point.as_ref().is_none_or(|point| point.header.bytes <= len) {
         return Ok(point);
     }
     delete_file(fs, &path.with_extension(paths::SNAPSHOT)).map_err(LogError::io(path))?;
     Ok(None)
 }
 
-/// Makes the synced point that of the salvaged segment, durably: a later start must neither miss what is
-/// gone, nor take corruption for a torn write. Blocks.
+/// Durably sets the synced point to the salvaged segment's end. A later start must neither report
+/// the lost records again, nor mistake corruption for a torn write. Blocks.
 pub(crate) fn save_point(
     options: &RecoverOptions,
     checkpoint: &Checkpoint,
@@ -64,9 +65,10 @@ pub(crate) fn save_point(
     written.map_err(LogError::io(paths::checkpoint(&options.log_dir)))
 }
 
-/// Continues a scan that has stopped below the synced point. Also returns whether the segment may end
-/// where the scan then ends. It may not if a corrupt range may hide the outcome of a transaction, which
-/// would get that of its producer's next one. Blocks.
+/// Continues a scan that has stopped below the synced point. Also returns whether the segment may
+/// end where the scan ends. The segment may not end there if a corrupt range may hide a
+/// transaction's marker, because that transaction would get the outcome of the producer's next
+/// transaction. Blocks.
 pub(super) fn scan_past_corruption(
     file: &dyn File,
     (options, synced): (&ScanOptions, SyncedPoint),
@@ -79,7 +81,9 @@ pub(super) fn scan_past_corruption(
     while scanned.position < synced.position {
         let start = scanned.position;
         let header = reader.header(start)?.ok();
-        let stated_end = header.as_ref().map(|it| start + it.size_bytes() as u64);
+        let stated_end = header
+            .as_ref()
+            .map(|header| start + header.size_bytes() as u64);
         let candidates = stated_end.into_iter().chain(start + 1..limit);
         let sound = first_sound(
             &mut reader,
@@ -92,8 +96,9 @@ pub(super) fn scan_past_corruption(
         let Some((position, next)) = sound.or(at_synced) else {
             return Ok((scanned, is_short));
         };
-        let is_data =
-            |it: BatchHeader| !it.attributes.is_control() && it.size_bytes() > MARKER_BYTES;
+        let is_data = |header: BatchHeader| {
+            !header.attributes.is_control() && header.size_bytes() > MARKER_BYTES
+        };
         let is_one_data_batch = stated_end == Some(position) && header.is_some_and(is_data);
         if !is_one_data_batch && dedupe.transactions.producers().next().is_some() {
             return Ok((scanned, false));
@@ -106,7 +111,8 @@ pub(super) fn scan_past_corruption(
     Ok((scanned, true))
 }
 
-/// The end of the last sound batch beyond the place where a scan has stopped, if there is one. Blocks.
+/// Returns the end of the last valid batch beyond the position where a scan has stopped, if any.
+/// Blocks.
 pub(super) fn sound_end(
     file: &dyn File,
     (options, segment): (&ScanOptions, SegmentId),
@@ -134,8 +140,9 @@ pub(super) fn sound_end(
     Ok(end)
 }
 
-/// The position and base offset of the first candidate that is a sound batch above `after`. The checksum
-/// does not cover the base offset, so the next header or the synced point must confirm it.
+/// Returns the position and base offset of the first candidate that is a valid batch above `after`.
+/// The checksum does not cover the base offset, so the next header or the synced point must confirm
+/// the offset.
 fn first_sound(
     reader: &mut BatchReader<'_>,
     (rule, after): (BatchRule, Offset),
@@ -161,7 +168,8 @@ fn first_sound(
     Ok(None)
 }
 
-/// Takes in other bytes than the file has, so that the scrub and copies never take the range for sound.
+/// Hashes the inverse of the file's bytes, so that the scrub and copies never accept the range as
+/// valid.
 fn digest_as_corrupt(file: &dyn File, range: Range<u64>, digest: &mut Digest) -> io::Result<()> {
     let mut start = range.start;
     while start < range.end {

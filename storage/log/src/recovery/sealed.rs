@@ -1,4 +1,4 @@
-//! Opening sealed segments.
+//! Opens sealed segments, and rebuilds missing or corrupt index files.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -21,12 +21,13 @@ use crate::{
     },
 };
 
-/// A sealed segment, and what is wrong with it.
+/// A sealed segment, with any damage that was found.
 type Opened = (Arc<Segment>, Option<DamageKind>);
 
-/// Opens a sealed segment. Damage is no error here: it is reported, and met by readers.
+/// Opens a sealed segment. Damage is not an error here: the damage is returned, and reads of the
+/// range fail.
 ///
-/// `before` are the sealed segments before it, opened already.
+/// `before` lists the earlier sealed segments, which are already open.
 pub(super) fn open(
     options: &RecoverOptions,
     dir: &Path,
@@ -62,9 +63,9 @@ pub(super) fn open(
     rebuild(options, dir, spec, None, &mut dedupe)
 }
 
-/// Makes the index file of a sealed segment anew if there is no good one, and its batches are what was
-/// sealed: as far as the header is left to tell that. `before` are the segments before it. `false` if
-/// nothing was made.
+/// Rebuilds the index file of a sealed segment that has no valid one. If the old header is still
+/// readable, the batches must match the header's digest. `before` lists the earlier segments.
+/// Returns false if nothing was rebuilt.
 pub(crate) fn rebuild_index(
     options: &RecoverOptions,
     segment: &Segment,
@@ -82,7 +83,8 @@ pub(crate) fn rebuild_index(
     Ok(damage.is_none())
 }
 
-/// Tells that the file of a sealed segment cannot be opened: its range is lost, all else is served.
+/// Logs that a sealed segment's file cannot be opened, and returns the kind of damage. Only that
+/// segment's range is lost.
 fn unopened(partition: &PartitionName, path: &Path, error: &io::Error) -> DamageKind {
     if error.kind() == io::ErrorKind::NotFound {
         tracing::error!(%partition, path = %path.display(), "sealed segment is missing");
@@ -96,9 +98,9 @@ fn unopened(partition: &PartitionName, path: &Path, error: &io::Error) -> Damage
     }
 }
 
-/// What the partition remembers at the end of these sealed segments: what the newest good index
-/// file says, and what the batches after it do. What the disk refuses to read is an error, not
-/// forgotten: a producer that is forgotten may store its batch twice.
+/// Returns the producer state at the end of `sealed`: the state in the newest valid index file,
+/// plus the later batches. A read error is returned and not ignored, since a forgotten producer
+/// could store a batch twice.
 pub(super) fn dedupe_after(
     options: &RecoverOptions,
     dir: &Path,
@@ -125,7 +127,7 @@ pub(super) fn dedupe_after(
                 scan_sealed(options, &*file, (spec, point), &mut dedupe)
                     .map_err(LogError::io(path))?;
             }
-            // Its loss has been told when it was opened.
+            // The loss was reported when the segment was opened.
             Err(error) if is_lost(&error) => {
                 dedupe = point.map_or(dedupe, |point| point.dedupe);
             }
@@ -135,7 +137,7 @@ pub(super) fn dedupe_after(
     Ok(dedupe)
 }
 
-/// The header of the index file, if there is a good one for just this segment.
+/// Returns the index file's header, if valid and for exactly this segment.
 pub(crate) fn good_header(fs: &dyn Fs, path: &Path, spec: &SegmentSpec) -> Option<Header> {
     let file = fs.open(&path.with_extension(paths::INDEX), OpenMode::Read);
     let prefix = read_range(&*file.ok()?, 0, HEADER_PREFIX_BYTES as u64).ok()?;
@@ -148,7 +150,7 @@ pub(crate) fn good_header(fs: &dyn Fs, path: &Path, spec: &SegmentSpec) -> Optio
     ours.then_some(header)
 }
 
-/// The index file, if there is a good one.
+/// Decodes the segment's index file, if valid.
 fn decoded(
     options: &RecoverOptions,
     dir: &Path,
@@ -161,7 +163,8 @@ fn decoded(
     Ok(beside(options, &path)?.filter(ours))
 }
 
-/// The last recovery point of a segment that was sealed, if its index file was not written any more.
+/// Returns the last recovery point of a sealed segment, which remains if the index file was never
+/// written.
 pub(super) fn last_point(
     options: &RecoverOptions,
     dir: &Path,
@@ -176,8 +179,8 @@ pub(super) fn last_point(
     Ok(beside(options, &path)?.filter(ours))
 }
 
-/// As [`read_contents`], for what lies beside a sealed segment: what this process may not open, or the
-/// disk does not give back, costs no more than what is gone.
+/// Like [`read_contents`], for the files beside a sealed segment. A file that cannot be opened, or
+/// has an unreadable sector, counts as missing.
 fn beside(options: &RecoverOptions, path: &Path) -> Result<Option<Contents>, LogError> {
     match read_contents(options, path) {
         Err(LogError::Io { source, .. })
@@ -193,8 +196,8 @@ fn beside(options: &RecoverOptions, path: &Path) -> Result<Option<Contents>, Log
     }
 }
 
-/// An index file or a recovery point, if there is a good one. What the disk refuses to read is an
-/// error.
+/// Decodes an index file or a recovery point. Returns `None` if the file is missing or corrupt. Any
+/// other read failure is an error.
 pub(super) fn read_contents(
     options: &RecoverOptions,
     path: &Path,
@@ -226,7 +229,8 @@ pub(super) fn scan_sealed(
     };
     let mut scanned = Scan::new(spec.base, options.index_interval);
     if let Some(point) = point {
-        // The point remembers what is below it, and also what was before the segment.
+        // The point's producer state covers the batches below the point, and the earlier segments
+        // too.
         scan_options.stop_at = Some(point.header.end);
         let mut known = ProducerState::new(options.expiry_ms);
         scanned = scan(file, &scan_options, scanned, &mut known)?;
@@ -240,8 +244,9 @@ pub(super) fn scan_sealed(
     Ok(scanned)
 }
 
-/// Checks the batches of a segment without a good index file, cuts what lies above the sealed
-/// end (it was never acknowledged), and writes the index file. `sealed` is the header of the one before.
+/// Verifies the batches of a segment without a valid index file, and writes the index file. Bytes
+/// above the sealed end were never acknowledged, and are truncated. `sealed` is the header of the
+/// old index file.
 fn rebuild(
     options: &RecoverOptions,
     dir: &Path,
@@ -275,7 +280,7 @@ fn rebuild(
         .map_or(options.wall_ms, |header| header.created_wall_ms);
     let scan = scan_sealed(options, &*file, (spec, point), dedupe).map_err(LogError::io(&path))?;
     state.max_timestamp = scan.index.max_timestamp();
-    // Everything was read, so nothing of it is missing.
+    // The scan has hashed every byte, so no chunk is missing.
     let chunks = scan.digest.chunks().unwrap_or_default();
     let digest = digest_of_chunks(&chunks);
     let is_other = sealed
@@ -289,7 +294,7 @@ fn rebuild(
             "sealed segment is corrupt"
         );
         state.bytes = file.len().map_err(LogError::io(&path))?;
-        // The highest timestamp may be in what cannot be read.
+        // The highest timestamp may be in the unreadable part.
         state.max_timestamp = TimestampMs(i64::MAX);
         let segment = Segment::new(&options.partition, dir, spec, options.wall_ms, state);
         return Ok((Arc::new(segment), Some(DamageKind::Damaged)));
@@ -298,7 +303,7 @@ fn rebuild(
     if file.len().map_err(LogError::io(&path))? > scan.position {
         file.set_len(scan.position).map_err(LogError::io(&path))?;
     }
-    // Other replicas may have sealed it after a sync had failed here.
+    // Other replicas may have sealed the segment after a sync had failed here.
     if sealed.is_none() && !planted(Bug::NoRewrite) {
         rewrite(&*file, synced_bytes, scan.position).map_err(LogError::io(&path))?;
     }

@@ -1,5 +1,5 @@
-//! Telling a torn write from corruption at the end of an active segment whose page cache has survived.
-//! Batches are appended in order, so a kill leaves only a prefix of the next valid batch.
+//! Distinguishes a torn write from corruption at the end of an active segment whose page cache has
+//! survived. Batches are appended in order, so a kill leaves only a prefix of the next valid batch.
 
 use std::io;
 
@@ -8,10 +8,11 @@ use mainstem_record::{BATCH_HEADER_BYTES, BatchError, BatchHeader};
 
 use crate::segment::scan::{Scan, ScanOptions, read_range};
 
-/// Where in a batch the bytes begin that its checksum covers.
+/// The position in a batch at which the checksummed bytes begin.
 const CHECKSUMMED_FROM: usize = 21;
 
-/// Whether a kill can have left what follows the place where a scan has stopped. Blocks.
+/// Returns true if a kill could have left the bytes after the position where `scan` stopped.
+/// Blocks.
 pub(super) fn is_prefix(file: &dyn File, options: &ScanOptions, scan: &Scan) -> io::Result<bool> {
     let start = scan.position;
     let header_end = options.limit.min(start + BATCH_HEADER_BYTES as u64);
@@ -27,8 +28,9 @@ pub(super) fn is_prefix(file: &dyn File, options: &ScanOptions, scan: &Scan) -> 
     Ok(!has_corrupt_length(&header, &bytes))
 }
 
-/// Whether the batch that `bytes` begin with is whole, although its length says that more follows. It is if
-/// its checksum matches up to the end of `bytes`, or up to what looks like the next batch.
+/// Returns true if the batch at the start of `bytes` is complete, although the length field claims
+/// more. That is the case if the checksum matches up to the end of `bytes`, or up to an apparent
+/// next batch.
 fn has_corrupt_length(header: &BatchHeader, bytes: &[u8]) -> bool {
     let next = header.next_offset().0.to_be_bytes();
     let may_end_at = |end: &usize| {

@@ -1,4 +1,4 @@
-//! The active segment, as its shard owns it.
+//! The shard's state for an active segment.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -14,21 +14,23 @@ use crate::{
     },
 };
 
-/// The room on the disk that a segment gets in advance: for so long at the rate at which it grows, but so many
-/// bytes at least and at most, and no more than this part of what it holds. To find room takes a few reads of
-/// the disk, and the whole shard waits for them: it must be rare.
+/// The time for which disk space is preallocated, at the segment's growth rate. The amount is
+/// bounded by `RESERVED_BYTES_MIN`, `RESERVED_BYTES_MAX` and the segment's size divided by
+/// `RESERVED_PART`. Preallocation must be rare, since finding space takes a few disk reads, for
+/// which the whole shard waits.
 const RESERVED_MS: u64 = 4_000;
-/// The shortest time in which a rate is counted: two writes right after each other are none.
+/// The shortest time over which the growth rate is measured, since two consecutive writes give no
+/// useful rate.
 const COUNTED_MS_MIN: u64 = 1_000;
 const RESERVED_BYTES_MIN: u64 = 1 << 20;
 const RESERVED_BYTES_MAX: u64 = 64 << 20;
 const RESERVED_PART: u64 = 2;
 
-/// What the disk has given a segment in advance, and how fast that grows.
+/// The preallocated disk space and the growth rate of a segment.
 struct Room {
-    /// Up to where there is room for what is to come.
+    /// The file position up to which space is preallocated.
     end: u64,
-    /// Where the segment ended when its rate began to be counted, and when that was.
+    /// The segment's size and the time at the start of the current rate measurement.
     counted: (u64, Duration),
 }
 
@@ -38,21 +40,21 @@ pub(crate) struct Active {
     pub(crate) file: Arc<dyn File>,
     /// The offset of the next record.
     pub(crate) next: Offset,
-    /// Where the next batch goes, in bytes.
+    /// The byte position of the next batch.
     pub(crate) position: u64,
-    /// Up to where it is on stable storage, in its file or in the journal.
+    /// The offset up to which the segment is durable, in the segment file or in the journal.
     pub(crate) synced: Offset,
     pub(crate) synced_position: u64,
     room: Room,
-    /// Where its recovery point ended when it was opened.
+    /// The position at which the recovery point ended when the segment was opened.
     pub(crate) saved_position: u64,
-    /// Up to where its file is on stable storage.
+    /// The position up to which the segment file itself is synced.
     pub(crate) in_place: u64,
-    /// The oldest record of the journal that holds some of what its file does not.
+    /// The sequence of the oldest journal record with data that is not synced in the segment file.
     pub(crate) journaled: Option<u64>,
-    /// The same, from before the sync of its file that is under way to make room in the journal.
+    /// The value of `journaled` from before the in-flight sync that frees journal space.
     pub(crate) journaled_before: Option<u64>,
-    /// Kept up to date with the appends, so that a seal need not read the file again.
+    /// The running digest, so that a seal need not reread the file.
     pub(crate) digest: Digest,
 }
 
@@ -69,7 +71,7 @@ pub(crate) struct Frozen {
 // === impl Active ===
 
 impl Active {
-    /// A segment that is written and synced up to `(next, position)`.
+    /// Creates the state of a segment that is written and synced up to `(next, position)`.
     pub(crate) fn new(
         segment: Arc<Segment>,
         file: Arc<dyn File>,
@@ -92,7 +94,7 @@ impl Active {
         }
     }
 
-    /// Has the disk give room for more than the `bytes` that are written next, if it grows fast.
+    /// Preallocates disk space beyond the next `bytes`, if the segment grows fast.
     pub(crate) fn reserve(&mut self, bytes: usize, now: Duration) {
         let end = self.position + bytes as u64;
         if let Some(range) = self.room.take(self.position..end, now) {
@@ -104,7 +106,7 @@ impl Active {
         self.synced_position < self.position
     }
 
-    /// Whether all of it is on stable storage in its own file.
+    /// Returns true if all bytes are synced in the segment file itself.
     pub(crate) fn is_in_place(&self) -> bool {
         self.in_place == self.position
     }
@@ -123,7 +125,7 @@ impl Active {
 // === impl Room ===
 
 impl Room {
-    /// None, behind a segment of so many bytes.
+    /// Creates the state of a segment of size `position` with nothing preallocated.
     fn behind(position: u64) -> Self {
         Self {
             end: position,
@@ -131,7 +133,7 @@ impl Room {
         }
     }
 
-    /// What to ask the disk for before `next` is written, if anything.
+    /// Returns the range to preallocate before `next` is written, if any.
     fn take(&mut self, next: Range<u64>, now: Duration) -> Option<Range<u64>> {
         if next.end <= self.end {
             return None;
@@ -157,8 +159,8 @@ impl Room {
 // === impl Frozen ===
 
 impl Frozen {
-    /// The content of the index file; `None` if the segment is not active any more, or its digest
-    /// not complete.
+    /// Encodes the index file. Returns `None` if the segment is no longer active, or the digest is
+    /// incomplete.
     pub(crate) fn index_file(&self, dedupe: &ProducerState) -> Option<Vec<u8>> {
         let chunks = self.digest.chunks()?;
         let state = self.segment.state.read();

@@ -1,6 +1,7 @@
 //! Reusable buffers for reads from the page cache.
 //!
-//! A read that must not wait takes only initialised memory. Reuse saves clearing it for each read.
+//! A non-blocking read needs initialised memory. Reusing buffers saves zeroing the memory for each
+//! read.
 
 use std::{collections::VecDeque, mem::take, sync::Arc};
 
@@ -16,18 +17,18 @@ const KEPT_BYTES_MIN: usize = 64 << 10;
 /// A reused buffer is longer than its read by at most this fraction. Memory budgets count only what was read.
 const EXCESS_PART: usize = 8;
 
-/// The idle buffers of a node. A clone is another handle to the same ones.
+/// The idle buffers of a node. Clones share the buffers.
 #[derive(Clone, Default)]
 pub(crate) struct Buffers(Arc<Mutex<Idle>>);
 
 #[derive(Default)]
 struct Idle {
-    /// The most recently used one is last.
+    /// The idle buffers, with the most recently used last.
     buffers: VecDeque<Vec<u8>>,
     bytes: usize,
 }
 
-/// Returns its buffer when it is dropped.
+/// A borrowed buffer, which returns to the pool when dropped.
 struct Lent {
     buffer: Vec<u8>,
     owner: Buffers,
@@ -36,8 +37,8 @@ struct Lent {
 // === impl Buffers ===
 
 impl Buffers {
-    /// `len` bytes that `fill` has overwritten, or `None` if it returns `false`.
-    /// It must overwrite all of them: they hold the records of another read.
+    /// Returns `len` bytes that `fill` has written, or `None` if `fill` returns false. `fill` must
+    /// overwrite every byte, since the buffer holds the records of another read.
     pub(crate) fn filled(&self, len: usize, fill: impl FnOnce(&mut [u8]) -> bool) -> Option<Bytes> {
         let idle = self.0.lock().take(len);
         let mut lent = Lent {

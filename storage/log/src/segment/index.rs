@@ -1,9 +1,9 @@
-//! The sparse index of one segment: where a batch lies, by offset and by time.
+//! The sparse index of one segment, which locates batches by offset and by time.
 //!
-//! An entry is made at the first batch that begins at least one interval after the last entry. It
-//! says where that batch begins and the highest timestamp of everything **before** it, so that the
-//! batch with the first timestamp of at least `t` lies at or after the last entry whose timestamp
-//! is below `t`.
+//! An entry is added for the first batch that begins at least one interval after the last entry.
+//! The entry holds the batch's position, and the highest timestamp of everything **before** the
+//! batch. So the first batch with a timestamp of at least `t` lies at or after the last entry whose
+//! timestamp is below `t`.
 
 use mainstem_record::{BatchHeader, Offset, TimestampMs};
 
@@ -15,10 +15,10 @@ pub(crate) const SEGMENT_BYTES_MAX: u64 = u32::MAX as u64;
 /// The most offsets of a segment: offsets in the index are 32 bits, relative to the base.
 pub(crate) const SEGMENT_OFFSETS_MAX: i64 = u32::MAX as i64;
 
-/// From so many aborted transactions on, 24 MiB of index, a segment is rolled.
+/// The number of aborted transactions (24 MiB of index) at which a segment is rolled.
 pub(crate) const SEGMENT_ABORTED_MAX: usize = 1 << 20;
 
-/// One entry.
+/// An index entry for one batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry {
     /// Offset of the batch, relative to the base of the segment.
@@ -40,7 +40,7 @@ pub(crate) struct Index {
     min_timestamp: i64,
     /// The aborted transactions that begin and end in the segment.
     pub(crate) aborted: AbortedList,
-    /// In an index that was built around corruption: from here on, markers may be missing.
+    /// The offset from which markers may be missing, in an index that was built around corruption.
     pub(crate) undecided_from: Option<Offset>,
 }
 
@@ -60,7 +60,7 @@ impl Index {
         }
     }
 
-    /// From entries that are known to rise; `next_at` is where the next entry may be made.
+    /// Creates an index from entries that are known to be ascending.
     pub(crate) fn from_parts(
         base: Offset,
         interval: u32,
@@ -83,8 +83,8 @@ impl Index {
         }
     }
 
-    /// Takes note of the batch at `position`. Both position and relative offset fit 32 bits: the
-    /// shard refuses what does not.
+    /// Indexes the batch at `position`. The position and the relative offset fit 32 bits, since the
+    /// shard rejects any other append.
     pub(crate) fn push(&mut self, header: &BatchHeader, position: u64) {
         if position >= self.next_at {
             self.push_entry(header.base_offset, position);
@@ -93,7 +93,8 @@ impl Index {
         self.min_timestamp = self.min_timestamp.min(header.base_timestamp.0);
     }
 
-    /// Takes note of a corrupt range that begins here. The next batch gets an entry, which leads past it.
+    /// Indexes the start of a corrupt range. The next batch also gets an entry, which leads past
+    /// the range.
     pub(crate) fn push_corrupt(&mut self, offset: Offset, position: u64) {
         self.push_entry(offset, position);
         self.next_at = position + 1;
@@ -119,7 +120,8 @@ impl Index {
         &self.entries
     }
 
-    /// Lowest base timestamp and highest timestamp of all batches, or the neutral extremes.
+    /// Returns the lowest base timestamp and the highest timestamp, or `(i64::MAX, i64::MIN)`
+    /// without a batch.
     pub(crate) fn time_range(&self) -> (i64, i64) {
         (self.min_timestamp, self.max_timestamp)
     }
@@ -129,7 +131,7 @@ impl Index {
         TimestampMs(self.max_timestamp.max(TimestampMs::NONE.0))
     }
 
-    /// Bytes of memory.
+    /// Returns the memory use in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         self.entries.capacity() * size_of::<Entry>() + self.aborted.size_bytes() + size_of::<Self>()
     }
@@ -143,8 +145,8 @@ impl Index {
         self.entry_before(after)
     }
 
-    /// Position and offset of the last indexed batch that begins at or before `offset`, and the highest
-    /// timestamp before it; `i64::MIN` if nothing is.
+    /// Returns the position and offset of the last indexed batch at or before `offset`, and the
+    /// highest timestamp before that batch (`i64::MIN` for the first batch).
     pub(crate) fn before(&self, offset: Offset) -> (u64, Offset, i64) {
         let (position, base) = self.by_offset(offset);
         let at = self
@@ -181,7 +183,7 @@ impl Index {
             .map(|entry| self.base.plus(i64::from(entry.offset)))
     }
 
-    /// Where the first indexed batch after `position` begins, in bytes.
+    /// Returns the byte position of the first indexed batch after `position`.
     pub(crate) fn next_after(&self, position: u64) -> Option<u64> {
         let after = self
             .entries

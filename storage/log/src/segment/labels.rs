@@ -1,28 +1,32 @@
-//! Labels: what a record is looked for by, as the owner of the log defines it. The log itself knows
-//! only bytes; it keeps a dictionary of them beside each sealed segment, so that who wants few of a
-//! segment's records need not read them all.
+//! A label is the key by which a record is looked up, as defined by the log's owner. To the log, a
+//! label is only bytes. The log keeps a dictionary of labels beside each sealed segment, so that a
+//! reader that wants few records need not read the whole segment.
 
 use std::{fmt::Debug, ops::Range};
 
 use mainstem_record::{BatchHeader, Offset, PartitionId, RecordView};
 
-/// Gives labels to the records of the partitions that have some.
+/// The owner's rules for labelling records.
 pub trait Labels: Send + Sync + Debug {
-    /// Labels a partition for the first dictionary format; `None` if it has no labels now.
+    /// Returns a labeller for the first dictionary format, or `None` if the partition currently has
+    /// no labels.
     fn labeller(&self, partition: PartitionId) -> Option<Box<dyn Labeller>>;
 
-    /// Labels a partition for selecting reads and seekable dictionaries; `None` if it has no labels now.
+    /// Returns an indexer for selecting reads and seekable dictionaries, or `None` if the partition
+    /// currently has no labels.
     fn indexer(&self, _partition: PartitionId) -> Option<Box<dyn Indexer>> {
         None
     }
 
-    /// A digest of the rules by which the records at `offsets` would be labelled now. An index is used
-    /// only while this is the value that it was built with. Every look-up calls this, so it must be cheap.
+    /// Returns a digest of the rules that currently label the records at `offsets`. An index is
+    /// used only while this value equals the value at build time. Every lookup calls this method,
+    /// which must be cheap.
     fn fingerprint(&self, _partition: PartitionId, _offsets: Range<Offset>) -> u64 {
         0
     }
 
-    /// Whether seekable dictionaries may be written. Releases up to 0.3.0 cannot read them.
+    /// Returns true if seekable dictionaries may be written. Releases up to 0.3.0 cannot read that
+    /// format.
     fn allows_seekable(&self) -> bool {
         false
     }
@@ -40,16 +44,16 @@ pub trait Indexer: Send + Sync {
 
 /// Gives one label to each record of a partition, for the first dictionary format.
 pub trait Labeller: Send {
-    /// Writes the label of a record to `out`, which is empty, and says what is known of it. A
-    /// label that is [`Label::Known`] is the record's for good.
+    /// Writes a record's label to the empty `out`, and returns whether the label is certain. A
+    /// [`Label::Known`] label must never change.
     fn label(&mut self, batch: &BatchHeader, record: &RecordView<'_>, out: &mut Vec<u8>) -> Label;
 }
 
-/// What is known of the label of a record.
+/// The certainty of a record's label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Label {
-    /// It is what was written.
+    /// The written label is final.
     Known,
-    /// It may become another one: every look-up gets the record's batch.
+    /// The label may change, so every lookup returns the record's batch.
     Uncertain,
 }

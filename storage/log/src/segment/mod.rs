@@ -1,4 +1,4 @@
-//! A segment of a partition, as readers and the shard share it.
+//! The state of a segment that the readers and the shard share.
 
 pub(crate) mod active;
 pub(crate) mod buffers;
@@ -48,25 +48,25 @@ static DICTIONARY_IDS: AtomicU64 = AtomicU64::new(1);
 
 /// One segment.
 pub(crate) struct Segment {
-    /// The name of its partition, for messages.
+    /// The partition's name, for log messages.
     pub(crate) partition: PartitionName,
     pub(crate) id: SegmentId,
     pub(crate) base: Offset,
     pub(crate) epoch: LeaderEpoch,
-    /// Which batches belong in it.
+    /// The rule for the offsets and epochs of the segment's batches.
     pub(crate) rule: BatchRule,
     /// The file with the batches.
     pub(crate) path: PathBuf,
     pub(crate) created_wall_ms: i64,
-    /// When it was last written to. Survives a restart only in a segment without timestamps: see
+    /// The time of the last write. Survives a restart only in a segment without timestamps: see
     /// [`Segment::header_wall_ms`].
     written_wall_ms: AtomicI64,
-    /// Its records are to be had here.
+    /// True if this node stores and serves the segment's records.
     pub(crate) held: bool,
-    /// Its file is gone or about to go: it must not stay open.
+    /// True if the file is deleted or about to be, and so must not stay open.
     pub(crate) dropped: AtomicBool,
-    /// Held while its files are removed, and while one is replaced: only threads that may block wait
-    /// for it.
+    /// Held while the segment's files are deleted or replaced. Only threads that may block wait for
+    /// this lock.
     pub(crate) names: Mutex<()>,
     /// A [`Labelled`].
     labelled: AtomicU8,
@@ -75,46 +75,47 @@ pub(crate) struct Segment {
     pub(crate) is_unlabellable: AtomicBool,
     /// A [`Redundancy`].
     redundancy: AtomicU8,
-    /// Whether the log says that it is damaged: readers come again and again.
+    /// True once the corruption has been logged, so that repeated reads do not repeat the message.
     pub(crate) corruption_logged: AtomicBool,
     pub(crate) state: RwLock<SegmentState>,
     pub(crate) read_ahead: ReadAhead,
-    /// Whether the last read that tried the page cache was served from it.
+    /// True if the last read that tried the page cache succeeded.
     pub(crate) is_in_page_cache: AtomicBool,
 }
 
-/// Whether corruption of a sealed segment can be repaired.
+/// The state of a sealed segment's parity, which decides whether corruption can be repaired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Redundancy {
-    /// Nobody has looked yet.
+    /// The index file has not been checked for parity yet.
     Unknown,
-    /// It has parity.
+    /// The segment has parity.
     Parity,
-    /// It has parity, and was found whole although a reader had met damage.
+    /// The segment has parity, and was found intact although a reader had met corruption.
     Suspect,
-    /// No: it was damaged before it had any, or is too much so.
+    /// The segment was corrupt before parity was created, or has more corruption than parity can
+    /// repair.
     Unrepairable,
 }
 
-/// What changes of a segment.
+/// The mutable part of a segment.
 pub(crate) struct SegmentState {
     /// The offset after the last record, once sealed.
     pub(crate) end: Option<Offset>,
     /// Bytes that may be read.
     pub(crate) bytes: u64,
     pub(crate) max_timestamp: TimestampMs,
-    /// File and index while the segment is active; those of sealed ones are opened on demand.
+    /// The file and index while the segment is active. Sealed segments are opened on demand.
     pub(crate) open: Option<(Arc<dyn File>, Index)>,
 }
 
-/// Where to read in a segment.
+/// A starting point for a read in a segment.
 pub(crate) struct Located {
     pub(crate) file: Arc<dyn File>,
-    /// Where to begin, and the offset of the batch that begins there.
+    /// The byte position at which to begin. `next` is the offset of the batch there.
     pub(crate) start: u64,
     pub(crate) next: Offset,
-    /// Where the readable bytes end.
+    /// The byte position at which the readable data ends.
     pub(crate) limit: u64,
 }
 
@@ -151,7 +152,7 @@ impl Segment {
         }
     }
 
-    /// One whose records are not to be had here.
+    /// Creates a segment whose records are not stored on this node.
     pub(crate) fn not_held(partition: &PartitionName, dir: &Path, spec: &SegmentSpec) -> Self {
         let state = SegmentState {
             end: spec.end,
@@ -190,8 +191,9 @@ impl Segment {
         self.written_wall_ms.store(wall_ms, Ordering::Relaxed);
     }
 
-    /// The time for the header of its index file or recovery point, which copies take over too: its
-    /// creation, or its last write if no record has a timestamp to age from.
+    /// Returns the time for the header of an index file or recovery point, which copies also
+    /// inherit. This is the creation time, or the last write if no record has a timestamp to age
+    /// from.
     pub(crate) fn header_wall_ms(&self, max_timestamp: i64) -> i64 {
         match max_timestamp {
             0.. => self.created_wall_ms,
@@ -199,7 +201,7 @@ impl Segment {
         }
     }
 
-    /// As metadata knows it.
+    /// Returns the segment's description in the metadata's terms.
     pub(crate) fn spec(&self) -> SegmentSpec {
         SegmentSpec {
             id: self.id,
@@ -211,7 +213,7 @@ impl Segment {
         }
     }
 
-    /// Whether it has a dictionary of labels, once it is sealed.
+    /// Returns the state of the sealed segment's label dictionary.
     pub(crate) fn labelled(&self) -> Labelled {
         Labelled::from_byte(self.labelled.load(Ordering::Acquire)).unwrap_or(Labelled::NotYet)
     }
@@ -240,14 +242,14 @@ impl Segment {
         self.redundancy.store(redundancy as u8, Ordering::Release);
     }
 
-    /// Replaces the index file of a sealed segment by what `change` makes of it. Blocks.
+    /// Replaces the index file of a sealed segment with the result of `change`. Blocks.
     pub(crate) fn replace_index(
         &self,
         fs: &dyn Fs,
         change: impl FnOnce(&[u8]) -> Result<Vec<u8>, IndexFileError>,
     ) -> io::Result<()> {
         let path = self.path.with_extension(paths::INDEX);
-        // An index file must not come back after the batches have gone.
+        // The lock keeps an index file from reappearing after the batches were deleted.
         let _names = self.names.lock();
         if self.is_dropped() {
             return Err(io::ErrorKind::NotFound.into());
@@ -260,22 +262,22 @@ impl Segment {
         fs.write_atomic(&path, &after)
     }
 
-    /// Of one that is not held here: whether it may have a record with a timestamp of at least
-    /// `at_least`, as far as [`crate::Partition::tell_max_timestamp`] has told.
+    /// Returns true if a segment that is not held may have a record with a timestamp of at least
+    /// `at_least`, going by [`crate::Partition::tell_max_timestamp`].
     pub(crate) fn may_reach(&self, at_least: TimestampMs) -> bool {
         let highest = self.state.read().max_timestamp;
         highest == TimestampMs::NONE || highest >= at_least
     }
 
-    /// Lets go of the file of a segment that was active and is gone. Blocks: the file system may free its
-    /// space now.
+    /// Closes the file of a removed active segment. Blocks, since the file system may free the
+    /// space on close.
     pub(crate) fn close(&self) {
         let open = self.state.write().open.take();
-        // Readers do not wait for it.
+        // The file is closed after the lock is released, so readers do not wait.
         drop(open);
     }
 
-    /// Whether its files are gone or about to go.
+    /// Returns true if the segment's files are deleted or about to be.
     pub(crate) fn is_dropped(&self) -> bool {
         self.dropped.load(Ordering::Acquire)
     }
@@ -284,24 +286,27 @@ impl Segment {
         self.state.read().end
     }
 
-    /// Where the batch that holds `offset` is to be looked for. May open files: blocks.
+    /// Returns the starting point for finding the batch that holds `offset`. May open files, and so
+    /// blocks.
     pub(crate) fn locate_offset(&self, files: &Files, offset: Offset) -> io::Result<Located> {
         self.locate(files, |index| index.by_offset(offset))
     }
 
-    /// The same without blocking; `None` if files would have to be opened.
+    /// Like [`Segment::locate_offset`] without blocking. Returns `None` if a file would have to be
+    /// opened.
     pub(crate) fn locate_open(&self, files: &Files, offset: Offset) -> Option<Located> {
         let open = |_| files.cached(self.id).ok_or(());
         self.locate_with(open, |index| index.by_offset(offset)).ok()
     }
 
-    /// Where to begin so as to reach the batch at `position`. May open files: blocks.
+    /// Returns the starting point for reaching the batch at `position`. May open files, and so
+    /// blocks.
     pub(crate) fn locate_position(&self, files: &Files, position: u64) -> io::Result<Located> {
         self.locate(files, |index| index.by_position(position))
     }
 
-    /// Where the first batch with a timestamp of at least `at_least`, and records from `offset`
-    /// on, is to be looked for. May open files: blocks.
+    /// Returns the starting point for finding the first batch with a timestamp of at least
+    /// `at_least` and records at or above `offset`. May open files, and so blocks.
     pub(crate) fn locate_timestamp(
         &self,
         files: &Files,
@@ -324,7 +329,8 @@ impl Segment {
         found.unwrap_or(end)
     }
 
-    /// The aborted transactions that its index lists in a range of offsets. May open files: blocks.
+    /// Returns the aborted transactions that the index lists in an offset range. May open files,
+    /// and so blocks.
     pub(crate) fn aborted(
         &self,
         files: &Files,
@@ -339,7 +345,8 @@ impl Segment {
         self.aborted_in(&open.index, range)
     }
 
-    /// The same without blocking; `None` if the index would have to be loaded.
+    /// Like [`Segment::aborted`] without blocking. Returns `None` if the index would have to be
+    /// loaded.
     pub(crate) fn aborted_in_memory(
         &self,
         files: &Files,
@@ -370,7 +377,8 @@ impl Segment {
         self.locate_with(|limit| files.get(self, limit), find)
     }
 
-    /// `open` gives the sealed segment, and is told its length.
+    /// Looks up a starting point with `find`. For a sealed segment, `open` gets the length and
+    /// supplies the open file.
     fn locate_with<E>(
         &self,
         open: impl FnOnce(u64) -> Result<Arc<OpenSegment>, E>,

@@ -1,4 +1,5 @@
-//! Open files and indexes of sealed segments: opened on demand, bounded, the longest unused go.
+//! A bounded LRU cache of the open files and indexes of sealed segments, and the functions that
+//! delete segment files.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -29,7 +30,7 @@ const INDEX_BYTES_MAX: usize = 64 << 20;
 /// A sealed segment that is open for reading.
 pub(crate) struct OpenSegment {
     file: Arc<dyn File>,
-    /// Of a compacted one.
+    /// The digest checks of a compacted segment.
     checks: Option<Arc<Checks>>,
     pub(crate) index: Arc<Index>,
 }
@@ -56,7 +57,7 @@ struct Lru {
 // === impl OpenSegment ===
 
 impl OpenSegment {
-    /// One that is not compacted.
+    /// Wraps the file of a segment that is not compacted.
     pub(crate) fn new(file: Arc<dyn File>, index: Arc<Index>) -> Self {
         Self {
             file,
@@ -65,7 +66,7 @@ impl OpenSegment {
         }
     }
 
-    /// The file without the comparison with its digests, for a reader that checks offsets by itself.
+    /// Returns the file without digest checks, for a reader that verifies offsets by other means.
     pub(crate) fn unchecked(&self) -> Arc<dyn File> {
         self.file.clone()
     }
@@ -99,7 +100,7 @@ impl Files {
         }
     }
 
-    /// The segment if it is open.
+    /// Returns the segment if already open.
     pub(crate) fn cached(&self, id: SegmentId) -> Option<Arc<OpenSegment>> {
         self.lru.lock().touch(id)
     }
@@ -118,7 +119,7 @@ impl Files {
         );
         let (index, chunks) = match self.load_index(segment) {
             Some((index, digest)) => (index, digest.chunks()),
-            // Derived data: it can always be made again from the batches.
+            // The index is derived data, which can always be rebuilt from the batches.
             None => {
                 let begin = (segment.base, segment.rule);
                 (
@@ -141,8 +142,8 @@ impl Files {
         Ok(open)
     }
 
-    /// Keeps a segment open, unless it was dropped while it was being opened: its space would not
-    /// come free.
+    /// Caches an open segment, unless the segment was dropped meanwhile. An open file would keep
+    /// the disk space in use.
     fn keep(&self, segment: &Segment, open: Arc<OpenSegment>) {
         self.put(segment.id, open);
         if segment.dropped.load(Ordering::Acquire) {
@@ -202,18 +203,18 @@ impl Files {
         }
     }
 
-    /// Closes a segment: who reads it opens it again.
+    /// Closes a segment. The next reader reopens the segment.
     pub(crate) fn close(&self, id: SegmentId) {
         self.lru.lock().remove(id);
     }
 
-    /// Closes a segment for good.
+    /// Closes a segment permanently.
     pub(crate) fn evict(&self, segment: &Segment) {
         segment.dropped.store(true, Ordering::Release);
         self.lru.lock().remove(segment.id);
     }
 
-    /// Removes the files of segments in `dir`. Blocks. What is not there counts as removed.
+    /// Deletes the files of segments in `dir`. A missing file counts as deleted. Blocks.
     pub(crate) fn delete(&self, dir: &Path, segments: &[Arc<Segment>]) -> io::Result<()> {
         let fs = &*self.fs;
         for segment in segments {
@@ -225,7 +226,8 @@ impl Files {
     }
 }
 
-/// Removes the files of segments in `dir`, as [`Files::delete`] does; `batches` are those of their batches.
+/// Deletes the files of segments in `dir`, like [`Files::delete`]. `batches` lists the paths of the
+/// `.log` files.
 pub(crate) fn delete_segments(fs: &dyn Fs, dir: &Path, batches: &[PathBuf]) -> io::Result<()> {
     for path in batches {
         retire(fs, path)?;
@@ -233,9 +235,9 @@ pub(crate) fn delete_segments(fs: &dyn Fs, dir: &Path, batches: &[PathBuf]) -> i
     remove_retired(fs, dir, batches.iter().map(|path| &**path))
 }
 
-/// Takes the names of a segment away. Its batches come first, and are removed last, under another name:
-/// so whoever finds an index file without batches, or a hole between segments, can tell a removal from a
-/// loss.
+/// Renames a segment's `.log` file to `.deleted`, and deletes the other files. The renamed file is
+/// deleted last, so that an index file without batches, or a hole between segments, can be
+/// recognised as a removal and not a loss.
 fn retire(fs: &dyn Fs, batches: &Path) -> io::Result<()> {
     match fs.rename(batches, &retired(batches)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -247,7 +249,7 @@ fn retire(fs: &dyn Fs, batches: &Path) -> io::Result<()> {
     delete_file(fs, &batches.with_added_extension(paths::COPY))
 }
 
-/// Removes what [`retire`] has left, once all that it tells of is durable.
+/// Deletes the files that [`retire`] has renamed, once the other deletions are durable.
 fn remove_retired<'a>(
     fs: &dyn Fs,
     dir: &Path,
@@ -264,7 +266,7 @@ fn retired(batches: &Path) -> PathBuf {
     batches.with_added_extension(paths::DELETED)
 }
 
-/// Removes a file that may not be there.
+/// Removes a file. A missing file is no error.
 pub(crate) fn remove_file(fs: &dyn Fs, path: &Path) -> io::Result<()> {
     match fs.remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -272,8 +274,8 @@ pub(crate) fn remove_file(fs: &dyn Fs, path: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether something beside the file of a segment's batches says that this is about to be removed, or
-/// to be there.
+/// Returns true if a sibling file shows that the segment file at `path` is being deleted or
+/// created.
 pub(crate) fn is_on_its_way(fs: &dyn Fs, path: &Path) -> io::Result<bool> {
     for extension in [paths::DELETED, paths::TEMPORARY, paths::COPY] {
         if fs.exists(&path.with_added_extension(extension))? {
@@ -283,8 +285,8 @@ pub(crate) fn is_on_its_way(fs: &dyn Fs, path: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Whether there is nothing to be read, now or later: it is not there, or not a file that this
-/// process can read. Whatever else the disk says may be over at the next try.
+/// Returns true if the error is permanent: the path is missing, or is not a file that this process
+/// can read. Any other error may be gone at the next try.
 pub(crate) fn is_lost(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -296,7 +298,7 @@ pub(crate) fn is_lost(error: &io::Error) -> bool {
     )
 }
 
-/// Renames and removes a file that may not be there.
+/// Renames and removes a file. A missing file is no error.
 pub(crate) fn delete_file(fs: &dyn Fs, path: &Path) -> io::Result<()> {
     let deleted = path.with_added_extension(paths::DELETED);
     match fs.rename(path, &deleted) {

@@ -1,51 +1,54 @@
-//! Read-ahead: the disk works on what a sequential reader of a sealed segment asks for next.
+//! Read-ahead lets the disk fetch the bytes that a sequential reader of a sealed segment will need
+//! next.
 //!
-//! The kernel reads ahead by itself, but its window belongs to the open file, which all readers of
-//! a segment share, ends where the file ends, and may be much smaller than one fetch (128 KiB
-//! unless somebody has set the device up). So a reader that goes on where a read has ended has the
-//! next megabytes asked for, at the end of a segment those of the next one.
+//! The kernel's own read-ahead is not enough. The kernel's window belongs to the open file, which
+//! all readers of a segment share. That window also stops at the end of the file, and may be much
+//! smaller than one fetch (128 KiB by default). So when a read continues where another read ended,
+//! the next megabytes are prefetched, and near the end of a segment the start of the next segment.
 
 use std::ops::Range;
 
 use parking_lot::Mutex;
 
-/// How far ahead of a reader bytes are asked for: more than the disk delivers while a fetch is on
-/// its way to the consumer and back.
+/// The prefetch distance: more than the disk delivers during one fetch round trip to the consumer.
 const WINDOW_BYTES: u64 = 8 << 20;
 
-/// Sequential readers of one segment that are told apart; more get what the kernel gives them.
+/// The most sequential readers that are tracked per segment. Further readers get only the kernel's
+/// read-ahead.
 const STREAMS_MAX: usize = 4;
 
 /// The sequential readers of one segment.
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
-    /// The one that read last comes first.
+    /// The tracked readers, most recent first.
     streams: Mutex<[Stream; STREAMS_MAX]>,
 }
 
 /// A sequential reader, in positions of the file.
 #[derive(Debug, Clone, Copy, Default)]
 struct Stream {
-    /// Where it goes on. The start of the segment counts, too: it may come from the one before.
+    /// The position of the reader's next read. The default of 0 matches a reader that comes from
+    /// the previous segment.
     next: u64,
-    /// What lies below was asked for.
+    /// The position up to which bytes were prefetched.
     asked: u64,
 }
 
-/// What to ask for.
+/// A prefetch request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Ahead {
-    /// Positions of the file.
+    /// The byte range in the file.
     pub(crate) range: Range<u64>,
-    /// It ends where the segment does: the reader will go on in the next one.
+    /// True if the range reaches the segment's end, so that the reader will continue in the next
+    /// segment.
     pub(crate) reaches_end: bool,
 }
 
 // === impl ReadAhead ===
 
 impl ReadAhead {
-    /// What to ask for before a read at `start` of a segment with `limit` bytes; `None` if nobody
-    /// has read up to there, or if enough is under way.
+    /// Returns the range to prefetch before a read at `start` in a segment of size `limit`. Returns
+    /// `None` if no earlier read ended at `start`, or if enough is already prefetched.
     pub(crate) fn begin(&self, start: u64, limit: u64) -> Option<Ahead> {
         let mut streams = self.streams.lock();
         let at = streams.iter().position(|stream| stream.next == start)?;
@@ -62,7 +65,8 @@ impl ReadAhead {
         })
     }
 
-    /// The reader at `start` needs nothing asked for, so it is not [served](Self::serves).
+    /// Cancels the prefetch for the reader at `start`, which then does not count as
+    /// [served](Self::serves).
     pub(crate) fn withdraw(&self, start: u64) {
         let mut streams = self.streams.lock();
         if let Some(stream) = streams.iter_mut().find(|stream| stream.next == start) {
@@ -70,20 +74,22 @@ impl ReadAhead {
         }
     }
 
-    /// Whether a reader near `position` has bytes ahead of it that were asked for.
+    /// Returns true if a reader near `position` has prefetched bytes ahead.
     pub(crate) fn serves(&self, position: u64) -> bool {
         let is_near = |stream: &Stream| stream.next.abs_diff(position) < WINDOW_BYTES;
         let streams = self.streams.lock();
-        streams.iter().any(|it| it.next < it.asked && is_near(it))
+        streams
+            .iter()
+            .any(|stream| stream.next < stream.asked && is_near(stream))
     }
 
-    /// Takes note of a read from `start` to `end`.
+    /// Records a read from `start` to `end`.
     pub(crate) fn ended(&self, start: u64, end: u64) {
         let mut streams = self.streams.lock();
         let followed = |stream: &Stream| stream.next == start || stream.next == end;
         let at = streams.iter().position(followed);
         let known = at.is_some();
-        // Who has read longest ago makes room.
+        // An unknown reader replaces the least recent reader.
         let Some(recent) = streams.get_mut(..=at.unwrap_or(STREAMS_MAX - 1)) else {
             return;
         };

@@ -1,4 +1,4 @@
-//! Walking the batches of a segment file.
+//! Walks and validates the batches of a segment file.
 
 use std::io;
 
@@ -16,13 +16,13 @@ use crate::{
     segment::index::Index,
 };
 
-/// How much is read at a time.
+/// The size of one read of a scan.
 pub(crate) const WINDOW_BYTES: usize = 1 << 20;
 
-/// What is read at a time when a batch is looked for from an index entry on.
+/// The size of one read when seeking a batch from an index entry.
 pub(crate) const SEEK_WINDOW_BYTES: usize = 8 << 10;
 
-/// Why a batch does not belong where it lies.
+/// The reason why the bytes at a position are not a valid batch of the segment.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Bad {
     #[error(transparent)]
@@ -40,13 +40,13 @@ pub(crate) enum Bad {
     Length,
 }
 
-/// Which batches belong in a segment, and where. Offset and epoch are not covered by the checksum of
-/// a batch.
+/// The rule for the offsets and epochs of a segment's batches. A batch's checksum covers neither
+/// field.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BatchRule {
     /// The epoch of all batches; the highest in a compacted segment.
     epoch: LeaderEpoch,
-    /// Set if the segment is compacted: its lowest epoch. Offsets may have gaps then.
+    /// The lowest epoch. `Some` marks a compacted segment, whose offsets may have gaps.
     pub(crate) compacted_from: Option<LeaderEpoch>,
 }
 
@@ -59,25 +59,25 @@ pub(crate) struct BatchReader<'a> {
     read_bytes: usize,
 }
 
-/// Which batches a scan expects.
+/// The rule and limits of a scan.
 pub(crate) struct ScanOptions {
     pub(crate) rule: BatchRule,
     /// Readable bytes of the file.
     pub(crate) limit: u64,
-    /// The sealed end: nothing from it on is looked at.
+    /// The offset at which the scan stops, such as the sealed end. `None` scans to `limit`.
     pub(crate) stop_at: Option<Offset>,
-    /// Now, as milliseconds since the Unix epoch.
+    /// The current time, in milliseconds since the Unix epoch.
     pub(crate) wall_ms: i64,
     pub(crate) decompressed_bytes_max: usize,
 }
 
-/// How far a scan has come: everything is as of the last good batch.
+/// The state of a scan after the last valid batch.
 pub(crate) struct Scan {
-    /// Where the good batches end, in bytes.
+    /// The byte position at which the valid batches end.
     pub(crate) position: u64,
-    /// The offset after the last good batch.
+    /// The offset after the last valid batch.
     pub(crate) next: Offset,
-    /// What follows, if it is not the end.
+    /// The fault that stopped the scan. `None` if the scan reached the end.
     pub(crate) bad: Option<Bad>,
     pub(crate) index: Index,
     pub(crate) digest: Digest,
@@ -97,18 +97,19 @@ impl BatchRule {
         }
     }
 
-    /// For a compacted segment of one epoch: the rule that its parts without a gap keep.
+    /// Returns the stricter rule that holds in the gapless parts of a compacted segment with a
+    /// single epoch. `None` for any other segment.
     pub(crate) fn without_gaps(&self) -> Option<Self> {
         (self.compacted_from == Some(self.epoch)).then(|| Self::new(self.epoch, None))
     }
 
-    /// Whether a batch has an epoch of the segment.
+    /// Returns true if the batch's epoch is in the segment's range.
     pub(crate) fn has_epoch(&self, header: &BatchHeader) -> bool {
         let lowest = self.compacted_from.unwrap_or(self.epoch);
         (lowest..=self.epoch).contains(&header.leader_epoch)
     }
 
-    /// Whether a batch with this header may stand where `next` is the first offset that is free.
+    /// Fails unless a batch with this header may follow when `next` is the first unused offset.
     pub(crate) fn check(&self, header: &BatchHeader, next: Offset) -> Result<(), Bad> {
         let (offset, epoch) = (header.base_offset, header.leader_epoch);
         let offset_fits = match self.compacted_from {
@@ -135,7 +136,7 @@ impl BatchRule {
 // === impl BatchReader ===
 
 impl<'a> BatchReader<'a> {
-    /// Reads of `file` no further than `limit`, at least `read_bytes` at a time.
+    /// Creates a reader of `file` up to `limit` that reads at least `read_bytes` at a time.
     pub(crate) fn new(file: &'a dyn File, limit: u64, read_bytes: usize) -> Self {
         Self {
             file,
@@ -146,12 +147,12 @@ impl<'a> BatchReader<'a> {
         }
     }
 
-    /// From now on it reads at least so much at a time.
+    /// Sets the minimum size of later reads.
     pub(crate) fn set_read_bytes(&mut self, read_bytes: usize) {
         self.read_bytes = read_bytes;
     }
 
-    /// `len` bytes at `position`; `None` if they are not all there.
+    /// Returns `len` bytes at `position`, or `None` if the readable data ends earlier.
     fn bytes(&mut self, position: u64, len: usize) -> io::Result<Option<&[u8]>> {
         let end = position.saturating_add(len as u64);
         if end > self.limit {
@@ -165,7 +166,7 @@ impl<'a> BatchReader<'a> {
         Ok(self.window.get(at..at + len))
     }
 
-    /// Moves the window; the bytes that are in it already are not read again.
+    /// Moves the window to `position`, without rereading bytes that the window already holds.
     fn fill(&mut self, position: u64, len: usize) -> io::Result<bool> {
         let kept = match position.checked_sub(self.start) {
             Some(skip) if skip <= self.window.len() as u64 => {
@@ -197,7 +198,7 @@ impl<'a> BatchReader<'a> {
         Ok(filled >= len)
     }
 
-    /// The header at `position`, if a whole batch of its length is there.
+    /// Reads the header at `position`, and checks that the whole batch lies below the limit.
     pub(crate) fn header(&mut self, position: u64) -> io::Result<Result<BatchHeader, Bad>> {
         let Some(bytes) = self.bytes(position, BATCH_HEADER_BYTES)? else {
             return Ok(Err(Bad::Short));
@@ -212,7 +213,7 @@ impl<'a> BatchReader<'a> {
         Ok(Ok(header))
     }
 
-    /// The batch at `position` that has this header, checked.
+    /// Reads the batch with this header at `position`, and verifies the checksum.
     pub(crate) fn batch(
         &mut self,
         position: u64,
@@ -231,7 +232,7 @@ impl<'a> BatchReader<'a> {
 // === impl Scan ===
 
 impl Scan {
-    /// At the start of a segment.
+    /// Creates a scan at the start of a segment.
     pub(crate) fn new(base: Offset, index_interval: u32) -> Self {
         Self {
             position: 0,
@@ -243,8 +244,8 @@ impl Scan {
     }
 }
 
-/// Walks and checks all batches from where `scan` is, takes them over into `dedupe`, and stops
-/// before the first that is bad.
+/// Continues `scan`, validating each batch and replaying the batch into `dedupe`. Stops before the
+/// first invalid batch.
 pub(crate) fn scan(
     file: &dyn File,
     options: &ScanOptions,
@@ -286,8 +287,8 @@ pub(crate) fn scan(
     Ok(scan)
 }
 
-/// Makes an index from the headers and markers alone, as far as they follow each other: for reading around
-/// damage. What is read through it is still checked batch by batch.
+/// Builds an index from the headers and markers alone, as far as the headers are consecutive. This
+/// allows reading around corruption. Reads through this index still verify each batch.
 pub(crate) fn index_headers(
     file: &dyn File,
     (base, rule): (Offset, BatchRule),
@@ -338,8 +339,8 @@ pub(crate) fn read_range(file: &dyn File, start: u64, end: u64) -> io::Result<By
     Ok(Bytes::from(buffer))
 }
 
-/// Writes what is there from `start` to `end` once more: after a failed sync the page cache may
-/// hold, as clean, what never reached the disk, and a sync alone would pass it over.
+/// Writes the existing bytes from `start` to `end` again. After a failed sync, the page cache may
+/// hold pages as clean that never reached the disk, and a sync alone would skip those pages.
 pub(crate) fn rewrite(file: &dyn File, start: u64, end: u64) -> io::Result<()> {
     let mut position = start;
     while position < end {

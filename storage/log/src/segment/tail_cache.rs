@@ -16,11 +16,11 @@ use crate::{
 /// Bookkeeping per cached batch, in bytes.
 const ENTRY_BYTES: usize = 64;
 
-/// One read returns no more batches: the shard waits for the lock of a partition that is read.
+/// The most batches that one read returns, since the shard waits for the cache lock during a read.
 const READ_BATCHES_MAX: usize = 4096;
 
-/// Beyond a quarter of its limit, the cache keeps only batches younger than this. Readers at the log
-/// end have had the older ones, so a modest load does not grow to the whole limit.
+/// The age beyond which batches are evicted once the cache exceeds a quarter of the limit. Readers
+/// at the log end have already read older batches, so a modest load does not fill the whole limit.
 const RECENT: Duration = Duration::from_secs(5);
 const LASTING_PART: usize = 4;
 
@@ -37,7 +37,7 @@ struct Cached {
     bytes: Bytes,
 }
 
-/// Which batches a shard has cached, in the order in which they go again.
+/// The eviction queue of all batches that a shard has cached.
 pub(crate) struct ShardCache {
     bytes_max: usize,
     bytes: usize,
@@ -47,8 +47,9 @@ pub(crate) struct ShardCache {
 /// Batches of one partition that were cached together.
 struct Run {
     shared: Arc<Shared>,
-    /// Where they end. Not their number: a hole or a cut may have taken them already, and as many later
-    /// ones would go instead, again and again.
+    /// The offset after the last batch. A count would not work: a hole or a truncation may already
+    /// have removed these batches, and as many later batches would be evicted instead, again and
+    /// again.
     end: Offset,
     bytes: usize,
     cached_at: Duration,
@@ -58,14 +59,14 @@ struct Run {
 
 impl TailCache {
     fn push(&mut self, base: Offset, next: Offset, bytes: Bytes) {
-        // After a hole in the chain the older batches are of no use any more.
+        // After a hole in the chain, the older batches are no longer contiguous with the new batch.
         if self.batches.back().is_some_and(|last| last.next != base) {
             self.batches.clear();
         }
         self.batches.push_back(Cached { base, next, bytes });
     }
 
-    /// Lets go what begins below `end`.
+    /// Evicts the batches that begin below `end`.
     pub(crate) fn pop(&mut self, end: Offset) {
         let count = self.batches.partition_point(|cached| cached.base < end);
         self.batches.drain(..count);
@@ -75,7 +76,7 @@ impl TailCache {
         }
     }
 
-    /// Lets go what begins at or above `end`.
+    /// Evicts the batches that begin at or above `end`.
     pub(crate) fn cut(&mut self, end: Offset) {
         let stays = self.batches.partition_point(|cached| cached.base < end);
         self.batches.truncate(stays);
@@ -88,7 +89,7 @@ impl TailCache {
         self.batches = VecDeque::new();
     }
 
-    /// What is cached from `read.from` on, of the batches that begin below `bound`; `None` if
+    /// Returns the cached batches from `read.from` on that begin below `bound`. Returns `None` if
     /// `read.from` is not cached.
     pub(crate) fn read(&self, read: &Read, bound: Offset) -> Option<Chunk> {
         if self.batches.front()?.base > read.from || self.batches.back()?.next <= read.from {
@@ -122,8 +123,8 @@ impl ShardCache {
         }
     }
 
-    /// Takes batches of one partition, each with base and next offset, and lets the oldest of the
-    /// shard go.
+    /// Caches batches of one partition, each with base and next offset, and evicts the shard's
+    /// oldest batches as needed.
     pub(crate) fn push(
         &mut self,
         shared: &Arc<Shared>,

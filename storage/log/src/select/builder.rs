@@ -86,7 +86,7 @@ impl RunBuilder {
         self.decoded_bytes
     }
 
-    /// Whether the builder takes no more records.
+    /// Returns true if the builder takes no more records.
     pub(crate) fn is_full(&self) -> bool {
         self.next >= self.bounds.end
             || self.postings.len() + self.unlabelled.len() >= POSTINGS_MAX
@@ -116,7 +116,8 @@ impl RunBuilder {
         match is_readable {
             Some(true) => {}
             Some(false) => return false,
-            // A reader with a higher limit for decompression may decode the batch, so it is given every offset.
+            // A reader with a higher decompression limit may decode the batch, so every offset is
+            // listed as unlabelled.
             None => {
                 self.skip_to(header.base_offset);
                 while self.next < header.next_offset() {
@@ -266,8 +267,8 @@ impl Interner {
         }
     }
 
-    /// The numbers in the order of their labels. Most comparisons need only the eight bytes behind the
-    /// prefix that all labels share.
+    /// Returns the label numbers in label order. Most comparisons need only the eight bytes after
+    /// the prefix that all labels share.
     fn sorted(&self) -> Vec<usize> {
         let numbers = 0..self.entries.len();
         let shared = numbers

@@ -39,8 +39,9 @@ pub(super) struct RangeCache<V> {
 struct State<V> {
     entries: BTreeMap<Key, Entry<V>>,
     bytes: usize,
-    /// Eviction goes round the entries, and goes on below this key. Readers move upwards, so in their
-    /// direction it would evict each entry just before they need it again.
+    /// The clock hand: eviction cycles through the entries downwards, and continues below this key.
+    /// Readers move upwards, so an upward hand would evict each entry just before the next reader
+    /// needs the entry.
     hand: Option<Key>,
     /// The time of the last [`RangeCache::expire`].
     now: Duration,
@@ -50,7 +51,7 @@ struct Entry<V> {
     start: i64,
     value: Arc<V>,
     bytes: usize,
-    /// True if the entry was used since eviction last passed it.
+    /// True if the entry was used since the hand last passed.
     is_referenced: bool,
     used_at: Duration,
 }
@@ -162,7 +163,7 @@ impl<V> State<V> {
         Some(entry.value)
     }
 
-    /// The next entry that was not used since the hand last passed it.
+    /// Returns the next entry that was not used since the hand last passed.
     fn victim(&mut self) -> Option<Key> {
         while !self.entries.is_empty() {
             let end = self.hand.take().map_or(Bound::Unbounded, Bound::Excluded);

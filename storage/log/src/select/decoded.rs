@@ -9,7 +9,7 @@ use mainstem_record::{
 
 use crate::partition::read::Chunk;
 
-/// The place of the checksum in a batch. The checksum covers all that follows it.
+/// The byte range of the checksum in a batch. The checksum covers all following bytes.
 const CRC_START: usize = 17;
 const CRC_END: usize = 21;
 
@@ -18,9 +18,10 @@ pub(super) struct DecodedBatch {
     pub(super) header: BatchHeader,
     /// `None` if the batch is transactional and was read without the outcome of its transaction.
     pub(super) is_aborted: Option<bool>,
-    /// The decompressed records. If they cannot be decoded, this is the whole batch.
+    /// The decompressed records, or the whole batch if the records cannot be decoded.
     body: Box<[u8]>,
-    /// The offset delta of each record, and the record's end in `body`. `None` if they cannot be decoded.
+    /// The offset delta of each record, and the record's end in `body`. `None` if the records
+    /// cannot be decoded.
     records: Option<Box<[(i32, u32)]>>,
 }
 

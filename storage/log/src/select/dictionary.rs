@@ -1,4 +1,5 @@
-//! The seekable dictionary of a sealed segment: its runs, each cut into blocks of sorted labels.
+//! The seekable dictionary of a sealed segment holds the segment's runs, each cut into blocks of
+//! sorted labels.
 //!
 //! ```text
 //! "MSLD"  head bytes u32  run*  crc32c u32 of the head  block*  crc32c u32 of all
@@ -20,13 +21,14 @@ use super::{
 };
 use crate::segment::index_file::write_varint;
 
-/// As a batch count, which the first dictionary format begins with, this exceeds any segment.
+/// The first format begins with a batch count, and these bytes would be a count that no segment
+/// reaches.
 pub(crate) const MAGIC: [u8; 4] = *b"MSLD";
 
 /// The magic and the length of the head.
 pub(super) const PREFIX_BYTES: usize = 8;
 
-/// A block ends with the label that takes it to this size.
+/// The size at which a block ends, after the current label.
 const BLOCK_BYTES: usize = 4 << 10;
 
 /// No run is added beyond this size, so that the index file stays below its limit. Readers index the
@@ -75,7 +77,8 @@ impl DictionaryWriter {
         while let Some((first, _)) = rows.peek().copied() {
             let start = self.blocks.len();
             let mut previous: &[u8] = &[];
-            // A long list of postings begins a block, so that a search for its neighbour need not decode it.
+            // A long list of postings begins a block, so that a search for a neighbouring label
+            // need not decode the list.
             while let Some((label, postings)) = rows.next_if(|(_, postings)| {
                 let bytes = self.blocks.len() - start;
                 bytes == 0 || (bytes < BLOCK_BYTES && postings.len() < BLOCK_BYTES)
@@ -139,7 +142,7 @@ impl Directory {
         fields.u32().map(u64::from)
     }
 
-    /// `None` if the head is corrupt.
+    /// Decodes the head of a dictionary. Returns `None` if the head is corrupt.
     pub(crate) fn decode(head: &[u8]) -> Option<Self> {
         let mut fields = Fields(checked(head)?.get(PREFIX_BYTES..)?);
         let mut position = head.len() as u64;
@@ -197,7 +200,8 @@ impl Directory {
 // === impl StoredRun ===
 
 impl StoredRun {
-    /// `position` is that of the run's first block, and moves behind its last block.
+    /// Decodes one run. `position` is the position of the run's first block, and is advanced past
+    /// the last block.
     fn decode(fields: &mut Fields<'_>, position: &mut u64) -> Option<Self> {
         let offsets = Offset(fields.i64()?)..Offset(fields.i64()?);
         let span = offsets.end.0.checked_sub(offsets.start.0)?;
@@ -243,7 +247,7 @@ impl StoredRun {
 // === impl Block ===
 
 impl Block {
-    /// `None` if the bytes are corrupt.
+    /// Decodes the block's bytes. Returns `None` if the bytes are corrupt.
     pub(crate) fn decode(&self, bytes: &[u8]) -> Option<Table> {
         if crc32c::crc32c(bytes) != self.crc {
             return None;
@@ -269,7 +273,7 @@ impl Block {
     }
 }
 
-/// The bytes before a trailing checksum, if it is right.
+/// Returns the bytes before a trailing checksum, if the checksum matches.
 fn checked(bytes: &[u8]) -> Option<&[u8]> {
     let (body, crc) = bytes.split_last_chunk::<4>()?;
     (crc32c::crc32c(body) == u32::from_le_bytes(*crc)).then_some(body)

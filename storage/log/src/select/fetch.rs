@@ -18,20 +18,21 @@ use crate::{
     partition::read::{Chunk, Read},
 };
 
-/// Readers take turns at reading batches within so many offsets, because they may want the same batch.
+/// The size of the offset groups within which readers take turns to read, because two readers may
+/// want the same batch.
 const FLIGHT_OFFSETS: i64 = 4096;
 
 /// If the next wanted offset is this near, one read of [`NEAR_BYTES`] tries to get both batches.
 const NEAR_OFFSETS: i64 = 32;
 const NEAR_BYTES: usize = 16 << 10;
 
-/// One fetch loads no further batch once it has decoded so many bytes.
+/// The decoded bytes after which one fetch loads no further batch.
 const DECODED_BYTES_MAX: usize = 8 << 20;
 
-/// The cost of a load besides its bytes.
+/// The fixed cost of a load, counted as bytes.
 const LOAD_BYTES: usize = 8 << 10;
 
-/// The answer to one read, while it is collected.
+/// The partial answer to one read.
 pub(super) struct Fetch<'a> {
     selector: &'a Selector,
     view: &'a SegmentView,
@@ -42,7 +43,8 @@ pub(super) struct Fetch<'a> {
     selection: Selection,
     /// The batch of the last record.
     batch: Option<Arc<DecodedBatch>>,
-    /// The last read. It has the batch of each wanted offset from its start up to its [`Chunk::next`].
+    /// The last read, which has the batch of each wanted offset from the read's start up to
+    /// [`Chunk::next`].
     buffer: Chunk,
     decoded_bytes: usize,
 }
@@ -56,7 +58,7 @@ enum Located {
 }
 
 impl<'a> Fetch<'a> {
-    /// `read` ends inside `view`.
+    /// Begins the answer to `read`, which must end inside `view`.
     pub(super) fn new(
         selector: &'a Selector,
         view: &'a SegmentView,
@@ -119,7 +121,8 @@ impl<'a> Fetch<'a> {
         Ok(self.next < self.read.end)
     }
 
-    /// Returns the records before an error first. The next read begins at the error, and reports it.
+    /// Finishes the answer. The records before an error are returned first, and the next read
+    /// reports the error.
     pub(super) fn finish(self, outcome: Result<(), ReadError>) -> Result<Chunk, ReadError> {
         match outcome {
             Err(error) if self.next == self.read.from => Err(error),
@@ -139,7 +142,8 @@ impl<'a> Fetch<'a> {
         batches.find(|(header, _)| offset < header.next_offset())
     }
 
-    /// `wanted` are the offsets from `offset` on.
+    /// Finds the batch at `offset` in the cache, the buffer or the source. `wanted` lists the
+    /// offsets from `offset` on.
     async fn locate(&mut self, offset: Offset, wanted: &[Offset]) -> Result<Located, ReadError> {
         if let Some(batch) = self.cached(offset) {
             return Ok(Located::Batch(batch));

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use twox_hash::XxHash3_64;
 
-/// Labels are cut to this length. A label of this length stands for all labels that begin with it.
+/// The length to which labels are truncated. A label of this length stands for all labels with that
+/// prefix.
 pub(crate) const LABEL_BYTES_MAX: usize = 256;
 
 /// A reader with more filters, or with longer ones, reads everything.
@@ -67,7 +68,7 @@ impl LabelFilters {
         }
     }
 
-    /// Whether no label matches.
+    /// Returns true if no label matches.
     pub fn is_empty(&self) -> bool {
         self.filters().is_some_and(<[_]>::is_empty)
     }
@@ -87,7 +88,7 @@ impl LabelFilters {
         size_of_val(filters) + filters.iter().map(|filter| filter.len()).sum::<usize>()
     }
 
-    /// `a/#` has two patterns: `a`, and the prefix `a/`.
+    /// Returns the patterns of all filters. `a/#` has two patterns: `a`, and the prefix `a/`.
     pub(super) fn patterns(&self) -> impl Iterator<Item = Pattern<'_>> + Send {
         let filters = self.filters().unwrap_or_default();
         filters.iter().flat_map(|filter| {
@@ -113,7 +114,7 @@ fn is_selective(filter: &str) -> bool {
 // === impl Pattern ===
 
 impl Pattern<'_> {
-    /// Whether at most one label matches.
+    /// Returns true if at most one label matches.
     pub(super) fn is_literal(self) -> bool {
         !self.is_prefix && !self.bytes.contains(&b'+')
     }
@@ -157,7 +158,7 @@ impl Pattern<'_> {
     }
 }
 
-/// Passes all labels that begin with `parent` and a `/`.
+/// Skips all labels that begin with `parent` and a `/`.
 fn skip_children(parent: Option<&[u8]>, target: &mut Vec<u8>) -> Step {
     let Some(parent) = parent else {
         return Step::Done;

@@ -9,12 +9,12 @@ use tokio::sync::OwnedMutexGuard;
 
 use super::cache::Scope;
 
-/// A reader waits no longer, so that loads which time out do not add up.
+/// The longest wait for another reader's load, so that loads which time out do not add up.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
 type Lock = Arc<tokio::sync::Mutex<()>>;
 
-/// The thing that is loaded.
+/// The item that a flight loads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Load {
     /// Any run of the segment.
@@ -22,7 +22,7 @@ pub(super) enum Load {
     Directory,
     /// The block at this position of the dictionary.
     Block(u64),
-    /// A batch in this group of offsets. The bounds of a batch are unknown until it has been read.
+    /// A batch in this group of offsets. The bounds of a batch are unknown before the read.
     Read(i64),
     /// The decoded form of the batch with this base offset.
     Decode(i64),
@@ -31,7 +31,7 @@ pub(super) enum Load {
 #[derive(Default)]
 pub(super) struct Flights(Mutex<BTreeMap<(Scope, Load), Lock>>);
 
-/// The right to load, until it is dropped.
+/// The exclusive right to load an item. Released on drop.
 pub(super) struct Flight<'a> {
     flights: &'a Flights,
     key: (Scope, Load),
@@ -40,7 +40,7 @@ pub(super) struct Flight<'a> {
 }
 
 impl Flights {
-    /// Waits for the earlier loads of the same thing. `None` if they take too long.
+    /// Waits for the earlier loads of the same item. Returns `None` after [`WAIT_MAX`].
     pub(super) async fn enter(&self, env: &Env, scope: Scope, load: Load) -> Option<Flight<'_>> {
         let key = (scope, load);
         let lock = self.0.lock().entry(key).or_default().clone();

@@ -72,7 +72,8 @@ use crate::{
 /// The threads that scan, merge and decode at the same time.
 const WORKERS_MAX: usize = 2;
 
-/// Work on so many uncompressed bytes is done on the reader's task, because a thread would cost more.
+/// The most uncompressed bytes that are processed on the reader's task, where a thread hand-off
+/// would cost more.
 const LIGHT_BYTES: usize = 32 << 10;
 
 /// A compressed batch of this size is decoded on the reader's task too.
@@ -82,7 +83,7 @@ const LIGHT_COMPRESSED_BYTES: usize = 1 << 10;
 const NEAR_RECORDS: i64 = 64;
 const NEAR_BYTES: usize = 16 << 10;
 
-/// The runs that one call passes.
+/// The most runs that one call traverses.
 const RUNS_MAX: usize = 16;
 
 /// The time for which unused indexes, and unused batches and plans, stay in memory.
@@ -109,7 +110,7 @@ enum Part {
     Planned(Arc<Plan>),
     /// A plain read that has been made already.
     Read(Chunk),
-    /// No index can be had now.
+    /// No index is currently available.
     Unindexed,
 }
 
@@ -156,8 +157,8 @@ impl Selector {
         Some(self.labels()?.fingerprint(partition, offsets))
     }
 
-    /// The lowest offset of `range` that may hold a record which `filters` match, or the end of `range`.
-    /// It uses only what is in memory, and stops where that has no answer.
+    /// Returns the lowest offset of `range` that may hold a record which `filters` match, or the
+    /// end of `range`. Uses only indexes in memory, and stops where no such index has an answer.
     pub fn skip_unmatched(
         &self,
         partition: &Partition,
@@ -187,7 +188,7 @@ impl Selector {
     /// One call builds at most one run.
     ///
     /// # Errors
-    /// Those of `source` at `read.from`, and of the dictionary's source.
+    /// An error of `source` at `read.from`, or an error of the dictionary's source.
     pub async fn read_matching(
         &self,
         view: &SegmentView,
@@ -239,11 +240,11 @@ impl Selector {
         fetch.finish(Ok(()))
     }
 
-    /// Reads those of the ascending `offsets` that lie below the end of `view`. A
-    /// requested record below [`Chunk::next`] that the answer lacks has been removed.
+    /// Reads the records at the ascending `offsets`, as far as the end of `view`. A requested
+    /// record below [`Chunk::next`] that the answer lacks has been removed.
     ///
     /// # Errors
-    /// Those of `source` at the first offset.
+    /// An error of `source` at the first offset.
     pub async fn read_records(
         &self,
         view: &SegmentView,
@@ -264,7 +265,7 @@ impl Selector {
         fetch.finish(outcome.map(drop))
     }
 
-    /// Indexes the records from `read.from` on, unless they are so few that a plain read is cheaper.
+    /// Indexes the records from `read.from` on, unless a plain read of so few records is cheaper.
     async fn index(
         &self,
         view: &SegmentView,
@@ -298,7 +299,7 @@ impl Selector {
         Ok(plan.map_or(Part::Unindexed, Part::Planned))
     }
 
-    /// Whether `offsets` would get the labels that they got under `fingerprint`.
+    /// Returns true if the labelling rules for `offsets` still have `fingerprint`.
     fn is_current(&self, view: &SegmentView, offsets: &Range<Offset>, fingerprint: u64) -> bool {
         self.fingerprint(view.partition(), offsets.clone()) == Some(fingerprint)
     }
@@ -312,7 +313,7 @@ impl Selector {
         if is_light {
             return Ok(work());
         }
-        // The work holds the permit, because it goes on if its reader is cancelled.
+        // The work holds the permit, because the work continues if the reader is cancelled.
         let permit = self.workers.clone().acquire_owned().await;
         let work = move || {
             let _permit = permit;
@@ -323,7 +324,7 @@ impl Selector {
     }
 }
 
-/// Whether a batch is decoded on the reader's task.
+/// Returns true if a batch is cheap enough to decode on the reader's task.
 fn is_light(header: &BatchHeader) -> bool {
     match header.attributes.codec() {
         Ok(Codec::None) => header.size_bytes() <= LIGHT_BYTES,

@@ -16,14 +16,17 @@ use super::{
 };
 use crate::error::ReadError;
 
-/// A plain scan is cheaper if more than one of so many records matches, and more than [`FEW_HITS`] do.
+/// A plain scan is cheaper if more than one record in this many matches, and more than [`FEW_HITS`]
+/// do.
 const DENSE_PART: usize = 16;
 const FEW_HITS: usize = 32;
 
-/// A reader that matches much of a run in memory scans so many times as far, before it builds the next run.
+/// A reader that matches much of an in-memory run scans this many times the run's length before
+/// building the next run.
 const SCAN_FACTOR: i64 = 8;
 
-/// A search may take so many steps, and one more for each record that a scan would read.
+/// The base step limit of a search. One more step is allowed for each record that a scan would
+/// read.
 const STEPS_MIN: usize = 512;
 
 /// The work of one step, as bytes for [`charge_work`].
@@ -62,7 +65,8 @@ impl<'a> Tables<'a> {
 }
 
 impl Selector {
-    /// The plan from `from` on by an existing index. `None` if no index covers `from`.
+    /// Returns the plan from `from` on, using an existing index. Returns `None` if no index covers
+    /// `from`.
     pub(super) async fn plan(
         &self,
         view: &SegmentView,
@@ -86,7 +90,7 @@ impl Selector {
         self.search(view, filters, from, tables).await
     }
 
-    /// The plan from `from` on by a run in memory.
+    /// Returns the plan from `from` on, using a run in memory.
     pub(super) async fn plan_run(
         &self,
         view: &SegmentView,
@@ -112,7 +116,7 @@ impl Selector {
         None
     }
 
-    /// `None` if a block of the dictionary is corrupt.
+    /// Searches a run and builds the plan. Returns `None` if a block of the dictionary is corrupt.
     async fn search(
         &self,
         view: &SegmentView,
@@ -171,8 +175,8 @@ impl Selector {
         Ok(Some(plan))
     }
 
-    /// The first offset from `from` on that may match, or else the end of the run that covers `from`.
-    /// `None` if that cannot be told from memory in a few steps.
+    /// Returns the first offset from `from` on that may match, or else the end of the run that
+    /// covers `from`. Returns `None` if a few steps in memory cannot decide that.
     pub(super) fn skip_run(
         &self,
         view: &SegmentView,

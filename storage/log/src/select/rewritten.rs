@@ -1,8 +1,8 @@
 //! Reads single batches of a compacted or repacked segment. Blocks.
 //!
-//! The checksum of a batch does not cover its offset, so a plain read of such a segment hashes a whole
-//! chunk. Here a batch is trusted if its neighbours adjoin it, as all do in a repacked segment. Next to
-//! a gap, the chunk is hashed once for all batches of the read.
+//! A batch's checksum does not cover the offset, so a plain read of such a segment hashes a whole
+//! chunk. Here a batch is trusted if both neighbours are contiguous with the batch, as is always
+//! true in a repacked segment. Next to a gap, the chunk is hashed once for all batches of the read.
 
 use std::io;
 
@@ -22,15 +22,16 @@ use crate::{
 pub(super) const BATCHES_MAX: usize = 64;
 const BYTES_MAX: usize = 256 << 10;
 
-/// A batch that was found, and the position behind it.
+/// A batch that was found, and the position after the batch.
 struct Found {
     header: BatchHeader,
     bytes: Bytes,
     after: u64,
 }
 
-/// For each of the first few `offsets`, the first batch that ends above it. The read stops before any
-/// error, and before a transactional batch, whose outcome only a plain read tells. `None` if it has no batch.
+/// Reads the first batch that ends above each of the first few `offsets`. The read stops before any
+/// error, and before a transactional batch, whose outcome only a plain read reports. Returns `None`
+/// if no batch was read.
 pub(super) fn read(files: &Files, segment: &Segment, offsets: &[Offset]) -> Option<Chunk> {
     let first = *offsets.first()?;
     let Located { file, limit, .. } = segment.locate_offset(files, first).ok()?;

@@ -25,8 +25,8 @@ use crate::{
     segment::labels::Indexer,
 };
 
-/// The bytes of a scan that extends no run. It is short, because its reader may turn out to match so
-/// much that an index does not help.
+/// The size of a scan that extends no run. Such a scan is short, because the reader may turn out to
+/// match so much that an index does not help.
 const FIRST_SCAN_BYTES: usize = 256 << 10;
 
 /// The decompressed bytes of a scan that extends a run.
@@ -51,8 +51,9 @@ struct Scanner {
 // === impl Selector ===
 
 impl Selector {
-    /// The active segments of `partitions` that should be sealed, so that they get a stored dictionary. There are
-    /// none while their runs take less than half of the budget. Beyond the budget, each reader would build runs again.
+    /// Returns the active segments of `partitions` that should be sealed in order to get a stored
+    /// dictionary. Returns none while the segments' runs take less than half of the budget. Beyond
+    /// the budget, each reader would build runs again.
     pub fn crowding_segments(&self, partitions: &[Partition]) -> Vec<(PartitionId, SegmentId)> {
         if !self.labels().is_some_and(|labels| labels.allows_seekable()) {
             return Vec::new();
@@ -95,7 +96,8 @@ impl Selector {
         (within, gap.start == from.0)
     }
 
-    /// Builds a run that covers `from`, or waits for the reader that does. `None` if there can be none now.
+    /// Builds a run that covers `from`, or waits for the reader that is building one. Returns
+    /// `None` if no run can be built at present.
     pub(super) async fn build_run(
         &self,
         view: &SegmentView,
@@ -169,7 +171,8 @@ impl Selector {
             if !has_advanced || scanner.is_done() {
                 break;
             }
-            // The reader meets an error again when it gets there.
+            // An error is ignored here, since the reader will get the same error on reaching that
+            // offset.
             let Ok(more) = source.read(read).await else {
                 break;
             };
@@ -178,7 +181,7 @@ impl Selector {
         Ok((scanner.builder.next() > start).then_some(scanner))
     }
 
-    /// Merges `run` with its neighbours while they are not much larger, and caches the result.
+    /// Merges `run` with adjacent runs that are not much larger, and caches the result.
     async fn merge_and_insert(
         &self,
         view: &SegmentView,

@@ -5,7 +5,7 @@ use super::{
     table::{Coverage, Table},
 };
 
-/// [`Search::advance`] returns after so many steps, so that its caller can yield or give up.
+/// The steps after which [`Search::advance`] returns, so that the caller can yield or give up.
 const TURN_STEPS: usize = 256;
 
 /// A search in progress.
@@ -19,7 +19,7 @@ pub(super) struct Search<'a, P> {
     from: u32,
     /// The number of postings that are taken from each label.
     per_label_max: usize,
-    /// Unordered, and possibly with repeats.
+    /// The postings found so far, unordered and possibly with repeats.
     pub(super) found: Vec<u32>,
     /// The number of seeks and comparisons so far.
     pub(super) steps: usize,

@@ -23,10 +23,11 @@ use crate::{
 
 /// Plain reads of one partition, wherever its records are.
 pub trait BatchSource: Sync {
-    /// As [`Partition::read`], or as [`Partition::read_committed`] if [`BatchSource::hides_aborted`].
+    /// Reads like [`Partition::read`], or like [`Partition::read_committed`] if
+    /// [`BatchSource::hides_aborted`].
     fn read(&self, read: Read) -> BoxFuture<'_, Result<Chunk, ReadError>>;
 
-    /// Whether the reader must not get the records of aborted transactions.
+    /// Returns true if the reader must not get the records of aborted transactions.
     fn hides_aborted(&self) -> bool;
 }
 
@@ -35,7 +36,7 @@ pub trait DictionarySource: Send + Sync {
     /// A number that differs between different dictionaries of one segment.
     fn id(&self) -> u64;
 
-    /// A range of the dictionary's bytes, or `None` if they are missing.
+    /// Reads a range of the dictionary's bytes. Returns `None` if the dictionary is missing.
     fn read(&self, range: Range<u64>) -> BoxFuture<'_, Result<Option<Bytes>, ReadError>>;
 }
 
@@ -60,7 +61,8 @@ enum Place {
 impl Partition {
     /// The committed part of the segment that holds `from`, if this replica can read that segment.
     pub fn segment_view(&self, from: Offset) -> Option<SegmentView> {
-        // Read first: a segment that is sealed afterwards does not end below this offset.
+        // The committed end is read first, so a segment that is sealed afterwards does not end
+        // below this offset.
         let committed_end = self.ends_if_readable(from)?.committed_end;
         let segment = self.shared().segment_at(from)?;
         let end = segment.end().unwrap_or(committed_end).min(committed_end);
@@ -80,7 +82,8 @@ impl Partition {
 // === impl SegmentView ===
 
 impl SegmentView {
-    /// The committed `offsets` of a segment that other nodes or the object store hold.
+    /// Creates a view of the committed `offsets` of a segment that other nodes or the object store
+    /// hold.
     pub fn elsewhere(
         partition: PartitionId,
         id: SegmentId,
@@ -151,7 +154,8 @@ impl SegmentView {
         }
     }
 
-    /// Has a local dictionary built again, unless it has been replaced since `scope` was taken.
+    /// Marks a local dictionary for rebuilding, unless the dictionary has been replaced since
+    /// `scope` was taken.
     pub(super) fn reject_dictionary(&self, scope: Scope, reason: &'static str) {
         if let Place::Held { segment, .. } = &self.place
             && self.dictionary() == Some(scope)

@@ -15,7 +15,8 @@ use super::{
 use crate::error::ReadError;
 
 impl Selector {
-    /// The directory of the dictionary in `scope`. It is empty if that dictionary is unusable.
+    /// Returns the directory of the dictionary in `scope`, or an empty directory if the dictionary
+    /// is unusable.
     pub(super) async fn directory(
         &self,
         view: &SegmentView,
@@ -65,7 +66,8 @@ impl Selector {
         self.blocks.get(scope, block.range.start as i64)
     }
 
-    /// `None` if the block is corrupt. The dictionary is not used any more then.
+    /// Loads a block through the cache. Returns `None` if the block is corrupt, after which the
+    /// dictionary is no longer used.
     pub(super) async fn block(
         &self,
         view: &SegmentView,

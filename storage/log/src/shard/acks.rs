@@ -1,8 +1,9 @@
-//! Acknowledgements of one turn of a shard, delivered together.
+//! Collects the acknowledgements of one turn of a shard, for delivery together.
 //!
-//! Completing a ticket can wake a thread. One after the other, between the writes, each would find
-//! that thread asleep again: a wake, two switches and a drain of a single message for every append.
-//! Delivered at the end of the turn they find it asleep once. Failures are not held back: they are rare.
+//! Completing a ticket can wake a thread. If tickets completed between the writes, each would find
+//! that thread asleep again, costing a wake-up, two context switches and a one-message drain per
+//! append. Delivery at the end of the turn wakes the thread once. Failures are rare, and are not
+//! held back.
 
 use std::sync::Arc;
 
@@ -13,21 +14,23 @@ use crate::{
     shard::inbox::finish,
 };
 
-/// Room for so many is kept; one large turn must not leave its room to a shard that falls silent.
+/// The capacity that is kept between turns, so that an idle shard does not hold the memory of one
+/// large turn.
 const IDLE_CAPACITY: usize = 1024;
 
-/// What is to be acknowledged at the end of the turn, in order.
+/// The appends to acknowledge at the end of the turn, in order.
 #[derive(Default)]
 pub(crate) struct Acks {
     tickets: Vec<(TicketSender, Appended)>,
-    /// The room in the inbox of all of them: one permit for producers, one for leaders.
+    /// The inbox permits of all these appends, merged into one permit for producers and one for
+    /// leaders.
     permits: Vec<OwnedSemaphorePermit>,
 }
 
 // === impl Acks ===
 
 impl Acks {
-    /// The append has become what its ticket waits for.
+    /// Queues the acknowledgement of an append that has reached the requested durability.
     pub(crate) fn push(
         &mut self,
         ticket: TicketSender,
@@ -42,8 +45,8 @@ impl Acks {
         }
     }
 
-    /// Completes all tickets, and gives their room back first: who waits for room goes on with who
-    /// waits for an acknowledgement.
+    /// Completes all tickets. The permits are released first, so that senders that wait for inbox
+    /// room resume together with the senders that wait for an acknowledgement.
     pub(crate) fn deliver(&mut self) {
         self.permits.clear();
         for (ticket, appended) in self.tickets.drain(..) {

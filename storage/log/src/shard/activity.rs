@@ -1,23 +1,23 @@
-//! Counts of a shard's I/O, from which the owner of the log can tell a disk that stalls or rejects writes.
+//! Counts a shard's I/O, so that the log's owner can detect a disk that stalls or rejects writes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How many operations of one kind a shard has begun, and how many of them have returned.
+/// The number of operations of one kind that a shard has begun and finished.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct IoCounts {
-    /// Those in flight included.
+    /// The operations begun, including operations in flight.
     pub begun: u64,
-    /// With or without an error.
+    /// The operations that have returned, with or without an error.
     pub ended: u64,
 }
 
 /// The I/O of one shard since the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShardActivity {
-    /// Writes of segments, syncs of segments, and records of the journal. They are counted apart because
-    /// the page cache takes writes while syncs hang.
+    /// The counts of segment writes, segment syncs and journal records. The kinds are counted
+    /// separately, because the page cache accepts writes while syncs hang.
     pub io: [IoCounts; 3],
-    /// Writes of segments that have failed since the last one succeeded.
+    /// The number of segment writes that have failed since the last success.
     pub failed_writes: u64,
 }
 

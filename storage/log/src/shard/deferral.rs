@@ -1,21 +1,21 @@
-//! When a shard lets the messages that it has taken wait for more.
+//! Decides when a shard delays the messages that have arrived, in order to batch more.
 //!
-//! Each node collects the publishes of its quiet clients for a period. Without this, the leader would write a batch
-//! for each node in each period. So what other nodes forward waits for the leader's own share, or for the period's
-//! end. Any other message ends the wait.
+//! Each node collects the publishes of quiet clients for a period. Without deferral, the leader
+//! would write one batch per node in each period. So the appends that other nodes forward wait for
+//! the leader's own share, or for the period's end. Any other message ends the wait.
 
 use std::time::Duration;
 
 use crate::partition::append::Ack;
 
-/// By this much the leader's own share may be late, since timers have this resolution.
+/// The time by which the leader's own share may be late, which is the resolution of timers.
 const SLACK: Duration = Duration::from_millis(1);
-/// So many appends are a batch that is worth its write.
+/// The number of waiting appends that makes a batch worth writing at once.
 const APPENDS_MAX: usize = 256;
 
 pub(super) struct Deferral {
     period: Duration,
-    /// When unhurried appends were last written.
+    /// The time at which unhurried appends were last written.
     written_at: Option<Duration>,
     /// The end of the current wait.
     until: Option<Duration>,
@@ -24,7 +24,7 @@ pub(super) struct Deferral {
 // === impl Deferral ===
 
 impl Deferral {
-    /// With a `period` of zero nothing waits.
+    /// Creates the deferral. A `period` of zero disables waiting.
     pub(super) fn new(period: Duration) -> Self {
         Self {
             period,
@@ -33,12 +33,13 @@ impl Deferral {
         }
     }
 
-    /// When the shard must ask [`Deferral::releases`] again.
+    /// Returns the time at which the shard must call [`Deferral::releases`] again.
     pub(super) fn deadline(&self) -> Option<Duration> {
         self.until
     }
 
-    /// Whether the messages that wait are served now. `acks` has `None` for one that is no append.
+    /// Returns true if the waiting messages should be served at once. `acks` has `None` for a
+    /// message that is not an append.
     pub(super) fn releases(
         &mut self,
         mut acks: impl ExactSizeIterator<Item = Option<Ack>> + Clone,

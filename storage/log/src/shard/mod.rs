@@ -1,9 +1,10 @@
-//! An I/O shard: one task that owns the active segments of its partitions. It may block: a write that
-//! stalls stalls neither other shards nor connections.
+//! An I/O shard is one task that owns the active segments of some partitions. The task may block: a
+//! stalled write stalls neither other shards nor connections.
 //!
-//! It takes everything that waits, stages it by partition, makes one vectored write per segment,
-//! publishes, and completes who waits. Syncs run beside it, except that for a waiter who is
-//! alone. Batches come from load: only the writes of [`deferral`] wait for more appends.
+//! In each turn, the shard takes all waiting messages, stages the appends by partition, issues one
+//! vectored write per segment, publishes the new ends, and completes the tickets. Syncs run on
+//! other threads, except for a lone waiter's sync. Batching comes from load: only the writes of
+//! [`deferral`] wait for more appends.
 
 pub(crate) mod acks;
 pub(crate) mod activity;
@@ -49,16 +50,16 @@ use crate::{
 use deferral::Deferral;
 use rounds::{Completion, Linger, Rounds};
 
-/// How many messages are taken out of the inbox at once.
+/// The most messages that are taken from the inbox at once.
 const DRAIN_MESSAGES_MAX: usize = 4096;
 
-/// After so many bytes of inline writes other tasks get their turn.
+/// The bytes of inline writes after which the shard yields to other tasks.
 const YIELD_BYTES: usize = 4 << 20;
 
-/// At a clean stop, about so many bytes of recovery points are in memory.
+/// The approximate memory limit for recovery point drafts at a clean stop.
 const POINT_BYTES_MAX: usize = 32 << 20;
 
-/// What the writers of a shard share.
+/// The state that the writers of a shard share.
 pub(crate) struct Core {
     pub(crate) env: Env,
     pub(crate) options: Arc<LogOptions>,
@@ -72,24 +73,24 @@ pub(crate) struct Core {
     pub(crate) syncs: SyncQueue,
     pub(crate) points: Points,
     pub(crate) checkpoint: Arc<Checkpoint>,
-    /// Once it is made.
+    /// `None` until the journal is created.
     pub(crate) journal: Option<Journal>,
     pub(crate) linger: Linger,
-    /// A partition would use it.
+    /// True if a partition of this shard has `flush=always`, so that the journal must be created.
     pub(crate) journal_wanted: bool,
-    /// Bytes of batches that partitions keep for it.
+    /// The bytes of batches that the partitions retain for the journal.
     pub(crate) kept_bytes: usize,
-    /// Bytes of the appends that wait at the gates of its partitions.
+    /// The bytes of appends that wait at the partitions' gates.
     pub(crate) held_bytes: usize,
-    /// Delivered at the end of the turn.
+    /// The acknowledgements to deliver at the end of the turn.
     pub(crate) acks: Acks,
-    /// When an append was last acknowledged that waited for no sync.
+    /// The time of the last acknowledgement that waited for no sync.
     pub(crate) hasty_at: Option<Duration>,
     /// Empty buffers for the partitions that stage appends next.
     spare_buffers: Vec<Staged>,
-    /// When the checkpoint must be written.
+    /// The time at which the checkpoint must be written.
     checkpoint_due: Option<Duration>,
-    /// The time of this turn: monotonic, and for people.
+    /// The monotonic time of this turn. `wall_ms` is the wall clock time.
     pub(crate) now: Duration,
     pub(crate) wall_ms: i64,
 }
@@ -101,13 +102,13 @@ pub(crate) struct Shard {
     free: Vec<usize>,
     receiver: mpsc::Receiver<Message>,
     hw_updates: Arc<HighWatermarkUpdates>,
-    /// Those with something staged.
+    /// The slots of the writers with staged appends.
     touched: Vec<usize>,
     rounds: Rounds,
     closing: Option<oneshot::Sender<Result<(), LogError>>>,
 }
 
-/// What a turn of the loop begins with.
+/// The event that begins a turn of the shard's loop.
 enum Turn {
     Completion(Completion),
     Messages(usize),
@@ -165,12 +166,12 @@ impl Core {
         }
     }
 
-    /// Tells the owner something, if there is room for it; says whether there was.
+    /// Sends an event to the owner. Returns false if the queue is full.
     pub(crate) fn tell(&self, event: LogEvent) -> bool {
         self.events.try_send(event).is_ok()
     }
 
-    /// Takes note of how far a segment is synced; it is written down soon.
+    /// Records how far a segment is synced, and schedules a checkpoint write.
     pub(crate) fn note_synced(&mut self, id: PartitionId, active: &Active) {
         let mut point = SyncedPoint {
             segment: active.segment.id,
@@ -182,7 +183,7 @@ impl Core {
             point.position = active.position;
         }
         if self.checkpoint.set(id, point) {
-            // Until then `verify` may take this segment for one that was left.
+            // Write at once, since until then `verify` may treat this segment as left.
             self.checkpoint_due = Some(self.now);
         }
         let due = self.now + CHECKPOINT_INTERVAL;
@@ -204,9 +205,12 @@ impl Core {
         self.wall_ms = self.env.wall_ms();
     }
 
-    /// Whether the journal is free for a round.
+    /// Returns true if the journal is free for a round.
     fn awaits_journal_round(&self) -> bool {
-        let is_idle = self.journal.as_ref().is_some_and(|it| !it.is_writing());
+        let is_idle = self
+            .journal
+            .as_ref()
+            .is_some_and(|journal| !journal.is_writing());
         is_idle && !self.health.has_failed()
     }
 
@@ -243,7 +247,7 @@ impl Shard {
         }
     }
 
-    /// Runs until the log is closed or all its handles are gone.
+    /// Runs until the log is closed or all handles of the log are dropped.
     pub(crate) async fn run(mut self) {
         let mut messages = Vec::new();
         let mut deferral = Deferral::new(self.core.options.forwarded_linger);
@@ -270,7 +274,7 @@ impl Shard {
             match turn {
                 Turn::Completion(over) => self.over(over),
                 Turn::Messages(0) if messages.is_empty() => break,
-                // Nothing more can come.
+                // The inbox is closed, so there is nothing more to wait for.
                 Turn::Messages(0) => deferral = Deferral::new(Duration::ZERO),
                 Turn::Messages(_) | Turn::HighWatermarkUpdates => {}
                 Turn::Timer => timer = None,
@@ -312,7 +316,7 @@ impl Shard {
                 }
                 Message::Control(shared, control) => self.control(shared, control),
                 Message::Close(reply) => {
-                    // What is in the inbox already is still taken.
+                    // Messages that are already in the inbox are still processed.
                     self.receiver.close();
                     self.closing = Some(reply);
                 }
@@ -334,10 +338,10 @@ impl Shard {
         self.core.space.end();
     }
 
-    /// Looks at the high watermarks that have moved.
+    /// Applies the high watermarks that have moved.
     fn high_watermarks(&mut self) {
         for shared in self.hw_updates.take() {
-            // First: what is told from here on is looked at once more.
+            // Clear the flag first, so that any later update is queued again.
             shared.hw_update_queued.store(false, Ordering::Release);
             if let Some(writer) = find(&mut self.writers, shared.slot(), &shared) {
                 writer.look_at_high_watermark(&mut self.core);
@@ -353,11 +357,11 @@ impl Shard {
         }
         let slot = shared.slot();
         let core = &mut self.core;
-        // Dropping the question answers it: the partition is gone.
+        // Dropping the command tells the caller that the partition is gone.
         let Some(writer) = find(&mut self.writers, slot, &shared) else {
             return;
         };
-        // What was appended before is done before.
+        // Earlier appends are written before the command runs.
         writer.commit(core);
         match control {
             Control::Freeze(reply) => writer.freeze(core, reply),
@@ -365,7 +369,7 @@ impl Shard {
                 let _ = reply.send(writer.install(core, *install));
             }
             Control::Look(reply) => {
-                // Nobody may be waiting.
+                // The caller may be gone.
                 let _ = reply.send(writer.look());
             }
             Control::ProducerState(reply) => {
@@ -447,7 +451,7 @@ impl Shard {
         }
     }
 
-    /// Begins the recovery point whose turn it is.
+    /// Begins the next recovery point that is due.
     fn next_point(&mut self) {
         if self.core.health.has_failed() {
             return;
@@ -461,8 +465,8 @@ impl Shard {
         }
     }
 
-    /// After a failed sync nothing is known of what was written since the last one, and the next
-    /// sync may succeed without having written it: stop acknowledging, for good.
+    /// Stops acknowledging permanently. After a failed sync, the fate of the data since the
+    /// previous sync is unknown, and the next sync may succeed without writing that data.
     fn fail(&mut self, failure: ShardFailure) {
         if !self.core.health.fail(&failure) {
             return;
@@ -481,7 +485,7 @@ impl Shard {
         self.core.tell(LogEvent::ShardFailed { shard, failure });
     }
 
-    /// Syncs everything and leaves what lets the next start trust the files.
+    /// Syncs everything, and writes the files that let the next start trust the segments.
     async fn shut_down(&mut self) -> Result<(), LogError> {
         if !self.sync_all().await {
             return Err(LogError::NotClean);
@@ -512,7 +516,7 @@ impl Shard {
     }
 }
 
-/// The writer of `shared`, if it is (still) at `slot`.
+/// Returns the writer of `shared`, if still at `slot`.
 fn find<'a>(
     writers: &'a mut [Option<Box<Writer>>],
     slot: usize,

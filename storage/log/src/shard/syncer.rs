@@ -1,7 +1,8 @@
-//! Syncs of segment files in place, and who wants which kind of sync.
+//! Syncs segment files in place, and queues the partitions that want each kind of sync.
 //!
-//! One round at a time: while it runs, the next group of appends forms, so one sync serves all of
-//! them (group commit without a timer). The journal's rounds run beside these.
+//! One round runs at a time. Meanwhile the next group of appends forms, so one sync serves the
+//! whole group (group commit without a timer). The journal's rounds run concurrently with these
+//! rounds.
 
 use std::{
     cmp::Reverse,
@@ -23,15 +24,15 @@ use crate::{
     shard::inbox::Health,
 };
 
-/// How many files of a round are synced at the same time.
+/// The number of a round's files that are synced concurrently.
 const SYNC_CONCURRENCY: usize = 4;
 
-/// What will be durable after a sync.
+/// The point in a segment that a sync will make durable.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Mark {
     pub(crate) slot: usize,
     pub(crate) segment: SegmentId,
-    /// As offset and as position.
+    /// The point as an offset. `position` is the same point in the file.
     pub(crate) upto: Offset,
     pub(crate) position: u64,
 }
@@ -39,19 +40,20 @@ pub(crate) struct Mark {
 /// One file to sync.
 pub(crate) struct SyncJob {
     pub(crate) mark: Mark,
-    /// What is synced from this position on need not stay in memory.
+    /// The position from which the synced bytes are dropped from the page cache. `None` keeps the
+    /// pages.
     pub(crate) let_go_from: Option<u64>,
     pub(crate) segment: Arc<Segment>,
     pub(crate) file: Arc<dyn File>,
 }
 
-/// What became of it.
+/// The result of a [`SyncJob`].
 pub(crate) struct SyncDone {
     pub(crate) job: SyncJob,
     pub(crate) result: io::Result<()>,
 }
 
-/// Where a partition's bytes are to be made durable.
+/// The file in which a partition's bytes are made durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SyncKind {
     /// In the shard's journal.
@@ -60,24 +62,24 @@ pub(crate) enum SyncKind {
     InPlace,
 }
 
-/// Who waits until the journal has noted a cut.
+/// The reply channel of a caller that waits for the journal to record a cut.
 pub(crate) type CutSender = oneshot::Sender<Result<(), PartitionError>>;
 
-/// Which partitions of a shard want a sync, now or later. An entry may be out of date: the
-/// partition knows.
+/// The slots of the partitions that want a sync, at once or later. An entry may be stale: the
+/// partition's writer has the true state.
 #[derive(Default)]
 pub(crate) struct SyncQueue {
     pub(crate) journal: VecDeque<usize>,
     pub(crate) in_place: Vec<usize>,
     /// Partitions that were synced in place, which the journal should note.
     pub(crate) notes: Vec<usize>,
-    /// Segments that are cut, which the journal must note before their files are.
+    /// The cuts that the journal must record before the files are truncated.
     pub(crate) cuts: Vec<(Entry, CutSender)>,
-    /// The nearest deadline first; each partition has its own interval.
+    /// The flush interval timers, nearest deadline first. Each partition has a separate interval.
     armed: BinaryHeap<Reverse<(Duration, usize)>>,
 }
 
-/// A round under way.
+/// A round in flight.
 pub(crate) type Round = BoxFuture<'static, Vec<SyncDone>>;
 
 // === impl SyncQueue ===
@@ -98,7 +100,7 @@ impl SyncQueue {
         self.armed.peek().map(|Reverse((deadline, _))| *deadline)
     }
 
-    /// The next partition whose deadline has come.
+    /// Removes and returns the next partition whose deadline has passed.
     pub(crate) fn pop_due(&mut self, now: Duration) -> Option<usize> {
         let Reverse((deadline, slot)) = *self.armed.peek()?;
         if deadline > now {
@@ -119,7 +121,7 @@ fn sync(file: &dyn File) -> io::Result<()> {
     }
 }
 
-/// Starts a round; it runs whether or not the future is polled.
+/// Starts a round, which runs whether or not the returned future is polled.
 pub(crate) fn start(env: &Env, health: &Arc<Health>, jobs: Vec<SyncJob>) -> Round {
     health.activity.syncs.begin(jobs.len());
     let per_thread = jobs.len().div_ceil(SYNC_CONCURRENCY).max(1);
@@ -154,8 +156,8 @@ pub(crate) fn start(env: &Env, health: &Arc<Health>, jobs: Vec<SyncJob>) -> Roun
         for receiver in receivers {
             match receiver.await {
                 Ok(done) => all.extend(done),
-                // The runtime is shutting down and dropped the work: nothing was promised of it,
-                // and nobody may be told that it is durable.
+                // The runtime is shutting down and dropped the job, so the data must not be
+                // reported as durable.
                 Err(_) => std::future::pending().await,
             }
         }

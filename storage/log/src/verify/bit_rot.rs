@@ -1,7 +1,8 @@
-//! One rotten bit in what no checksum of a batch covers, its offset and its epoch.
+//! Finds a single flipped bit in a batch's offset or epoch, which the batch's checksum does not
+//! cover.
 //!
-//! In a compacted segment the batches around it cannot tell which one it is: there are gaps. The digest
-//! can: it is right again once the bit is turned back.
+//! A compacted segment has gaps, so the neighbouring batches cannot identify the corrupt batch. The
+//! digest can, because the digest matches again once the bit is flipped back.
 
 use std::{
     io::{self, IoSlice},
@@ -23,24 +24,24 @@ use crate::{
     },
 };
 
-/// Bits that are tried for one segment: some seconds.
+/// The most bits that are tried for one segment, which takes some seconds.
 const TRIES_MAX: usize = 1 << 16;
 
-/// Where offset and epoch are in a batch.
+/// The byte ranges of the base offset and the leader epoch in a batch.
 const UNCOVERED: [Range<u64>; 2] = [0..8, 12..16];
 
-/// A file with some bytes as they were.
+/// A view of a file with some bytes restored to the original values.
 pub(super) struct Restored<'a> {
     file: &'a dyn File,
     at: u64,
     bytes: Vec<u8>,
 }
 
-/// The batch with a flipped bit: where it begins, its header as it was, and the file with it.
+/// The position and original header of a batch with a flipped bit, and the restored file.
 pub(super) type FlippedBatch<'a> = (u64, BatchHeader, Restored<'a>);
 
-/// Looks for it in a segment; `None` if all is well, or something else is wrong. With its parity there is
-/// nothing to be tried.
+/// Looks for a flipped bit in a segment. Returns `None` if the segment is intact or has another
+/// fault. With parity, no trial flips are needed.
 pub(super) fn find<'a>(
     file: &'a dyn File,
     contents: &Contents,
@@ -122,7 +123,7 @@ fn by_parity<'a>(
     let Some(batch) = batches.last().copied() else {
         return Ok(None);
     };
-    // What a checksum covers is told by that.
+    // Corruption in the checksummed bytes is reported by the checksum.
     let is_uncovered = |at: u64| UNCOVERED.iter().any(|range| range.contains(&(at - batch)));
     if !is_uncovered(first) || !changed.all(|(at, _)| is_uncovered(at)) {
         return Ok(None);
@@ -132,7 +133,7 @@ fn by_parity<'a>(
     Ok(header.ok().map(|header| (batch, header, restored)))
 }
 
-/// Where the batches begin that have a part of their header in `range`.
+/// Returns the positions of the batches that may have part of a header in `range`.
 fn batches_in(file: &dyn File, contents: &Contents, range: Range<u64>) -> io::Result<Vec<u64>> {
     let (mut position, _) = contents.index.by_position(range.start);
     let mut reader = BatchReader::new(file, contents.header.bytes, WINDOW_BYTES);

@@ -1,10 +1,10 @@
-//! Checking that the segments of a partition follow each other without a hole, and that those are
-//! there which something says were synced.
+//! Checks that a partition's segments follow each other without a hole, and that every segment
+//! recorded as synced exists.
 //!
-//! A segment that another one follows is sealed, whether or not its index file is there: it must
-//! end where the next one begins, or behind that, since compaction has old and new files there at
-//! once while it puts the new ones in place. The files of a node that runs change meanwhile: what
-//! shows in the listing that the check began with must show in one that is made after it, too.
+//! A segment that has a successor is sealed, with or without an index file. The segment must end at
+//! or after the successor's base, since compaction keeps old and new files side by side during a
+//! replacement. The files of a running node change during the check, so a fault counts only if
+//! visible in the listings from both before and after the check.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -20,18 +20,18 @@ use crate::{
     recovery::{base_state, checkpoint::SyncedPoint},
 };
 
-/// One segment of a partition, as the check of its files has found it.
+/// The result of checking one segment's files.
 pub(super) struct Link {
     pub(super) files: SegmentFiles,
-    /// The offset after its last record; `None` if that could not be told.
+    /// The offset after the last record. `None` if that could not be determined.
     pub(super) end: Option<Offset>,
-    /// Whether it has the format of compacted segments, as those from a backup do.
+    /// True if the segment has the compacted format, as segments from a backup also do.
     pub(super) is_compacted: bool,
-    /// Where its batches stop, if there are bytes behind that.
+    /// The trailing bytes after the last valid batch, if any.
     pub(super) torn: Option<Torn>,
 }
 
-/// What the files of a partition looked like before and after its segments were checked.
+/// The listings of a partition's files from before and after the segments were checked.
 struct Looks {
     before: Vec<SegmentFiles>,
     after: Vec<SegmentFiles>,
@@ -40,7 +40,7 @@ struct Looks {
 // === impl Looks ===
 
 impl Looks {
-    /// Whether nothing has come or gone among the segments that begin there.
+    /// Returns true if both listings have the same segments with a base from `from` to `to`.
     fn agree(&self, from: Offset, to: Offset) -> bool {
         let between = |files: &[SegmentFiles]| -> BTreeSet<(Offset, SegmentId)> {
             let there = files
@@ -51,14 +51,14 @@ impl Looks {
         between(&self.before) == between(&self.after)
     }
 
-    /// Whether the segment that begins there was about to be removed: of several a power cut may have left
-    /// those before it.
+    /// Returns true if the segment at `from` was being deleted. When several segments are deleted,
+    /// a power cut may leave the earlier ones.
     fn retire(&self, from: Offset) -> bool {
         self.before.iter().any(|f| f.retired && f.base == from)
     }
 
-    /// Whether the segment has no file of batches, and none that begins at this offset or above.
-    /// It would have gone after another one took its place as the active one.
+    /// Returns true if both listings lack the segment's `.log` file, and any segment at or above
+    /// `end`. A legitimate deletion happens only after a later segment has become active.
     fn lack(&self, segment: SegmentId, end: Offset) -> bool {
         let lacks = |files: &[SegmentFiles]| {
             let mut there = files.iter().filter(|f| f.log);
@@ -71,7 +71,8 @@ impl Looks {
 // === impl Checker ===
 
 impl Checker<'_> {
-    /// Checks what the segments of a partition, by base offset, are to each other.
+    /// Checks a partition's segments, in order of base offset, for holes, overlaps and missing
+    /// segments.
     pub(super) fn chain(
         &mut self,
         partition: &PartitionDir,
@@ -80,7 +81,7 @@ impl Checker<'_> {
     ) {
         let after = match layout::list(self.fs, &partition.path) {
             Ok(listing) => listing.segments,
-            // The partition was removed meanwhile, or cannot be looked at: nothing can be judged.
+            // The partition was removed meanwhile or cannot be listed, so nothing can be judged.
             Err(error) => {
                 self.found(Finding::unread(self.fs, &partition.path, &error));
                 return;
@@ -88,7 +89,7 @@ impl Checker<'_> {
         };
         let looks = Looks { before, after };
         self.holes(&partition.path, &links, &looks);
-        // A journal goes on naming a segment that compaction has replaced.
+        // A journal keeps naming a segment that compaction has replaced.
         let is_replaced = |point: &SyncedPoint| {
             let mut sealed = links.iter().filter(|link| link.files.index);
             sealed.any(|link| link.files.id != point.segment && link.end >= Some(point.offset))
@@ -98,9 +99,9 @@ impl Checker<'_> {
     }
 
     fn holes(&mut self, dir: &Path, links: &[Link], looks: &Looks) {
-        // A replica of a tiered partition does not copy the segments that it has missed.
+        // A replica of a tiered partition does not copy missed segments.
         let resumed_at = base_state::saved_offset(self.fs, dir);
-        // What reaches furthest so far.
+        // This is the segment with the highest end so far, and that end.
         let mut furthest: Option<(SegmentFiles, Offset)> = None;
         for (number, link) in links.iter().enumerate() {
             let base = link.files.base;
@@ -114,19 +115,20 @@ impl Checker<'_> {
             }
             let mut next = links.iter().skip(number + 1).map(|next| next.files);
             let next = next.find(|next| next.base > base);
-            // One that cannot be looked at is named already, and may reach to the next one.
+            // An unreadable segment is already reported, and may reach up to the next segment.
             let own_end = link.end.or(next.map(|next| next.base));
             let own = (link.files, own_end.unwrap_or(base));
             let (before, end) = furthest.filter(|(_, end)| *end > own.1).unwrap_or(own);
             furthest = Some((before, end));
-            // Of those with one base the last one tells.
+            // Among segments with the same base, the check runs on the last one.
             let follower = links.get(number + 1).filter(|next| next.files.base > base);
             let hole = follower
                 .map(|next| next.files)
                 .filter(|next| end < next.base && looks.agree(before.base, next.base))
                 .filter(|next| !looks.retire(end) && Some(next.base) > resumed_at)
                 .filter(|next| !is_step(before.base, end, next.base))
-                // Only its size tells the gap behind a segment from a backup.
+                // After a segment from a backup, only the gap's size identifies an unclean
+                // recovery.
                 .filter(|next| !link.is_compacted || next.base < end.plus(UNCLEAN_GAP / 2));
             let Some(next) = hole else {
                 self.torn_tail(&path, link);
@@ -161,7 +163,8 @@ impl Checker<'_> {
         }
     }
 
-    /// The segments that the checkpoint, the journal or a recovery point says were synced.
+    /// Checks that the segments exist that the checkpoint, the journal or a recovery point records
+    /// as synced.
     fn synced_segments(
         &mut self,
         partition: &PartitionDir,
@@ -177,7 +180,7 @@ impl Checker<'_> {
         for files in looks.before.iter().filter(|f| !f.log) {
             let is_missing = missing.is_some_and(|point| point.segment == files.id);
             is_named |= is_missing;
-            // One with an index file is judged already.
+            // A segment with an index file has been checked already.
             if files.snapshot && !files.index {
                 let path = segment::log_path(&partition.path, files);
                 let problem = if is_missing || self.snapshot_lacks(&path, files, looks) {
@@ -194,7 +197,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Whether the recovery point tells of batches that are not there.
+    /// Returns true if the recovery point covers batches that are missing.
     fn snapshot_lacks(&self, log: &Path, files: &SegmentFiles, looks: &Looks) -> bool {
         let snapshot = log.with_extension(paths::SNAPSHOT);
         segment::index_file(self.fs, &snapshot).is_ok_and(|contents| {
@@ -205,8 +208,8 @@ impl Checker<'_> {
     }
 }
 
-/// Whether the offsets up to `next` were passed over by an unclean recovery. The last segment before them
-/// may since have been compacted into one that begins earlier.
+/// Returns true if an unclean recovery skipped the offsets up to `next`. The last segment before
+/// the gap may since have been compacted into a segment that begins earlier.
 fn is_step(base: Offset, end: Offset, next: Offset) -> bool {
     let distance = next.0.saturating_sub(base.0);
     distance >= UNCLEAN_GAP && base.plus(distance % UNCLEAN_GAP) <= end

@@ -1,4 +1,4 @@
-//! Comparing what an index file says with the batches it is about.
+//! Compares an index file with the segment's batches.
 
 use std::collections::HashMap;
 
@@ -10,14 +10,14 @@ use crate::{
     segment::{index::Entry, index_file::Contents},
 };
 
-/// Compares the index with the batches as they go by.
+/// The running comparison of an index with the batches.
 pub(super) struct Compare<'a> {
     pub(super) entries: &'a [Entry],
     pub(super) next_entry: usize,
     base: Offset,
-    /// Lowest and highest timestamp so far.
+    /// The lowest and the highest timestamp so far.
     pub(super) times: (i64, i64),
-    /// The producers that the index file remembers: up to where, and what the batches say.
+    /// Each producer's last offset according to the index file, and according to the batches.
     pub(super) producers: HashMap<ProducerId, (Offset, Offset)>,
     pub(super) transactions: Transactions,
 }
@@ -36,7 +36,7 @@ impl<'a> Compare<'a> {
         }
     }
 
-    /// Takes a good batch; whether the index agrees with it.
+    /// Compares the next valid batch. Returns true if the index agrees.
     pub(super) fn batch(&mut self, header: &BatchHeader, position: u64) -> bool {
         let mut agrees = true;
         while let Some(entry) = self.entries.get(self.next_entry) {
@@ -45,7 +45,7 @@ impl<'a> Compare<'a> {
                 break;
             }
             self.next_entry += 1;
-            // One that was passed over lay in what is damaged: it is told already.
+            // A skipped entry lay in a corrupt range, which is already reported.
             if at == position {
                 let offset = self.base.plus(i64::from(entry.offset));
                 agrees = offset == header.base_offset && entry.max_before >= self.times.1;
@@ -63,7 +63,8 @@ impl<'a> Compare<'a> {
     }
 }
 
-/// Up to which offset each producer is remembered; -1 for what the batches have still to say.
+/// Returns each producer's last offset in the index file, paired with -1 for the offset that the
+/// batches will supply.
 fn remembered(producers: &Producers) -> HashMap<ProducerId, (Offset, Offset)> {
     let with_marks = producers.iter().filter_map(|(id, producer)| {
         let last = producer.marks().last()?;

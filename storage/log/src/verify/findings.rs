@@ -1,4 +1,4 @@
-//! What a check has found, and what it has looked at.
+//! The findings and the summary of a verification.
 
 use std::{
     fmt, io,
@@ -8,240 +8,201 @@ use std::{
 use mainstem_env::Fs;
 use mainstem_record::{Offset, ProducerId, SegmentId};
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Severity {
-    /// As it must be after a crash, or on a node that runs: the next start deals with it.
+    /// A normal state after a crash or on a running node, which the next start handles.
     Note,
-    /// The file system would not let us look.
+    /// The file system prevented the check.
     Unreadable,
-    /// Something that was stored safely is not as it was stored.
+    /// Durably stored data has changed or is missing.
     Damage,
 }
 
-/// One thing that was found.
+/// One finding of a verification.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     /// The file, or the directory.
     pub path: PathBuf,
-    /// Where in the file, in bytes: the batch, entry or chunk begins there.
+    /// The byte position at which the batch, entry or chunk begins.
     pub position: Option<u64>,
-    /// The offsets it is about: the first, and the one after the last. For a batch the first is
-    /// its base offset.
+    /// The affected offsets: the first, and the one after the last. For a batch, the first is the
+    /// base offset.
     pub offsets: Option<(Offset, Offset)>,
-    /// What it is.
     pub problem: Problem,
 }
 
-/// What can be found.
+/// The kinds of findings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Problem {
-    /// A batch is not as it was written.
+    /// A batch is corrupt.
     #[error("corrupt record batch: {reason}")]
-    Batch {
-        /// How that shows.
-        reason: String,
-    },
-    /// A file has fewer bytes than were stored safely.
+    Batch { reason: String },
+    /// A file is shorter than the durably stored length.
     #[error("truncated file: expected {expected} bytes, found {bytes}")]
-    Short {
-        /// How many there are.
-        bytes: u64,
-        /// How many there must be.
-        expected: u64,
-    },
-    /// The batches of a sealed segment do not end where it was sealed.
+    Short { bytes: u64, expected: u64 },
+    /// The batches of a sealed segment do not end at the sealed end.
     #[error(
         "end offset mismatch: the segment was sealed at {expected}, its batches end at {found}"
     )]
     End {
-        /// Where the batches end.
+        /// The offset at which the batches end.
         found: Offset,
         /// The sealed end.
         expected: Offset,
     },
-    /// The bytes of a segment, or of one chunk of it, have another digest than when it was sealed.
+    /// The bytes of a segment, or of one chunk, do not match the digest from the seal.
     #[error("digest mismatch: {bytes} bytes do not match the digest recorded at the seal")]
     Digest {
-        /// How many bytes, from the position on.
+        /// The length of the mismatching range, from the finding's position on.
         bytes: u64,
     },
     /// An index file cannot be used.
     #[error("unusable index file: {reason}")]
-    IndexFile {
-        /// Why.
-        reason: String,
-    },
-    /// A recovery point cannot be used. Not all are synced, so a power cut may leave one like that; the
-    /// next start reads the segment from its beginning.
+    IndexFile { reason: String },
+    /// A recovery point cannot be used. Not all points are synced, so a power cut may cause this.
+    /// The next start then scans the segment from the beginning.
     #[error("unusable recovery point: {reason}")]
-    RecoveryPoint {
-        /// Why.
-        reason: String,
-    },
-    /// An entry of the index does not say what the batches say.
+    RecoveryPoint { reason: String },
+    /// An index entry does not match the batches.
     #[error("index entry does not match the batches")]
     IndexEntry,
-    /// The header of an index file does not say what the batches say.
+    /// The timestamp range in an index file's header does not match the batches.
     #[error("timestamp range mismatch: {found:?} in the index file, {expected:?} in the batches")]
     IndexTimes {
-        /// Lowest and highest timestamp as the file says.
+        /// The lowest and the highest timestamp in the index file.
         found: (i64, i64),
-        /// As the batches say.
+        /// The lowest and the highest timestamp in the batches.
         expected: (i64, i64),
     },
-    /// The newest batch of a producer is not the one that the index file remembers.
+    /// A producer's newest batch is not the batch in the index file's producer state.
     #[error(
         "producer state mismatch for producer {id}: last offset {found} in the index file, {expected} in the batches"
     )]
     Producer {
-        /// The producer.
         id: ProducerId,
         /// The last offset in the index file.
         found: Offset,
         /// The last offset in the batches.
         expected: Offset,
     },
-    /// A file with batches is not there though others say that it must be.
+    /// A segment file is missing, although other files show that the segment must exist.
     #[error("the segment file is missing")]
     MissingSegment,
-    /// A segment that was synced is not there, and no later one either.
+    /// A synced segment is missing, and no later segment exists.
     #[error("the file of segment {segment}, synced up to offset {end}, is missing")]
     MissingSynced {
-        /// The segment.
         segment: SegmentId,
-        /// The offset after the last one that was synced.
+        /// The offset up to which the segment was synced.
         end: Offset,
     },
-    /// As [`Problem::MissingSynced`], but the node has failed to record whether it still needs the segment.
+    /// Like [`Problem::MissingSynced`], but the node has failed to record whether the segment is
+    /// still needed.
     #[error(
         "segment {segment} has no file, and the last write of the checkpoint did not finish; the node may have deleted the segment"
     )]
-    MaybeDeleted {
-        /// The segment.
-        segment: SegmentId,
-    },
-    /// The file of synced points cannot be used.
+    MaybeDeleted { segment: SegmentId },
+    /// The checkpoint file is corrupt.
     #[error("the checkpoint file is corrupt")]
     Checkpoint,
-    /// There is no file of synced points, though every log has one: what was synced is known less well,
-    /// and so a torn tail may have held what was acknowledged.
+    /// The checkpoint file, which every log has, is missing. The synced points are less certain, so
+    /// a torn tail may have held acknowledged records.
     #[error("the checkpoint file is missing; a torn write may have held acknowledged records")]
     NoCheckpoint,
-    /// The ring of a shard was in use and is not there: after a power cut it may have had the only copy
-    /// of what was acknowledged last.
+    /// A shard's ring was in use and is missing. After a power cut, the ring may have held the only
+    /// copy of the last acknowledged records.
     #[error(
         "the journal file is missing; it may have held the only copy of the most recently acknowledged records"
     )]
     NoRing,
     /// A ring of the journal has lost a record that was on stable storage.
     #[error("{reason}")]
-    Journal {
-        /// Why.
-        reason: String,
-    },
-    /// The format file cannot be used, or tells another format.
+    Journal { reason: String },
+    /// The format file is corrupt, or names another format version.
     #[error("{reason}")]
-    Format {
-        /// Why.
-        reason: String,
-    },
-    /// Something else is in the place of a file: a link that leads nowhere, a FIFO, a directory.
+    Format { reason: String },
+    /// The path is not a regular file, but a dangling link, a FIFO or a directory.
     #[error("not a readable file: {reason}")]
-    NoFile {
-        /// What is wrong with it.
-        reason: String,
-    },
-    /// Something else is in the place of a directory.
+    NoFile { reason: String },
+    /// The path should be a directory and is not.
     #[error("not a directory")]
     NoDirectory,
-    /// A name that is not written as the log writes it: the node does not look there.
+    /// The name is not spelled as the log spells names, so the node ignores the file.
     #[error("ignored because of its name; expected {name}")]
     Misnamed {
-        /// What the log would call it.
+        /// The spelling that the log would use.
         name: String,
     },
     /// A read failed.
     #[error("read failed: {reason}")]
     Io {
-        /// What the operating system said.
+        /// The operating system's error message.
         reason: String,
     },
-    /// Bytes above the synced point that are no whole batch: the next start cuts them off.
+    /// Bytes above the synced point do not form a whole batch. The next start truncates these
+    /// bytes.
     #[error("torn write of {bytes} bytes above the synced position")]
-    TornTail {
-        /// How many bytes.
-        bytes: u64,
-    },
-    /// Bytes that only the journal has: the next start writes them into the file.
+    TornTail { bytes: u64 },
+    /// Some bytes are only in the journal. The next start writes these bytes to the segment file.
     #[error("{bytes} more bytes are in the journal, not yet in this file")]
-    Journalled {
-        /// How many.
-        bytes: u64,
-    },
-    /// Bytes above the sealed end: they were never acknowledged.
+    Journalled { bytes: u64 },
+    /// The file has bytes above the sealed end, which were never acknowledged.
     #[error("{bytes} trailing bytes after the sealed end")]
-    Beyond {
-        /// How many.
-        bytes: u64,
-    },
-    /// A segment that is not the last one has no index file: the next start makes it again if its
-    /// batches are whole.
+    Beyond { bytes: u64 },
+    /// A segment other than the last has no index file. The next start rebuilds the index file if
+    /// the batches are intact.
     #[error("no index file; the next start rebuilds it if the batches are intact")]
     NoIndex,
-    /// What an interrupted operation has left: the next start removes it.
+    /// A leftover of an interrupted operation, which the next start removes.
     #[error("left over from an interrupted operation")]
     Leftover,
-    /// A file that is none of the log's.
+    /// A file that does not belong to the log.
     #[error("unknown file")]
     UnknownFile,
-    /// It was there when the directory was listed and is not any more: the node is running.
+    /// The file was deleted after the directory was listed, because the node is running.
     #[error("deleted since the directory was listed")]
     Vanished,
-    /// A segment whose offsets another one has, too: replaced by compaction, or not known to the
-    /// metadata.
+    /// A segment's offsets overlap another segment's. The segment was replaced by compaction, or is
+    /// not known to the metadata.
     #[error("offsets overlap with segment {other}")]
-    Overlap {
-        /// The other one.
-        other: SegmentId,
-    },
+    Overlap { other: SegmentId },
     /// Offsets between two segments that no segment has.
     #[error("offset gap between segments {before} and {after}")]
     Hole {
-        /// The name of the file before them.
+        /// The name of the file before the gap.
         before: String,
-        /// The name of the file behind them.
+        /// The name of the file after the gap.
         after: String,
     },
 }
 
-/// What was looked at, and how much was found.
+/// The counts of checked items and of findings.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Directories of partitions.
+    /// The number of partition directories.
     pub partitions: u64,
-    /// Segment files.
+    /// The number of segment files.
     pub segments: u64,
-    /// Those of them that are sealed.
+    /// The number of sealed segments among `segments`.
     pub sealed: u64,
-    /// Good batches.
+    /// The number of valid batches.
     pub batches: u64,
-    /// Records in them, as their headers say.
+    /// The number of records in the valid batches, according to the headers.
     pub records: u64,
-    /// Bytes of good batches.
+    /// The total size of the valid batches.
     pub bytes: u64,
-    /// Findings of each severity.
+    /// The number of findings with [`Severity::Note`].
     pub notes: u64,
-    /// What could not be read.
+    /// The number of findings with [`Severity::Unreadable`].
     pub unreadable: u64,
-    /// What is damaged.
+    /// The number of findings with [`Severity::Damage`].
     pub damage: u64,
 }
 
 // === impl Problem ===
 
 impl Problem {
-    /// How bad it is.
+    /// Returns the problem's severity.
     pub fn severity(&self) -> Severity {
         match self {
             Self::Batch { .. }
@@ -277,7 +238,7 @@ impl Problem {
         }
     }
 
-    /// Why the file at `path` could not be opened or read.
+    /// Classifies the error from opening or reading the file at `path`.
     pub(super) fn unread(fs: &dyn Fs, path: &Path, error: &io::Error) -> Self {
         let reason = error.to_string();
         match error.kind() {
@@ -293,7 +254,7 @@ impl Problem {
     }
 }
 
-/// Whether a name is there without what it stands for: it was not removed since it was listed.
+/// Returns true if the name is still listed but has no target, as with a dangling link.
 fn leads_nowhere(fs: &dyn Fs, path: &Path) -> bool {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
         return false;
@@ -302,7 +263,8 @@ fn leads_nowhere(fs: &dyn Fs, path: &Path) -> bool {
         let entries = fs.read_dir(dir).unwrap_or_default();
         entries.iter().any(|entry| name == entry.name.as_str())
     };
-    // Twice: a node that runs may have made the file, and removed it, between the first two looks.
+    // Check twice, since a running node may have created and deleted the file between the first two
+    // lookups.
     (0..2).all(|_| is_listed() && fs.exists(path).is_ok_and(|is_there| !is_there))
 }
 
@@ -330,7 +292,7 @@ impl Finding {
         }
     }
 
-    /// What could not be opened or read.
+    /// Returns the finding for a file that could not be opened or read.
     pub(super) fn unread(fs: &dyn Fs, path: &Path, error: &io::Error) -> Self {
         Self::new(path, Problem::unread(fs, path, error))
     }

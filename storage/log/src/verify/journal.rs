@@ -1,8 +1,8 @@
-//! The journal: what its rings hold above the segments' files counts as stored, since the next start
-//! writes it there.
+//! Verifies the journal. Data that the rings hold beyond the segment files counts as stored, since
+//! the next start replays that data.
 //!
-//! A node that runs writes its rings while they are read: what does not fit together is read again,
-//! and is no damage if the ring has moved on meanwhile.
+//! A running node writes the rings during the check. So an inconsistent ring is read again, and is
+//! not corrupt if the ring has changed in between.
 
 use std::{
     collections::BTreeSet,
@@ -22,10 +22,10 @@ use crate::{
     recovery::checkpoint::{Points, SyncedPoint},
 };
 
-/// How often a ring that does not fit together is read.
+/// The number of times that an inconsistent ring is read.
 const TRIES: usize = 3;
 
-/// A segment's file, with what a start would write into it from the journal.
+/// A view of a segment file with the journal's data applied, as after a start.
 struct Overlay {
     file: Arc<dyn File>,
     pieces: Vec<Piece>,
@@ -35,7 +35,7 @@ struct Overlay {
 // === impl Checker ===
 
 impl Checker<'_> {
-    /// Reads all rings, and raises the synced points by what they say.
+    /// Reads all rings, and raises the synced points to the points in the rings.
     pub(super) fn journal(&mut self, dir: &Path, points: &mut Points) {
         let journal = paths::journal(dir);
         let entries = match self.fs.read_dir(&journal) {
@@ -55,7 +55,7 @@ impl Checker<'_> {
             match read_ring(self.fs, &path) {
                 Ok(found) => {
                     for (id, (point, base)) in found.points {
-                        // An idle journal goes on naming a segment that the node has left.
+                        // An idle journal keeps naming a segment that the node has left.
                         let left_at = points.get(&id).and_then(|known| known.left_at());
                         if left_at.is_none_or(|left_at| left_at < base) {
                             self.bases.insert(point.segment, base);
@@ -71,12 +71,12 @@ impl Checker<'_> {
         }
     }
 
-    /// Those that the checkpoint says were in use must be there.
+    /// Checks that each ring that the checkpoint lists as in use exists.
     pub(super) fn rings_in_use(&mut self, dir: &Path, rings: &BTreeSet<usize>) {
         for shard in rings {
             let path = paths::ring(dir, *shard);
             let is_there = || self.fs.exists(&path).unwrap_or(true);
-            // A start says that it needs it no more before it removes it.
+            // Reread the checkpoint, since a start unregisters a ring before deleting the ring.
             if !is_there()
                 && self
                     .checkpoint(&paths::checkpoint(dir))
@@ -88,7 +88,7 @@ impl Checker<'_> {
         }
     }
 
-    /// The file of a segment as the next start would make it.
+    /// Returns a view of a segment file as the next start's replay would leave the file.
     pub(super) fn with_journal(
         &mut self,
         (file, path): (Arc<dyn File>, &Path),
@@ -134,14 +134,14 @@ fn read_ring(fs: &dyn Fs, path: &Path) -> Result<Plan, Problem> {
         }
         before = Some(problem);
     }
-    // Each time something else: the node writes to it.
+    // Each read failed differently, so the node is writing to the ring.
     Ok(Plan::default())
 }
 
 // === impl Overlay ===
 
 impl Overlay {
-    /// Takes what fits: nothing is written behind a hole, as at a start.
+    /// Applies the pieces up to the first hole, as replay at a start does.
     fn new(file: Arc<dyn File>, pieces: Vec<Piece>, before: u64) -> io::Result<Self> {
         let mut len = before;
         let mut kept = Vec::with_capacity(pieces.len());
@@ -149,7 +149,7 @@ impl Overlay {
             if piece.entry.position > len {
                 break;
             }
-            // A payload that is damaged in the ring may be whole in the file.
+            // A payload that is corrupt in the ring may be intact in the file.
             if piece.is_good()? {
                 len = len.max(piece.end());
                 kept.push(piece);
@@ -178,7 +178,7 @@ impl File for Overlay {
                 count => filled += count,
             }
         }
-        // The later ones count where they overlap.
+        // Later pieces win where pieces overlap.
         for piece in &self.pieces {
             let (start, end) = (piece.entry.position, piece.end());
             let from = start.max(offset);

@@ -1,5 +1,4 @@
-//! Which files there are, as a listing of the directory tells it. On a node that runs they may be
-//! gone a moment later.
+//! Lists the files of a log. On a running node, a listed file may be gone a moment later.
 
 use std::{
     collections::BTreeMap,
@@ -13,10 +12,10 @@ use mainstem_record::{Offset, PartitionId, SegmentId};
 use super::{Finding, Problem};
 use crate::directory::paths::{self, UnknownName};
 
-/// The highest base offset that is looked at: far above what a log reaches, far below overflow.
+/// The highest base offset that is accepted: far above what a log reaches, and far below overflow.
 const BASE_MAX: i64 = i64::MAX / 2;
 
-/// What batches that are about to be removed are called.
+/// The extension of a segment file that is being deleted.
 const RETIRED: &str = "log.deleted";
 
 /// The directory of one partition.
@@ -26,7 +25,7 @@ pub(super) struct PartitionDir {
     pub(super) path: PathBuf,
 }
 
-/// What there is of one segment.
+/// The files that exist of one segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SegmentFiles {
     pub(super) id: SegmentId,
@@ -34,16 +33,16 @@ pub(super) struct SegmentFiles {
     pub(super) log: bool,
     pub(super) index: bool,
     pub(super) snapshot: bool,
-    /// Its batches are about to be removed.
+    /// True if the segment file was renamed for deletion.
     pub(super) retired: bool,
 }
 
-/// What a directory of a partition holds.
+/// The contents of a partition's directory.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    /// By base offset, then by name.
+    /// The segments, ordered by base offset and then by id.
     pub(super) segments: Vec<SegmentFiles>,
-    /// What interrupted operations have left, and what is none of the log's.
+    /// The findings for leftovers of interrupted operations and for foreign files.
     pub(super) others: Vec<Finding>,
 }
 
@@ -57,7 +56,7 @@ pub(super) fn log_dir(fs: &dyn Fs, dir: &Path) -> io::Result<PathBuf> {
     Ok(dir.to_owned())
 }
 
-/// All partitions that have a directory, and what else lies there.
+/// Lists all partition directories, and passes a finding for every other entry to `other`.
 pub(super) fn partitions(
     fs: &dyn Fs,
     dir: &Path,
@@ -90,7 +89,8 @@ pub(super) fn partitions(
     Ok(found)
 }
 
-/// What a directory is of, if it is one of the log's.
+/// Returns the parsed name of an entry, if the entry is one of the log's directories. Otherwise
+/// reports a finding.
 fn directory<T>(
     (entry, path): (&DirEntry, &Path),
     said: Result<T, UnknownName>,
@@ -104,7 +104,7 @@ fn directory<T>(
     None
 }
 
-/// What has a name that the log gives to nothing.
+/// Returns the finding for a name that the log does not use.
 pub(super) fn other(path: PathBuf, UnknownName { meant }: UnknownName) -> Finding {
     let problem = match meant {
         _ if is_leftover(&path) => Problem::Leftover,
@@ -114,7 +114,7 @@ pub(super) fn other(path: PathBuf, UnknownName { meant }: UnknownName) -> Findin
     Finding::new(path, problem)
 }
 
-/// What is in the directory of one partition.
+/// Lists the directory of one partition.
 pub(super) fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Listing> {
     let mut listing = Listing::default();
     let mut segments: BTreeMap<(Offset, SegmentId), SegmentFiles> = BTreeMap::new();
@@ -158,7 +158,7 @@ pub(super) fn list(fs: &dyn Fs, dir: &Path) -> io::Result<Listing> {
     Ok(listing)
 }
 
-/// Whether it is rubbish of an interrupted operation, by its name.
+/// Returns true if the name marks a leftover of an interrupted operation.
 fn is_leftover(path: &Path) -> bool {
     let extension = path.extension().and_then(|extension| extension.to_str());
     matches!(

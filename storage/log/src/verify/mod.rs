@@ -1,13 +1,13 @@
-//! Reading the files of a log without being its node: checking them ([`verify`]) and showing what
-//! they hold ([`dump`]).
+//! Reads a log's files from outside the node, to check the files ([`verify`]) or to show the
+//! contents ([`dump`]).
 //!
-//! Nothing is written, locked or changed, so the node may be running: files that grow, are sealed
-//! or vanish meanwhile are expected. Every byte is taken for hostile. What a killed node leaves is
-//! no damage: bytes above the synced point are a torn tail, which its next start cuts off.
+//! Nothing is written, locked or changed, so the node may be running: files may grow, be sealed or
+//! vanish meanwhile. Every byte is treated as untrusted. The state that a killed node leaves is not
+//! corruption: bytes above the synced point are a torn tail, which the next start truncates.
 //!
-//! What cannot be told from these files alone is which partitions and segments the metadata knows: a
-//! hole between two segments shows, and that a segment is missing which something says was synced,
-//! but not that the first segments of a partition are gone, or a whole partition.
+//! The files alone do not show which partitions and segments the metadata knows. The check detects
+//! a hole between two segments, and a missing segment that is recorded as synced. The check cannot
+//! detect the loss of a partition's first segments, or of a whole partition.
 //!
 //! Everything here blocks.
 
@@ -49,18 +49,17 @@ use crate::{
 struct Checker<'a> {
     fs: &'a dyn Fs,
     summary: Summary,
-    /// What the next start would write into segments.
+    /// The journal payloads that the next start would write into segments.
     pieces: BTreeMap<Target, Vec<Piece>>,
     /// The base offsets of the segments whose synced points the journals have.
     bases: BTreeMap<SegmentId, Offset>,
-    /// Synced segments without a file, each with its partition's directory.
+    /// The synced segments without a file, each with the partition's directory.
     missing: Vec<(PartitionId, PathBuf, SyncedPoint)>,
     on_finding: &'a mut dyn FnMut(&Finding),
 }
 
-/// Checks every file of the log in `dir`, which is the log's own directory or the data directory
-/// of its node, and tells `on_finding` what is wrong as it is found. It must not fail the caller:
-/// findings never end the check.
+/// Checks every file of the log in `dir`, which is the log's directory or the node's data
+/// directory. Each finding is passed to `on_finding` at once. Findings never end the check.
 ///
 /// # Errors
 /// [`LogError::NoLog`] if there is no log, [`LogError::Io`] if its directory cannot be listed.
@@ -116,7 +115,8 @@ impl<'a> Checker<'a> {
             };
             self.found(Finding::new(paths::format(dir), Problem::Format { reason }));
         }
-        // Before the segments: what it says must be in them, however much is appended meanwhile.
+        // Read the checkpoint before the segments, so that the segments must hold at least the
+        // recorded data, however much is appended meanwhile.
         let Saved {
             mut points, rings, ..
         } = self.checkpoint(&paths::checkpoint(dir));
@@ -132,15 +132,15 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    /// Reports the missing segments that are still said to be synced. A node that has deleted one since the
-    /// check began has said before that it left it.
+    /// Reports the missing segments that are still recorded as synced. A node that has deleted a
+    /// segment since the check began has first recorded leaving that segment.
     fn report_missing(&mut self, dir: &Path) {
         if self.missing.is_empty() {
             return;
         }
         let mut ignore = |_: &Finding| {};
         let mut again = Checker::new(self.fs, &mut ignore);
-        // A write that has failed, as on a full disk, does not keep the node from deleting.
+        // A failed checkpoint write, as on a full disk, does not keep the node from deleting.
         let file = paths::checkpoint(dir);
         let newer = file.with_added_extension(paths::TEMPORARY);
         let saved = match self.fs.read(&newer, checkpoint::FILE_BYTES_MAX) {
@@ -199,7 +199,7 @@ impl<'a> Checker<'a> {
                 torn: None,
             };
             if !files.log {
-                // What only a recovery point tells of is judged with the others.
+                // A segment with only a recovery point is judged later, with the chain.
                 if files.index {
                     let path = segment::log_path(&partition.path, files);
                     let problem = self.without_batches(&path, paths::INDEX);
@@ -223,11 +223,11 @@ impl<'a> Checker<'a> {
         self.chain(partition, segments, (links, synced));
     }
 
-    /// What it means that the batches at `path` were not there when the file with this extension, which
-    /// tells of them, was.
+    /// Classifies a missing segment file at `path`, whose sibling with extension `told_by` was
+    /// listed.
     ///
-    /// A segment that is removed, made or copied has a third file beside these two for as long as one of
-    /// them is there alone. So these looks, in this order, find the loss of a file and nothing else.
+    /// While a segment is being deleted, created or copied, a third file exists whenever only one
+    /// of these two does. So these checks, in this order, report only the real loss of a file.
     fn without_batches(&self, path: &Path, told_by: &str) -> Problem {
         let is_there = |path: &Path| self.fs.exists(path).unwrap_or(false);
         if is_on_its_way(self.fs, path).unwrap_or(false) {

@@ -1,4 +1,4 @@
-//! Checking one segment: its batches, its digest, its index file.
+//! Checks the batches, the digest and the index file of one segment.
 
 use std::{
     io,
@@ -28,21 +28,22 @@ use crate::{
     select::dictionary::{Directory, StoredRun},
 };
 
-/// What the rest of the partition needs to know of a segment.
+/// The facts about a checked segment that the chain check needs.
 pub(super) struct Checked {
-    /// The offset after its last record.
+    /// The offset after the last record.
     pub(super) end: Offset,
     pub(super) is_sealed: bool,
     pub(super) is_compacted: bool,
-    /// Where its batches stop, if only they tell where it ends and there are bytes behind that.
+    /// The trailing bytes after the last valid batch, in a segment without an index file.
     pub(super) torn: Option<Torn>,
 }
 
-/// Bytes above the synced point that are no whole batch: a torn tail if no segment follows.
+/// Bytes above the synced point that do not form a whole batch. These are a torn tail if no segment
+/// follows.
 pub(super) struct Torn {
     pub(super) position: u64,
     pub(super) bytes: u64,
-    /// Why the first of them are no batch.
+    /// The reason why the first of these bytes are not a batch.
     pub(super) reason: String,
 }
 
@@ -67,7 +68,7 @@ pub(super) fn index_file(fs: &dyn Fs, path: &Path) -> Result<Contents, Problem> 
 // === impl Checker ===
 
 impl Checker<'_> {
-    /// Checks a segment with a file of batches; `None` if it could not be looked at.
+    /// Checks a segment that has a `.log` file. Returns `None` if the file could not be read.
     pub(super) fn segment(
         &mut self,
         partition: &PartitionDir,
@@ -84,7 +85,8 @@ impl Checker<'_> {
         };
         self.summary.segments += 1;
         let index_path = path.with_extension(paths::INDEX);
-        // A segment that is sealed while we look has its index file before the next one is there.
+        // A segment that is sealed during the check gets an index file before the next segment
+        // exists.
         let sealed = files.index || self.fs.exists(&index_path).unwrap_or(false);
         let checked = if sealed {
             self.summary.sealed += 1;
@@ -141,7 +143,7 @@ impl Checker<'_> {
         None
     }
 
-    /// The dictionary must be whole, and speak of batches that the segment can have.
+    /// Checks that the dictionary is intact, and lists only positions inside the segment.
     fn dictionary(&mut self, path: &Path, contents: &Contents) {
         if contents.header.labelled == Labelled::Seekable {
             return self.seekable_dictionary(path, contents);
@@ -178,7 +180,7 @@ impl Checker<'_> {
         self.found(Finding::new(path, problem));
     }
 
-    /// Every block must be whole, and every run must lie in the segment.
+    /// Checks that every block is intact, and that every run lies in the segment.
     fn seekable_dictionary(&mut self, path: &Path, contents: &Contents) {
         let file = self.fs.open(path, OpenMode::Read);
         let read = file.and_then(|file| index_file::read_dictionary(&*file, 0..u64::MAX));
@@ -196,7 +198,7 @@ impl Checker<'_> {
         self.found(Finding::new(path, Problem::IndexFile { reason }));
     }
 
-    /// A sealed segment: everything must be as its index file says.
+    /// Checks a sealed segment against the index file.
     fn sealed(&mut self, path: &Path, file: &dyn File, contents: &Contents) -> io::Result<Checked> {
         let header = &contents.header;
         let len = file.len()?;
@@ -225,7 +227,7 @@ impl Checker<'_> {
             let finding = Finding::new(path, Problem::Batch { reason }).at(*position);
             self.found(finding.of(batch.base_offset, batch.next_offset()));
         }
-        // The rest is as it was.
+        // The remaining checks use the restored bytes.
         let file = corrupted.as_ref().map_or(file, |(_, _, restored)| restored);
         let expected = Expected {
             base: header.base,
@@ -301,7 +303,7 @@ impl Checker<'_> {
         self.found(Finding::new(path, problem).at(position));
     }
 
-    /// What only all batches that an index file is about can tell.
+    /// Runs the comparisons that need all batches that the index file covers.
     fn at_the_end(&mut self, index_path: &Path, contents: &Contents, compare: &Compare<'_>) {
         let header = &contents.header;
         if compare.entries.len() != compare.next_entry {
@@ -321,7 +323,7 @@ impl Checker<'_> {
         let mut producers: Vec<_> = compare.producers.iter().collect();
         producers.sort_unstable_by_key(|(id, _)| **id);
         for (id, (found, expected)) in producers {
-            // Compaction removes batches, and remembers their producers.
+            // Compaction removes batches, but keeps the producers' state.
             let agrees = match header.compacted_from {
                 Some(_) => found >= expected,
                 None => found == expected,
@@ -337,15 +339,15 @@ impl Checker<'_> {
         }
     }
 
-    /// The parity in an index file, if it has one.
+    /// Returns the parity in an index file, if present.
     fn parity(&self, index_path: &Path) -> Option<Vec<u8>> {
-        // What cannot be read has been told before.
+        // A read error has been reported already.
         let index = self.fs.read(index_path, INDEX_FILE_BYTES_MAX).ok()?;
         Some(index_file::parity(&index).ok()??.to_vec())
     }
 
-    /// Chunk by chunk; one is named only if no batch in it has shown the damage. The parity, if all are
-    /// good.
+    /// Verifies the digest of each chunk. A chunk is reported only if no batch in the chunk was
+    /// reported. Returns the computed parity if all chunks match.
     fn digest(
         &mut self,
         path: &Path,
@@ -363,7 +365,7 @@ impl Checker<'_> {
                 continue;
             }
             is_whole = false;
-            // A batch may begin before the chunk and be damaged in it.
+            // A batch may begin before the chunk and be corrupt inside the chunk.
             let told = damaged.iter().any(|position| {
                 let batch_end = contents.index.next_after(*position).unwrap_or(header.bytes);
                 *position < end && batch_end.max(position + 1) > start
@@ -376,7 +378,7 @@ impl Checker<'_> {
         Ok(is_whole.then(|| parity.into_bytes()))
     }
 
-    /// A segment of which only the batches themselves tell where it ends.
+    /// Checks a segment without an index file, whose end only the batches show.
     fn unindexed(
         &mut self,
         path: &Path,
@@ -438,7 +440,7 @@ impl Checker<'_> {
         }
     }
 
-    /// The snapshot of an active segment: it must be right for as much as it is about.
+    /// Checks the recovery point of an active segment against the batches that the point covers.
     fn snapshot(&mut self, path: &Path, file: &dyn File, files: &SegmentFiles) {
         let Some(contents) = self.index(path, files) else {
             return;
@@ -461,7 +463,7 @@ impl Checker<'_> {
             entries: contents.index.entries(),
         };
         let mut walk = Walk::new(file, expected);
-        // Batches are counted, and damage in them is named, by the walk of the whole segment.
+        // The walk of the whole segment counts the batches and reports corrupt batches.
         loop {
             match walk.step() {
                 Ok(Step::Batch { header, position }) => {
@@ -485,7 +487,7 @@ impl Checker<'_> {
                     self.at_the_end(path, &contents, &compare);
                     return;
                 }
-                // The bytes go on, so it is the snapshot that ends in the wrong place.
+                // The segment file continues, so the recovery point ends in the wrong place.
                 Ok(Step::Bad {
                     position,
                     reason: Bad::Short,
@@ -507,8 +509,8 @@ impl Checker<'_> {
     }
 }
 
-/// The offsets of the damaged batches of a sealed segment that lie in these bytes, from the first
-/// to after the last; `None` if no batch there shows damage.
+/// Returns the offset range of a sealed segment's corrupt batches in the range `bytes`, from the
+/// first offset to the one after the last. Returns `None` if no batch there shows corruption.
 pub(crate) fn damaged_batches(
     file: &dyn File,
     contents: &Contents,
@@ -526,7 +528,7 @@ pub(crate) fn damaged_batches(
     let mut damaged: Option<(Offset, Offset)> = None;
     while walk.place().0 < bytes.end {
         match walk.step().ok()? {
-            // A batch may begin before these bytes and be damaged in them.
+            // A batch may begin before the range and be corrupt inside the range.
             Step::Bad { base, end, .. } => {
                 let first = damaged.map_or(base, |(first, _)| first);
                 let end_of_damage = end.unwrap_or(header.end);

@@ -1,4 +1,4 @@
-//! Comparing the transactions in an index file with the batches of its segment.
+//! Compares the transactions in an index file with the segment's batches.
 
 use std::{collections::BTreeSet, io};
 
@@ -10,18 +10,19 @@ use crate::{
     segment::index_file::Contents,
 };
 
-/// The transactions in the batches that have gone by.
+/// The transactions in the batches seen so far.
 #[derive(Default)]
 pub(super) struct Transactions {
     open: OpenTransactions,
     /// Producers that have had a marker in the segment.
     marked: BTreeSet<ProducerId>,
-    /// The aborted ones, and whether each may have begun in an earlier segment.
+    /// The aborted transactions, each with a flag that is true if the transaction may have begun in
+    /// an earlier segment.
     aborted: Vec<(AbortedTransaction, bool)>,
 }
 
 impl Transactions {
-    /// Takes the good batch that `walk` has just given.
+    /// Observes the valid batch that `walk` has just returned.
     pub(super) fn batch(
         &mut self,
         walk: &mut Walk<'_>,
@@ -35,15 +36,18 @@ impl Transactions {
         let change = self.open.observe(header, marker);
         let may_span = marker.is_some() && self.marked.insert(header.producer_id);
         let aborted = change.aborted(header.producer_id);
-        self.aborted.extend(aborted.map(|it| (it, may_span)));
+        self.aborted
+            .extend(aborted.map(|transaction| (transaction, may_span)));
         Ok(())
     }
 
-    /// What the file says that the batches contradict, once all have gone by.
+    /// Returns the first contradiction between the index file and the batches. Call this after the
+    /// last batch.
     pub(super) fn mismatch(&self, contents: &Contents) -> Option<String> {
         let mut listed = contents.index.aborted.as_slice().iter().peekable();
         for (aborted, may_span) in &self.aborted {
-            // One that spans segments is in the producer state, until the log start passes it.
+            // A transaction that spans segments is in the producer state instead, until the log
+            // start passes the marker.
             if listed.next_if_eq(&aborted).is_none() && !may_span {
                 let offset = aborted.last_offset;
                 return Some(format!(

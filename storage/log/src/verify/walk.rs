@@ -1,4 +1,4 @@
-//! Walking the batches of a file that may be damaged, and going on behind the damage.
+//! Walks the batches of a file that may be corrupt, and resumes after the corruption.
 
 use std::io;
 
@@ -10,39 +10,41 @@ use crate::segment::{
     scan::{Bad, BatchReader, BatchRule, WINDOW_BYTES},
 };
 
-/// What a walk expects.
+/// The expected layout of the file that is walked.
 pub(super) struct Expected<'a> {
     pub(super) base: Offset,
-    /// Which batches belong here; if it is not known, those with the epoch of the first one.
+    /// The rule for the batches. With `None`, all batches must have the first batch's epoch.
     pub(super) rule: Option<BatchRule>,
-    /// Where the batches end, in bytes.
+    /// The byte position at which the batches end.
     pub(super) limit: u64,
-    /// Where batches must begin, in order: what is behind damage is found by it.
+    /// The index entries, in order. The walk resumes at the next entry after corruption.
     pub(super) entries: &'a [Entry],
 }
 
-/// Walks a file.
+/// A cursor over the batches of a file.
 pub(super) struct Walk<'a> {
     expected: Expected<'a>,
     reader: BatchReader<'a>,
     position: u64,
     next: Offset,
-    /// The first of the entries that lie behind the position.
+    /// The index of the first entry after `position`.
     entry: usize,
 }
 
 /// One step of a walk.
 pub(super) enum Step {
-    /// A good batch; its bytes are [`Walk::bytes`].
-    Batch { header: BatchHeader, position: u64 },
-    /// A bad one, and where the walk goes on: at `end`, `None` if nowhere.
+    /// A valid batch, whose contents [`Walk::bytes`] returns.
+    Batch {
+        header: BatchHeader,
+        position: u64,
+    },
+    /// A corrupt batch. The walk resumes at offset `end`, or cannot resume if `end` is `None`.
     Bad {
         position: u64,
         base: Offset,
         end: Option<Offset>,
         reason: Bad,
     },
-    /// There is nothing more.
     End,
 }
 
@@ -71,7 +73,7 @@ impl<'a> Walk<'a> {
         walk
     }
 
-    /// Where the next batch is looked for, and its offset.
+    /// Returns the position and the expected offset of the next batch.
     pub(super) fn place(&self) -> (u64, Offset) {
         (self.position, self.next)
     }
@@ -118,11 +120,11 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// The bytes of a batch that a step has given.
+    /// Returns the bytes of a batch that a step has returned.
     pub(super) fn bytes(&mut self, position: u64, header: &BatchHeader) -> io::Result<&[u8]> {
         match self.reader.batch(position, header)? {
             Ok(bytes) => Ok(bytes),
-            // It was good a moment ago.
+            // The batch was valid when the step read the same bytes.
             Err(_) => Err(io::ErrorKind::InvalidData.into()),
         }
     }
@@ -139,7 +141,7 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Whether a header fits the place where it lies.
+    /// Fails unless the header fits the current position.
     fn belongs(&self, header: &BatchHeader) -> Result<(), Bad> {
         let rule = self.expected.rule;
         rule.unwrap_or(BatchRule::new(header.leader_epoch, None))
@@ -156,12 +158,12 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    /// Where to go on after a bad batch: behind it if its own length leads to a batch that
-    /// follows, else at the next index entry.
+    /// Returns the position and offset at which to resume after a corrupt batch: directly after the
+    /// batch if the length leads to a consecutive batch, or else at the next index entry.
     fn resume(&mut self, header: Option<&BatchHeader>) -> io::Result<Option<(u64, Offset)>> {
         if let Some(header) = header {
             let at = self.position + header.size_bytes() as u64;
-            // The delta may be what is damaged.
+            // The last offset delta may be the corrupt field.
             let next = header
                 .base_offset
                 .plus(i64::from(header.last_offset_delta.max(0)) + 1);

@@ -1,4 +1,5 @@
-//! Decides which sealed segments get a dictionary, and stores it in their index files.
+//! Decides which sealed segments get a label dictionary, and stores each dictionary in the
+//! segment's index file.
 
 use std::{
     io,
@@ -22,12 +23,14 @@ use crate::{
     },
 };
 
-/// A byte of a rewritten segment counts as so many, because reading a repacked one means unpacking it.
+/// The factor by which a rewritten segment's size is weighted, because reading a repacked segment
+/// requires decompression.
 const REWRITTEN_WEIGHT: u64 = 16;
 
 impl Log {
-    /// Builds the dictionaries of all sealed segments that are to have one, and have none of the newest
-    /// allowed format. Returns how many were built. The log does so by itself after [`Log::set_labels`].
+    /// Builds a dictionary for each sealed segment that should have one and has none in the newest
+    /// allowed format. Returns the number built. The log does this by itself after
+    /// [`Log::set_labels`].
     pub async fn make_dictionaries(&self) -> usize {
         let Some(labels) = self.selector().labels() else {
             return 0;
@@ -63,8 +66,9 @@ impl Log {
         made
     }
 
-    /// Builds the dictionary of sealed segment `id` at once, if it is to have one and has none. It is not
-    /// paced, so that an export keeps up with any producer. After a failure the segment has none.
+    /// Builds the dictionary of sealed segment `id` at once, if the segment needs one. The work is
+    /// not paced, so that an export keeps up with any producer. After a failure the segment has no
+    /// dictionary.
     pub async fn settle_dictionary(&self, partition: &Partition, id: SegmentId) {
         if let Some(labels) = self.selector().labels()
             && let Some(segment) = partition.shared().segment(id)
@@ -94,8 +98,8 @@ fn lacks_dictionary(segment: &Segment, tools: &Tools, allows_seekable: bool) -> 
     is_missing && is_here && state.bytes * weight >= tools.options.dictionary_segment_bytes_min
 }
 
-/// Returns whether a dictionary was built. A failure is logged and tried again later: it costs reads, and
-/// no records.
+/// Builds a segment's dictionary, and returns true on success. A failure is logged and retried
+/// later: a missing dictionary costs extra reads, but loses no records.
 async fn make(
     partition: &Partition,
     segment: Arc<Segment>,
@@ -151,7 +155,7 @@ fn failed(error: &io::Error, segment: &Segment) -> bool {
     false
 }
 
-/// Replaces the index file by one with the outcome. Returns whether the segment has a dictionary now.
+/// Rewrites the index file with the result of labelling. Returns true if a dictionary was stored.
 async fn store(
     partition: &Partition,
     segment: &Arc<Segment>,
@@ -182,7 +186,7 @@ async fn store(
     }
 }
 
-/// Whether the index file is missing, corrupt or too large, so that a retry would fail too.
+/// Returns true if the index file is missing, corrupt or too large, so that a retry would fail too.
 fn is_unusable(error: &io::Error) -> bool {
     let is_corrupt = error
         .get_ref()

@@ -1,4 +1,4 @@
-//! The scan of a sealed segment that builds its dictionary, in slices that block.
+//! Scans a sealed segment in blocking slices to build the segment's dictionary.
 
 use std::{io, sync::Arc};
 
@@ -15,11 +15,12 @@ use crate::{
     select::{builder::RunBuilder, dictionary::DictionaryWriter},
 };
 
-/// A slice ends after so many bytes of the file, or so many after decompression.
+/// A slice ends after this many file bytes, or after `SLICE_DECODED_BYTES` decompressed bytes.
 const SLICE_BYTES: u64 = 4 << 20;
 const SLICE_DECODED_BYTES: usize = 16 << 20;
 
-/// Bytes of one read. They are cleared, copied, checked and decoded while they are in the processor's cache.
+/// The size of one read: small enough to be cleared, copied, checked and decoded within the CPU
+/// cache.
 const WINDOW_BYTES: usize = 128 << 10;
 
 /// The owner's labels for one of the dictionary formats.
@@ -55,9 +56,9 @@ struct Runs {
 /// The result of one slice.
 pub(super) enum Progress {
     More(Box<Labelling>),
-    /// The new state of the segment, and its dictionary if it has one.
+    /// The segment's new labelling state, and the encoded dictionary if there is one.
     Done(Labelled, Option<Vec<u8>>),
-    /// A batch is corrupt. Its readers will meet it.
+    /// A batch is corrupt. Readers of the batch will detect that too.
     Corrupt,
 }
 
@@ -101,7 +102,7 @@ impl Labelling {
     /// Labels the next batches. Blocks.
     pub(super) fn slice(self: Box<Self>) -> io::Result<Progress> {
         match self.try_slice() {
-            // A chunk of a compacted segment has another digest.
+            // A chunk of a compacted segment does not match its digest.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(Progress::Corrupt),
             progress => progress,
         }
@@ -110,8 +111,8 @@ impl Labelling {
     fn try_slice(mut self: Box<Self>) -> io::Result<Progress> {
         let segment = self.segment.clone();
         let limit = segment.state.read().bytes;
-        // Postings are offsets, which the checksum of a batch does not cover. In a compacted segment
-        // only the digests of its chunks vouch for them.
+        // Postings are offsets, which a batch's checksum does not cover. In a compacted segment,
+        // only the chunk digests protect the offsets.
         let (file, window_bytes) = match (&self.output, segment.rule.compacted_from) {
             (Output::Seekable(_), Some(_)) => {
                 let located = segment.locate_offset(&self.tools.files, segment.base)?;
@@ -166,7 +167,8 @@ impl Labelling {
 // === impl Output ===
 
 impl Output {
-    /// A seekable dictionary may cover only the start of its segment, and one of the first format may not.
+    /// Finishes the dictionary. A seekable dictionary may cover only the start of the segment,
+    /// while a dictionary of the first format must be complete.
     fn finish(self, is_complete: bool) -> Progress {
         match self {
             Self::First(_, builder) => match is_complete.then(|| builder.finish()).flatten() {
@@ -181,7 +183,8 @@ impl Output {
     }
 }
 
-/// Adds a batch to a dictionary of the first format. `None` if there can be no such dictionary.
+/// Adds a batch to a dictionary of the first format. Returns `None` if the segment cannot have such
+/// a dictionary.
 fn add_first(
     labeller: &mut dyn Labeller,
     builder: &mut LabelsBuilder,
@@ -196,7 +199,7 @@ fn add_first(
     }
     let position = u32::try_from(position).ok()?;
     let Ok(records) = records(batch, decompressed_bytes_max) else {
-        // Readers get the batch as it is, and count it as unreadable.
+        // Readers get the batch unchanged, and count the batch as unreadable.
         return builder.add(position, None).ok();
     };
     let mut label = Vec::new();
@@ -212,7 +215,7 @@ fn add_first(
 // === impl Runs ===
 
 impl Runs {
-    /// Adds a batch, in as many runs as it takes. Returns the bytes that were decoded.
+    /// Adds a batch, starting new runs as needed. Returns the number of bytes decoded.
     fn add(&mut self, header: &BatchHeader, batch: &[u8]) -> usize {
         let mut decoded_bytes = 0;
         loop {

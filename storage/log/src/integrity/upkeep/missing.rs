@@ -1,5 +1,5 @@
-//! The look for files that somebody has removed under the running node: it would go on writing to
-//! and reading from what is open, and only the next start would tell.
+//! Detects segment files that were deleted while the node runs. Without this check, the node would
+//! keep using the open files, and only the next start would notice the loss.
 
 use std::sync::Arc;
 
@@ -9,8 +9,8 @@ use crate::{
 };
 
 impl Log {
-    /// Looks whether the files of all segments are there, and returns how many are newly found to be
-    /// gone: each is logged, counted and told as [`LogEvent::SegmentDamaged`].
+    /// Checks that the files of all segments exist, and returns the number newly found missing.
+    /// Each is logged, counted and reported as [`LogEvent::SegmentDamaged`].
     pub(super) async fn look_for_files(&self) -> usize {
         let mut partitions = self.partitions();
         partitions.sort_unstable_by_key(Partition::id);
@@ -35,10 +35,12 @@ impl Log {
         found
     }
 
-    /// Tells of a segment without its file, unless that is known or as it should be.
+    /// Reports a segment whose file is missing, and returns true, unless the loss is known or
+    /// expected.
     fn note_missing(&self, partition: &Partition, segment: &Arc<Segment>) -> bool {
         let (id, tools) = (partition.id(), self.tools());
-        // Dropped, replaced or removed with its partition while it was looked for.
+        // The segment may have been dropped, replaced or removed with the partition during the
+        // check.
         if segment.is_dropped() || !partition.shared().has_segment(segment.id) {
             return false;
         }

@@ -1,11 +1,10 @@
-//! Work on sealed segments that nobody waits for: parity is added with which damage is mended
-//! ([`repair`]), dictionaries of labels are made ([`dictionary`]), files that somebody has removed are
-//! noticed ([`missing`]), and what lies on the disk is read again and compared with its digests
-//! ([`scrub`]).
+//! Background work on sealed segments: creating parity and repairing corruption ([`repair`]),
+//! building label dictionaries ([`dictionary`]), detecting deleted files ([`missing`]), and
+//! rereading stored data to compare it with the digests ([`scrub`]).
 //!
-//! One task per log does it all, a slice at a time on the blocking pool, with pauses that keep it
-//! below its rate. Nobody waits for a lock while it reads, and it takes files as they come: a segment that is
-//! dropped meanwhile is passed over.
+//! One task per log does all of this in slices on the blocking pool, with pauses that limit the
+//! rate. The task blocks nobody on a lock while reading, and skips a segment that is dropped in the
+//! meantime.
 
 mod dictionary;
 mod labelling;
@@ -24,30 +23,30 @@ pub(crate) use scrub::{MAGIC as SCRUB_MAGIC, VERSION as SCRUB_VERSION};
 
 use crate::log::{Log, WeakLog};
 
-/// How often segments without parity or dictionary are looked for.
+/// The interval between searches for segments without parity or dictionary.
 const SEALED_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often it is asked whether to look for damage.
+/// The interval between checks whether a scrub or a search for missing files is due.
 const DAMAGE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often the caches of selecting reads drop their idle entries.
+/// The interval at which the caches of selecting reads drop idle entries.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How often it is looked for files that are gone.
+/// The interval between searches for missing files.
 const MISSING_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// The bytes of segments that are read per second to make parity, and again to make dictionaries. Most
-/// were written moments ago, so it is processor time that this bounds.
+/// The read rate for creating parity, and separately for building dictionaries. Most of the bytes
+/// were written moments ago, so this mainly limits CPU time.
 const SEALED_BYTES_PER_SECOND: u64 = 64 << 20;
 
-/// How long work on `bytes` has to take at this rate.
+/// Returns the time that `bytes` take at the rate `per_second`.
 fn pause(bytes: u64, per_second: u64) -> Duration {
     Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / per_second.max(1))
 }
 
-/// The background task of a log, until the log is closed or gone.
+/// Runs the log's background work until the log is closed or dropped.
 pub(crate) async fn run(env: Env, log: WeakLog) {
-    // A pass of the scrub may take days: new segments do not wait for it.
+    // A scrub pass may take days, so the work on new segments runs concurrently.
     tokio::join!(
         add_what_is_missing(&env, &log),
         look_for_damage(&env, &log),

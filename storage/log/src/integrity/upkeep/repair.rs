@@ -1,4 +1,4 @@
-//! Making the parity of sealed segments, and repairing corruption with it.
+//! Creates the parity of sealed segments, and repairs corruption from the parity.
 
 use std::{
     io::{self, IoSlice},
@@ -24,14 +24,14 @@ use crate::{
     },
 };
 
-/// Chunks that are read before the task pauses.
+/// The number of chunks that are read between pauses.
 const SLICE_CHUNKS: u64 = 4;
 
-/// How often blocks of a partition are mended in one life: a disk that needs more of it does not keep
-/// what is written.
+/// The most block repairs of one partition in one incarnation. A disk that needs more does not
+/// retain what is written.
 const REPAIRS_MAX: u32 = 100;
 
-/// The file of a sealed segment, and what it must be.
+/// The file of a sealed segment, with the size, chunk digests and parity from the index file.
 struct Source {
     file: Arc<dyn File>,
     bytes: u64,
@@ -39,18 +39,19 @@ struct Source {
     parity: Option<Vec<u8>>,
 }
 
-/// A parity that is being made.
+/// The running computation of a segment's parity.
 struct Making {
     segment: Arc<Segment>,
     source: Source,
     parity: Parity,
-    /// The chunk that follows.
+    /// The number of the next chunk to read.
     next: u64,
 }
 
 impl Log {
-    /// Gives parity to all sealed segments that are to have it ([`crate::Partition::keep_parity`]) and
-    /// have none; returns how many got it. The log does so by itself.
+    /// Creates parity for each sealed segment that should have parity
+    /// ([`crate::Partition::keep_parity`]) and has none. Returns the number of such segments. The
+    /// log also does this by itself.
     pub async fn make_parities(&self) -> usize {
         let tools = self.tools();
         let mut made = 0;
@@ -72,7 +73,7 @@ impl Log {
                     return made;
                 }
                 let mut made_it = make(tools, &segment).await;
-                // Without a good index file there is nothing to add to.
+                // The parity is stored in the index file, so that file must be valid.
                 let lacks_index =
                     made_it.is_err() || segment.redundancy() == Redundancy::Unrepairable;
                 if lacks_index && partition.rebuild_index(&segment).await {
@@ -95,7 +96,8 @@ impl Log {
     }
 }
 
-/// Whether it was made: it may be there already, or the segment be damaged before.
+/// Creates a segment's parity. Returns false if the parity exists or the segment is already
+/// corrupt.
 async fn make(tools: &Tools, segment: &Arc<Segment>) -> io::Result<bool> {
     let (fs, of) = (tools.env.fs.clone(), segment.clone());
     let Some(mut making) = blocking(tools, move || Making::open(&*fs, of)).await? else {
@@ -125,8 +127,8 @@ async fn blocking<T: Send + 'static>(
     done.unwrap_or_else(|| Err(io::ErrorKind::Interrupted.into()))
 }
 
-/// Whether it is worth while to read a sealed segment again that was damaged: with its parity, one
-/// damaged block is written as it was. `repairs` is [`Shared::repairs`] before the failed read.
+/// Tries to restore one corrupt block of a sealed segment from parity. Returns true if the failed
+/// read is worth retrying. `repairs` is [`Shared::repairs`] from before that read.
 pub(crate) async fn repair_segment(
     tools: &Tools,
     shared: &Shared,
@@ -152,8 +154,8 @@ pub(crate) async fn repair_segment(
             tools.damages.clear(shared.id, segment);
             true
         }
-        // An error that has passed, if it happens once. What is damaged all the same was so when its digest
-        // was made.
+        // The first occurrence counts as a transient error. If the read fails again, the data was
+        // already corrupt when the digest was computed.
         Ok(RepairOutcome::Needless) if segment.redundancy() != Redundancy::Suspect => {
             shared.note_repair();
             segment.set_redundancy(Redundancy::Suspect);
@@ -177,17 +179,18 @@ pub(crate) async fn repair_segment(
 /// The result of a repair.
 enum RepairOutcome {
     Done,
-    /// All is as it was written.
+    /// The file matches its digests.
     Needless,
-    /// Too much is damaged.
+    /// More is corrupt than the parity can restore.
     Impossible,
-    /// There is no parity, yet.
+    /// The segment has no parity yet.
     NoParity,
 }
 
 fn repair_file(fs: &dyn Fs, segment: &Segment) -> io::Result<RepairOutcome> {
     let opened = {
-        // Index file and batches of one segment, not of one that comes in its place.
+        // The lock ensures that the index file and the batches belong to this segment, and not to a
+        // replacement.
         let _names = segment.names.lock();
         match segment.is_dropped() {
             true => None,
@@ -221,7 +224,7 @@ fn repair_file(fs: &dyn Fs, segment: &Segment) -> io::Result<RepairOutcome> {
 // === impl Source ===
 
 impl Source {
-    /// `None` if the index file is of another segment, or damaged.
+    /// Returns `None` if the index file is corrupt or belongs to another segment.
     fn open(fs: &dyn Fs, segment: &Segment, mode: OpenMode) -> io::Result<Option<Self>> {
         let path = segment.path.with_extension(paths::INDEX);
         let index = fs.read(&path, INDEX_FILE_BYTES_MAX)?;
@@ -235,7 +238,7 @@ impl Source {
             return Ok(None);
         };
         let file = match mode {
-            // What is to be restored may be what cannot be read.
+            // The block to restore may lie in an unreadable sector.
             OpenMode::ReadWrite => bad_sectors::open(fs, &segment.partition, &segment.path, mode)?,
             _ => fs.open(&segment.path, mode)?,
         };
@@ -251,7 +254,7 @@ impl Source {
 // === impl Making ===
 
 impl Making {
-    /// `None` if there is nothing to do: it is there, or cannot be.
+    /// Returns `None` if the parity exists already or cannot be created.
     fn open(fs: &dyn Fs, segment: Arc<Segment>) -> io::Result<Option<Self>> {
         let Some(source) = Source::open(fs, &segment, OpenMode::Read)? else {
             segment.set_redundancy(Redundancy::Unrepairable);
@@ -269,7 +272,8 @@ impl Making {
         }))
     }
 
-    /// Takes in a few chunks; `None` if one is not what was written: the readers will meet it.
+    /// Adds a few chunks to the parity. Returns `None` if a chunk is corrupt, which is left to
+    /// readers to report.
     fn slice(mut self) -> io::Result<Option<Self>> {
         let Source {
             file,
@@ -291,7 +295,7 @@ impl Making {
         Ok(Some(self))
     }
 
-    /// Replaces the index file by one with the parity.
+    /// Rewrites the index file with the parity.
     fn store(self, fs: &dyn Fs) -> io::Result<()> {
         let parity = self.parity.into_bytes();
         self.segment

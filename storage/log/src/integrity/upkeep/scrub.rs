@@ -1,12 +1,12 @@
-//! The scrub: sealed segments are read again and compared with the digests of their chunks, so that
-//! what a disk has spoilt is known before somebody needs it.
+//! The scrub rereads sealed segments and compares each chunk with its digest, so that bit rot is
+//! found before a reader needs the data.
 //!
 //! ```text
 //! "MSSB"  version u32  last pass i64  topic 16  index i32  base i64  crc32c u32
 //! ```
-//! The file `scrub` holds when the last whole pass ended, in milliseconds since the Unix epoch, and
-//! after which segment an interrupted one goes on: its partition and its base. Partitions are gone
-//! through in the order of their ids. Without the file, or with a damaged one, a pass begins anew.
+//! The file `scrub` records when the last complete pass ended, in milliseconds since the Unix
+//! epoch, and the partition and base offset of the segment after which an interrupted pass resumes.
+//! Partitions are visited in id order. If the file is missing or corrupt, a new pass begins.
 
 use std::{io, ops::Range, path::PathBuf, sync::Arc};
 
@@ -39,15 +39,15 @@ pub(crate) const VERSION: u32 = 1;
 /// The largest state file that is read.
 const FILE_BYTES_MAX: usize = 4096;
 
-/// After how many bytes the state is written.
+/// The number of scrubbed bytes after which the progress is saved.
 const SAVE_BYTES: u64 = 1 << 30;
 
-/// Where a scrub is.
+/// The progress of the scrub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Place {
-    /// When the last whole pass ended; 0 if none has.
+    /// The time at which the last complete pass ended, or 0 if none has.
     passed_wall_ms: i64,
-    /// The last segment of the pass that was looked at.
+    /// The last segment that the current pass has checked. `None` between passes.
     after: Option<(PartitionId, Offset)>,
 }
 
@@ -69,14 +69,14 @@ struct Check {
 // === impl ScrubState ===
 
 impl ScrubState {
-    /// Reads the state; what cannot be read begins anew. Blocks.
+    /// Loads the saved progress, or starts from scratch if the file is unreadable. Blocks.
     pub(crate) fn load(fs: &dyn Fs, path: PathBuf) -> Self {
         let bytes = fs.read(&path, FILE_BYTES_MAX).unwrap_or_default();
         let place = Mutex::new(decode(&bytes).unwrap_or_default());
         Self { path, place }
     }
 
-    /// Whether a segment was looked at already in this pass.
+    /// Returns true if the current pass has already checked the segment.
     fn is_behind(&self, id: PartitionId, base: Offset) -> bool {
         let after = self.place.lock().after;
         after.is_some_and(|after| (id, base) <= after)
@@ -130,21 +130,22 @@ fn decode(file: &[u8]) -> Option<Place> {
 }
 
 impl Log {
-    /// Whether a pass is under way or the last one is longer ago than the interval.
+    /// Returns true if a pass is in progress, or the last pass ended at least one interval ago.
     pub(crate) fn scrub_is_due(&self) -> bool {
         let options = &self.tools().options;
         let place = *self.scrub_state().place.lock();
-        // A pass under a clock that was far ahead must not put off the next one.
+        // A pass under a clock that was far ahead must not postpone the next pass.
         let age_ms = (self.tools().env.wall_ms() - place.passed_wall_ms).abs();
         let interval_ms = i64::try_from(options.scrub_interval.as_millis()).unwrap_or(i64::MAX);
         options.scrub_bytes_per_second > 0 && (place.after.is_some() || age_ms >= interval_ms)
     }
 
-    /// Goes once through all sealed segments, from where an interrupted pass has stopped, and
-    /// returns how many chunks are damaged, and how many segments have lost their file: each is logged, counted and told as
-    /// [`LogEvent::SegmentDamaged`]. Readers of what is damaged get
-    /// [`crate::ReadError::Damaged`], the rest is served. The log does this by itself (see
-    /// [`crate::LogOptions::scrub_interval`]).
+    /// Scrubs all sealed segments once, resuming an interrupted pass. Returns the number of corrupt
+    /// chunks plus the number of newly missing segment files.
+    ///
+    /// Each finding is logged, counted and reported as [`LogEvent::SegmentDamaged`]. Reads of the
+    /// corrupt range fail with [`crate::ReadError::Damaged`], and the rest is still served. The log
+    /// also scrubs by itself (see [`crate::LogOptions::scrub_interval`]).
     pub async fn scrub(&self) -> usize {
         let (tools, state) = (self.tools(), self.scrub_state());
         if !self.is_open() {
@@ -191,11 +192,11 @@ impl Log {
     async fn save_scrub(&self) {
         let (fs, state) = (self.tools().env.fs.clone(), self.scrub_state().clone());
         let env = &self.tools().env;
-        // `None` at the end of the process: the pass begins a little earlier then.
+        // `None` means that the process is ending. The pass then resumes from an earlier point.
         let _ = env.blocking("log-scrub", move || state.save(&*fs)).await;
     }
 
-    /// How many chunks are damaged; `None` if the log is closing.
+    /// Scrubs one segment. Returns the number of corrupt chunks, or `None` if the log is closing.
     async fn scrub_segment(&self, partition: &Partition, segment: &Arc<Segment>) -> Option<usize> {
         let (tools, shared) = (self.tools(), partition.shared());
         let id = shared.id;
@@ -212,7 +213,8 @@ impl Log {
         let mut check = match opened {
             Ok(check) => check,
             Err(error) => {
-                // Dropped meanwhile, gone, or without a good index file: others tell of that.
+                // The segment was dropped, is missing or has no valid index file. Other checks
+                // report that.
                 tracing::debug!(
                     partition = %segment.partition, %error, path = %segment.path.display(),
                     "scrub skipped a segment"
@@ -267,7 +269,7 @@ impl Log {
         Some(damaged)
     }
 
-    /// Names the batches of a damaged chunk.
+    /// Logs and reports the offsets of the corrupt batches in a corrupt chunk.
     async fn report(&self, id: PartitionId, check: Check, number: usize) -> Option<Check> {
         let tools = self.tools();
         let (check, found) = tools
@@ -278,8 +280,8 @@ impl Log {
             })
             .await?;
         let segment = &check.segment;
-        // The file of a segment that has left the chain stays for a while.
-        let is_in_chain = |it: Partition| it.shared().has_segment(segment.id);
+        // The file of a segment that has left the chain is kept for a while.
+        let is_in_chain = |partition: Partition| partition.shared().has_segment(segment.id);
         if segment.is_dropped() || !self.partition(id).is_some_and(is_in_chain) {
             return Some(check);
         }
@@ -317,7 +319,8 @@ impl Check {
                 Ok((file, decoded.map_err(io::Error::other)?))
             });
         let (file, contents) = opened.map_err(io)?;
-        // What is read here is read once: it must not push out of the page cache what others read.
+        // The scrub reads each byte once, and must not evict other readers' pages from the page
+        // cache.
         file.read_once();
         let chunks = contents.digest.chunks().unwrap_or_default();
         Ok(Self {
@@ -342,7 +345,7 @@ impl Check {
         range.end - range.start
     }
 
-    /// The offsets of the damaged batches of a chunk, from the first to after the last.
+    /// Returns the first offset of a chunk's corrupt batches, and the offset after the last one.
     fn damage(&self, number: usize) -> Option<(Offset, Offset)> {
         damaged_batches(&*self.file, &self.contents, self.range(number))
     }

@@ -1,10 +1,11 @@
-//! Idempotent producers: per producer the newest epoch and the last batches.
+//! Tracks the newest epoch and the last batches of each idempotent producer.
 //!
-//! An exact repeat of one of the last five batches is a duplicate; anything else must follow the
-//! newest batch without a gap (Kafka's rules since KIP-98, five batches since KIP-360). What lies
-//! further back is a duplicate, too, whose offsets are not known: a client that sends to a leader
-//! which was cut off goes on at the next leader with any number of batches before it learns that
-//! what it sent first is not acknowledged, though it may be in the log.
+//! An exact repeat of one of the last five batches is a duplicate. A new batch must follow the
+//! newest batch without a gap (Kafka's rules since KIP-98, five batches since KIP-360).
+//!
+//! An older sequence is a duplicate too, but with unknown offsets. A client whose leader was cut
+//! off can send any number of batches to the next leader before learning that the first batches
+//! were not acknowledged, although those batches may be in the log.
 
 use std::collections::HashMap;
 
@@ -15,24 +16,25 @@ use mainstem_record::{
 use super::transactions::is_transactional_data;
 use crate::{error::AppendError, partition::append::VerificationGuard};
 
-/// How many marks are kept of a producer: a client has at most five batches in flight to one leader.
-/// The oldest of all stands for everything that came before those.
+/// The marks kept per producer. A client has at most five batches in flight to one leader, and the
+/// oldest mark stands for all earlier batches.
 pub(crate) const MARKS_MAX: usize = 6;
 
-/// So many sequences back at most, so that what is behind can be told from what is ahead.
+/// The longest sequence range of one mark, so that past sequences can be distinguished from future
+/// ones.
 const BEHIND_MAX: i32 = 1 << 30;
 
-/// How many producers are remembered of a partition; beyond it the longest silent go, except
-/// those with an open transaction.
+/// The most producers that a partition tracks. Beyond this, the longest idle producers without an
+/// open transaction are evicted.
 pub(crate) const PRODUCERS_MAX: usize = 65_536;
 
-/// Bytes that a producer takes in a file, at most.
+/// The largest encoded size of a producer.
 pub(crate) const PRODUCER_BYTES_MAX: usize = 8 + 2 + 8 + 1 + MARKS_MAX * 32;
 
-/// From how many producers on the expired ones are looked for.
+/// The number of producers from which expired ones are swept.
 const SWEEP_AT_MIN: usize = 256;
 
-/// A batch that was appended, or several in a row.
+/// The sequences and offsets of an appended batch, or of several consecutive batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub(crate) first: Sequence,
@@ -42,15 +44,15 @@ pub(crate) struct Mark {
     pub(crate) timestamp: TimestampMs,
 }
 
-/// What is remembered of a producer.
+/// The state of one producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Producer {
     pub(crate) epoch: ProducerEpoch,
     pub(crate) last_seen_ms: i64,
-    /// It has an open transaction, and so neither expires nor is evicted.
+    /// True if the producer has an open transaction, and so neither expires nor is evicted.
     pub(crate) in_transaction: bool,
     pub(crate) last_marker: Option<LastMarker>,
-    /// Oldest first; the first `len` count.
+    /// The recent batches, oldest first. Only the first `len` entries are valid.
     marks: [Mark; MARKS_MAX],
     len: usize,
 }
@@ -62,19 +64,21 @@ pub(crate) struct LastMarker {
     pub(crate) coordinator_epoch: i32,
 }
 
-/// What a batch is.
+/// The result of the duplicate check of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It comes next.
+    /// The batch is the next in sequence.
     New,
-    /// It was appended as this. One without a base is somewhere up to its last offset.
+    /// The batch was already appended. A mark without a base only gives an upper bound on the
+    /// offsets.
     Duplicate(Mark),
 }
 
 /// The producers of one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Producers {
-    /// Boxed, since most partitions have one producer and the smallest table has four places.
+    /// The producers are boxed, since most partitions have one producer and the smallest table has
+    /// four slots.
     map: HashMap<ProducerId, Box<Producer>>,
     expiry_ms: i64,
     sweep_at: usize,
@@ -91,7 +95,8 @@ const NO_MARK: Mark = Mark {
 // === impl Mark ===
 
 impl Mark {
-    /// Both, if `next` follows without a gap and not too much comes together.
+    /// Merges two marks. Returns only `next` if there is a gap, or the range would exceed
+    /// [`BEHIND_MAX`].
     fn joined(&self, next: &Self) -> Self {
         let follows = self.last.next(1) == next.first;
         if !follows || distance(self.first, next.last) > BEHIND_MAX {
@@ -104,14 +109,14 @@ impl Mark {
         }
     }
 
-    /// Whether the sequences `first` to `last` are among those of this mark.
+    /// Returns true if this mark includes the sequences `first` to `last`.
     fn covers(&self, first: Sequence, last: Sequence) -> bool {
         let until_last = distance(self.first, last);
         distance(self.first, first) <= until_last && until_last <= distance(self.first, self.last)
     }
 }
 
-/// How many sequences after `from` comes `to`; they begin again at zero.
+/// Returns the number of sequences from `from` to `to`, allowing for the wrap to zero.
 fn distance(from: Sequence, to: Sequence) -> i32 {
     to.0.wrapping_sub(from.0) & i32::MAX
 }
@@ -134,7 +139,7 @@ impl Producer {
         self.marks.get(..self.len).unwrap_or_default()
     }
 
-    /// Whether it has written a transactional batch or a marker.
+    /// Returns true if the producer has written a transactional batch or a marker.
     pub(crate) fn is_transactional(&self) -> bool {
         self.in_transaction || self.last_marker.is_some()
     }
@@ -172,13 +177,13 @@ impl Producers {
         self.expiry_ms
     }
 
-    /// Applies to all producers, also to those that have expired and are not removed yet: their state
-    /// is complete.
+    /// Sets the expiry for all producers. This includes expired producers that are not removed yet,
+    /// whose state is still complete.
     pub(crate) fn set_expiry_ms(&mut self, expiry_ms: i64) {
         self.expiry_ms = expiry_ms;
     }
 
-    /// Bytes of memory, about.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn size_bytes(&self) -> usize {
         self.map.len() * size_of::<(ProducerId, Producer)>()
     }
@@ -198,15 +203,16 @@ impl Producers {
         epoch: ProducerEpoch,
     ) -> VerificationGuard {
         let producer = self.map.get(&id);
-        let marker = producer.and_then(|it| it.last_marker);
+        let marker = producer.and_then(|producer| producer.last_marker);
         VerificationGuard {
-            is_open: producer.is_some_and(|it| it.in_transaction && it.epoch == epoch),
-            last_marker: marker.map(|it| it.offset),
-            coordinator_epoch: marker.map(|it| it.coordinator_epoch),
+            is_open: producer
+                .is_some_and(|producer| producer.in_transaction && producer.epoch == epoch),
+            last_marker: marker.map(|marker| marker.offset),
+            coordinator_epoch: marker.map(|marker| marker.coordinator_epoch),
         }
     }
 
-    /// Sets the transaction state of a producer; `false` if it is not known.
+    /// Sets the transaction state of a producer. Returns false if the producer is unknown.
     pub(super) fn set_transaction(
         &mut self,
         id: ProducerId,
@@ -224,8 +230,8 @@ impl Producers {
         self.map.iter().map(|(id, producer)| (id, &**producer))
     }
 
-    /// Whether the batch may be appended. Batches without a sequence (control batches) only have
-    /// to carry an epoch that is not older than the newest.
+    /// Checks a batch's epoch and sequence. A batch without a sequence (a control batch) only needs
+    /// an epoch that is not older than the newest.
     pub(crate) fn check(&self, header: &BatchHeader, now_ms: i64) -> Result<Verdict, AppendError> {
         let Some(producer) = self.map.get(&header.producer_id) else {
             return Ok(Verdict::New);
@@ -275,7 +281,7 @@ impl Producers {
         })
     }
 
-    /// Takes note of a batch with its final offsets; returns what was known before, for
+    /// Records a batch with final offsets. Returns the producer's previous state, for
     /// [`Producers::restore`].
     pub(crate) fn record(&mut self, header: &BatchHeader, now_ms: i64) -> Option<Producer> {
         let previous = self.get(header.producer_id).copied();
@@ -292,9 +298,9 @@ impl Producers {
         };
         producer.last_seen_ms = now_ms;
         // Only a marker ends a transaction, whatever the epoch.
-        producer.in_transaction =
-            is_transactional_data(header) || previous.is_some_and(|it| it.in_transaction);
-        producer.last_marker = previous.and_then(|it| it.last_marker);
+        producer.in_transaction = is_transactional_data(header)
+            || previous.is_some_and(|previous| previous.in_transaction);
+        producer.last_marker = previous.and_then(|previous| previous.last_marker);
         if header.base_sequence != Sequence::NONE {
             producer.push(Mark {
                 first: header.base_sequence,
@@ -311,7 +317,7 @@ impl Producers {
         previous
     }
 
-    /// Takes a [`Producers::record`] back.
+    /// Reverts a [`Producers::record`].
     pub(crate) fn restore(&mut self, id: ProducerId, previous: Option<Producer>) {
         match previous {
             Some(previous) => self.map.insert(id, Box::new(previous)),
@@ -330,8 +336,8 @@ impl Producers {
         let expiry_ms = self.expiry_ms;
         self.map.retain(|_, p| !p.is_expired(now_ms, expiry_ms));
         if self.map.len() >= PRODUCERS_MAX {
-            // A scan sees all at one time: the offsets tell then who was silent longest. No two are
-            // alike, so that the same log leaves the same memory.
+            // After a scan all producers have the same last-seen time, so the offsets decide which
+            // was idle longest. The order is total, so the same log always yields the same state.
             let age = |(id, producer): (&ProducerId, &Producer)| {
                 let newest = producer.marks().last().map(|mark| mark.last_offset);
                 (producer.in_transaction, producer.last_seen_ms, newest, *id)
@@ -345,7 +351,7 @@ impl Producers {
         self.sweep_at = (self.map.len() * 2).clamp(SWEEP_AT_MIN, PRODUCERS_MAX);
     }
 
-    /// Appends the section of an index file, in the order of the ids.
+    /// Appends the producers section of an index file, sorted by id.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let mut sorted: Vec<_> = self.map.iter().collect();
         sorted.sort_unstable_by_key(|(id, _)| **id);
@@ -364,7 +370,7 @@ impl Producers {
         }
     }
 
-    /// Reads the section of an index file; `None` if it is malformed.
+    /// Decodes the producers section of an index file. Returns `None` if malformed.
     pub(crate) fn decode(section: &[u8], expiry_ms: i64) -> Option<Self> {
         let mut producers = Self::new(expiry_ms);
         let mut fields = Fields(section);

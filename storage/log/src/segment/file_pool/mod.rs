@@ -1,9 +1,9 @@
-//! Open files of active segments: a bounded number of them is really open.
+//! Bounds the number of file descriptors that active segments hold.
 //!
-//! A [`Pooled`] file is opened when it is used, and closed when too many are open and it was not
-//! used for a while. Closing must lose nothing that a sync would have told, so a file is closed only
-//! when all that was written to it is synced; one that is not is synced first. A sync that fails
-//! there is remembered: every later one fails too, and the shard is told, as if it had been its own.
+//! A [`Pooled`] file is opened on use, and closed when too many files are open and this file has
+//! been idle. Closing must not lose an error that a sync would have reported, so a file with
+//! unsynced writes is synced first. If that sync fails, every later sync of the file fails too, and
+//! the shard is notified as for a sync of its own.
 
 use std::{
     collections::BTreeMap,
@@ -25,11 +25,11 @@ use crate::{
     shard::inbox::Health,
 };
 
-/// Beyond the bound so many are closed at once, as a part of it.
+/// When the limit is exceeded, the limit divided by this number of files are closed at once.
 const CLOSED_PART: usize = 8;
 
-/// So many at most are synced one after the other in order to be closed: the disk is shared with
-/// those who wait for it.
+/// The most files that one pass syncs in order to close. Appends that wait for a sync share the
+/// disk.
 const SYNCS_MAX: usize = 8;
 
 /// The files of the active segments of a node.
@@ -37,11 +37,12 @@ pub(crate) struct Pool {
     env: Env,
     open_max: usize,
     open: AtomicUsize,
-    /// When so many are open some are closed; more than the bound only while none can be.
+    /// The number of open files above which some are closed. Exceeds the limit only while no file
+    /// can be closed.
     close_at: AtomicUsize,
     closing: AtomicBool,
     next_key: AtomicU64,
-    /// By key, so that the order does not depend on chance; each leaves when it is dropped.
+    /// The files, ordered by key for determinism. A file removes its entry when dropped.
     files: Mutex<BTreeMap<u64, Weak<Pooled>>>,
 }
 
@@ -57,41 +58,41 @@ pub(crate) struct Pooled {
     owner: ShardPool,
     key: u64,
     path: PathBuf,
-    /// It was used since it was last looked at.
+    /// True if the file was used since the last closing pass.
     used: AtomicBool,
     state: Mutex<State>,
-    /// One sync at a time: of two, only one is told of an error.
+    /// Serialises syncs, since only one of two concurrent syncs would see an error.
     syncing: Mutex<()>,
 }
 
 struct State {
     file: Option<Arc<dyn File>>,
-    /// Changes under way: until they are over it is not closed.
+    /// The number of changes in flight. The file is not closed until all have finished.
     changing: u32,
-    /// Counts the changes, each when it is over; what is synced is as of one of them.
+    /// The number of finished changes. `synced_changes` is the count that the last sync covered.
     changes: u64,
     synced_changes: u64,
-    /// The length, if the last change of it is known to have succeeded.
+    /// The file's length, if the last change is known to have succeeded.
     len: Option<u64>,
-    /// What the failed sync said.
+    /// The error of a failed sync.
     failed: Option<io::ErrorKind>,
 }
 
-/// How hard it is tried to close some.
+/// The files that one stage of a closing pass may close.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Effort {
-    /// Those that are synced and were not used of late.
+    /// Synced files that were not used recently.
     Idle,
-    /// Those that are synced: to open one again costs less than a sync.
+    /// Any synced file, since reopening costs less than a sync.
     Synced,
-    /// Those that were not used of late.
+    /// Files that were not used recently, even if a sync is needed.
     IdleUnsynced,
 }
 
 // === impl Pool ===
 
 impl Pool {
-    /// At most about `open_max` files are open at the same time.
+    /// Creates a pool that keeps at most about `open_max` files open.
     pub(crate) fn new(env: Env, open_max: usize) -> Arc<Self> {
         let open_max = open_max.max(1);
         Arc::new(Self {
@@ -105,13 +106,15 @@ impl Pool {
         })
     }
 
-    /// Opens files of a shard, which is told of a sync that fails here.
+    /// Returns a handle for one shard's files. A sync that fails in the pool is reported to
+    /// `health`.
     pub(crate) fn for_shard(self: &Arc<Self>, health: Arc<Health>) -> ShardPool {
         let pool = self.clone();
         ShardPool { pool, health }
     }
 
-    /// One more is open. Must not be called with the state of a file locked.
+    /// Counts an opened file, and starts a closing pass if needed. Must not be called with a file's
+    /// state locked.
     fn opened(self: &Arc<Self>) {
         let open = self.open.fetch_add(1, Ordering::AcqRel) + 1;
         if open <= self.close_at.load(Ordering::Acquire)
@@ -141,7 +144,8 @@ impl Pool {
         let with_room = self.open_max.saturating_sub(step);
         let mut syncs_left = SYNCS_MAX;
         for effort in [Effort::Idle, Effort::Synced, Effort::IdleUnsynced] {
-            // Room is made where it costs next to nothing. A sync is for one that is too many.
+            // Headroom is made only where closing is cheap. A sync is spent only on files above the
+            // limit.
             let enough = match effort {
                 Effort::Idle | Effort::Synced => with_room,
                 Effort::IdleUnsynced => self.open_max,
@@ -156,7 +160,7 @@ impl Pool {
             }
         }
         let open = self.open.load(Ordering::Acquire);
-        // Fewer are opened until the next time than are closed then.
+        // The next pass starts before more files are opened than that pass can close.
         let close_at = self.open_max.max(open + step.min(SYNCS_MAX / 2));
         self.close_at.store(close_at, Ordering::Release);
     }
@@ -195,12 +199,13 @@ impl ShardPool {
 // === impl Pooled ===
 
 impl Pooled {
-    /// The open file.
+    /// Returns the open file, reopening the file if necessary.
     fn file(&self) -> io::Result<Arc<dyn File>> {
         self.with_state(|_| ())
     }
 
-    /// The open file, after a look at the state; nothing has happened if that cannot be had.
+    /// Returns the open file after calling `look` on the state. If the file cannot be opened,
+    /// `look` is not called.
     fn with_state(&self, look: impl FnOnce(&mut State)) -> io::Result<Arc<dyn File>> {
         self.used.store(true, Ordering::Relaxed);
         {
@@ -210,8 +215,8 @@ impl Pooled {
                 return Ok(file);
             }
         }
-        // Nobody waits for the slow open of somebody else: of two that open it, the second to be
-        // done takes what the first has got.
+        // The lock is not held during a slow open. If two threads open the file, the second uses
+        // the first thread's descriptor.
         let pool = &self.owner.pool;
         let opened = pool.env.fs.open(&self.path, OpenMode::ReadWrite)?;
         let mut state = self.state.lock();
@@ -225,8 +230,8 @@ impl Pooled {
         Ok(file)
     }
 
-    /// Changes the file; nothing has happened if it cannot be opened. The change is told the length
-    /// before, and tells the one after.
+    /// Applies `change` to the file, unless the file cannot be opened. `change` gets the previous
+    /// length and returns the new length.
     fn change(
         &self,
         change: impl FnOnce(&dyn File, Option<u64>) -> io::Result<Option<u64>>,
@@ -239,8 +244,8 @@ impl Pooled {
         let result = change(&*file, len_before);
         let mut state = self.state.lock();
         state.changing -= 1;
-        // Whatever it has come to: part of it may be there. A sync that began before it was over
-        // does not count for it.
+        // Even a failed change may be partly applied, and so counts. A sync that began before the
+        // change ended does not cover the change.
         state.changes += 1;
         state.len = result?;
         Ok(())
@@ -254,7 +259,7 @@ impl Pooled {
                 return Err(kind.into());
             }
             match &state.file {
-                // It was synced before it was closed.
+                // A closed file was synced before closing.
                 None => return Ok(()),
                 Some(file) => (file.clone(), state.changes),
             }
@@ -268,7 +273,7 @@ impl Pooled {
         result
     }
 
-    /// Closes it if that is possible with so much effort; says whether that took a sync.
+    /// Closes the file if `effort` allows. Returns true if a sync was needed.
     fn try_close(&self, effort: Effort) -> bool {
         let is_synced = {
             let state = self.state.lock();
@@ -329,13 +334,13 @@ impl File for Pooled {
 
     fn read_cached_at(&self, buffer: &mut [u8], offset: u64) -> bool {
         self.used.store(true, Ordering::Relaxed);
-        // Opening it again could block.
+        // A closed file is not reopened, since that could block.
         let file = self.state.lock().file.clone();
         file.is_some_and(|file| file.read_cached_at(buffer, offset))
     }
 
     fn read_ahead(&self, offset: u64, len: u64) {
-        // A hint; whoever reads will be told what is wrong.
+        // This is only a hint, and the real read will report any error.
         if let Ok(file) = self.file() {
             file.read_ahead(offset, len);
         }
@@ -360,7 +365,7 @@ impl File for Pooled {
     }
 
     fn send_to(&self, socket: BorrowedFd<'_>, offset: u64, len: usize) -> io::Result<usize> {
-        // Who sends must not wait until it is opened again.
+        // A closed file is not reopened, since the sender must not block.
         let file = self.state.lock().file.clone();
         file.ok_or(io::ErrorKind::Unsupported)?
             .send_to(socket, offset, len)
@@ -387,7 +392,7 @@ impl File for Pooled {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        // A write that failed because there was no descriptor for it is taken back without one.
+        // A write that failed for lack of a descriptor must be undone without a descriptor.
         if self.state.lock().len == Some(len) {
             return Ok(());
         }

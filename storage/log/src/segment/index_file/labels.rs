@@ -1,15 +1,15 @@
-//! The first dictionary format, which is written below feature level 4. It lists the labels of a segment,
-//! and the batches that have them.
+//! The first dictionary format, which is written below feature level 4. The dictionary lists each
+//! label of a segment with the batches that have the label.
 //!
 //! ```text
 //! batches u32  labels u32  unlabelled postings
 //! { shared varint  length varint  the rest of the label  postings }*  crc32c u32
 //! postings: count varint, then the byte positions of batches as varints, each less the one before
 //! ```
-//! Labels rise; each begins with the first `shared` bytes of the one before. A batch that has a
-//! record whose label was not known for certain is among the unlabelled, which every look-up gets.
-//! Varints are unsigned, seven bits at a time, the lowest first. The checksum covers everything
-//! before it, so that a dictionary can be read without the rest of its file.
+//! Labels ascend, and each begins with the first `shared` bytes of the previous label. A batch with
+//! a record whose label was uncertain is listed as unlabelled, and every lookup returns such
+//! batches. Varints are unsigned, seven bits at a time, lowest first. The checksum covers all
+//! preceding bytes, so a dictionary can be read without the rest of the index file.
 
 use std::collections::HashMap;
 
@@ -25,16 +25,16 @@ const LABELS_MAX: usize = 1 << 20;
 /// The longest label.
 const LABEL_BYTES_MAX: usize = 64 << 10;
 
-/// The memory that a label takes besides its bytes and its postings, about.
+/// The approximate memory that a label takes in addition to the label's bytes and postings.
 const LABEL_OVERHEAD_BYTES: usize = 96;
 
-/// The most batches that are looked up at once; more are read like any others.
+/// The most batches that a lookup returns. With more hits, the whole segment is read.
 const HITS_MAX: usize = 65_536;
 
-/// If more than one of so many batches has what is looked for, reading all is as good.
+/// If more than one batch in this many matches, reading the whole segment is just as cheap.
 const NARROW_PART: usize = 4;
 
-/// A dictionary as it lies in the file, its checksum known to be right.
+/// An encoded dictionary with a verified checksum.
 #[derive(Debug)]
 pub(crate) struct Dictionary {
     payload: Bytes,
@@ -53,12 +53,12 @@ pub(crate) struct LabelsBuilder {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TooMany;
 
-/// Which batches of a segment have what was looked for.
+/// The batches of a segment that match a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Found {
-    /// Byte positions, rising.
+    /// The byte positions of the batches, in ascending order.
     pub(crate) positions: Vec<u32>,
-    /// How many batches the segment has.
+    /// The total number of batches in the segment.
     pub(crate) batches: u32,
 }
 
@@ -73,16 +73,16 @@ struct Postings {
 // === impl LabelsBuilder ===
 
 impl LabelsBuilder {
-    /// Counts one more batch; its labels follow.
+    /// Counts a new batch. Calls of [`LabelsBuilder::add`] for the batch's records follow.
     pub(crate) fn begin_batch(&mut self) {
         self.batches += 1;
     }
 
-    /// A record of the batch at `position` has this label; `None` if its label is not known for
-    /// certain.
+    /// Adds the label of a record in the batch at `position`. `None` means that the label is
+    /// uncertain.
     ///
     /// # Errors
-    /// [`TooMany`]: there can be no dictionary.
+    /// [`TooMany`] if the segment cannot have a dictionary.
     pub(crate) fn add(&mut self, position: u32, label: Option<&[u8]>) -> Result<(), TooMany> {
         let Some(label) = label else {
             self.memory_bytes += self.unlabelled.push(position);
@@ -102,12 +102,12 @@ impl LabelsBuilder {
     }
 
     fn check(&self) -> Result<(), TooMany> {
-        // What it takes in memory bounds what it takes in the file.
+        // The size in memory is an upper bound on the encoded size.
         let fits = self.labels.len() <= LABELS_MAX && self.memory_bytes <= LABELS_BYTES_MAX;
         if fits { Ok(()) } else { Err(TooMany) }
     }
 
-    /// The section; `None` if it would tell nothing.
+    /// Encodes the section. Returns `None` if there is no label.
     pub(crate) fn finish(self) -> Option<Vec<u8>> {
         if self.labels.is_empty() {
             return None;
@@ -138,7 +138,7 @@ impl LabelsBuilder {
 // === impl Postings ===
 
 impl Postings {
-    /// Adds a position if it is not the last one already; the bytes that it takes.
+    /// Adds a position unless equal to the last one. Returns the number of bytes added.
     fn push(&mut self, position: u32) -> usize {
         if self.count > 0 && self.last == position {
             return 0;
@@ -160,7 +160,7 @@ impl Postings {
 // === impl Dictionary ===
 
 impl Dictionary {
-    /// Takes the payload of the section; `None` if it is damaged.
+    /// Wraps the payload of the section. Returns `None` if the checksum is wrong.
     pub(crate) fn open(payload: Bytes) -> Option<Self> {
         let (body, crc) = payload.split_last_chunk::<4>()?;
         if crc32c::crc32c(body) != u32::from_le_bytes(*crc) {
@@ -169,7 +169,8 @@ impl Dictionary {
         Some(Self { payload })
     }
 
-    /// Every label with the positions of its batches, the unlabelled ones first, without a label.
+    /// Visits the unlabelled batches, and then each label with the positions of the label's
+    /// batches. Returns `None` if the dictionary is malformed.
     pub(crate) fn list(&self, mut visit: impl FnMut(Option<&[u8]>, &[u32])) -> Option<()> {
         let mut fields = self.body()?;
         let (_, count) = (fields.u32()?, fields.u32()?);
@@ -205,7 +206,7 @@ impl Dictionary {
         fields.0.is_empty().then_some(Found { positions, batches })
     }
 
-    /// The positions that [`Dictionary::find`] returns, if they are few enough to be read one by one.
+    /// Returns the positions from [`Dictionary::find`], if few enough to be read one by one.
     pub(crate) fn find_few(&self, matches: impl FnMut(&[u8]) -> bool) -> Option<Vec<u32>> {
         let Found { positions, batches } = self.find(matches)?;
         let hits = positions.len();
@@ -220,7 +221,7 @@ impl Dictionary {
     }
 }
 
-/// Makes the label before, in `label`, the next one, which must be higher.
+/// Replaces the previous label in `label` with the next label, which must sort higher.
 fn read_label(fields: &mut Fields<'_>, is_first: bool, label: &mut Vec<u8>) -> Option<()> {
     let shared = read_varint(fields)? as usize;
     let length = read_varint(fields)? as usize;
@@ -235,7 +236,7 @@ fn read_label(fields: &mut Fields<'_>, is_first: bool, label: &mut Vec<u8>) -> O
     Some(())
 }
 
-/// Reads postings, which rise, and adds them to `out`.
+/// Decodes ascending postings and appends the positions to `out`.
 fn read_postings(fields: &mut Fields<'_>, out: &mut Vec<u32>) -> Option<()> {
     let count = read_varint(fields)?;
     let mut position = 0u32;
@@ -250,11 +251,11 @@ fn read_postings(fields: &mut Fields<'_>, out: &mut Vec<u32>) -> Option<()> {
     Some(())
 }
 
-/// Passes postings without decoding them: a varint ends with each byte below 0x80.
+/// Skips postings without decoding, by counting the bytes below 0x80, each of which ends a varint.
 fn skip_postings(fields: &mut Fields<'_>) -> Option<()> {
     let mut left = read_varint(fields)? as usize;
     while left > 0 {
-        // As many bytes as there are varints left cannot reach past the last. Short sums vectorise.
+        // Taking one byte per remaining varint cannot overshoot. Short sums vectorise.
         let bytes = fields.slice(left.min(u8::MAX.into()))?;
         left -= usize::from(bytes.iter().map(|byte| !byte >> 7).sum::<u8>());
     }

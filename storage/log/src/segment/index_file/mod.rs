@@ -3,9 +3,9 @@
 //! ```text
 //! "MSIX"  version u32  { tag u32  length u64  payload }*  crc32c u32
 //! ```
-//! All numbers are little-endian; the checksum covers everything before it. The header section
-//! comes first and has a checksum of its own, so that a start reads the first few bytes only.
-//! Unknown tags are skipped: a newer version may add sections.
+//! All numbers are little-endian, and the checksum covers all preceding bytes. The header section
+//! comes first and has a separate checksum, so that a start reads only the first few bytes. Unknown
+//! tags are skipped, so a newer version may add sections.
 
 mod labels;
 
@@ -26,11 +26,11 @@ use crate::{
     },
 };
 
-/// Bytes of a section before its payload: tag and length.
+/// The size of a section's tag and length.
 const SECTION_HEAD_BYTES: u64 = 12;
 
 pub(crate) const MAGIC: [u8; 4] = *b"MSIX";
-/// Version 1 had no digests of chunks; a file of it counts as none and is made again.
+/// The format version. A version 1 file has no chunk digests, counts as missing and is rebuilt.
 pub(crate) const VERSION: u32 = 2;
 
 const TAG_HEADER: u32 = 1;
@@ -38,7 +38,7 @@ const TAG_OFFSETS: u32 = 2;
 const TAG_TIMES: u32 = 3;
 const TAG_PRODUCERS: u32 = 4;
 const TAG_QOS2: u32 = 5;
-// 6 was in files of version 1.
+// Tag 6 is used only by files of version 1.
 const TAG_CHUNKS: u32 = 7;
 const TAG_LABELS: u32 = 8;
 const TAG_PARITY: u32 = 9;
@@ -67,43 +67,43 @@ pub(crate) const LABELS_BYTES_MAX: usize = 64 << 20;
 
 const HEADER_BYTES: usize = 1 + 16 + 8 + 8 + 4 + 4 + 8 + 8 + 8 + 8 + 16 + 4;
 
-/// Enough of the file to read the header from.
+/// The length of the file prefix that contains the header.
 pub(crate) const HEADER_PREFIX_BYTES: usize = 8 + 12 + HEADER_BYTES;
 
-/// The largest index file that is read. The largest segment with the smallest sensible interval
-/// and full dedupe memories stays below it.
+/// The largest index file that is read. The largest segment with the smallest sensible interval and
+/// a full producer state stays below this size.
 pub(crate) const INDEX_FILE_BYTES_MAX: usize = 512 << 20;
 
-/// Whether a segment has a dictionary of its records' labels.
+/// The state of a segment's label dictionary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Labelled {
-    /// Nobody has tried to make one.
+    /// No dictionary has been attempted.
     NotYet,
-    /// It has one of the first format.
+    /// The segment has a dictionary of the first format.
     Yes,
-    /// One of the first format would be too large, or there is nothing to put into it.
+    /// A dictionary of the first format would be too large or empty.
     Never,
-    /// It has a seekable one.
+    /// The segment has a seekable dictionary.
     Seekable,
 }
 
-/// What the header section says.
+/// The contents of the header section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Header {
     pub(crate) labelled: Labelled,
     pub(crate) segment: SegmentId,
     pub(crate) base: Offset,
     pub(crate) end: Offset,
-    /// Of all batches; of the last ones in a compacted segment.
+    /// The leader epoch of all batches. In a compacted segment, the epoch of the last batches.
     pub(crate) epoch: LeaderEpoch,
-    /// Set if the segment is compacted: its lowest epoch.
+    /// The lowest leader epoch. `None` unless the segment is compacted.
     pub(crate) compacted_from: Option<LeaderEpoch>,
     pub(crate) bytes: u64,
     pub(crate) min_timestamp: i64,
     pub(crate) max_timestamp: i64,
-    /// The last write instead, if no record has a timestamp.
+    /// The creation time, or the time of the last write if no record has a timestamp.
     pub(crate) created_wall_ms: i64,
-    /// Of the chunks' digests; see [`crate::integrity::digest`].
+    /// The digest of the chunk digests. See [`crate::integrity::digest`].
     pub(crate) digest: u128,
 }
 
@@ -116,7 +116,7 @@ pub(crate) struct Contents {
     pub(crate) digest: Digest,
 }
 
-/// What is wrong with a file.
+/// The reason why an index file cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum IndexFileError {
     #[error("not an index file")]
@@ -134,7 +134,8 @@ pub(crate) enum IndexFileError {
 // === impl Header ===
 
 impl Header {
-    /// Whether a segment can be like this: what a start takes over is counted on from.
+    /// Returns true if the offsets and size are within a segment's limits. A start continues
+    /// counting from these values.
     fn is_possible(&self) -> bool {
         let offsets = self.end.0.checked_sub(self.base.0);
         self.base.0 >= 0
@@ -146,7 +147,7 @@ impl Header {
 // === impl Labelled ===
 
 impl Labelled {
-    /// As in the file.
+    /// Returns the encoding that the index file uses.
     pub(crate) fn to_byte(self) -> u8 {
         match self {
             Self::NotYet => 0,
@@ -240,7 +241,8 @@ fn section(out: &mut Vec<u8>, tag: u32, write: impl FnOnce(&mut Vec<u8>)) {
     }
 }
 
-/// The same file with the outcome of building its dictionary, in place of any earlier one.
+/// Returns a copy of the file with a new labelling state and dictionary, replacing any earlier
+/// dictionary.
 pub(crate) fn with_labels(
     file: &[u8],
     labelled: Labelled,
@@ -253,12 +255,13 @@ pub(crate) fn with_labels(
     with_section(file, (tag, labels), Some(labelled))
 }
 
-/// The same file with the parity of its segment.
+/// Returns a copy of the file with the segment's parity.
 pub(crate) fn with_parity(file: &[u8], parity: &[u8]) -> Result<Vec<u8>, IndexFileError> {
     with_section(file, (TAG_PARITY, Some(parity)), None)
 }
 
-/// The same file with another section `replaced`, or without it, and with `labelled` if it is to change.
+/// Returns a copy of the file in which section `replaced` is `new`, or is absent for `None`. A
+/// given `labelled` replaces the header's value.
 fn with_section(
     file: &[u8],
     (replaced, new): (u32, Option<&[u8]>),
@@ -291,7 +294,8 @@ fn with_section(
 
 // === decoding ===
 
-/// The dictionary of the first format, read without the rest of its file. `None` if there is none. Blocks.
+/// Reads the dictionary of the first format, without the rest of the file. Returns `None` if there
+/// is no such dictionary. Blocks.
 pub(crate) fn read_labels(
     file: &dyn File,
 ) -> io::Result<Result<Option<Dictionary>, IndexFileError>> {
@@ -307,7 +311,8 @@ pub(crate) fn read_labels(
     })
 }
 
-/// A range of the seekable dictionary, unchecked and cut off at its end. `None` if there is none. Blocks.
+/// Reads an unverified range of the seekable dictionary, clipped to the dictionary's end. Returns
+/// `None` if there is no such dictionary. Blocks.
 pub(crate) fn read_dictionary(file: &dyn File, range: Range<u64>) -> io::Result<Option<Bytes>> {
     let Ok(Some(section)) = locate_section(file, TAG_SEEKABLE)? else {
         return Ok(None);
@@ -316,13 +321,13 @@ pub(crate) fn read_dictionary(file: &dyn File, range: Range<u64>) -> io::Result<
     read_range(file, position(range.start), position(range.end)).map(Some)
 }
 
-/// The place of a section's payload. Blocks.
+/// Returns the byte range of a section's payload. Blocks.
 fn locate_section(
     file: &dyn File,
     wanted: u32,
 ) -> io::Result<Result<Option<Range<u64>>, IndexFileError>> {
     let len = file.len()?;
-    // Magic and version are known from the header of the segment.
+    // The magic and version were checked when the segment's header was read.
     let mut position = len.min(8);
     loop {
         // The trailer has fewer bytes than a section's head.
@@ -363,7 +368,7 @@ fn find_section<'a>(file: &'a [u8], wanted: &[u32]) -> Result<Option<&'a [u8]>, 
     Ok(None)
 }
 
-/// The sections of a file whose checksum is right.
+/// Verifies the file's checksum, magic and version, and returns a cursor at the first section.
 fn checked(file: &[u8]) -> Result<Fields<'_>, IndexFileError> {
     let (body, trailer) = file
         .split_last_chunk::<4>()
@@ -403,7 +408,7 @@ pub(crate) fn decode(
             TAG_OFFSETS => offsets = payload,
             TAG_TIMES => times = payload,
             TAG_CHUNKS => chunks = payload,
-            // Read by itself when it is wanted.
+            // These sections are read separately on demand.
             TAG_LABELS | TAG_SEEKABLE | TAG_PARITY => {}
             TAG_PRODUCERS => {
                 dedupe.producers = Producers::decode(payload, expiry_ms).ok_or(bad)?;
@@ -474,7 +479,7 @@ fn header(payload: &[u8]) -> Option<Header> {
     header.is_possible().then_some(header)
 }
 
-/// The digest of the file, if the chunks are those that the header speaks of.
+/// Decodes the chunk digests. Returns `None` unless the digests match the header.
 fn digest(chunks: &[u8], header: &Header) -> Option<Digest> {
     let (chunks, rest) = chunks.as_chunks::<16>();
     if !rest.is_empty() {
@@ -487,7 +492,8 @@ fn digest(chunks: &[u8], header: &Header) -> Option<Digest> {
     Digest::from_chunks(chunks, header.bytes)
 }
 
-/// The entries, if both sections have as many and they rise.
+/// Decodes the entries. Returns `None` unless both sections have the same count and the entries
+/// ascend.
 fn entries(offsets: &[u8], times: &[u8]) -> Option<Vec<Entry>> {
     let (offsets, offsets_rest) = offsets.as_chunks::<8>();
     let (times, times_rest) = times.as_chunks::<8>();

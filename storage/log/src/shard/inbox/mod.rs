@@ -1,4 +1,4 @@
-//! The way into a shard: one queue, bounded by count and by bytes.
+//! The inbox of a shard: one queue, bounded by message count and by bytes.
 
 mod pause;
 mod prepare;
@@ -34,10 +34,10 @@ pub(crate) use pause::Pause;
 pub use pause::ROLL_STALL_MAX;
 use prepare::{prepare, prepare_replica};
 
-/// What a waiting append costs besides its bytes, so that empty ones are bounded too.
+/// The fixed cost of a waiting append, so that empty appends are bounded too.
 const MESSAGE_BYTES: usize = 256;
 
-/// A record's length, attributes and deltas, in all but the largest batches.
+/// The size of a record's length, attributes and deltas, in all but the largest batches.
 const RECORD_PREFIX_BYTES: usize = 8;
 
 /// The sending side of a shard. Cheap to clone.
@@ -45,10 +45,10 @@ const RECORD_PREFIX_BYTES: usize = 8;
 pub(crate) struct Inbox {
     env: Env,
     sender: mpsc::Sender<Message>,
-    /// Room for the appends of producers.
+    /// The byte budget for producers' appends.
     bytes: Arc<Semaphore>,
-    /// Room for the appends of leaders. Producers hold theirs until other nodes have appended: two nodes
-    /// that follow each other would deadlock over a shared one.
+    /// The byte budget for leaders' appends. A producer's append holds a permit until other nodes
+    /// have appended, so two nodes that follow each other would deadlock over a shared budget.
     replica_bytes: Arc<Semaphore>,
     bytes_max: u32,
     health: Arc<Health>,
@@ -56,15 +56,16 @@ pub(crate) struct Inbox {
     hw_updates: Arc<HighWatermarkUpdates>,
 }
 
-/// Partitions with a high watermark that their shard has not looked at, each at most once. They are
-/// not in the queue, which may be full: what completes appends must not wait behind them.
+/// The partitions with a new high watermark that the shard has not applied, each at most once. The
+/// updates bypass the queue, which may be full: an update that completes appends must not wait
+/// behind appends.
 #[derive(Default)]
 pub(crate) struct HighWatermarkUpdates {
     partitions: Mutex<Vec<Arc<Shared>>>,
     notify: Notify,
 }
 
-/// Whether a shard still acknowledges.
+/// The failure state and I/O counts of a shard.
 pub(crate) struct Health {
     pub(crate) shard: usize,
     pub(crate) activity: Activity,
@@ -72,33 +73,33 @@ pub(crate) struct Health {
     reports: mpsc::Sender<ShardFailure>,
 }
 
-/// Failures that others than the shard have found in its files.
+/// The sync failures in a shard's files that other threads have found.
 pub(crate) type FailureReports = mpsc::Receiver<ShardFailure>;
 
-/// What a shard is asked.
+/// A request to a shard.
 pub(crate) enum Message {
     Append(AppendMessage),
     Control(Arc<Shared>, Control),
-    /// Drain, sync all, write what a clean start needs, end.
+    /// Drains the inbox, syncs everything, writes the files for a clean start, and ends the shard.
     Close(oneshot::Sender<Result<(), LogError>>),
 }
 
-/// An append that has its place in the order.
+/// An enqueued append.
 pub(crate) struct AppendMessage {
     pub(crate) shared: Arc<Shared>,
     pub(crate) work: Work,
     pub(crate) ack: Ack,
     pub(crate) ticket: TicketSender,
-    /// Room in the inbox, held until the data is written.
+    /// The append's share of the inbox budget, held until the data is written.
     pub(crate) permit: OwnedSemaphorePermit,
 }
 
-/// What is to be appended.
+/// The prepared contents of an append.
 pub(crate) enum Work {
     Batch {
         batch: BytesMut,
         header: BatchHeader,
-        /// It is of an internal topic, which may use the last of the disk.
+        /// True for an internal topic, which may use the last of the disk space.
         internal: bool,
         fencing: Fencing,
     },
@@ -111,7 +112,7 @@ pub(crate) struct MqttWork {
     pub(crate) records: MqttRecords,
     pub(crate) attributes: u8,
     pub(crate) timestamp: TimestampMs,
-    /// Of an [`Append::Repeat`].
+    /// The [`crate::Doubt::searched_to`] of an [`Append::Repeat`].
     pub(crate) searched_to: Option<Offset>,
 }
 
@@ -120,79 +121,80 @@ pub(crate) enum MqttRecords {
     Burst(EncodedRecords),
 }
 
-/// Batches of the leader that were checked, except against the log.
+/// A leader's batches, validated except for the checks against the log.
 pub(crate) struct ReplicaWork {
     pub(crate) segment: SegmentId,
-    /// At least one; each begins where the one before it ends.
+    /// At least one batch, with consecutive offsets.
     pub(crate) batches: Vec<(BatchHeader, Bytes)>,
     pub(crate) bytes: usize,
-    /// The QoS 2 publishes in them.
+    /// The QoS 2 publishes in the batches.
     pub(crate) qos2: Vec<Qos2Id>,
-    /// They come from another replica of a segment that is being sealed, not from its leader.
+    /// True if the batches come from another replica of a segment that is being sealed, and not
+    /// from the leader.
     pub(crate) copied: bool,
 }
 
-/// What a shard is asked about one partition, in order with its appends.
+/// A command for one partition, which the shard runs in order with the partition's appends.
 pub(crate) enum Control {
-    /// Take the partition on; with no active segment it begins frozen.
+    /// Adds the partition to the shard. Without an active segment, the partition begins frozen.
     Open(
         Option<Box<Active>>,
         PartitionSettings,
         Role,
         oneshot::Sender<()>,
     ),
-    /// Take no more appends, sync, and say what there is.
+    /// Holds back further appends, syncs, and returns the frozen segment.
     Freeze(oneshot::Sender<Result<Frozen, PartitionError>>),
-    /// Seal the last segment, if it is active, and go on in the next one.
+    /// Seals the last segment, if still active, and continues in the next segment.
     Install(Box<Install>, oneshot::Sender<Result<(), PartitionError>>),
-    /// Say what is remembered where the active segment begins.
+    /// Returns the producer state at the base of the active segment.
     ProducerState(oneshot::Sender<Option<Arc<ProducerState>>>),
-    /// Say how far the active segment is, and its digest.
+    /// Returns the current end and digest of the active segment.
     Look(oneshot::Sender<Option<Frozen>>),
-    /// Take that over.
+    /// Installs the producer state at the base of the active segment.
     InstallProducerState(
         Box<ProducerState>,
         oneshot::Sender<Result<(), PartitionError>>,
     ),
-    /// Forget what lies above the cut, and say so in the journal. Nothing is written until
-    /// [`Control::Recut`].
+    /// Forgets the records above the cut, and records the cut in the journal. Nothing is written
+    /// until [`Control::Recut`].
     Cut(Cut, CutSender),
-    /// The file is cut: go on.
+    /// Resumes after the file was truncated.
     Recut(
         Result<Box<Rebuilt>, PartitionFailure>,
         oneshot::Sender<Result<(), PartitionError>>,
     ),
-    /// Do this from here on.
+    /// Changes the role.
     Role(Role, oneshot::Sender<Result<Ends, PartitionError>>),
-    /// Go on in the same segment.
+    /// Resumes appends in the same segment.
     Thaw(oneshot::Sender<()>),
-    /// Answer when everything appended before is synced.
+    /// Replies once every earlier append is synced.
     Flush(FlushSender),
-    /// Answer when everything written before is synced.
+    /// Replies once everything already written is synced.
     Sync(FlushSender),
     Settings(PartitionSettings, oneshot::Sender<()>),
-    /// Forget the partition.
+    /// Removes the partition from the shard.
     Remove(oneshot::Sender<()>),
 }
 
-/// Where the active segment is cut.
+/// The point at which the active segment is truncated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Cut {
     pub(crate) segment: SegmentId,
-    /// As offset and as position in its file.
+    /// The new end as an offset. `position` is the same point in the file.
     pub(crate) end: Offset,
     pub(crate) position: u64,
 }
 
 /// The change from one segment to the next.
 pub(crate) struct Install {
-    /// Where the last segment ends, and whether all of it is here.
+    /// The end of the last segment. `held` is true if that segment is complete on this node.
     pub(crate) end: Offset,
     pub(crate) held: bool,
     pub(crate) next: Arc<Segment>,
-    /// The same, to be written; `None` if it is not held here.
+    /// The write state of `next`. `None` if `next` is not held here.
     pub(crate) active: Option<Active>,
-    /// What is remembered at its base, as far as that is known here.
+    /// The producer state at the base of `next`, as far as known here.
     pub(crate) producer_state: Arc<ProducerState>,
 }
 
@@ -213,9 +215,9 @@ impl Health {
         (Arc::new(health), receiver)
     }
 
-    /// Tells the shard that the sync of one of its files has failed.
+    /// Reports to the shard that the sync of one of the shard's files has failed.
     pub(crate) fn report_failure(&self, failure: ShardFailure) {
-        // The first is enough; without a shard there is nobody to stop.
+        // One report is enough, and a shard that is gone needs none.
         let _ = self.reports.try_send(failure);
     }
 
@@ -223,7 +225,7 @@ impl Health {
         self.failure.read().is_some()
     }
 
-    /// The first failure counts; says whether this is it.
+    /// Records a failure unless one is recorded already. Returns true for the first failure.
     pub(crate) fn fail(&self, failure: &ShardFailure) -> bool {
         let mut state = self.failure.write();
         let first = state.is_none();
@@ -244,7 +246,7 @@ impl Health {
 // === impl Message ===
 
 impl Message {
-    /// `None` unless it is an append.
+    /// Returns the requested acknowledgement, or `None` if the message is not an append.
     pub(crate) fn ack(&self) -> Option<Ack> {
         match self {
             Self::Append(message) => Some(message.ack),
@@ -252,7 +254,7 @@ impl Message {
         }
     }
 
-    /// Bytes that it will need on the disk, about.
+    /// Returns the approximate disk space that the message will need.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::Append(message) => message.bytes() as u64,
@@ -264,7 +266,7 @@ impl Message {
 // === impl AppendMessage ===
 
 impl AppendMessage {
-    /// Bytes that it will need in the segment, about.
+    /// Returns the approximate bytes that the append will need in the segment.
     pub(crate) fn bytes(&self) -> usize {
         match &self.work {
             Work::Batch { batch, .. } => batch.len(),
@@ -286,7 +288,7 @@ impl AppendMessage {
     }
 }
 
-/// Completes a ticket; nobody may be waiting for it.
+/// Completes a ticket, even if the ticket was dropped.
 pub(crate) fn finish(ticket: TicketSender, result: Result<Appended, AppendError>) {
     ticket.send(result);
 }
@@ -294,7 +296,7 @@ pub(crate) fn finish(ticket: TicketSender, result: Result<Appended, AppendError>
 // === impl Work ===
 
 impl Work {
-    /// The memory that it takes while it waits, about.
+    /// Returns the approximate memory that the append takes while waiting.
     pub(crate) fn cost_bytes(&self) -> usize {
         let bytes = match self {
             Self::Batch { batch, .. } => batch.len(),
@@ -315,7 +317,7 @@ impl MqttRecords {
         }
     }
 
-    /// Bytes that they take in a batch, about.
+    /// Returns the approximate size of the records in a batch.
     pub(crate) fn framed_bytes(&self) -> usize {
         let encoded = match self {
             Self::One(record, _) => record.size_bytes(),
@@ -328,7 +330,7 @@ impl MqttRecords {
 // === impl ReplicaWork ===
 
 impl ReplicaWork {
-    /// Offsets from the first to after the last.
+    /// Returns the number of offsets that the batches span.
     fn offsets(&self) -> i64 {
         let first = self.batches.first().map_or(0, |(h, _)| h.base_offset.0);
         let end = self.batches.last().map_or(0, |(h, _)| h.next_offset().0);
@@ -339,13 +341,13 @@ impl ReplicaWork {
 // === impl HighWatermarkUpdates ===
 
 impl HighWatermarkUpdates {
-    /// Lets the shard look at the partition. Never waits.
+    /// Queues the partition for the shard's attention. Never waits.
     pub(crate) fn push(&self, shared: &Arc<Shared>) {
         self.partitions.lock().push(shared.clone());
         self.notify.notify_one();
     }
 
-    /// Waits until there is one.
+    /// Waits for the next update.
     pub(crate) async fn wait(&self) {
         self.notify.notified().await;
     }
@@ -358,7 +360,7 @@ impl HighWatermarkUpdates {
 // === impl Inbox ===
 
 impl Inbox {
-    /// The inbox of a shard.
+    /// Creates the inbox of a shard, with the shard's receiver.
     pub(crate) fn new(
         env: &Env,
         options: &LogOptions,
@@ -380,7 +382,7 @@ impl Inbox {
         (inbox, receiver)
     }
 
-    /// What the shard looks at besides the queue.
+    /// Returns the high watermark updates, which the shard reads besides the queue.
     pub(crate) fn hw_updates(&self) -> &Arc<HighWatermarkUpdates> {
         &self.hw_updates
     }
@@ -389,7 +391,7 @@ impl Inbox {
         &self.health
     }
 
-    /// Waits for room, and while the partition is paused.
+    /// Enqueues a producer's append. Waits for room, and while the partition is paused.
     pub(crate) async fn append(
         &self,
         shared: &Arc<Shared>,
@@ -408,8 +410,9 @@ impl Inbox {
         }
     }
 
-    /// Waits for room only: a pause would hold up the acknowledgements of other partitions on the same
-    /// replication stream, whose credit bounds what comes. `copied`: from another replica of a segment that is being sealed.
+    /// Enqueues replicated batches. Waits only for room: a pause would delay the acknowledgements
+    /// of other partitions on the same replication stream, and the stream's credit already bounds
+    /// the input. `copied` is as in [`ReplicaWork::copied`].
     pub(crate) async fn append_replica(
         &self,
         shared: &Arc<Shared>,
@@ -427,7 +430,7 @@ impl Inbox {
         self.send(shared, work, append.ack, permit, None).await
     }
 
-    /// What is larger than all the room waits until it has it for itself.
+    /// Acquires room for `work`. An append larger than the whole budget waits for the whole budget.
     async fn room(
         &self,
         room: &Arc<Semaphore>,
@@ -461,7 +464,7 @@ impl Inbox {
         Ok(ticket)
     }
 
-    /// Asks something about a partition and waits for the answer.
+    /// Sends a command for a partition and waits for the reply.
     pub(crate) async fn ask<T>(
         &self,
         shared: &Arc<Shared>,
@@ -473,7 +476,7 @@ impl Inbox {
             .send(message)
             .await
             .map_err(|_| PartitionError::Closed)?;
-        // The shard drops the question of a partition that it does not know (any more).
+        // The shard drops a command for a partition that the shard does not know.
         receiver.await.map_err(|_| match shared.status() {
             Status::Removed => PartitionError::Removed,
             Status::Open | Status::Failed => PartitionError::Closed,

@@ -1,4 +1,4 @@
-//! Back-pressure on the producers of one partition, while its segment rolls.
+//! Back-pressure on the producers of one partition during a segment roll.
 
 use std::time::Duration;
 
@@ -8,12 +8,14 @@ use tokio::sync::Notify;
 
 use crate::error::AppendError;
 
-/// A roll takes milliseconds, and a failover seconds. A pause without progress for this long is a fault,
-/// such as the loss of the metadata quorum. Its producers are rejected: they would otherwise pile up, since
-/// clients reconnect after 30 s and send the same again.
+/// The longest pause without progress before a partition's producers are rejected.
+///
+/// A roll takes milliseconds, and a failover seconds. A pause this long is a fault, such as the
+/// loss of the metadata quorum. Without the rejection, appends would pile up, since clients
+/// reconnect after 30 s and send the same data again.
 pub const ROLL_STALL_MAX: Duration = Duration::from_secs(15);
 
-/// Whether producers must wait before they enter the shard's inbox.
+/// A flag that makes producers wait before entering the shard's inbox.
 #[derive(Default)]
 pub(crate) struct Pause {
     state: Mutex<State>,
@@ -22,21 +24,23 @@ pub(crate) struct Pause {
 
 #[derive(Default)]
 struct State {
-    /// When it began, or last made progress.
+    /// The time at which the pause began or last made progress. `None` without a pause.
     since: Option<Duration>,
-    /// An append was rejected. So are all others until there is progress, which keeps their order.
+    /// True once an append was rejected. All others are then rejected until there is progress,
+    /// which preserves the order.
     is_stalled: bool,
 }
 
 // === impl Pause ===
 
 impl Pause {
-    /// Changes nothing if it has begun.
+    /// Begins the pause, unless already begun.
     pub(crate) fn begin(&self, now: Duration) {
         self.state.lock().since.get_or_insert(now);
     }
 
-    /// The gate was emptied; the pause ends unless it `goes_on`. Returns whether it has rejected an append.
+    /// Records that the gate was emptied, and ends the pause unless `goes_on`. Returns true if the
+    /// pause had rejected an append.
     pub(crate) fn progress(&self, now: Duration, goes_on: bool) -> bool {
         let next = State {
             since: goes_on.then_some(now),
@@ -53,7 +57,7 @@ impl Pause {
         self.state.lock().since.is_some()
     }
 
-    /// Returns when there is no pause.
+    /// Waits until there is no pause. Fails after [`ROLL_STALL_MAX`] without progress.
     pub(crate) async fn wait(&self, env: &Env) -> Result<(), AppendError> {
         loop {
             let ended = self.ended.notified();
@@ -69,7 +73,7 @@ impl Pause {
                 }
                 left
             };
-            // Either way the state says what has happened.
+            // After a wake-up or a timeout alike, the loop rereads the state.
             let _ = env.timeout(left, ended).await;
         }
     }

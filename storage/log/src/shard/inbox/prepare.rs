@@ -1,4 +1,4 @@
-//! What is done with an append on its caller's task: everything that does not need the partition.
+//! Prepares an append on the caller's task, doing all work that does not need the partition.
 
 use bytes::{Bytes, BytesMut};
 use mainstem_record::{
@@ -14,7 +14,7 @@ use crate::{
     producer_state::{Fencing, qos2_of},
 };
 
-/// The largest record of [`Append::Record`]: with what a batch adds it still fits one.
+/// The largest record of an [`Append::Record`], which leaves room for the batch's overhead.
 const RECORD_BYTES_MAX: usize = (i32::MAX as usize) - (1 << 20);
 
 /// Builds or checks the batch, if there is one.
@@ -148,7 +148,7 @@ fn of_broker(
     })
 }
 
-/// Takes the batches of a leader apart and checks each, as recovery does.
+/// Splits a leader's bytes into batches, and validates each batch as recovery does.
 pub(super) fn prepare_replica(
     append: &ReplicaAppend,
     decompressed_bytes_max: usize,
@@ -183,7 +183,7 @@ pub(super) fn prepare_replica(
     Ok(work)
 }
 
-/// The header of what is one whole batch by its length and counts.
+/// Parses the header, and checks by the length and counts that `batch` is exactly one batch.
 fn batch_header(batch: &[u8]) -> Result<BatchHeader, AppendError> {
     let header = BatchHeader::parse(batch).map_err(|_| AppendError::InvalidBatch)?;
     let counts = header.record_count >= 1
@@ -195,7 +195,7 @@ fn batch_header(batch: &[u8]) -> Result<BatchHeader, AppendError> {
     Ok(header)
 }
 
-/// A buffer that can be stamped: the same one if nobody else holds it.
+/// Returns a buffer that can be stamped, copying only if the buffer is shared.
 fn owned(batch: Bytes) -> BytesMut {
     batch
         .try_into_mut()

@@ -1,4 +1,5 @@
-//! The rounds in the journal: who goes into the next record, and who writes it.
+//! Runs the journal rounds: chooses the partitions for the next record, and the thread that writes
+//! the record.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -10,15 +11,15 @@ use crate::{
     shard::{Shard, syncer::SyncKind},
 };
 
-/// How long until it is tried again to make a journal, in case the disk was full.
+/// The delay before retrying to create a journal, in case the disk was full.
 const JOURNAL_RETRY: Duration = Duration::from_secs(60);
 
-/// For so long after an append that waited for no sync the shard leaves syncs to others: the next
-/// one of that kind must not wait for one either.
+/// The time after an append that waited for no sync during which the shard leaves syncs to the
+/// worker. The next such append must not wait behind a sync either.
 const HASTE: Duration = Duration::from_secs(1);
 
-/// A disk that takes longer for a record of the journal is not waited for by the shard: beside that
-/// a hand-off between threads does not count.
+/// The longest journal write for which the shard blocks. On a slower disk, a hand-off between
+/// threads is negligible.
 const QUICK: Duration = Duration::from_millis(2);
 
 // === impl Shard ===
@@ -37,11 +38,11 @@ impl Shard {
         let checkpoint = core.checkpoint.clone();
         let work = move || {
             let made = journal::open(&env, &options, shard).and_then(|ring| {
-                // Before anything is in it, so that its loss shows.
+                // Register the ring before the first record, so that the ring's loss is detected.
                 checkpoint.use_ring(&*env.fs, shard)?;
                 Ok(ring)
             });
-            // The shard is gone only when nobody needs it.
+            // If the shard is gone, the ring is not needed.
             let _ = sender.send(made);
         };
         core.env.tasks.blocking("log-journal", Box::new(work));
@@ -130,7 +131,7 @@ impl Shard {
         }
     }
 
-    /// The record that says which segments are cut, or one that makes room for it.
+    /// Returns the round that records the pending cuts, or a round that makes room for that record.
     fn cut_round(&mut self) -> Option<Round> {
         let cuts = &mut self.core.syncs.cuts;
         let journal = self.core.journal.as_mut().filter(|_| !cuts.is_empty())?;
@@ -157,7 +158,7 @@ impl Shard {
     fn write_journal(&mut self, round: Round) {
         let by = self.who_writes(&round);
         if by == By::Shard {
-            // Whoever does not wait for this one must not wait for it.
+            // Deliver first, so that unrelated acknowledgements do not wait for this write.
             self.core.acks.deliver();
             self.core.env.tasks.will_block();
         }
@@ -167,8 +168,8 @@ impl Shard {
         }
     }
 
-    /// The shard itself, if one waiter follows the other: then nothing is to be done meanwhile, and
-    /// handing over would be a good part of the wait.
+    /// Chooses the thread that writes `round`. The shard writes if lone waiters follow each other:
+    /// the shard is then otherwise idle, and a hand-off would be a large part of the wait.
     fn who_writes(&mut self, round: &Round) -> By {
         let appends: usize = round.jobs.iter().map(|job| job.payload.len()).sum();
         let lone = appends == 1;
@@ -185,7 +186,7 @@ impl Shard {
         }
     }
 
-    /// Who goes into the next record, and their bytes.
+    /// Picks the partitions for the next record. Returns the slots and the total payload size.
     fn pick(&mut self) -> (Vec<usize>, usize) {
         let core = &mut self.core;
         let bytes_max = core.journal.as_ref().map_or(0, Journal::payload_bytes_max);
@@ -254,7 +255,7 @@ impl Shard {
         }
     }
 
-    /// Everything is synced in its own file: says so in the journal.
+    /// Marks the journal as empty. Every segment must already be synced in place.
     pub(in crate::shard) async fn close_journal(&mut self) -> io::Result<()> {
         let Some(journal) = self.core.journal.take() else {
             return Ok(());

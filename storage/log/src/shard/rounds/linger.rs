@@ -1,8 +1,9 @@
-//! When the next round of the journal waits for more appends.
+//! Decides when the next journal round waits for more appends.
 //!
-//! On a fast disk, a fleet of devices would get a sync for every one or two appends. So if appends arrive during
-//! a sync, the next one starts one period after it, provided that all of them are [`Ack::Unhurried`]. Any other
-//! append ends the wait: its client may send nothing more until it is acknowledged.
+//! On a fast disk, a fleet of devices would get a sync for every one or two appends. So if appends
+//! arrive during a sync, the next sync starts one period after that sync began, provided that all
+//! these appends are [`Ack::Unhurried`]. Any other append ends the wait, because that append's
+//! client may send nothing more before the acknowledgement.
 
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ enum Waiting {
 // === impl Linger ===
 
 impl Linger {
-    /// With a `period` of zero no round waits.
+    /// Creates the pacing state. A `period` of zero disables waiting.
     pub(crate) fn new(period: Duration) -> Self {
         Self {
             period,
@@ -37,12 +38,12 @@ impl Linger {
         }
     }
 
-    /// When the shard must ask [`Linger::may_start`] again.
+    /// Returns the time at which the shard must call [`Linger::may_start`] again.
     pub(crate) fn deadline(&self) -> Option<Duration> {
         self.until
     }
 
-    /// An append has begun to wait for a sync.
+    /// Records that an append has begun to wait for a sync.
     pub(crate) fn arrived(&mut self, ack: Ack) {
         self.waiting = self.waiting.max(match ack {
             Ack::Unhurried | Ack::Deferrable => Waiting::AllUnhurried,
@@ -50,12 +51,12 @@ impl Linger {
         });
     }
 
-    /// The round that began at `started` is over.
+    /// Records the end of the round that began at `started`.
     pub(super) fn round_over(&mut self, started: Duration) {
         self.until = Some(started + self.period);
     }
 
-    /// Whether a round may start. If so, the appends that wait are taken to be in it.
+    /// Returns true if a round may start. The waiting appends then count as part of that round.
     pub(super) fn may_start(&mut self, now: Duration) -> bool {
         if self.waiting == Waiting::AllUnhurried && self.until.is_some_and(|until| now < until) {
             return false;

@@ -1,5 +1,6 @@
-//! The rounds of syncs of a shard: in the journal, in place, in place to make room in the journal.
-//! The three run beside each other and beside the writes; each is one at a time.
+//! The three kinds of sync rounds of a shard: in the journal, in place, and in place to free
+//! journal space. The kinds run concurrently with each other and with the writes. Each kind has at
+//! most one round in flight.
 
 mod journal;
 mod linger;
@@ -20,36 +21,36 @@ use crate::{
     },
 };
 
-/// Segments that are synced together to make room in the journal.
+/// The number of segments that are synced together to free journal space.
 const TRIM_SEGMENTS: usize = 16;
 
-/// What is under way.
+/// The rounds that are in flight.
 pub(super) struct Rounds {
-    /// Syncs of the shard's files that have failed elsewhere.
+    /// The failures of syncs that other threads ran on the shard's files.
     reports: FailureReports,
     in_place: Option<(syncer::Round, Duration)>,
     trim: Option<syncer::Round>,
-    /// The journal is being made.
+    /// The creation of the journal, while in flight.
     making: Option<oneshot::Receiver<io::Result<RingFile>>>,
-    /// Until then it is not tried again.
+    /// The earliest time for another attempt to create the journal.
     make_after: Duration,
-    /// Who waits for the record that says that their segments are cut.
+    /// The callers that wait for the journal record of a cut.
     pub(super) cutting: Vec<CutSender>,
-    /// The last record of the journal held a single append.
+    /// True if the last journal record held a single append.
     lone: bool,
-    /// It took no longer than [`journal::QUICK`].
+    /// True if the last journal record took no longer than [`journal::QUICK`].
     quick: bool,
-    /// What the metric was told of the journal's use.
+    /// The journal usage that was last reported to the metric.
     used_bytes: u64,
 }
 
-/// What is over.
+/// A finished round or background job.
 pub(super) enum Completion {
     Journal(RoundDone),
     InPlace(Vec<SyncDone>),
     Trim(Vec<SyncDone>),
     Made(io::Result<RingFile>),
-    /// Not a round: a sync that was made elsewhere.
+    /// The failure of a sync outside the rounds.
     Failed(ShardFailure),
 }
 
@@ -70,7 +71,8 @@ impl Rounds {
         }
     }
 
-    /// Waits for the next one to be over; for ever if there is none.
+    /// Waits for the next completion. Never completes if nothing is in flight and no failure is
+    /// reported.
     pub(super) async fn next(&mut self, journal: &mut Option<Journal>) -> Completion {
         tokio::select! {
             biased;
@@ -125,7 +127,7 @@ async fn made(
 // === impl Shard ===
 
 impl Shard {
-    /// Starts the rounds that are wanted, except those of which one is under way.
+    /// Starts each kind of round that is wanted and not already in flight.
     pub(super) fn start_rounds(&mut self) {
         if self.core.health.has_failed() {
             return;
@@ -210,7 +212,7 @@ impl Shard {
             match writer.and_then(|writer| writer.trim_job(sequence)) {
                 Some(_) if planted(Bug::TrimAhead) => journal.release(sequence, slot),
                 Some(job) => jobs.push(job),
-                // Nobody needs it any more.
+                // No writer needs this record any more.
                 None => journal.release(sequence, slot),
             }
         }
@@ -239,7 +241,7 @@ impl Shard {
 
     // === the end ===
 
-    /// Syncs everything in its own file. Says whether that has succeeded.
+    /// Syncs every segment in place. Returns true on success.
     pub(super) async fn sync_all(&mut self) -> bool {
         self.core.linger = Linger::new(Duration::ZERO);
         loop {

@@ -1,4 +1,5 @@
-//! The write: one vectored write of everything staged, then all that must be true before an ack.
+//! The commit step: one vectored write of everything staged, then the updates that must precede an
+//! acknowledgement.
 
 use std::{
     io::{self, IoSlice},
@@ -29,8 +30,8 @@ use crate::{
 // === impl Writer ===
 
 impl Writer {
-    /// Writes what is staged and completes who waits for no more than that. Returns the bytes
-    /// written.
+    /// Writes the staged batches, and completes the tickets that wait only for the write. Returns
+    /// the bytes written.
     pub(crate) fn commit(&mut self, core: &mut Core) -> usize {
         self.touched = false;
         self.close_batch(core);
@@ -66,7 +67,7 @@ impl Writer {
         let mut slices = Vec::with_capacity(self.staged.batches.len());
         let mut bytes = 0;
         for (header, batch) in &self.staged.batches {
-            // What is acknowledged must be found again by recovery.
+            // Recovery must be able to find every acknowledged batch.
             assert_eq!(header.base_offset, next, "offsets must be contiguous");
             next = header.next_offset();
             if bytes > 0 && bytes + batch.len() > WRITE_BYTES_MAX {
@@ -81,7 +82,7 @@ impl Writer {
         active.file.write_all_vectored_at(&slices, position)
     }
 
-    /// After a failed write: cuts the file back, takes all that was staged back and fails it.
+    /// Undoes a failed write: truncates the file, reverts the staged state and fails the tickets.
     fn unwind(&mut self, core: &mut Core, error: &io::Error) {
         let kind = error.kind();
         tracing::error!(
@@ -150,7 +151,9 @@ impl Writer {
         };
         let mut is_full = false;
         if let Some((_, index)) = &mut active.segment.state.write().open {
-            aborted.into_iter().for_each(|it| index.aborted.push(it));
+            aborted
+                .into_iter()
+                .for_each(|transaction| index.aborted.push(transaction));
             is_full = index.aborted.len() >= SEGMENT_ABORTED_MAX;
         }
         if is_full && matches!(self.role, Role::Leader(_)) {
@@ -158,7 +161,7 @@ impl Writer {
         }
     }
 
-    /// Makes what was written visible: index and cache first, then the ends.
+    /// Makes the written batches visible: index and cache first, then the ends.
     fn publish(&mut self, core: &mut Core) {
         self.keep(core);
         let active = self
@@ -190,8 +193,8 @@ impl Writer {
         core.metrics.append_bytes.inc_by(self.staged.bytes as u64);
         core.metrics.append_batches.inc_by(batches.len() as u64);
         core.points.grew(self.slot, self.staged.bytes as u64);
-        // What nobody reads here would push out what is led here, and hold the buffers that the next frames
-        // of its leader are read into.
+        // A follower without readers skips the cache. Caching would evict the batches of partitions
+        // led here, and hold the buffers into which the leader's next frames are read.
         if self.role != Role::Follower || self.shared.has_readers() {
             cache(core, &self.shared, batches);
         }
@@ -202,7 +205,8 @@ impl Writer {
             self.shared.note_written(self.staged.bytes as u64);
             self.move_committed(&mut state.ends)
         };
-        // Else who makes it readable will wake: only the streams of followers read before.
+        // If nothing became readable, only follower streams are woken. The step that later makes
+        // the records readable wakes the readers.
         if readable {
             self.shared.wake_for_records();
         } else {
@@ -214,13 +218,14 @@ impl Writer {
         self.staged.undo_qos2.clear();
     }
 
-    /// Completes tickets, or lets them wait for a sync or for the high watermark.
+    /// Completes the staged tickets, or queues each ticket to wait for a sync or for the high
+    /// watermark.
     fn settle(&mut self, core: &mut Core) {
         let ends = self.shared.ends();
         let log_start = ends.log_start;
         let synced = self.active.as_ref().map_or(Offset::ZERO, |a| a.synced);
         let external = self.role == Role::Leader(Commit::External);
-        // Up to where it is durable already.
+        // This is the offset up to which appends already count as durable.
         let durable = match self.settings.flush {
             _ if external && planted(Bug::AckBeforeCommit) => Offset(i64::MAX),
             _ if external => ends.committed_end,
@@ -257,7 +262,7 @@ impl Writer {
         self.staged.return_buffers(&mut core.spare_buffers);
     }
 
-    /// Looks whether the segment should be rolled.
+    /// Requests a roll if the segment is large or old enough.
     fn request_roll(&mut self, core: &mut Core) {
         let asks = !self.roll_requested && matches!(self.role, Role::Leader(_));
         let Some(active) = self.active.as_ref().filter(|_| asks) else {
@@ -280,14 +285,14 @@ impl Writer {
         self.want_roll(core, reason);
     }
 
-    /// Whether the segment is in the last part of its size: the next one is asked for then, and appends go
-    /// on until it is there.
+    /// Returns true if the segment is close to the size limit. The next segment is then requested,
+    /// and appends continue in the meantime.
     pub(super) fn is_nearly_full(&self, active: &Active) -> bool {
         let size = self.settings.segment_bytes;
         active.position >= size - size / SPARE_PART
     }
 
-    /// Tells the owner, once per segment, that it should be rolled; says whether it has been told.
+    /// Asks the owner for a roll, once per segment. Returns true if the owner has been asked.
     pub(super) fn want_roll(&mut self, core: &mut Core, reason: RollReason) -> bool {
         let Some(active) = self.active.as_ref().filter(|_| !self.roll_requested) else {
             return self.roll_requested;
@@ -301,8 +306,8 @@ impl Writer {
     }
 }
 
-/// Puts batches into the tail cache, in runs of about one write, so that it lets them go in such
-/// pieces.
+/// Puts batches into the tail cache in runs of about one write, which are also the units of
+/// eviction.
 fn cache(
     core: &mut Core,
     shared: &Arc<crate::partition::shared::Shared>,

@@ -1,4 +1,5 @@
-//! What a partition is told besides appends. Everything staged has been written before.
+//! The commands that a partition's writer handles besides appends. All staged appends are written
+//! before a command runs.
 
 use tokio::sync::oneshot;
 
@@ -17,7 +18,7 @@ use crate::{
 // === impl Writer ===
 
 impl Writer {
-    /// Answers when everything appended before is synced.
+    /// Replies once every earlier append is synced.
     pub(crate) fn flush(&mut self, core: &mut Core, reply: FlushSender) {
         if let Some(error) = self.rejection(core) {
             let _ = reply.send(Err(error));
@@ -30,7 +31,7 @@ impl Writer {
         self.sync(core, reply);
     }
 
-    /// Answers when everything that is written is synced, whatever waits for the next segment.
+    /// Replies once everything written is synced, ignoring appends that wait for the next segment.
     pub(crate) fn sync(&mut self, core: &mut Core, reply: FlushSender) {
         if let Some(error) = self.rejection(core) {
             let _ = reply.send(Err(error));
@@ -50,7 +51,8 @@ impl Writer {
         }
     }
 
-    /// Closes the gate; answers when the active segment is synced in its file. May be asked again.
+    /// Closes the gate, and replies once the active segment is synced in place. May be called
+    /// repeatedly.
     pub(crate) fn freeze(
         &mut self,
         core: &mut Core,
@@ -78,7 +80,7 @@ impl Writer {
         }
     }
 
-    /// Goes on with the next segment, and opens the gate if it is here.
+    /// Continues with the next segment, and opens the gate if that segment is held here.
     pub(crate) fn install(
         &mut self,
         core: &mut Core,
@@ -87,7 +89,7 @@ impl Writer {
         if let Some(error) = self.rejection(core) {
             return Err(error);
         }
-        // A segment is left only when all of it is synced.
+        // A segment is left only when fully synced.
         if !self.gate.closed || !self.is_in_place() {
             return Err(PartitionError::NotFrozen);
         }
@@ -98,7 +100,7 @@ impl Writer {
             active,
             producer_state,
         } = install;
-        // Whoever waits for what is synced already must not wait for the next segment.
+        // Waiters whose data is already synced must not wait for the next segment.
         self.release_waiters(core);
         let base = next.base;
         let last_is_here = self.shared.chain.read().last().is_none_or(|last| last.held);
@@ -109,7 +111,7 @@ impl Writer {
         self.shared.replace_last(&core.files, (end, held), next);
         self.begin_producer_state(held && last_is_here, producer_state);
         {
-            // All below the segment is sealed, and so counts as committed (R14).
+            // Everything below the new segment is sealed, and so counts as committed (R14).
             let mut state = self.shared.state.write();
             let ends = &mut state.ends;
             (ends.log_end, ends.synced_end, ends.committed_end) = (base, base, base);
@@ -131,21 +133,22 @@ impl Writer {
         Ok(())
     }
 
-    /// Opens the gate on the same segment. What comes until it is rolled is let in even if it is too much for
-    /// it: else a roll that is refused for long, as without a majority for metadata, would stop the partition.
+    /// Reopens the gate on the same segment. Until the roll, appends are admitted even beyond the
+    /// segment's size. Otherwise a roll that is rejected for long, as without a metadata majority,
+    /// would stop the partition.
     pub(crate) fn thaw(&mut self, core: &mut Core) {
         self.gate.is_lenient = true;
         self.open_gate(core);
     }
 
-    /// Opens the gate, if there is a segment to write to, and lets in what has waited.
+    /// Opens the gate if there is an active segment, and admits the waiting appends.
     fn open_gate(&mut self, core: &mut Core) {
         if self.active.is_none() {
             return;
         }
         self.gate.closed = false;
         self.roll_requested = false;
-        // Whoever asked has given up.
+        // The callers that asked for the freeze have given up.
         self.freezing.clear();
         self.empty_gate(core, |writer, core, queued| match queued {
             Queued::Append(message) => writer.stage(core, message),
@@ -158,14 +161,14 @@ impl Writer {
         self.shared.wake();
     }
 
-    /// Takes over settings. What has been acknowledged or read stays so.
+    /// Applies new settings. Records that were acknowledged or readable stay so.
     pub(crate) fn set_settings(&mut self, core: &mut Core, settings: PartitionSettings) {
         if self.settings.flush != settings.flush {
             // A timer of the old interval may be too late for the new one.
             self.interval_armed = false;
         }
         self.settings = settings;
-        // There may be room now.
+        // The new segment size may leave room for the waiting appends.
         if self.gate.full && !self.gate.closed {
             self.open_gate(core);
         }
@@ -180,7 +183,7 @@ impl Writer {
         self.schedule_sync(core);
     }
 
-    /// Completes the appends that wait for a sync: being written is enough now.
+    /// Completes the appends that wait for a sync, because the flush policy no longer requires one.
     pub(super) fn release_written(&mut self, core: &mut Core) {
         for waiter in std::mem::take(&mut self.waiters) {
             match waiter.what {

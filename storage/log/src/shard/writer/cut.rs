@@ -1,4 +1,4 @@
-//! Cutting the active segment (R33), as its shard sees it.
+//! The shard's part in truncating the active segment (R33).
 
 use std::sync::atomic::Ordering;
 
@@ -17,8 +17,8 @@ use crate::{
 // === impl Writer ===
 
 impl Writer {
-    /// Forgets what lies above the cut, and asks the journal to note it. The partition is frozen
-    /// and in place, and the checkpoint says no more than what stays.
+    /// Forgets the records above the cut, and asks the journal to record the cut. The partition
+    /// must be frozen and synced in place, and the checkpoint must already be lowered to the cut.
     pub(crate) fn cut(&mut self, core: &mut Core, cut: Cut, reply: CutSender) {
         if let Err(error) = self.check_cut(core, cut) {
             let _ = reply.send(Err(error));
@@ -76,7 +76,7 @@ impl Writer {
         Ok(())
     }
 
-    /// The file is cut and synced: goes on at its end.
+    /// Resumes at the new end, once the file is truncated and synced.
     pub(crate) fn recut(
         &mut self,
         core: &mut Core,

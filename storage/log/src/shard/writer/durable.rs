@@ -1,5 +1,5 @@
-//! From written to durable: what a partition asks of the sync rounds, and what it does when they
-//! are over.
+//! Takes a partition's data from written to durable: requests sync rounds, and handles each round's
+//! completion.
 
 use std::collections::VecDeque;
 
@@ -17,24 +17,25 @@ use crate::{
     },
 };
 
-/// Bytes of batches that a shard keeps for its journal; beyond, partitions are synced in place. Who
-/// does not wait for durability is not slowed by the disk, and must not fill the memory.
+/// The most bytes of batches that a shard retains for the journal. Beyond this, partitions are
+/// synced in place. Producers that do not wait for durability are not slowed by the disk, and must
+/// not fill the memory.
 const KEPT_BYTES_MAX: usize = 16 << 20;
 
-/// Where a partition is with its syncs: one at a time.
+/// The state of a partition's sync. A partition has one sync at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Syncing {
     No,
-    /// It is in the queue of the next round.
+    /// The partition is queued for the next round.
     Wanted(SyncKind),
-    /// It is among those that the next record of the journal is made of.
+    /// The partition was picked for the next journal record.
     Picked,
     Running,
 }
 
-/// The batches that were written since the last sync began, all of them.
+/// All batches that were written since the last sync began.
 pub(super) struct Kept {
-    /// Where they begin in the segment, in bytes.
+    /// The byte position of the first batch in the segment.
     from: u64,
     bytes: usize,
     batches: Vec<Bytes>,
@@ -61,8 +62,8 @@ impl Writer {
         self.active.as_ref().is_none_or(Active::is_in_place)
     }
 
-    /// Before the batches that were just written are counted in: keeps them for the journal, if
-    /// they are for it.
+    /// Retains the batches that were just written, if the journal will sync them. Must be called
+    /// before the segment's position advances.
     pub(super) fn keep(&mut self, core: &mut Core) {
         let bytes = self.staged.bytes;
         if self.settings.flush != Flush::Always {
@@ -73,7 +74,7 @@ impl Writer {
             return self.let_go(core);
         }
         if let Some(active) = self.active.as_ref().filter(|active| !active.is_dirty()) {
-            // Also after a time in which none were kept.
+            // With nothing unsynced, retention can resume after a period without.
             let position = active.position;
             self.kept.get_or_insert_with(|| Kept::new(position));
         }
@@ -89,7 +90,8 @@ impl Writer {
         }
     }
 
-    /// Keeps nothing until the next sync begins, which will be in place.
+    /// Drops the retained batches. Nothing is retained until the next sync begins, which will be in
+    /// place.
     pub(super) fn let_go(&mut self, core: &mut Core) {
         if let Some(kept) = self.kept.take() {
             core.kept_bytes -= kept.bytes;
@@ -129,7 +131,7 @@ impl Writer {
         }
     }
 
-    /// Asks for a sync of what was just written, as the flush policy says.
+    /// Requests a sync of the latest write, according to the flush policy.
     pub(super) fn schedule_sync(&mut self, core: &mut Core) {
         let Some(active) = self.active.as_ref().filter(|active| active.is_dirty()) else {
             return;
@@ -137,7 +139,8 @@ impl Writer {
         let dirty_bytes = active.position - active.synced_position;
         match self.settings.flush {
             Flush::Always => self.want_sync(core),
-            // It is about to be frozen, on all its replicas, and appends wait until the rest is synced.
+            // The segment is about to be frozen on all replicas, and appends then wait until the
+            // rest is synced.
             Flush::Interval { .. } | Flush::Os if self.is_nearly_full(active) => {
                 self.want_sync(core);
             }
@@ -183,7 +186,7 @@ impl Writer {
         }
     }
 
-    /// What the next round of syncs in place does for this partition.
+    /// Returns this partition's job for the next round of in-place syncs.
     pub(crate) fn sync_job(&mut self, core: &mut Core) -> Option<SyncJob> {
         if self.syncing != Syncing::Wanted(SyncKind::InPlace) {
             return None;
@@ -199,8 +202,8 @@ impl Writer {
         Some(self.job(active))
     }
 
-    /// Picks the partition for the next record of the journal, and returns its bytes; `None` if it
-    /// is not for the journal (any more), or picked already.
+    /// Picks the partition for the next journal record, and returns the payload size. Returns
+    /// `None` if the partition does not need the journal, or is already picked.
     pub(crate) fn pick(&mut self, core: &mut Core) -> Option<usize> {
         if self.syncing != Syncing::Wanted(SyncKind::Journal) {
             return None;
@@ -214,13 +217,14 @@ impl Writer {
         None
     }
 
-    /// Takes [`Writer::pick`] back: it stays in the queue.
+    /// Reverts [`Writer::pick`], so that the partition stays queued.
     pub(crate) fn unpick(&mut self) {
         debug_assert_eq!(self.syncing, Syncing::Picked);
         self.syncing = Syncing::Wanted(SyncKind::Journal);
     }
 
-    /// What the journal's record `sequence` does for this partition, which was picked for it.
+    /// Returns this partition's part of journal record `sequence`. The partition must have been
+    /// picked.
     pub(crate) fn journal_job(&mut self, core: &mut Core, sequence: u64) -> Option<JournalJob> {
         debug_assert_eq!(self.syncing, Syncing::Picked);
         let active = self.active.as_mut()?;
@@ -228,7 +232,7 @@ impl Writer {
         self.kept = Some(Kept::new(active.position));
         self.syncing = Syncing::Running;
         core.kept_bytes -= kept.bytes;
-        // What is acknowledged must be found again by replay.
+        // Replay must be able to find every acknowledged byte.
         assert_eq!(
             (kept.from, kept.from + kept.bytes as u64),
             (active.synced_position, active.position),
@@ -256,7 +260,7 @@ impl Writer {
         })
     }
 
-    /// Says up to where the partition is durable.
+    /// Returns a journal note with the position up to which the partition is durable.
     pub(crate) fn note(&mut self) -> Option<Entry> {
         self.note_wanted = false;
         let active = self.active.as_ref()?;
@@ -271,7 +275,7 @@ impl Writer {
         })
     }
 
-    /// Syncs the segment so that it does not need the journal's record `sequence` any more.
+    /// Returns the sync job after which the segment no longer needs journal record `sequence`.
     pub(crate) fn trim_job(&mut self, sequence: u64) -> Option<SyncJob> {
         let active = self.active.as_mut()?;
         if active.journaled != Some(sequence) {
@@ -291,7 +295,7 @@ impl Writer {
         }
     }
 
-    /// It does not need the journal any more.
+    /// Releases all journal records that the partition holds.
     pub(crate) fn leave_journal(&mut self, core: &mut Core) {
         let (Some(active), Some(journal)) = (&mut self.active, &mut core.journal) else {
             return;
@@ -304,9 +308,9 @@ impl Writer {
 
     // === after a sync ===
 
-    /// A sync has succeeded for this partition.
+    /// Handles a successful sync of this partition.
     pub(crate) fn synced(&mut self, core: &mut Core, mark: &Mark, kind: SyncKind) {
-        // Its place may be another partition's by now.
+        // The slot may belong to another partition by this time.
         let active = self.active.as_mut();
         let Some(active) = active.filter(|active| active.segment.id == mark.segment) else {
             return;
@@ -360,7 +364,7 @@ impl Writer {
         }
     }
 
-    /// Completes those whose wait for a sync is over, in order.
+    /// Completes the waiters whose data is synced, in order.
     pub(super) fn release_waiters(&mut self, core: &mut Core) {
         if let Some(active) = &self.active {
             release(&mut self.waiters, active.synced, core);
@@ -375,7 +379,7 @@ impl Writer {
         }
     }
 
-    /// Answers who waits for the frozen segment to be synced in its file.
+    /// Replies to the callers that wait for the frozen segment to be synced in place.
     fn release_frozen(&mut self) {
         let Some(active) = self.active.as_ref().filter(|active| active.is_in_place()) else {
             return;
@@ -386,14 +390,14 @@ impl Writer {
     }
 }
 
-/// Completes those who wait for no more than `upto`.
+/// Completes the waiters whose end is at most `upto`.
 fn release(waiters: &mut VecDeque<Waiter>, upto: Offset, core: &mut Core) {
     let mut observed = None;
     while waiters.front().is_some_and(|waiter| waiter.end <= upto) {
         let Some(waiter) = waiters.pop_front() else {
             break;
         };
-        // Those that were taken out of the inbox together count once.
+        // Appends that left the inbox together are observed once.
         if observed != Some(waiter.since) {
             observed = Some(waiter.since);
             let seconds = core.now.saturating_sub(waiter.since).as_secs_f64();

@@ -1,8 +1,8 @@
-//! Where appends wait while a segment is being sealed, or is full and waits for that.
+//! The gate holds back appends while a segment is being sealed, or is full and awaits a roll.
 //!
-//! The gate never rejects. What it holds gives its room in the shard's inbox back, so that other
-//! partitions go on. Once the gates of a shard hold their share, a partition with a shut gate is
-//! [paused](crate::shard::inbox::Pause): its producers wait before the inbox.
+//! The gate never rejects. A held append releases its room in the shard's inbox, so that other
+//! partitions can continue. Once the gates of a shard hold their share, a partition with a shut
+//! gate is [paused](crate::shard::inbox::Pause), and producers wait before the inbox.
 
 use std::collections::VecDeque;
 
@@ -12,23 +12,24 @@ use crate::shard::{
     inbox::{AppendMessage, FlushSender},
 };
 
-/// Producers are paused once the gates of a shard hold this fraction of the size of its inbox.
+/// Producers are paused once a shard's gates hold the inbox size divided by this number.
 const PAUSE_DIVISOR: usize = 2;
 
-/// Appends that were in the inbox when their partition was paused still arrive. Beyond this multiple of
-/// the inbox's size they keep their room in it, which bounds the memory of any number of gates.
+/// The multiple of the inbox size beyond which held appends keep their inbox room. This bounds the
+/// memory of any number of gates, since appends that were queued before a pause still arrive.
 const RELEASE_FACTOR: usize = 2;
 
 /// Holds appends back, in order.
 pub(super) struct Gate {
-    /// The segment is being sealed, or there is none.
+    /// True if the segment is being sealed, or there is no active segment.
     pub(super) closed: bool,
-    /// What comes next is for the next segment, which the owner has been asked for.
+    /// True if further appends must wait for the next segment, which the owner has been asked for.
     pub(super) full: bool,
-    /// A roll of this segment was rejected: appends go on in it, whatever its size, until it is rolled.
+    /// True if a roll of this segment was rejected. Appends then continue at any size until the
+    /// roll.
     pub(super) is_lenient: bool,
     pub(super) queue: VecDeque<Queued>,
-    /// What the queue adds to [`Core::held_bytes`].
+    /// The queue's contribution to [`Core::held_bytes`].
     held_bytes: usize,
 }
 
@@ -73,7 +74,7 @@ impl Writer {
         }
     }
 
-    /// Hands all that waits at the gate to `handle`, in order, which may hold it back again.
+    /// Passes each waiting item to `handle` in order. `handle` may hold the item back again.
     pub(super) fn empty_gate(
         &mut self,
         core: &mut Core,

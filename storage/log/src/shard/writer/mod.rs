@@ -1,13 +1,13 @@
-//! The writing side of one partition, owned by its shard: what waits, what is staged for the next
-//! write, what is written and not yet synced.
+//! The writing side of one partition, owned by the shard. The writer tracks the appends that wait
+//! at the gate, are staged for the next write, or are written and not yet synced.
 //!
-//! An append passes these stages; each stage keeps the order.
+//! An append passes through these stages, each of which keeps the order.
 //!
 //! ```text
 //! inbox -> [gate] -> staged -> written (visible under Os, Interval) -> synced
 //! ```
-//! Staging stamps offsets and takes note of sequences; if the write then fails, both are taken
-//! back and everything staged with it fails, so nothing later can have been built on it.
+//! Staging stamps offsets and records sequences. If the write then fails, both are reverted and
+//! every staged append fails, so nothing later can depend on the failed data.
 
 mod commit;
 mod control;
@@ -44,17 +44,18 @@ use crate::{
     },
 };
 
-/// One batch of MQTT records is closed at this size, in bytes.
+/// The size at which a batch of MQTT records is closed.
 const MQTT_BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// One write call takes about so much: longer ones stall the shard's other partitions.
+/// The approximate size of one write call. Longer writes stall the shard's other partitions.
 const WRITE_BYTES_MAX: usize = 512 << 10;
 
-/// A segment is rolled when it is within this part of its size: from so much below on the next one is asked
-/// for, and so much above appends wait for it.
+/// The segment size divided by this number is the margin of a roll. The roll is requested that far
+/// below the size, and appends wait that far above.
 const SPARE_PART: u64 = 8;
 
-/// How many sets of staging buffers a shard keeps between commits, and for how many appends each.
+/// The number of staging buffer sets that a shard keeps between commits, and the capacity of each
+/// set in appends.
 const SPARE_BUFFERS_MAX: usize = 128;
 const SPARE_CAPACITY_MAX: usize = 64;
 
@@ -64,35 +65,36 @@ pub(crate) struct Writer {
     slot: usize,
     settings: PartitionSettings,
     role: Role,
-    /// The active segment; without one, the gate is closed.
+    /// The active segment. Without one, the gate is closed.
     active: Option<Active>,
-    /// The active segment while its file is being cut.
+    /// The active segment while the file is being truncated.
     cutting: Option<Box<Active>>,
     gate: Gate,
     gap_guard: SequenceGapGuard,
     staged: Staged,
-    /// Who waits for a sync, in order.
+    /// The appends and flushes that wait for a sync, in order.
     waiters: VecDeque<Waiter>,
     /// Appends that wait for the high watermark, in order.
     committing: VecDeque<Waiter>,
-    /// What is remembered where the active segment begins, if it is led here for others or was installed.
+    /// The producer state at the base of the active segment. Kept if this node leads with
+    /// followers, or if the state was installed.
     base_producer_state: Option<Arc<ProducerState>>,
-    /// Who waits for the frozen segment to be synced in its own file.
+    /// The callers that wait for the frozen segment to be synced in place.
     freezing: Vec<oneshot::Sender<Result<Frozen, PartitionError>>>,
     syncing: Syncing,
-    /// For the journal; `None` if the next sync must be in place.
+    /// The batches retained for the journal. `None` if the next sync must be in place.
     kept: Option<Kept>,
-    /// It is in the list of those that the journal should note.
+    /// True if the partition is queued for a journal note.
     note_wanted: bool,
-    /// A timer will ask for a sync.
+    /// True if a timer will request a sync.
     interval_armed: bool,
-    /// The owner has been told that the active segment should be rolled.
+    /// True if the owner has been asked to roll the active segment.
     roll_requested: bool,
-    /// It is in the list of those that have something staged.
+    /// True if the writer is in the shard's list of writers with staged appends.
     pub(crate) touched: bool,
 }
 
-/// What goes into the next write.
+/// The contents of the next write.
 #[derive(Default)]
 pub(super) struct Staged {
     batches: Vec<(BatchHeader, Bytes)>,
@@ -100,7 +102,7 @@ pub(super) struct Staged {
     tickets: Vec<StagedTicket>,
     open: Option<OpenBatch>,
     undo_producers: Vec<ProducerUndo>,
-    /// For the index of the segment.
+    /// The aborted transactions to add to the segment's index.
     aborted: Vec<AbortedTransaction>,
     undo_qos2: Vec<Qos2Undo>,
 }
@@ -109,7 +111,7 @@ struct StagedTicket {
     ticket: TicketSender,
     ack: Ack,
     appended: Appended,
-    /// What must be durable before the ticket may complete.
+    /// The offset up to which the log must be durable before the ticket may complete.
     end: Offset,
     /// Released when the ticket completes.
     permit: OwnedSemaphorePermit,
@@ -122,14 +124,14 @@ struct OpenBatch {
 }
 
 struct Waiter {
-    /// What must be synced.
+    /// The offset that the sync or the committed end must reach.
     end: Offset,
     since: Duration,
     what: Waiting,
 }
 
 enum Waiting {
-    /// With its room in the inbox: a slow disk slows producers, and never grows memory.
+    /// An append, which keeps its inbox room: a slow disk slows producers, and never grows memory.
     Append(TicketSender, Appended, OwnedSemaphorePermit),
     Flush(FlushSender),
 }
@@ -137,13 +139,13 @@ enum Waiting {
 // === impl Staged ===
 
 impl Staged {
-    /// Keeps what [`ProducerState::record`] has returned until the write.
+    /// Keeps the result of [`ProducerState::record`] until the write.
     fn note(&mut self, (undo, aborted): (ProducerUndo, Option<AbortedTransaction>)) {
         self.undo_producers.push(undo);
         self.aborted.extend(aborted);
     }
 
-    /// Takes over buffers that another partition has used, unless it has some.
+    /// Takes a set of spare buffers, unless this partition already has buffers.
     fn borrow_buffers(&mut self, spare: &mut Vec<Self>) {
         if self.tickets.capacity() == 0
             && self.is_empty()
@@ -153,7 +155,7 @@ impl Staged {
         }
     }
 
-    /// Gives its buffers up after a commit: an idle partition keeps none.
+    /// Returns the buffers to the spare list after a commit, so that an idle partition keeps none.
     fn return_buffers(&mut self, spare: &mut Vec<Self>) {
         if !self.is_empty() {
             return;
@@ -188,7 +190,9 @@ impl Writer {
         active: Option<Active>,
     ) -> Self {
         let gate = Gate::new(active.is_none());
-        let is_first = active.as_ref().is_some_and(|it| it.segment.epoch.0 == 0);
+        let is_first = active
+            .as_ref()
+            .is_some_and(|active| active.segment.epoch.0 == 0);
         let mut writer = Self {
             shared,
             slot,
@@ -215,7 +219,7 @@ impl Writer {
         writer
     }
 
-    /// Why nothing can be appended, if so.
+    /// Returns the reason why nothing can be appended, if any.
     fn rejection(&self, core: &Core) -> Option<PartitionError> {
         if core.health.has_failed() {
             return Some(PartitionError::ShardFailed);
@@ -227,7 +231,7 @@ impl Writer {
         }
     }
 
-    /// After the last record that is written or staged.
+    /// Returns the offset after the last record that is written or staged.
     fn staged_end(&self) -> Offset {
         let written = self.active.as_ref().map(|active| active.next);
         let batches = self.staged.batches.last().map(|(h, _)| h.next_offset());
@@ -240,7 +244,7 @@ impl Writer {
             .unwrap_or_else(|| self.shared.ends().log_end)
     }
 
-    /// Fails everything that waits.
+    /// Fails every waiting append, flush and freeze.
     pub(crate) fn fail_all(&mut self, core: &mut Core, error: PartitionError) {
         let waiters = std::mem::take(&mut self.waiters);
         let committing = std::mem::take(&mut self.committing);

@@ -1,4 +1,4 @@
-//! What a recovery point needs of a partition. See [`crate::recovery::points`].
+//! The writer's part in taking recovery points. See [`crate::recovery::points`].
 
 use mainstem_record::Offset;
 
@@ -16,7 +16,7 @@ use crate::{
 // === impl Writer ===
 
 impl Writer {
-    /// Begins a recovery point. Nothing is staged.
+    /// Begins a recovery point. Nothing may be staged.
     pub(crate) fn begin_point(&mut self, core: &mut Core) {
         let draft = match self.shared.status() {
             Status::Open if self.put_off_point(core) => return,
@@ -40,7 +40,7 @@ impl Writer {
         core.points.put_off(self.slot, copied as u64)
     }
 
-    /// Tells how far the active segment is synced.
+    /// Reports to the recovery point scheduler how far the active segment is synced.
     pub(crate) fn tell_points(&self, core: &mut Core) {
         if let Some(active) = &self.active {
             let interval = core.options.index_interval_bytes;
@@ -51,7 +51,8 @@ impl Writer {
         }
     }
 
-    /// What a recovery point at the current end holds, unless nothing changed since the last one.
+    /// Returns a draft of a recovery point at the current end. Returns `None` if nothing changed
+    /// since the last point, or the end may still be truncated.
     pub(crate) fn unsaved_draft(&self, core: &Core) -> Option<Draft> {
         if core.points.unsaved(self.slot) == 0 {
             return None;
@@ -59,7 +60,7 @@ impl Writer {
         self.draft().filter(|draft| draft.end <= self.kept_end())
     }
 
-    /// Below this offset nothing will be cut.
+    /// Returns the offset below which nothing will be truncated.
     fn kept_end(&self) -> Offset {
         match self.role {
             Role::Leader(Commit::Own) => Offset(i64::MAX),

@@ -1,5 +1,5 @@
-//! What a partition does as one of several replicas: its role, the high watermark, the batches of a
-//! leader, and what is remembered where the active segment begins.
+//! The writer's part in replication: the role, the high watermark, a leader's batches, and the
+//! producer state at the base of the active segment.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -26,7 +26,7 @@ use crate::{
 impl Writer {
     // === role ===
 
-    /// Why such an append cannot be made in this role, if so.
+    /// Returns the error if the current role does not accept this kind of append.
     pub(super) fn role_rejection(&self, work: &Work) -> Option<AppendError> {
         let Work::Replica(replica) = work else {
             let leads = matches!(self.role, Role::Leader(_));
@@ -41,7 +41,8 @@ impl Writer {
         }
     }
 
-    /// Takes on a role. Who waits for an append of the old one learns that its outcome is unknown.
+    /// Changes the role. Waiting appends of the old role fail with an error that leaves the outcome
+    /// unknown.
     pub(crate) fn set_role(&mut self, core: &mut Core, role: Role) -> Result<Ends, PartitionError> {
         if let Some(error) = self.rejection(core) {
             return Err(error);
@@ -73,7 +74,8 @@ impl Writer {
         Ok(self.shared.ends())
     }
 
-    /// Who decides what is committed has changed: those who wait for it wait for something else.
+    /// Moves the waiting appends between the sync queue and the commit queue, after the commit
+    /// authority has changed.
     fn wait_anew(&mut self, core: &mut Core) {
         let external = self.role == Role::Leader(Commit::External);
         let (from, to) = match external {
@@ -85,7 +87,7 @@ impl Writer {
             .partition(|waiter| matches!(waiter.what, Waiting::Append(..)));
         *from = others;
         to.append(&mut { appends });
-        // Flushes may be among them: each waits for what was there when it came.
+        // The queue may also hold flushes, each of which waits for the log end at its arrival.
         to.make_contiguous().sort_by_key(|waiter| waiter.end);
         match self.settings.flush {
             Flush::Os | Flush::Interval { .. } if !external => self.release_written(core),
@@ -111,7 +113,8 @@ impl Writer {
 
     // === the high watermark ===
 
-    /// Moves the committed and the stable end as far as they may go; says whether either moved.
+    /// Advances the committed end and the stable end as far as allowed. Returns true if either
+    /// moved.
     pub(super) fn move_committed(&self, ends: &mut Ends) -> bool {
         let durable = match self.settings.flush {
             Flush::Always if !planted(Bug::EarlyRead) => ends.synced_end,
@@ -123,7 +126,7 @@ impl Writer {
             Role::Leader(Commit::External) | Role::Follower => {
                 durable.min(self.shared.high_watermark())
             }
-            // Its leader is not to be believed any more.
+            // A fenced replica no longer trusts the leader's high watermark.
             Role::Fenced => return false,
         };
         let moved = committed > ends.committed_end;
@@ -133,8 +136,8 @@ impl Writer {
         self.move_stable(ends) || moved
     }
 
-    /// Moves the stable end as far as the committed end and the transactions allow; says whether it
-    /// moved.
+    /// Advances the stable end as far as the committed end and the transactions allow. Returns true
+    /// if the end moved.
     pub(super) fn move_stable(&self, ends: &mut Ends) -> bool {
         // Without the producer state, any earlier offset may be in an open transaction.
         let is_unknown = self.needs_producer_state() && !matches!(self.role, Role::Leader(_));
@@ -155,7 +158,7 @@ impl Writer {
         moved
     }
 
-    /// The log was told of a high watermark.
+    /// Applies the latest high watermark.
     pub(crate) fn look_at_high_watermark(&mut self, core: &mut Core) {
         if self.shared.status() == crate::partition::shared::Status::Removed
             || core.health.has_failed()
@@ -163,7 +166,8 @@ impl Writer {
             return;
         }
         let moved = self.move_committed(&mut self.shared.state.write().ends);
-        // Also if it has not moved: a write in the same turn may have moved it already.
+        // Release even without a move here, since a write in the same turn may have moved the end
+        // already.
         self.release_committed(core);
         if moved {
             self.tell_points(core);
@@ -173,8 +177,8 @@ impl Writer {
 
     // === the batches of a leader ===
 
-    /// Takes batches over if they go on where the log ends, in the segment and the epoch that are
-    /// being written.
+    /// Stages a leader's batches, if they continue at the log end, in the active segment and with
+    /// that segment's epoch.
     pub(super) fn stage_replica(&mut self, core: &Core, work: ReplicaWork, caller: Caller) {
         let Some(active) = &self.active else {
             return finish(caller.ticket, Err(AppendError::WrongSegment));
@@ -241,22 +245,22 @@ impl Writer {
         }
     }
 
-    // === what is remembered at the base ===
+    // === producer state at the base ===
 
     fn needs_producer_state(&self) -> bool {
         self.shared.needs_producer_state.load(Ordering::Acquire)
     }
 
-    /// Where all that came before was dropped, nobody can tell any more what was remembered, but
-    /// replicas that went on all the time: the leader begins with nothing then, as with producers
-    /// that have expired.
+    /// Starts with an empty producer state if the state is missing and all earlier records were
+    /// dropped. Only replicas that ran all along still know the state then. The effect is the same
+    /// as if the producers had expired.
     fn reset_producer_state_if_all_dropped(&self) {
         if self.needs_producer_state() && self.shared.has_dropped_all_sealed() {
             tracing::info!(
                 partition = %self.shared.name,
                 "all records were deleted before this node started: starting with empty producer state"
             );
-            // What it knows of some was true before others wrote on.
+            // Any local state is stale, since other leaders have written since.
             self.shared.dedupe.lock().clear();
             self.shared
                 .needs_producer_state
@@ -269,7 +273,8 @@ impl Writer {
         active.is_some_and(|active| active.next == active.segment.base)
     }
 
-    /// For the followers that begin with the segment which is led here from its base on.
+    /// Saves the producer state for followers that start with this segment, if this node leads the
+    /// segment from the base on.
     pub(super) fn keep_base_producer_state(&mut self) {
         let leads = self.role == Role::Leader(Commit::External);
         if leads && self.is_at_base() && !self.needs_producer_state() {
@@ -277,8 +282,8 @@ impl Writer {
         }
     }
 
-    /// A segment begins. What is remembered there is known if the one before it was here, `whole`,
-    /// and what it began with was known.
+    /// Handles the start of a segment. The state at the base is known if the previous segment was
+    /// `whole` on this node, and that segment's base state was known.
     pub(super) fn begin_producer_state(&mut self, whole: bool, producer_state: Arc<ProducerState>) {
         if !whole {
             self.shared
@@ -292,13 +297,14 @@ impl Writer {
             Some(producer_state).filter(|_| keeps && !self.needs_producer_state());
     }
 
-    /// The active segment as it is now, synced or not.
+    /// Returns a snapshot of the active segment, whether synced or not.
     pub(crate) fn look(&self) -> Option<Frozen> {
         self.active.as_ref().map(Active::freeze)
     }
 
-    /// What is remembered where the active segment begins, if that was installed, or the segment is led
-    /// here or still empty. A follower that lacks the previous segment may be the only source.
+    /// Returns the producer state at the base of the active segment, if the state was installed, or
+    /// the segment is led here or still empty. A follower that lacks the previous segment may be
+    /// the only source.
     pub(crate) fn base_producer_state(&self) -> Option<Arc<ProducerState>> {
         let base = self.active.as_ref()?.segment.base;
         self.base_producer_state.clone().or_else(|| {
@@ -307,7 +313,7 @@ impl Writer {
         })
     }
 
-    /// Takes over what is remembered where the active segment begins. Nothing was appended to it.
+    /// Installs the producer state at the base of the active segment, which must still be empty.
     pub(crate) fn install_producer_state(
         &mut self,
         mut producer_state: ProducerState,

@@ -1,18 +1,22 @@
-//! The time after a partition may have missed a batch that its producer will send again.
+//! Protects producers' ordering after a partition may have missed a batch that the producer will
+//! resend.
 //!
-//! An idempotent producer sends the next batches before the first is answered. If that one has failed here, or went
-//! to the leader before, Kafka's rules do harm to those behind it (decision 0045):
+//! An idempotent producer sends further batches before the first is answered. If the first batch
+//! failed here, or went to the previous leader, Kafka's rules harm the following batches (decision
+//! 0045):
 //!
-//! - A producer that is not known may begin with any sequence. Its first batch could never be stored after the
-//!   second, and librdkafka takes the success of the second for that of both.
-//! - One that is known is told of a gap. librdkafka then begins a new epoch, in which its repeats are not recognised.
+//! - An unknown producer may begin with any sequence. The first batch could then never be stored
+//!   after the second, and librdkafka takes the success of the second for the success of both.
+//! - A known producer gets an out-of-order error. librdkafka then begins a new epoch, in which
+//!   duplicates are not recognised.
 //!
-//! So such a batch is rejected for now. Clients send again from their oldest batch on: if the same one comes back with
-//! none before it, nothing is missing that the producer still has, and Kafka's rules decide.
+//! So such a batch is rejected temporarily. Clients resend from the oldest batch on. If the same
+//! batch comes back with no earlier batch, the producer has nothing that is missing, and Kafka's
+//! rules decide.
 //!
-//! For a producer that is not known this never ends, since its batch would be stored out of order, however late it
-//! comes. A transaction's first batch can also fail its verification, before it reaches the log. So a transactional
-//! producer that is not known is treated so even where nothing has failed.
+//! For an unknown producer the guard never expires, since the missed batch would be stored out of
+//! order however late it comes. A transaction's first batch can also fail verification before
+//! reaching the log. So an unknown transactional producer is guarded even if nothing has failed.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,20 +27,22 @@ use crate::{
     producer_state::{PRODUCERS_MAX, Producers, Verdict},
 };
 
-/// How long the guard stays armed for known producers: more than clients wait for a leader that does not answer (Java 30 s, librdkafka 60 s).
+/// The time for which the guard stays armed for known producers: longer than clients wait for an
+/// unresponsive leader (Java 30 s, librdkafka 60 s).
 const GUARD_WINDOW: Duration = Duration::from_secs(70);
 
-/// Whether a batch may have been missed, and who was asked since.
+/// Tracks whether a batch may have been missed, and which producers were asked to resend.
 #[derive(Debug)]
 pub(super) struct SequenceGapGuard {
     may_have_missed: bool,
     until: Duration,
-    /// At most [`PRODUCERS_MAX`]. One that is dropped from here is asked again.
+    /// The producers that were asked to resend, at most [`PRODUCERS_MAX`]. An evicted producer is
+    /// asked again.
     asked: BTreeMap<(ProducerId, ProducerEpoch), RetryRange>,
 }
 
-/// The batches that a producer was asked to send again. Kept beyond the guard window: later ones must not
-/// overtake them then.
+/// The sequences that a producer was asked to resend. Kept beyond the guard window, so that later
+/// batches still cannot overtake these.
 #[derive(Debug)]
 struct RetryRange {
     oldest: Sequence,
@@ -44,7 +50,7 @@ struct RetryRange {
 }
 
 impl SequenceGapGuard {
-    /// `may_have_missed`: the partition may have had another leader.
+    /// Creates the guard. `may_have_missed` is true if the partition may have had another leader.
     pub(super) fn new(may_have_missed: bool) -> Self {
         Self {
             may_have_missed,
@@ -53,15 +59,16 @@ impl SequenceGapGuard {
         }
     }
 
-    /// An append has failed that may succeed later, or the lead was taken over.
+    /// Arms the guard, after a retriable append failure or on becoming the leader.
     pub(super) fn arm(&mut self, now: Duration) {
         self.may_have_missed = true;
         self.until = now + GUARD_WINDOW;
-        // What has failed may be the very batch that one of them was missing.
+        // The failed append may be the very batch that an asked producer was missing.
         self.asked.clear();
     }
 
-    /// As [`Producers::check`], but [`AppendError::EarlierMissing`] for what may be behind a batch that was missed.
+    /// Like [`Producers::check`], but returns [`AppendError::EarlierMissing`] for a batch that may
+    /// follow a missed batch.
     pub(super) fn check(
         &mut self,
         producers: &Producers,
@@ -108,7 +115,7 @@ impl SequenceGapGuard {
         } else if sequence.is_after(asked.newest) {
             asked.newest = sequence;
         } else {
-            // It begins again with this one; any before it were given up.
+            // The producer restarts with this batch, and has given up any earlier batch.
             return false;
         }
         true

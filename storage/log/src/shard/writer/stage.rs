@@ -1,4 +1,4 @@
-//! Staging: offsets, stamps and sequences, before the write.
+//! Staging assigns offsets, stamps batches and checks sequences before the write.
 
 use bytes::BytesMut;
 use mainstem_record::{
@@ -24,11 +24,11 @@ use crate::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
-/// The highest level that a shard compresses at. Higher ones take seconds for a large batch, while the
-/// shard's other partitions wait.
+/// The highest compression level that a shard uses. Higher levels take seconds for a large batch,
+/// while the shard's other partitions wait.
 const COMPRESSION_LEVEL_MAX: i32 = 9;
 
-/// Whom to tell.
+/// The ticket, acknowledgement level and inbox permit of an append.
 pub(super) struct Caller {
     pub(super) ticket: TicketSender,
     ack: Ack,
@@ -38,7 +38,7 @@ pub(super) struct Caller {
 // === impl Writer ===
 
 impl Writer {
-    /// Gives an append its offsets, queues it, or refuses it.
+    /// Stages an append with offsets, holds the append at the gate, or rejects the append.
     pub(crate) fn stage(&mut self, core: &mut Core, message: AppendMessage) {
         if let Some(error) = self.rejection(core) {
             message.fail(error.into());
@@ -89,17 +89,18 @@ impl Writer {
         }
     }
 
-    /// Bytes that are staged, about.
+    /// Returns the approximate number of staged bytes.
     fn staged_bytes(&self) -> usize {
         let open = self.staged.open.as_ref();
         self.staged.bytes + open.map_or(0, |open| open.builder.size_bytes())
     }
 
-    /// Whether an append has to wait for the next segment, so that this one does not grow far above its
-    /// size while the roll is under way. It waits only for an owner that has been told: nobody else
-    /// makes the next segment. One append fits every segment that is empty.
+    /// Returns true if an append must wait for the next segment, so that this segment does not grow
+    /// far above the limit while the roll is in flight. An append waits only if the owner has been
+    /// asked, since only the owner creates the next segment. An empty segment accepts any one
+    /// append.
     fn is_full_for(&mut self, core: &mut Core, message: &AppendMessage) -> bool {
-        // A follower's segments end where its leader says.
+        // The leader decides where a follower's segments end.
         let leads = matches!(self.role, Role::Leader(_));
         let Some(active) = self.active.as_ref().filter(|_| leads) else {
             return false;
@@ -111,7 +112,7 @@ impl Writer {
         is_full && !self.gate.is_lenient && self.want_roll(core, RollReason::Size)
     }
 
-    /// Whether positions and offsets still fit the index.
+    /// Fails if the append's positions or offsets would not fit the index.
     fn has_room(&self, message: &AppendMessage) -> Result<(), AppendError> {
         let active = self
             .active
@@ -125,7 +126,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Whether a batch with a producer is new, a duplicate, or rejected.
+    /// Classifies a producer's batch as new or duplicate, or rejects the batch.
     fn check_producer(
         &mut self,
         core: &Core,
@@ -194,7 +195,8 @@ impl Writer {
         self.push_ticket(caller, appended, header.next_offset());
     }
 
-    /// The original may be staged, written or synced: the ticket waits for it like its own would.
+    /// Stages the ticket of a duplicate. The original may be staged, written or synced, and the
+    /// ticket waits as the original's would.
     fn stage_duplicate(&mut self, mark: Mark, caller: Caller) {
         let stamps = self.settings.timestamp_type == TimestampType::LogAppendTime;
         let appended = Appended {
@@ -207,7 +209,7 @@ impl Writer {
         self.push_ticket(caller, appended, mark.last_offset.next());
     }
 
-    /// Where the original lies is not known, only that it lies before here.
+    /// Stages the ticket of a duplicate whose original is only known to lie below the current end.
     fn stage_unplaced_duplicate(&mut self, caller: Caller) {
         let appended = Appended {
             base_offset: Offset(-1),
@@ -276,7 +278,7 @@ impl Writer {
         self.push_ticket(caller, appended, end);
     }
 
-    /// Turns the records of MQTT clients that wait into a batch.
+    /// Turns the waiting MQTT records into a batch.
     pub(super) fn close_batch(&mut self, core: &Core) {
         let Some(open) = self.staged.open.take() else {
             return;
@@ -297,9 +299,9 @@ impl Writer {
         self.push_batch(batch, header);
     }
 
-    /// A batch of MQTT records in the partition's codec. Its records have been accepted, so it stays
-    /// uncompressed where compression would take it past a limit: that of decompression, or the
-    /// size that a single large record was checked against.
+    /// Compresses a batch of MQTT records with the partition's codec. The records have already been
+    /// accepted, so the batch stays uncompressed if compression would exceed a limit: the
+    /// decompression limit, or the size against which a single large record was checked.
     fn compressed(&self, core: &Core, plain: BytesMut) -> BytesMut {
         let mut target = self.settings.compression;
         target.level = target.level.min(COMPRESSION_LEVEL_MAX);

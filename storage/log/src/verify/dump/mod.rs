@@ -1,4 +1,4 @@
-//! Showing what the files of a log hold, item by item.
+//! Dumps the contents of a log's files, item by item.
 
 mod producers;
 mod rings;
@@ -30,50 +30,48 @@ use crate::{
     select::dictionary::Directory,
 };
 
-/// Characters of a key that are shown.
+/// The most characters of a key that are shown.
 const KEY_CHARS_MAX: usize = 256;
 
-/// What to show.
+/// The selection of items to dump.
 #[derive(Debug, Clone)]
 pub struct DumpOptions {
-    /// Only this partition.
+    /// The only partition to dump. `None` dumps all partitions.
     pub partition: Option<PartitionId>,
-    /// Every batch, and every record of the journal.
+    /// True to include every batch, and every record of the journal.
     pub batches: bool,
-    /// Every record of every batch.
+    /// True to include every record of every batch.
     pub records: bool,
-    /// Every entry of the sections of index files.
+    /// True to include every entry of the index files' sections.
     pub index: bool,
-    /// The most bytes that one batch may have when it is decompressed.
+    /// The largest size to which one batch is decompressed.
     pub decompressed_bytes_max: usize,
 }
 
-/// One thing that is shown: a line of text, or an object.
+/// One item of a dump, which is printed as a line of text or as an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Item {
-    /// What it is: `partition`, `segment`, `index`, `batch`, …
+    /// The item's type: `partition`, `segment`, `index`, `batch`, …
     pub kind: &'static str,
-    /// Its fields, in the order in which they are shown.
+    /// The item's fields, in display order.
     pub fields: Vec<(&'static str, Value)>,
 }
 
 /// The value of a field.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// A number.
     Number(i64),
-    /// Yes or no.
     Flag(bool),
-    /// Text.
     Text(String),
-    /// There is none.
+    /// The field has no value.
     Null,
 }
 
-/// Shows what is in the log in `dir` (see [`super::verify`]) until `on_item` fails.
+/// Passes the contents of the log in `dir` (see [`super::verify`]) to `on_item`, until `on_item`
+/// fails.
 ///
 /// # Errors
-/// As [`super::verify`], and what `on_item` says, as [`LogError::Io`].
+/// As [`super::verify`]. An error of `on_item` is returned as [`LogError::Io`].
 pub fn dump(
     fs: &dyn Fs,
     dir: &Path,
@@ -122,7 +120,7 @@ impl Dumper<'_> {
         (self.on_item)(item)
     }
 
-    /// What cannot be shown is shown as that, and the rest goes on.
+    /// Shows a finding as a `damage` item, so that the dump can continue.
     fn damage(&mut self, finding: &Finding) -> io::Result<()> {
         let mut item = Item::new("damage").text("file", finding.path.display());
         if let Some(position) = finding.position {
@@ -257,7 +255,7 @@ impl Dumper<'_> {
         Ok(())
     }
 
-    /// Lists the labels of each run with the number of their records.
+    /// Lists the labels of each run with each label's record count.
     fn seekable_labels(&mut self, path: &Path) -> io::Result<()> {
         let file = self.fs.open(path, OpenMode::Read);
         let bytes = match file.and_then(|file| index_file::read_dictionary(&*file, 0..u64::MAX)) {
@@ -298,7 +296,7 @@ impl Dumper<'_> {
             Err(error) => return self.damage(&Finding::unread(self.fs, path, &error)),
         };
         let mut shown = Ok(());
-        // One that is malformed ends early; `verify` says so.
+        // A malformed dictionary ends the listing early, and `verify` reports the fault.
         let _ = dictionary.list(|label, positions| {
             if shown.is_err() {
                 return;
@@ -372,7 +370,7 @@ impl Dumper<'_> {
     }
 }
 
-/// `None` stands for the postings that every look-up returns.
+/// Returns the item for a label. `None` stands for the postings that every lookup returns.
 fn label_item(label: Option<&[u8]>) -> Item {
     match label {
         Some(label) => Item::new("label").text("label", readable(label)),
@@ -426,8 +424,8 @@ fn record_item(record: &RecordView<'_>) -> Item {
         .text("headers", names)
 }
 
-/// UTF-8 as it is, without control characters; everything else escaped; not longer than
-/// [`KEY_CHARS_MAX`].
+/// Renders bytes as text of at most [`KEY_CHARS_MAX`] characters, escaping control characters and
+/// invalid UTF-8.
 fn readable(bytes: &[u8]) -> String {
     let mut out = String::new();
     let mut shown = 0;
@@ -446,7 +444,7 @@ fn readable(bytes: &[u8]) -> String {
         }
         for byte in chunk.invalid() {
             shown += 1;
-            // A String takes everything.
+            // Writing to a `String` cannot fail.
             let _ = write!(out, "\\x{byte:02x}");
         }
     }

@@ -1,4 +1,4 @@
-//! The producers and the transactions in an index file.
+//! Dumps the producers and the transactions in an index file.
 
 use std::io;
 
@@ -20,7 +20,7 @@ impl Dumper<'_> {
                 .number("last_seen", producer.last_seen_ms);
             if producer.is_transactional() {
                 let first = state.transactions.first_offset(*id);
-                let epoch = producer.last_marker.map(|it| it.coordinator_epoch);
+                let epoch = producer.last_marker.map(|marker| marker.coordinator_epoch);
                 item = item
                     .maybe("transaction_start", first.map(|offset| offset.0))
                     .maybe("coordinator_epoch", epoch.map(i64::from));

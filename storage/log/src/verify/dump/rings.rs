@@ -1,4 +1,4 @@
-//! The journal: its rings, their records and what these hold of each segment.
+//! Dumps the journal: the rings, the records, and each record's entries.
 
 use std::{
     io,
@@ -128,7 +128,8 @@ impl Dumper<'_> {
     }
 }
 
-/// A node that runs may write it meanwhile: only what is missing twice is missing.
+/// Inspects a ring. A running node may write the ring meanwhile, so a hole counts only if found
+/// twice.
 fn read(file: &Arc<dyn File>, path: &Path) -> Result<Inspected, LogError> {
     let first = inspect(file, path)?;
     if first.hole.is_none() {
