@@ -1,4 +1,5 @@
-//! Messages that the engine drops or skips. Each is counted and logged here, under one reason.
+//! Accounting for the messages that the engine drops or skips. Every drop is counted and logged
+//! here under exactly one reason.
 
 use std::{
     fmt::Display,
@@ -7,18 +8,19 @@ use std::{
 
 use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 
-/// Why messages were dropped.
+/// The reason why messages were dropped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dropped {
-    /// QoS 0 for a subscriber that is too far behind.
+    /// A QoS 0 message was dropped because the subscriber is too far behind.
     Behind,
-    /// The oldest of a backlog that exceeds a configured limit.
+    /// The oldest messages of a backlog were dropped because the backlog exceeds a configured
+    /// limit.
     Backlog,
     /// The message expiry interval has passed.
     Expired,
-    /// The log no longer has them.
+    /// The log no longer has the records.
     Lost(Lost),
-    /// A batch does not decode.
+    /// A record batch failed to decode.
     Unreadable,
     /// A Kafka producer's record whose MQTT topic a route sends to another Kafka topic.
     RoutedElsewhere,
@@ -26,13 +28,15 @@ pub enum Dropped {
     Header,
     /// A QoS 0 publish that its partition rejected.
     Shed,
-    /// A new retained topic beyond the limit, or a last value that is too large; the message itself is stored.
+    /// A message was stored but not retained: the retained topics are at the limit, or a last value
+    /// is too large.
     RetainedLimit,
     /// A will that could not be stored.
     Will,
     /// A delayed message that was rejected when it was due.
     Delayed,
-    /// What a connection had not processed when another took its session; counted once.
+    /// The packets that a connection had not processed when its session was taken over. They count
+    /// as one drop.
     Takeover,
     /// A publish or will of a former owner of its session, rejected by the partition's leader.
     Fenced,
@@ -50,7 +54,7 @@ pub enum Lost {
 
 /// The counters of `mainstem_mqtt_dropped_total`.
 pub struct DropMetrics {
-    /// In the order of [`Dropped::ALL`].
+    /// One counter per reason, in the order of [`Dropped::ALL`].
     counters: [IntCounter; Dropped::ALL.len()],
     /// Counts the clean sessions that were closed because they were too far behind.
     pub slow_consumers: IntCounter,
@@ -77,7 +81,7 @@ impl Dropped {
         Self::Fenced,
     ];
 
-    /// The label in the metric and the log, and the explanation in the log.
+    /// Returns the label for the metric and the log, and the explanation for the log.
     fn reason_and_cause(self) -> (&'static str, &'static str) {
         match self {
             Self::Behind => ("queue_full", "the subscriber is too far behind for QoS 0"),
@@ -144,7 +148,7 @@ impl DropMetrics {
         self.messages.load(Ordering::Relaxed)
     }
 
-    /// Counts and logs `count` drops for a client, whose id is empty if they concern all subscribers.
+    /// Counts and logs `count` drops. `client_id` is empty if the drops concern all subscribers.
     /// `detail` names the topic, the partition or the error.
     pub fn record(&self, why: Dropped, client_id: &str, count: u64, detail: &dyn Display) {
         if let Some(counter) = self.counter(why) {

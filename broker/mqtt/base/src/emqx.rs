@@ -1,4 +1,5 @@
-//! EMQX's special topics, which `mqtt.emqx.topics` turns on: their syntax, and the hint while it is off.
+//! EMQX's special topics `$delayed/...` and `$queue/...`, which `mqtt.emqx.topics` turns on. This
+//! module parses the topics, and logs a hint when a client uses one while the setting is off.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -9,17 +10,17 @@ use crate::SubscribeFilter;
 const DELAYED_LEVEL: &str = "$delayed";
 const QUEUE_PREFIX: &str = "$queue/";
 
-/// A larger number is a time in seconds since the Unix epoch, as in EMQX.
+/// The largest SECONDS that is an interval. A larger number is a Unix time in seconds, as in EMQX.
 const INTERVAL_S_MAX: i64 = 42_949_669;
 
-/// Whether topics have EMQX's meaning on this node.
+/// The node's handling of EMQX's special topics, as set by `mqtt.emqx.topics`.
 pub struct EmqxTopics {
     is_on: bool,
     has_hinted_delayed: AtomicBool,
     has_hinted_queue: AtomicBool,
 }
 
-/// What `$delayed/SECONDS/TOPIC` says.
+/// A parsed `$delayed/SECONDS/TOPIC`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Delay<'a> {
     seconds: i64,
@@ -45,7 +46,7 @@ fn hint(has_hinted: &AtomicBool, client_id: &str, topic: &str) {
 // === impl EmqxTopics ===
 
 impl EmqxTopics {
-    /// `is_on` is the value of `mqtt.emqx.topics`.
+    /// Creates the handler. `is_on` is the value of `mqtt.emqx.topics`.
     pub fn new(is_on: bool) -> Self {
         Self {
             is_on,
@@ -59,20 +60,22 @@ impl EmqxTopics {
         self.is_on && is_delayed(name)
     }
 
-    /// The topic whose rights a publish to `name` needs.
+    /// Returns the topic that a publish to `name` is authorized against: TOPIC for a valid delayed
+    /// publish, and otherwise `name`.
     pub fn target<'a>(&self, name: &'a str) -> &'a str {
         let delay = self.is_on.then(|| Delay::parse(name)).flatten();
         delay.map_or(name, |delay| delay.topic)
     }
 
-    /// Logs the hint, if a publish that is not delayed is the first that looks as if it were.
+    /// Logs the hint about `mqtt.emqx.topics` for the first ordinary publish to `$delayed/...`.
     pub fn note_publish(&self, client_id: &str, name: &str) {
         if is_delayed(name) {
             hint(&self.has_hinted_delayed, client_id, name);
         }
     }
 
-    /// The shared subscription that `$queue/FILTER` stands for.
+    /// Returns the shared subscription that `$queue/FILTER` stands for. Returns `None` for other
+    /// filters, or if the setting is off.
     pub fn shared(&self, filter: &str) -> Option<String> {
         (self.is_on && filter.starts_with(QUEUE_PREFIX)).then(|| format!("$share/{filter}"))
     }
@@ -92,31 +95,32 @@ impl EmqxTopics {
 // === impl Delay ===
 
 impl<'a> Delay<'a> {
-    /// `None` unless SECONDS is a decimal number, and TOPIC is not empty or delayed itself.
+    /// Parses `$delayed/SECONDS/TOPIC`. Returns `None` unless SECONDS is a decimal number and TOPIC
+    /// is neither empty nor itself delayed.
     pub fn parse(name: &'a str) -> Option<Self> {
         let rest = name.strip_prefix(DELAYED_LEVEL)?.strip_prefix('/')?;
         let (seconds, topic) = rest.split_once('/')?;
-        let is_number = !seconds.is_empty() && seconds.bytes().all(|it| it.is_ascii_digit());
+        let is_number = !seconds.is_empty() && seconds.bytes().all(|byte| byte.is_ascii_digit());
         (is_number && !topic.is_empty() && !is_delayed(topic)).then(|| Self {
             seconds: seconds.parse().unwrap_or(i64::MAX),
             topic,
         })
     }
 
-    /// Whether its number is an interval, and not a Unix time.
+    /// Whether SECONDS is an interval rather than a Unix time.
     pub fn is_interval(&self) -> bool {
         self.seconds <= INTERVAL_S_MAX
     }
 
-    /// When it is due, if it is accepted at `now_ms`. `None` if that is more than `seconds_max` ahead, or
-    /// so long ago that an interval must have been meant.
+    /// Returns the due time of a message that is accepted at `now_ms`. Returns `None` if the due
+    /// time is more than `seconds_max` ahead, or so long ago that an interval must have been meant.
     pub fn due_ms(&self, now_ms: i64, seconds_max: i64) -> Option<i64> {
         let ms = self.seconds.checked_mul(1000)?;
         let delay_ms = match self.is_interval() {
             true => ms,
             false => ms.checked_sub(now_ms)?,
         };
-        // A part of the present millisecond has passed already.
+        // Add 1 ms, because a part of the current millisecond has already passed.
         (-INTERVAL_S_MAX * 1000..=seconds_max * 1000)
             .contains(&delay_ms)
             .then(|| now_ms + delay_ms.max(0) + 1)

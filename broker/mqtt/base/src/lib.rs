@@ -1,8 +1,9 @@
 //! The vocabulary that the parts of the MQTT engine share.
 //!
-//! Routes, retained messages and delayed messages are crates of their own, below sessions and delivery. All of
-//! them reject a publish with the same errors, count drops under the same reasons, and read the log as MQTT
-//! messages. This crate holds those definitions, so that no part needs the engine. It runs no task.
+//! Routes, retained messages and delayed messages are separate crates below sessions and delivery.
+//! All these crates reject a publish with the same errors, count drops under the same reasons, and
+//! read the log as MQTT messages. This crate holds the shared definitions, so that no part depends
+//! on the engine. The crate runs no task.
 
 pub mod drops;
 pub mod emqx;

@@ -26,9 +26,9 @@ pub fn is_reserved_for_presence(core: &Core, name: &str) -> bool {
     presence::is_name(name) && core.wants_presence() && core.image().presence_topic().is_some()
 }
 
-/// Returns the range that a read from `from` on has passed, and whether that range is corrupt. `None` if the
-/// read must be retried.
-/// Offsets that the log no longer has come as an empty chunk.
+/// Returns the chunk of a read that began at `from`, and whether the chunk's range is corrupt.
+/// Offsets that the log no longer has yield an empty chunk. Returns `None` if the read must be
+/// retried.
 pub fn advanced(read: Result<Chunk, ReadError>, from: Offset) -> Option<(Chunk, bool)> {
     let (chunk, is_corrupt) = match read {
         Ok(chunk) => (chunk, false),

@@ -1,4 +1,6 @@
-//! Records of a chunk of the log as MQTT messages.
+//! Decodes the records of a chunk of the log as MQTT messages. A scan derives each record's MQTT
+//! topic from the routes and passes the record to a visitor, which builds a message only for the
+//! records that it wants.
 
 use std::ops::ControlFlow;
 
@@ -16,72 +18,70 @@ use crate::{
     is_reserved_for_presence,
 };
 
-/// Payloads up to this size share blocks of memory, and so many at most.
+/// Payloads up to this size share a block of memory, which holds at most `PAYLOADS_PER_BLOCK_MAX`
+/// payloads.
 const SMALL_PAYLOAD_BYTES: usize = 256;
 const PAYLOADS_PER_BLOCK_MAX: usize = 32;
 
-/// How to read a partition's records.
+/// The context that is needed to decode the records of one partition.
 pub struct Scan<'a> {
-    /// The Kafka topic.
     pub kafka_topic: &'a str,
-    /// The partition.
     pub partition: PartitionId,
-    /// The routes.
+    /// The metadata image, which has the routes.
     pub image: &'a Image,
-    /// Where to count what cannot be read.
+    /// The counters for records that cannot be read.
     pub drops: &'a DropMetrics,
     /// The node, whose configuration bounds unpacked batches and switches presence on.
     pub core: &'a Core,
 }
 
-/// One record.
+/// One record that a scan visits.
 pub struct Scanned<'a> {
-    /// Its MQTT topic.
+    /// The record's MQTT topic.
     pub topic: &'a str,
-    /// Its offset.
     pub offset: Offset,
-    /// Its timestamp.
     pub timestamp: TimestampMs,
-    /// The producer of its transaction, if it has one.
+    /// The producer of the record's transaction. `None` if the record is not transactional.
     pub transaction: Option<ProducerId>,
-    /// Bytes that the scan has unpacked of earlier MQTT batches.
+    /// The bytes that the scan has decompressed from earlier MQTT batches.
     pub unpacked: usize,
-    /// Its marks.
+    /// The record's MQTT metadata, such as the RETAIN flag and the publisher.
     pub view: View<'a>,
-    /// Its value, if it is a record of `mqtt.presence`.
+    /// The record's value. `None` unless the record belongs to `mqtt.presence`.
     presence: Option<&'a [u8]>,
     payload: &'a [u8],
     batch: &'a Bytes,
     drops: &'a DropMetrics,
 }
 
-/// Memory for the small payloads of messages that are queued together. Each block has room for as many
-/// as came before it, so that little is wasted.
+/// An allocator for the small payloads of messages that are queued together. Each new block has
+/// room for as many payloads as were copied before, so that little memory is wasted.
 #[derive(Default)]
 pub struct Payloads {
     block: BytesMut,
     count: usize,
 }
 
-/// What a scan has passed.
+/// The running totals of a scan.
 #[derive(Default)]
 struct ScanCounts {
     /// Records without an MQTT topic.
     skipped: u64,
-    /// As [`Scanned::unpacked`].
+    /// See [`Scanned::unpacked`].
     unpacked: usize,
 }
 
 // === impl Scanned ===
 
 impl Scanned<'_> {
-    /// The second MQTT topic of a presence record, which is EMQX's.
+    /// Returns the second, EMQX-style MQTT topic of a presence record. Returns `None` for other
+    /// records.
     #[inline]
     pub fn alias(&self) -> Option<String> {
         presence::alias(self.topic, self.presence?)
     }
 
-    /// The same record under its `alias`.
+    /// Returns the same record with `alias` as the MQTT topic.
     #[inline]
     pub fn named<'b>(&'b self, alias: &'b str) -> Scanned<'b> {
         Scanned {
@@ -91,7 +91,8 @@ impl Scanned<'_> {
         }
     }
 
-    /// The message; what has no place in one is counted, in the name of the first `subscriber`.
+    /// Builds the message. Headers that MQTT cannot carry are counted as dropped for `subscriber`,
+    /// the first receiver.
     #[inline]
     pub fn message(&self, subscriber: &str) -> Message {
         self.counted(
@@ -100,7 +101,7 @@ impl Scanned<'_> {
         )
     }
 
-    /// As [`Scanned::message`], with a small payload in `payloads`.
+    /// Like [`Scanned::message`], but copies a small payload into `payloads`.
     #[inline]
     pub fn message_in(&self, payloads: &mut Payloads, subscriber: &str) -> Message {
         if !(1..=SMALL_PAYLOAD_BYTES).contains(&self.payload.len()) {
@@ -138,9 +139,11 @@ impl Payloads {
     }
 }
 
-/// Gives each data record of `chunk` at or above `from` to `visit`, in order, until it breaks. Those
-/// of the chunk's aborted transactions are skipped. Those without an MQTT topic are counted and skipped,
-/// and so is a batch that cannot be read: it would be unreadable for ever. `topic` is working memory.
+/// Passes each data record of `chunk` at or above `from` to `visit`, in order, until `visit`
+/// breaks. `topic` is a scratch buffer.
+///
+/// Records of aborted transactions are skipped. Records without an MQTT topic are counted and
+/// skipped. So is a batch that cannot be decoded, because a retry would never succeed.
 pub fn scan(
     scan: &Scan<'_>,
     chunk: &Chunk,
@@ -151,8 +154,8 @@ pub fn scan(
     scan_below(scan, chunk, (from, ""), topic, visit);
 }
 
-/// As [`scan`], but it may leave out records whose MQTT topic does not begin with `prefix`. It visits the first of
-/// each batch.
+/// Like [`scan`], but may leave out records whose MQTT topic does not begin with `prefix`. The
+/// first record of each batch is always visited.
 pub fn scan_below(
     scan: &Scan<'_>,
     chunk: &Chunk,
@@ -167,7 +170,8 @@ pub fn scan_below(
     }
 }
 
-/// As [`scan`], for a reader that delivers nothing: it only returns how many records have no MQTT topic.
+/// Like [`scan`], for a reader that delivers nothing. Returns the number of records without an MQTT
+/// topic instead of counting them as drops.
 pub fn inspect(
     scan: &Scan<'_>,
     chunk: &Chunk,
@@ -191,8 +195,8 @@ fn walk(
             .record(Dropped::Unreadable, "", 1, &scan.kafka_topic)
     };
     for run in &chunk.batches {
-        // A payload that is shared keeps all of its read in memory, not just its batch. A short run
-        // from the disk may be what is left of a long read.
+        // A shared payload keeps the whole read in memory, not just one batch. A short run from the
+        // disk may be the remainder of a long read, so payloads do not share such a run.
         let is_whole = chunk.from_cache || run.len() > SHARED_BATCH_BYTES_MAX;
         let shared = if is_whole { run } else { &Bytes::new() };
         for batch in Batches::new(run.clone()) {
@@ -225,13 +229,14 @@ fn walk(
     counts.skipped
 }
 
-/// Whether a batch is a compressed one of MQTT publishes.
+/// Whether a batch holds MQTT publishes and is compressed.
 #[inline]
 pub fn is_packed(header: &BatchHeader) -> bool {
     header.attributes.is_mqtt() && header.attributes.codec() != Ok(Codec::None)
 }
 
-/// `None` if the batch cannot be read to its end. Payloads may share the memory of `shared`.
+/// Visits the records of one batch. Returns `None` if the batch cannot be decoded to the end.
+/// Payloads may share the memory of `shared`.
 fn scan_batch(
     scan: &Scan<'_>,
     (header, bytes): (&BatchHeader, &Bytes),

@@ -1,4 +1,4 @@
-//! The requests of a client that all parts of the engine handle, and their errors.
+//! The client requests and errors that all parts of the engine handle.
 
 use bytes::Bytes;
 use mainstem_broker_mapping::{MessageProperties, QoS};
@@ -9,15 +9,12 @@ use mainstem_log::AppendError;
 pub struct Publish {
     /// The topic name, aliases resolved.
     pub topic: String,
-    /// The payload.
     pub payload: Bytes,
-    /// Its quality of service.
     pub qos: QoS,
     /// The RETAIN flag.
     pub retain: bool,
     /// The packet id; 0 for QoS 0.
     pub packet_id: u16,
-    /// Its properties.
     pub properties: MessageProperties,
 }
 
@@ -31,25 +28,25 @@ pub enum Rejection {
     /// The topic name is legal but not accepted.
     #[error("topic name invalid")]
     TopicNameInvalid = 0x90,
-    /// The message is larger than its topic takes.
+    /// The message exceeds the size limit of the topic.
     #[error("message too large")]
     TooLarge = 0x95,
     /// A quota is exceeded.
     #[error("quota exceeded")]
     Quota = 0x97,
-    /// The payload is not the UTF-8 that its format indicator says.
+    /// The payload format indicator says UTF-8, but the payload is not valid UTF-8.
     #[error("payload format invalid")]
     PayloadFormat = 0x99,
 }
 
-/// Why a session's call did not do what it should.
+/// The error of a publish or another call on a session.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
     /// The failure is permanent, so a negative acknowledgement may be sent.
     #[error("publish rejected: {0}")]
     Rejected(#[from] Rejection),
-    /// The failure may pass. The caller holds the acknowledgement back and then closes the connection,
-    /// but never sends a negative acknowledgement.
+    /// The failure may be temporary. The caller withholds the acknowledgement and then closes the
+    /// connection, but never sends a negative acknowledgement.
     #[error("temporarily unavailable: {0}")]
     Transient(String),
     /// A newer connection owns the session.
@@ -57,24 +54,25 @@ pub enum PublishError {
     Fenced,
 }
 
-/// One filter of a SUBSCRIBE, checked by the codec except for its quota.
+/// One filter of a SUBSCRIBE. The codec has checked everything but the quota.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SubscribeFilter {
     /// The filter, `$share/{group}/` included.
     pub filter: String,
-    /// The highest quality of service that is wanted.
+    /// The maximum QoS that the client requests.
     pub qos: QoS,
-    /// Nothing that this client published itself.
+    /// True if the client must not receive its own publishes.
     pub no_local: bool,
-    /// Keep the RETAIN flag as it was published.
+    /// True if deliveries keep the RETAIN flag as published.
     pub retain_as_published: bool,
-    /// 0: send retained messages; 1: only if the subscription is new; 2: do not.
+    /// The Retain Handling option: 0 sends retained messages, 1 sends them only for a new
+    /// subscription, and 2 sends none.
     pub retain_handling: u8,
-    /// Comes with each message that this subscription matches.
+    /// The identifier that is sent with each message that this subscription matches.
     pub subscription_id: Option<u32>,
 }
 
-/// Converts the error of an append into the error that its publisher gets.
+/// Converts the error of an append into the error that the publisher gets.
 pub fn append_error(error: &AppendError) -> PublishError {
     match error {
         AppendError::BatchTooLarge | AppendError::InvalidBatch => Rejection::TooLarge.into(),

@@ -1,7 +1,8 @@
-//! From a delayed publish to its record in `__mqtt_delayed`.
+//! Checks a delayed publish against the limits, and builds the record for `__mqtt_delayed`.
 //!
-//! The limits count what this node's tables have, and what it has accepted and they do not have yet. So they
-//! are exact for the publishes at one node; others may exceed them by what they accept at the same moment.
+//! The limits count the messages in this node's tables, plus the messages that this node has
+//! accepted and not applied yet. The limits are therefore exact for the publishes at one node.
+//! Publishes that other nodes accept at the same moment may exceed them.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -14,12 +15,12 @@ use mainstem_record::{EncodedRecord, PartitionIndex, TimestampMs};
 
 use super::{DELAYED_TOPIC, Delayed, Envelope, Id};
 
-/// How long a publish waits for the topic to be created and loaded.
+/// The longest time that a publish waits for the topic to be created and loaded.
 const READY_WAIT: Duration = Duration::from_secs(15);
-/// After this time, a message that has not appeared in its table is taken to have failed.
+/// The time after which an accepted message that has not appeared in a table counts as failed.
 const IN_FLIGHT_FOR: Duration = Duration::from_secs(5);
 
-/// Why a delayed publish is rejected.
+/// The reason why a delayed publish is rejected.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Reason {
     Syntax,
@@ -29,28 +30,27 @@ pub(super) enum Reason {
     Bytes,
 }
 
-/// What this node has accepted, and its tables do not have yet.
+/// The messages that this node has accepted and not yet applied to a table.
 #[derive(Default)]
 pub(super) struct Accepted {
     last_number: Option<u64>,
-    /// By number: since when, and its bytes.
+    /// The time of acceptance and the size in bytes, by message number.
     in_flight: BTreeMap<u64, (Duration, usize)>,
     bytes: usize,
 }
 
-/// Who publishes a delayed message, and how.
+/// The publisher of a delayed message.
 pub struct Submitter<'a> {
-    /// The publisher's client id.
     pub client_id: &'a str,
-    /// The publisher's address.
     pub address: IpAddr,
-    /// The publisher's user; `None` if it is anonymous.
+    /// The publisher's user. `None` for an anonymous client.
     pub user: Option<&'a User>,
     /// The publisher's rights; `None` without security.
     pub rights: Option<&'a MqttRights>,
     /// The identity under which a QoS 2 publish is stored once.
     pub identity: Option<Qos2Id>,
-    /// It may be stored already, so no limit on the number or the bytes rejects it.
+    /// True if the publish may be stored already, so that the limits on messages and bytes must not
+    /// reject it.
     pub is_repeat: bool,
 }
 
@@ -89,9 +89,9 @@ impl Reason {
 // === impl Accepted ===
 
 impl Accepted {
-    /// A message has appeared in its table.
+    /// Stops counting a message as in flight, because the message has appeared in a table.
     pub(super) fn settle(&mut self, id: Id) {
-        self.bytes -= self.in_flight.remove(&id.number).map_or(0, |it| it.1);
+        self.bytes -= self.in_flight.remove(&id.number).map_or(0, |entry| entry.1);
     }
 
     fn expire(&mut self, now: Duration) {
@@ -116,7 +116,7 @@ impl Delayed {
         })
     }
 
-    /// The topic that a delayed publish is for, and when it is due.
+    /// Returns the target topic and the due time of a delayed publish to `name`.
     fn schedule<'a>(&self, name: &'a str) -> Result<(&'a str, i64), Reason> {
         if self.core.image().feature_level < FeatureLevel::V3 {
             return Err(Reason::FeatureLevel);
@@ -127,8 +127,8 @@ impl Delayed {
         Ok((delay.topic, due_ms.ok_or(Reason::Seconds)?))
     }
 
-    /// The topic that a client's delayed publish is for, and when the publish is due. A rejection is counted
-    /// and logged.
+    /// Returns the target topic and the due time of a client's delayed publish to `name`. A
+    /// rejection is counted and logged.
     pub fn schedule_for<'a>(
         &self,
         client_id: &str,
@@ -138,15 +138,16 @@ impl Delayed {
             .map_err(|why| self.reject(client_id, why))
     }
 
-    /// The [`Envelope::accepted_ms`] of a publish to `name` that is due at `due_ms`. The clock is not read
-    /// again, since a step may lie between the two readings.
+    /// Returns the [`Envelope::accepted_ms`] of a publish to `name` that is due at `due_ms`. The
+    /// clock is not read again, because a clock step may lie between two readings.
     pub fn accepted_ms(&self, name: &str, due_ms: i64) -> Option<i64> {
         let is_stored = self.core.image().feature_level >= FeatureLevel::V4;
         let delay = Delay::parse(name).filter(|delay| is_stored && delay.is_interval())?;
         Some(due_ms - delay.due_ms(0, self.core.config.mqtt.delayed_seconds_max)?)
     }
 
-    /// The topic `__mqtt_delayed`, and its partition for messages to `target`. Waits until the tables are loaded.
+    /// Returns the topic `__mqtt_delayed` and the partition that stores the messages for `target`.
+    /// Waits until the tables are loaded, and fails with a transient error after a timeout.
     pub async fn partition_for(
         &self,
         target: &str,
@@ -159,7 +160,7 @@ impl Delayed {
         Ok((record, topic.partition_of(target.as_bytes())))
     }
 
-    /// Counts a message against the limits, and returns the append of its record.
+    /// Counts a message against the limits, and returns the append that stores the message.
     pub fn accept(
         &self,
         envelope: &Envelope,
@@ -181,12 +182,14 @@ impl Delayed {
         })
     }
 
-    /// Whether `name` asks for a delay that is rejected however few messages wait.
+    /// Whether `name` asks for a delay that is always rejected, regardless of the number of waiting
+    /// messages.
     pub fn is_invalid(&self, name: &str) -> bool {
         self.topics.delays(name) && self.schedule(name).is_err()
     }
 
-    /// What an operator is told about a delayed publish that was rejected.
+    /// Returns the explanation that an operator gets for a rejected delayed publish, if there is
+    /// one.
     pub fn explain(&self, name: &str, why: Rejection) -> Option<&'static str> {
         match (self.topics.delays(name).then(|| self.schedule(name))?, why) {
             (Err(reason), _) => Some(reason.cause()),
@@ -197,7 +200,7 @@ impl Delayed {
         }
     }
 
-    /// Counts a message of `bytes` against the limits, and returns its number.
+    /// Counts a message of `bytes` against the limits, and returns the message's number.
     fn admit(&self, from: &Submitter<'_>, bytes: usize) -> Result<u64, PublishError> {
         let (config, env) = (&self.core.config.mqtt, &self.core.env);
         let exceeds = |messages: usize, total_bytes: usize| {
@@ -209,14 +212,15 @@ impl Delayed {
                 (total_bytes + bytes > config.delayed_bytes_max).then_some(Reason::Bytes)
             }
         };
-        // Locked first: a message is in its table before it is settled, so it is never missed.
+        // Lock `accepted` before reading the totals. A message enters its table before it is
+        // settled, so no message is missed.
         let mut accepted = self.accepted.lock();
         accepted.expire(env.now());
         let stored = self.totals();
         if let Some(reason) = exceeds(stored.0, stored.1) {
             return Err(self.reject(from.client_id, reason));
         }
-        // Those in flight may fail, so they only make it wait.
+        // Messages in flight may still fail, so they cause only a transient error.
         if exceeds(
             stored.0 + accepted.in_flight.len(),
             stored.1 + accepted.bytes,

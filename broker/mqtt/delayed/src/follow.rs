@@ -1,7 +1,8 @@
-//! Following `__mqtt_delayed` on every node.
+//! Keeps every node's tables current by following `__mqtt_delayed`.
 //!
-//! A partition is read from its beginning whenever it gets another leader, which may have taken records back.
-//! A node follows the topic whenever it exists, so what waits is published even with `mqtt.emqx.topics` off.
+//! A partition is read again from the beginning after each leader change, because the new leader
+//! may have truncated records. A node follows the topic whenever the topic exists, so waiting
+//! messages are published even with `mqtt.emqx.topics` off.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,9 +19,10 @@ use super::{
     DELAYED_PARTITIONS, DELAYED_TOPIC, Delayed, Id, PublishDue, Slot, table::Table, term::Term,
 };
 
-/// How long publishes wait for a partition that cannot be loaded. The limits then do not count it.
+/// The longest time that publishes wait for a partition to load. After that, the limits do not
+/// count the partition.
 const LOAD_WAIT: Duration = Duration::from_secs(10);
-/// The pause before a partition's leader is asked for its end again.
+/// The pause before a partition's leader is asked for the log end again.
 const END_PAUSE: Duration = Duration::from_millis(50);
 
 /// Follows one partition.
@@ -32,7 +34,7 @@ struct Follower<'a> {
     slot: &'a Slot,
 }
 
-/// Waits for the topic. A broker with `mqtt.emqx.topics` creates it.
+/// Waits until the topic exists. A broker with `mqtt.emqx.topics` on creates the topic.
 async fn open(core: &Arc<Core>) -> InternalTopic {
     let mut changes = core.metadata.changes();
     let creates = core.config.mqtt.emqx_topics && !core.is_gateway();
@@ -99,7 +101,8 @@ impl Delayed {
 
 impl Follower<'_> {
     async fn run(self) {
-        // The term refers to `Delayed`, which refers to the slot.
+        // The term refers to `Delayed`, which refers to the slot, so this guard must break the
+        // cycle.
         struct Ends<'a>(&'a Slot);
         impl Drop for Ends<'_> {
             fn drop(&mut self) {
@@ -134,7 +137,8 @@ impl Follower<'_> {
         record.segments.last().map(|last| last.leader_member())
     }
 
-    /// The leader epoch, if this node is to publish. Nothing is published during a restore.
+    /// Returns the leader epoch if this node must publish the partition's messages. Nothing is
+    /// published during a restore.
     fn led(&self) -> Option<LeaderEpoch> {
         let mut led = self.topic.led().into_iter();
         let (_, epoch) = led.find(|(index, _)| *index == self.index)?;
@@ -146,8 +150,8 @@ impl Follower<'_> {
             && !self.delayed.core.image().is_restoring()
     }
 
-    /// Loads a new table and keeps it current. If it is `led`, a term begins once the table has all that
-    /// earlier leaders have written.
+    /// Loads a new table and keeps the table current. If `led` is set, a term begins once the table
+    /// has all records of earlier leaders.
     async fn follow(&self, led: Option<LeaderEpoch>) {
         let (core, slot) = (&self.delayed.core, self.slot);
         let id = self.topic.partition_id(self.index);

@@ -2,9 +2,9 @@
 //!
 //! A delayed message must survive restarts and failovers, and be published once when it is due.
 //!
-//! Such a publish takes the path of any other, with the compacted topic `__mqtt_delayed` as its destination. So
-//! it has the same order, durability and QoS 2. Every node follows that topic, and the leader of each partition
-//! publishes what is due.
+//! A delayed publish takes the normal publish path, with the compacted topic `__mqtt_delayed` as
+//! the destination, and so has the same ordering, durability and QoS 2 guarantees. Every node
+//! follows that topic, and the leader of each partition publishes the messages that are due.
 //!
 //! ```text
 //!   accept.rs    from a publish to its record; the limits
@@ -47,35 +47,36 @@ pub use self::{
 
 /// The internal topic of delayed messages.
 pub const DELAYED_TOPIC: &str = "__mqtt_delayed";
-/// Its partitions. A backup relies on every cluster having as many.
+/// The partition count of [`DELAYED_TOPIC`]. Backups rely on the count being the same in every
+/// cluster.
 pub const DELAYED_PARTITIONS: i32 = 4;
 
-/// How long an operator's request waits for this node to have applied a partition.
+/// The longest time that an operator's request waits for this node to apply the partitions.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(5);
 
-/// The delayed messages, as this node knows them.
+/// This node's view of the delayed messages.
 pub struct Delayed {
     core: Arc<Core>,
     /// The syntax of delayed topics on this node.
     pub topics: EmqxTopics,
     metrics: DelayedMetrics,
-    /// Set once the topic exists.
+    /// The topic `__mqtt_delayed`. Set once the topic exists.
     topic: OnceLock<InternalTopic>,
-    /// Cancelled when the tables are loaded, or are not waited for any longer.
+    /// Cancelled when the tables are loaded, or when the wait for the load has timed out.
     ready: CancellationToken,
-    /// By partition.
+    /// One slot per partition, by index.
     slots: Vec<Slot>,
     accepted: Mutex<Accepted>,
 }
 
-/// One partition on this node.
+/// This node's state for one partition of `__mqtt_delayed`.
 #[derive(Default)]
 struct Slot {
     /// The last table that was loaded.
     table: Mutex<Arc<Mutex<Table>>>,
-    /// Below which offset that table is applied; `None` while another is being loaded.
+    /// The offset below which `table` is applied. `None` while another table is being loaded.
     applied: watch::Sender<Option<Offset>>,
-    /// While this node leads it.
+    /// The current term. `None` unless this node leads the partition.
     term: Mutex<Option<Arc<Term>>>,
 }
 
@@ -88,7 +89,7 @@ impl Slot {
     }
 
     async fn until_applied(&self, end: Offset) {
-        // The sender is `self`'s, so it is not dropped.
+        // `self` owns the sender, so the wait cannot fail.
         let mut applied = self.applied.subscribe();
         let _ = applied.wait_for(|applied| *applied >= Some(end)).await;
     }
@@ -110,13 +111,14 @@ impl Delayed {
         })
     }
 
-    /// How many messages wait, and their bytes.
+    /// Returns the number and the total bytes of the waiting messages.
     fn totals(&self) -> (usize, usize) {
         let each = self.slots.iter().map(|slot| slot.read(Table::totals));
         each.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
     }
 
-    /// Waits until the tables have all that was stored before the call. Returns whether they have.
+    /// Waits until the tables have every record that was stored before the call. Returns `false` on
+    /// a timeout or if a leader is unavailable.
     pub async fn catch_up(&self) -> bool {
         let Some(topic) = InternalTopic::find(&self.core, DELAYED_TOPIC) else {
             return true;
@@ -134,7 +136,7 @@ impl Delayed {
         all.is_ok_and(|all| all.iter().all(Option::is_some))
     }
 
-    /// The first `count` messages behind `after`, in the order in which they are due.
+    /// Returns the first `count` messages after `after`, ordered by due time.
     pub fn page(&self, after: Option<Id>, count: usize) -> Vec<(Id, Envelope)> {
         let each = self.slots.iter();
         let each = each.flat_map(|slot| slot.read(|table| table.page(after, count)));
@@ -146,7 +148,7 @@ impl Delayed {
             .collect()
     }
 
-    /// One message, if it waits.
+    /// Returns the message `id`, or `None` if no such message is waiting.
     pub fn get(&self, id: Id) -> Option<Envelope> {
         let mut each = self.slots.iter();
         Envelope::decode(&each.find_map(|slot| slot.read(|table| table.value(id)))?)

@@ -1,4 +1,4 @@
-//! The records of `__mqtt_delayed`. From feature level 3.
+//! The record formats of `__mqtt_delayed`, which exists from feature level 3.
 //!
 //! ```text
 //! key                       value
@@ -21,46 +21,47 @@ use mainstem_env::Timeline;
 use mainstem_record::{PartitionId, partition_for_key};
 
 const VERSION: u8 = 1;
-/// The version of a message that has the time of its acceptance. From feature level 4.
+/// The format version of a message that includes the time of acceptance. Written from feature level
+/// 4.
 const VERSION_ACCEPTED: u8 = 2;
 const LANE_PREFIX: &str = "lane-";
 const LANES: i32 = 256;
 
-/// Names a message.
+/// The identifier of a delayed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Id {
-    /// Milliseconds since the Unix epoch.
+    /// The due time in milliseconds since the Unix epoch.
     pub due_ms: i64,
-    /// Each process counts up from a random number.
+    /// A sequence number. Each process counts up from a random start.
     pub number: u64,
 }
 
-/// The messages of a partition that are published in order. One whose destination is unavailable holds
-/// back only its lane.
+/// A subset of a partition's messages that are published in order. A message whose destination is
+/// unavailable blocks only its own lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lane(pub(super) i32);
 
-/// A message that waits, and who has published it.
+/// A waiting message and its publisher.
 #[derive(Debug)]
 pub struct Envelope {
-    /// With the topic that it is for.
+    /// The publish, addressed to the target topic.
     pub publish: Publish,
-    /// The publisher's client id.
     pub client_id: Arc<str>,
-    /// The publisher's address.
     pub address: IpAddr,
-    /// What it keeps of its publisher's login.
+    /// The rights from the publisher's login that are stored with the message.
     pub note: Option<LoginRights>,
-    /// `None` if it was accepted without security.
+    /// The publisher's user. `None` if the message was accepted without security.
     pub user: Option<User>,
-    /// The time from which its delay counts. `None` if it is due at a time of day, and below feature level 4.
+    /// The time from which the delay counts. `None` if the message is due at an absolute time, and
+    /// below feature level 4.
     pub accepted_ms: Option<i64>,
 }
 
-/// The messages of a lane that may be in their topics already.
+/// A stored declaration that some messages of a lane are being published, and so may already be in
+/// the target topics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Intent {
-    /// None of them was appended before this time.
+    /// The time before which none of the messages was appended.
     pub since_ms: i64,
     /// The partition that each message is appended to.
     pub partitions: BTreeMap<Id, PartitionId>,
@@ -69,7 +70,7 @@ pub struct Intent {
 // === impl Id ===
 
 impl Id {
-    /// Reads what `Display` writes, and nothing else.
+    /// Parses the text that `Display` writes. Returns `None` for any other text.
     pub fn parse(text: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         let (due_ms, number) = text.split_once('-')?;
@@ -88,7 +89,7 @@ impl Id {
     }
 }
 
-/// The text sorts as the id does.
+/// The text form sorts in the same order as the id.
 impl fmt::Display for Id {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:012x}-{:016x}", self.due_ms, self.number)
@@ -98,7 +99,8 @@ impl fmt::Display for Id {
 // === impl Lane ===
 
 impl Lane {
-    /// By the first level, so that no change of routes or partitions moves a topic to another lane.
+    /// Returns the lane of an MQTT topic. Only the first level counts, so that no change of routes
+    /// or partitions moves a topic to another lane.
     pub(super) fn of(mqtt_topic: &str) -> Self {
         let (level, _) = topic::split_first_level(mqtt_topic);
         Self(partition_for_key(level.as_bytes(), LANES).0)
@@ -118,12 +120,13 @@ impl Envelope {
         (&self.client_id, self.user.as_ref(), self.note.as_ref())
     }
 
-    /// The wall time at which the message `id` is due. A step of the clock does not shorten its delay.
+    /// Returns the wall time at which the message `id` is due. A clock step does not shorten the
+    /// delay.
     pub fn due_ms(&self, id: Id, time: &Timeline) -> i64 {
         (self.accepted_ms).map_or(id.due_ms, |accepted_ms| time.due_ms(accepted_ms, id.due_ms))
     }
 
-    /// The value of the record in `__mqtt_delayed`.
+    /// Encodes the value of the record in `__mqtt_delayed`.
     pub fn encode(&self) -> Bytes {
         let publish = &self.publish;
         let mut writer = Writer::new(self.accepted_ms.map_or(VERSION, |_| VERSION_ACCEPTED));
@@ -143,7 +146,8 @@ impl Envelope {
         writer.finish()
     }
 
-    /// The payload shares the memory of `value`.
+    /// Decodes a record's value, or returns `None` if the value is corrupt. The payload shares the
+    /// memory of `value`.
     pub fn decode(value: &Bytes) -> Option<Self> {
         let mut reader = Reader::new(value);
         let accepted_ms = match reader.u8()? {

@@ -1,7 +1,9 @@
-//! What waits in one partition of `__mqtt_delayed`. Pure.
+//! The in-memory table of the messages that wait in one partition of `__mqtt_delayed`. The table
+//! does no I/O.
 //!
-//! The nodes that accept messages have different clocks, and take a step of the clock one after another. So the
-//! log decides the order of the messages with one topic and one delay: none is due before an earlier one.
+//! The nodes that accept messages have different clocks, and see a clock step at different moments.
+//! So the log decides the order of messages with the same topic and the same delay: no such message
+//! is due before an earlier one.
 
 use std::{
     collections::BTreeMap,
@@ -15,23 +17,23 @@ use mainstem_record::murmur2;
 
 use super::records::{Envelope, Id, Intent, Lane};
 
-/// The most messages of one round. A partition remembers this many QoS 2 sequences of a session, so it
-/// recognises all of a round that is repeated.
+/// The maximum number of messages in one round. A partition's producer state holds this many QoS 2
+/// sequences per session, so the partition recognises every message of a repeated round.
 const ROUND_MESSAGES_MAX: usize = 128;
-/// A round ends with the message that takes it beyond this.
+/// A round ends with the message that brings the round to this size.
 const ROUND_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Default)]
 pub(super) struct Table {
     messages: BTreeMap<Id, Waiting>,
-    /// The messages of each lane by the wall time at which they are due, and their places. No lane is empty.
+    /// The messages of each lane, ordered by due wall time and then by place. No lane is empty.
     lanes: BTreeMap<Lane, BTreeMap<(i64, u64), Id>>,
-    /// The number of waiting messages of each series, and when the last of them is due.
+    /// The number of waiting messages in each series, and the due time of the last one.
     series: BTreeMap<Series, (usize, i64)>,
     next_place: u64,
-    /// The steps of the clock that those times allow for.
+    /// The clock steps that the due times account for.
     steps: ClockSteps,
-    /// They may name messages that are gone.
+    /// The last intent of each lane. An intent may name messages that are gone.
     intents: BTreeMap<Lane, Intent>,
     bytes: usize,
 }
@@ -41,9 +43,9 @@ type Series = (u32, i64);
 
 struct Waiting {
     lane: Lane,
-    /// `None` for a message that is due at a time of day.
+    /// The message's series. `None` if the message is due at an absolute time.
     series: Option<Series>,
-    /// Rises with the order of the log.
+    /// A counter that rises in log order.
     place: u64,
     due_ms: i64,
     /// The encoded [`Envelope`].
@@ -51,7 +53,7 @@ struct Waiting {
 }
 
 impl Table {
-    /// Applies the next record of the partition. `None` if it is corrupt.
+    /// Applies the next record of the partition. Returns `None` if the record is corrupt.
     pub(super) fn apply(
         &mut self,
         key: &[u8],
@@ -71,7 +73,7 @@ impl Table {
         Some(())
     }
 
-    /// Moves the times at which messages are due if the clock has been stepped.
+    /// Recomputes the due times if the clock has been stepped.
     pub(super) fn follow_steps(&mut self, time: &Timeline) {
         if self.steps == *time.steps() {
             return;
@@ -147,7 +149,7 @@ impl Table {
         }
     }
 
-    /// How many messages wait, and their bytes.
+    /// Returns the number and the total bytes of the waiting messages.
     pub(super) fn totals(&self) -> (usize, usize) {
         (self.messages.len(), self.bytes)
     }
@@ -166,13 +168,14 @@ impl Table {
             .collect()
     }
 
-    /// Whether a message waits and may be in its topic already; `None` if it does not wait.
+    /// Whether an intent names the message, which may then already be in the target topic. Returns
+    /// `None` if the message is not waiting.
     pub(super) fn is_intended(&self, id: Id) -> Option<bool> {
         let intent = self.intents.get(&self.messages.get(&id)?.lane);
         Some(intent.is_some_and(|intent| intent.partitions.contains_key(&id)))
     }
 
-    /// Each lane, and when its first message is due.
+    /// Returns each lane with the due time of the lane's first message.
     pub(super) fn deadlines(&self) -> Vec<(Lane, i64)> {
         let lanes = self.lanes.iter();
         lanes
@@ -180,8 +183,8 @@ impl Table {
             .collect()
     }
 
-    /// The messages of a lane's next round: what is left of the last one, with its intent, or else those
-    /// that are due.
+    /// Returns the messages of a lane's next round: the remainder of the last round together with
+    /// that round's intent, or else the messages that are due.
     pub(super) fn next_round(&self, lane: Lane, now_ms: i64) -> (Vec<(Id, Bytes)>, Option<Intent>) {
         let with_value = |id: &Id| Some((*id, self.value(*id)?));
         if let Some(intent) = self.intents.get(&lane) {
@@ -196,8 +199,8 @@ impl Table {
             .map(|(_, id)| id);
         let (mut round, mut bytes) = (Vec::new(), 0);
         for (id, value) in due.take(ROUND_MESSAGES_MAX).filter_map(with_value) {
-            // A repeated round has the order of its intent, which is that of the ids. A step back of the clock
-            // gives a later message a lower id, so the round ends there.
+            // A repeated round follows the order of the intent, which is sorted by id. A backward
+            // clock step gives a later message a lower id, so the round ends there.
             if round.last().is_some_and(|(last, _)| *last > id) {
                 break;
             }

@@ -1,7 +1,7 @@
-//! The leader of a partition of `__mqtt_delayed`: it starts a round in each lane that has a due message, and
-//! cancels messages.
+//! The work of the leader of a partition of `__mqtt_delayed`. The leader starts a round in each
+//! lane that has a due message, and cancels messages for operators.
 //!
-//! It changes its table only by writing to the log and waiting until that is applied.
+//! The leader changes the table only by writing to the log and waiting until the write is applied.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ use super::{Delayed, Id, Intent, Slot, records::Lane, table::Table};
 
 /// The longest sleep while a message waits, since the wall clock may be set meanwhile.
 const SLEEP_MS_MAX: i64 = 1000;
-/// How long a write that is durable may take to reach the table.
+/// The longest time that a durable write may take to reach the table.
 const APPLIED_WAIT: Duration = Duration::from_secs(5);
 
 /// Appends due messages to their topics.
@@ -40,7 +40,8 @@ pub struct Term {
     index: PartitionIndex,
     since: LeaderEpoch,
     table: Arc<Mutex<Table>>,
-    /// Shared while an intent is written, and exclusive for a cancellation: no message gets both.
+    /// Held shared while an intent is written, and exclusively during a cancellation, so that no
+    /// message is both published and cancelled.
     deciding: RwLock<()>,
 }
 
@@ -68,7 +69,8 @@ impl Term {
         &self.delayed.slots[index]
     }
 
-    /// Never returns; it is dropped with the leadership.
+    /// Starts rounds as messages become due. Never returns: the future is dropped when the
+    /// leadership ends.
     pub(super) async fn run(&self, publisher: &dyn PublishDue) {
         let env = &self.delayed.core.env;
         let mut applied = self.slot().applied.subscribe();
@@ -107,7 +109,7 @@ impl Term {
         lane
     }
 
-    /// What the partitions take for the QoS 2 session of a lane.
+    /// Returns the session id under which the target partitions deduplicate the messages of a lane.
     pub fn session(&self, lane: Lane) -> [u8; 16] {
         let mut session = *self.topic.partition_id(self.index).topic.0.as_bytes();
         session[..4].copy_from_slice(b"dlyd");
@@ -115,8 +117,8 @@ impl Term {
         session
     }
 
-    /// The identity under which a message is stored once. Every leader derives the same, and a later one's
-    /// epoch fences an earlier one.
+    /// Returns the identity under which a message is stored once. Every leader derives the same
+    /// session and sequence, and a later leader's epoch fences an earlier leader.
     pub fn identity(&self, lane: Lane, id: Id) -> Qos2Id {
         Qos2Id {
             session: self.session(lane),
@@ -132,7 +134,8 @@ impl Term {
         table.next_round(lane, time.now_ms())
     }
 
-    /// Stores an intent. Returns the ids of its messages, without those that were cancelled before it.
+    /// Stores an intent. Returns the ids of the intent's messages, except those that were cancelled
+    /// first.
     pub async fn intend(&self, lane: Lane, intent: Intent) -> Result<BTreeSet<Id>, PublishError> {
         let _deciding = self.deciding.read().await;
         self.write(vec![intent.record(lane)]).await?;
@@ -142,7 +145,7 @@ impl Term {
             .collect())
     }
 
-    /// Deletes messages, of which `published` were appended to their topics.
+    /// Deletes the messages `ids`, and counts `published` of them as published.
     pub async fn finish(&self, ids: &[Id], published: usize) -> Result<(), PublishError> {
         self.write(ids.iter().map(|id| id.tombstone()).collect())
             .await?;
@@ -150,7 +153,8 @@ impl Term {
         Ok(())
     }
 
-    /// Appends one batch, and waits until the table has it. After an error it may still be stored.
+    /// Appends one batch, and waits until the table has applied the batch. After an error, the
+    /// batch may still be stored.
     async fn write(&self, records: Vec<KeyValue>) -> Result<(), PublishError> {
         let (id, count) = (self.topic.partition_id(self.index), records.len() as i64);
         let failed = |code: ErrorCode| {
@@ -170,8 +174,8 @@ impl Term {
         leads()
     }
 
-    /// Deletes those of `ids` that wait here and are not being published. Returns how many, and how many
-    /// are being published.
+    /// Deletes the messages of `ids` that wait in this partition and are not being published.
+    /// Returns the number deleted and the number being published.
     async fn cancel(&self, ids: &[Id]) -> Result<(usize, usize), PublishError> {
         let _deciding = self.deciding.write().await;
         let (mut tombstones, mut intended) = (Vec::new(), 0);
@@ -193,8 +197,8 @@ impl Term {
 // === impl Delayed ===
 
 impl Delayed {
-    /// Cancels those of `ids` whose partitions this node leads. Returns how many, and how many are being
-    /// published.
+    /// Cancels the messages of `ids` whose partitions this node leads. Returns the number
+    /// cancelled, and the number left alone because they are being published.
     pub async fn cancel(&self, ids: &[Id]) -> Result<(usize, usize), PublishError> {
         let mut total = (0, 0);
         for slot in &self.slots {
