@@ -1,12 +1,13 @@
-//! The limits on retained messages. They are enforced before a publish is appended, so that the answer
-//! to its client is true, and for a last value before its entry is. The index takes all that the log
-//! has, and so is the same on every node.
+//! The limits on retained messages. A publish is checked before the append, so that the client's
+//! acknowledgement is truthful. A last value is checked before its entry is appended. The index
+//! accepts every entry in the log, and so is the same on every node.
 //!
-//! Only a new topic needs room: replacing and clearing always work, and take no memory. A node counts
-//! the topics that it has admitted and that are not in its index yet. It does not know those of other
-//! nodes, so a cluster can exceed the limit by the new topics that are in flight at once.
+//! Only a new topic needs room: replacing and clearing always succeed, and take no memory. A node
+//! counts the topics that it has admitted and not yet indexed. A node does not know the admissions
+//! of other nodes, so a cluster can exceed the limit by the new topics that are in flight at once.
 //!
-//! Presence is outside these limits: its table must be complete, and must not take the room of users' messages.
+//! Presence is exempt from the limits, because the presence table must be complete and must not
+//! take the room of users' messages.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -25,7 +26,7 @@ use crate::limits::{
 /// The admitted publishes that may not be in the index yet.
 pub(super) struct Admitted {
     claims: Mutex<Claims>,
-    /// Shared by those that clear a topic.
+    /// Held shared by each publish that clears a topic.
     clearing: Arc<RwLock<()>>,
     /// Room for publishes in flight, in bytes.
     room: Arc<Semaphore>,
@@ -37,30 +38,30 @@ struct Claims {
     by_topic: HashMap<Arc<str>, Claim>,
     /// Counts the claims that have ended before their topic was in the index.
     ended: u64,
-    /// The claims up to this count are removed.
+    /// The value of `ended` up to which claims have been removed.
     settled: u64,
 }
 
 #[derive(Default)]
 struct Claim {
     in_flight: usize,
-    /// [`Claims::ended`] after its last publish.
+    /// The value of [`Claims::ended`] after the claim's last publish finished.
     ended: u64,
 }
 
-/// The place of a topic within the limits; held until its entry is durable or it has failed.
+/// A topic's share of the limits. Held until the entry is durable or the publish has failed.
 pub(super) struct Reservation {
     retained: Arc<Retained>,
     topic: Arc<str>,
 }
 
-/// An admitted retained publish; held until its entry is durable or it has failed.
+/// An admitted retained publish. Held until the entry is durable or the publish has failed.
 pub struct Candidate {
-    /// What it takes of the room for publishes in flight.
+    /// The bytes that the publish takes from the room for publishes in flight.
     bytes: usize,
     _setting: Option<Reservation>,
     _clearing: Option<OwnedRwLockReadGuard<()>>,
-    /// Keeps a SUBSCRIBE of its connection waiting.
+    /// A guard that makes a SUBSCRIBE on the same connection wait for this publish.
     pub turn: Option<OwnedRwLockReadGuard<()>>,
 }
 
@@ -93,7 +94,8 @@ impl Drop for Reservation {
         if self.retained.index.read().contains(&self.topic) {
             claims.by_topic.remove(&self.topic);
         } else {
-            // Its entry may be durable and not applied yet, so it counts until the next catch-up.
+            // The entry may be durable and not yet applied, so the claim counts until the next
+            // catch-up.
             claims.ended += 1;
             claim.ended = claims.ended;
         }
@@ -103,8 +105,9 @@ impl Drop for Reservation {
 // === impl Retained ===
 
 impl Retained {
-    /// Admits a publish that has the RETAIN flag. Beyond the limits it loses the flag, unless it
-    /// `may_be_rejected`.
+    /// Admits a publish that has the RETAIN flag. Beyond the limits, the publish is rejected if
+    /// `may_be_rejected`, and otherwise loses the flag. Returns `None` if the publish is not
+    /// retained.
     pub async fn admit(
         self: &Arc<Self>,
         publish: &mut Publish,
@@ -121,7 +124,8 @@ impl Retained {
         } else {
             let topics = [publish.topic.as_str()];
             if !self.surely_fit(&topics, self.core.config.mqtt.retained_messages_max) {
-                // An earlier clear may make room. The derive task must not wait so: clears wait for it.
+                // An earlier clear may make room, so wait for the clears in flight. The derive task
+                // must not wait like this, because clears wait for that task.
                 let cleared = self.admitted.clearing.write();
                 drop(Box::pin(self.core.env.timeout(APPLY_WAIT, cleared)).await);
             }
@@ -144,16 +148,17 @@ impl Retained {
         Ok(None)
     }
 
-    /// Waits for room for a retained publish; to be held until its entry is durable.
+    /// Waits for room for a retained publish. The caller holds the permit until the entry is
+    /// durable.
     pub async fn room_for(&self, candidate: &Candidate) -> Option<OwnedSemaphorePermit> {
         let bytes = candidate.bytes + RETAINED_IN_FLIGHT_OVERHEAD_BYTES;
         let bytes = u32::try_from(bytes.min(RETAINED_IN_FLIGHT_BYTES_MAX)).unwrap_or(u32::MAX);
-        // It is never closed.
+        // The semaphore is never closed.
         let room = self.admitted.room.clone();
         room.acquire_many_owned(bytes).await.ok()
     }
 
-    /// Reserves a place for each of `topics`, in order, as long as there are any. The caller clears
+    /// Reserves room for each of `topics`, in order, until no room is left. The caller clears
     /// `freed` other topics at the same time.
     pub(super) async fn reserve(
         self: &Arc<Self>,
@@ -167,10 +172,14 @@ impl Retained {
         let claims = &mut self.admitted.claims.lock().by_topic;
         let index = self.index.read();
         let (stored, memory_bytes) = self.usage(&index);
-        // An upper bound, unless that is too high to tell.
+        // Start with an upper bound, and count exactly only if the bound is too high to decide.
         let mut taken = stored + claims.len();
         if stored < limit && taken + topics.len() > limit {
-            taken = stored + claims.keys().filter(|it| !index.contains(it)).count();
+            taken = stored
+                + claims
+                    .keys()
+                    .filter(|claimed| !index.contains(claimed))
+                    .count();
         }
         let has_memory = memory_bytes < RETAINED_INDEX_BYTES_MAX;
         let reserve = |topic: &&str| {
@@ -188,7 +197,7 @@ impl Retained {
         topics.iter().map(reserve).collect()
     }
 
-    /// The messages that count against the limits, and their memory.
+    /// Returns the number and the memory of the messages that count against the limits.
     fn usage(&self, index: &Index) -> (usize, usize) {
         index.usage_without(self.core.image().presence_topic().map(|topic| topic.id))
     }
@@ -202,7 +211,7 @@ impl Retained {
             && (taken + topics.len() + RETAINED_MARGIN <= limit || topics.iter().all(is_known))
     }
 
-    /// Applies what was published before, which may make room or make a topic a known one.
+    /// Applies the earlier publishes, which may make room or show that a topic is already known.
     async fn settle_claims(&self) {
         let ended = self.admitted.claims.lock().ended;
         self.store.reach_all(self.store.indexes()).await;

@@ -1,4 +1,5 @@
-//! From `__mqtt_retained` to the index, and what a new subscription waits for.
+//! Applies `__mqtt_retained` to the index. A new subscription must see every acknowledged retained
+//! message, so this module also has the waits for the index and the metadata to catch up.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -23,9 +24,10 @@ use super::{
 };
 use crate::limits::RETAINED_WAIT_MAX;
 
-/// How long the metadata counts as fresh after a check.
+/// The time for which the metadata counts as fresh after a check.
 const METADATA_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long subscriptions go without a check after one has failed: without a quorum, each would wait.
+/// The time for which subscriptions skip the check after a failed one. Without a quorum, every
+/// subscription would otherwise wait.
 const METADATA_CHECK_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The last check that the metadata is fresh.
@@ -33,7 +35,7 @@ const METADATA_CHECK_BACKOFF: Duration = Duration::from_secs(30);
 pub(super) struct MetadataCheck {
     began: Duration,
     is_fresh: bool,
-    /// When a subscription checks again.
+    /// The time from which a subscription checks again.
     next: Duration,
 }
 
@@ -49,8 +51,8 @@ pub(super) struct DeletedTopics {
 // === impl Retained ===
 
 impl Retained {
-    /// Starts applying `__mqtt_retained`, and waits for the partitions that this node leads. Those are
-    /// all on a single node; other leaders may not be up yet.
+    /// Starts applying `__mqtt_retained`, and waits for the partitions that this node leads. A
+    /// single node leads all partitions. In a cluster, other leaders may not be up yet.
     pub(super) async fn start_applying(self: &Arc<Self>) {
         let (loading, mut loaded) = mpsc::channel(1);
         for index in self.store.indexes() {
@@ -79,12 +81,12 @@ impl Retained {
                 );
             }
             count += 1;
-            // Waiters give up without progress.
+            // Report progress during a long load, because waiters give up without progress.
             if count.is_multiple_of(RETAINED_SCAN_STEP) {
                 reached(record.offset);
             }
         };
-        // Corruption that no other node can repair fails the partition, and only that.
+        // Corruption that no other node can repair fails only this partition.
         let loaded = match topic.can_load(index) {
             true => topic.load(index, &mut each).await,
             false => Some(Offset::ZERO),
@@ -96,7 +98,7 @@ impl Retained {
         topic.follow_from((index, from), &mut each, &reached).await;
     }
 
-    /// `None` if the record is corrupt.
+    /// Applies one record. Returns `None` if the record is corrupt.
     fn apply(self: &Arc<Self>, record: &ReplayRecord<'_>) -> Option<()> {
         match (Key::decode(record.key)?, record.value) {
             (Key::Topic(topic), Some(value)) => {
@@ -119,7 +121,7 @@ impl Retained {
         Some(())
     }
 
-    /// [`Retained::catch_up`] for the filters of a SUBSCRIBE that ask for retained messages.
+    /// Calls [`Retained::catch_up`] for the filters of a SUBSCRIBE that ask for retained messages.
     pub async fn catch_up_for(&self, filters: &[SubscribeFilter]) -> bool {
         let asking = filters.iter().filter(|asked| asked.retain_handling < 2);
         let plain = asking.filter_map(|asked| match topic::parse_filter(&asked.filter)? {
@@ -129,8 +131,8 @@ impl Retained {
         self.catch_up(&plain.collect::<Vec<_>>()).await
     }
 
-    /// Waits, within limits, until this node knows every acknowledged retained message that one of
-    /// `filters` matches. Returns whether it does.
+    /// Waits until this node knows every acknowledged retained message that matches one of
+    /// `filters`. Returns `false` if the wait fails or times out.
     pub async fn catch_up(&self, filters: &[&str]) -> bool {
         let indexes = self.indexes_of(filters);
         if indexes.is_empty() {
@@ -142,7 +144,7 @@ impl Retained {
         is_fresh && is_reached
     }
 
-    /// [`Retained::catch_up`] after one that has failed.
+    /// Retries a [`Retained::catch_up`] that has failed.
     pub async fn catch_up_again(&self, filters: &[&str]) -> bool {
         self.store.probe_silent().await;
         self.catch_up(filters).await
@@ -152,13 +154,18 @@ impl Retained {
     pub(super) fn indexes_of(&self, filters: &[&str]) -> BTreeSet<PartitionIndex> {
         match filters.iter().any(|filter| filter.contains(['+', '#'])) {
             true => self.store.indexes().collect(),
-            false => filters.iter().map(|it| self.store.index_of(it)).collect(),
+            false => filters
+                .iter()
+                .map(|filter| self.store.index_of(filter))
+                .collect(),
         }
     }
 
-    /// A node that was cut off may still take itself for a leader or an in-sync replica, and so its logs
-    /// for complete. One check of the metadata serves all callers for a while. A successful one serves a caller
-    /// that `needs_latest` only if it began after the call.
+    /// Checks that the metadata is fresh, and returns the result. A node that was cut off may still
+    /// consider itself a leader or an in-sync replica, and so consider its logs complete.
+    ///
+    /// One check serves all callers for a while. With `needs_latest`, a successful check counts
+    /// only if the check began after this call.
     pub async fn confirm_metadata(&self, needs_latest: bool) -> bool {
         let env = &self.core.env;
         let asked = env.now();
@@ -180,7 +187,8 @@ impl Retained {
     }
 
     /// Updates and returns the deleted Kafka topics that still have entries. An entry may arrive
-    /// before the metadata of its topic, so this waits for the metadata if a topic is unknown.
+    /// before the metadata of the entry's topic, so an unknown topic makes this function wait for
+    /// the metadata.
     pub(super) async fn find_deleted_topics(&self) -> BTreeSet<TopicId> {
         let (mut unknown, as_of): (BTreeSet<TopicId>, _) = {
             let (image, index) = (self.core.image(), self.index.read());
@@ -207,14 +215,15 @@ impl Retained {
         unknown
     }
 
-    /// Waits, within limits, until the image has all that is committed. Returns whether it has.
+    /// Waits until the image has all committed metadata. Returns `false` if the wait fails or times
+    /// out.
     pub(super) async fn has_fresh_metadata(&self) -> bool {
         let barrier = Box::pin(self.core.metadata.barrier());
         matches!(self.core.env.timeout(APPLY_WAIT, barrier).await, Ok(Ok(())))
     }
 
-    /// As [`Retained::join`] for the last values of the relevant topics. A producer may write a key to any
-    /// partition, so all of them count.
+    /// Like [`Retained::join`], for the last values of the topics that pass `is_relevant`. A
+    /// producer may write a key to any partition, so all partitions are awaited.
     pub async fn join_last_values(
         self: &Arc<Self>,
         filters: &[&str],
@@ -244,8 +253,8 @@ impl Retained {
         self.store.reach_all(self.indexes_of(filters)).await && is_derived
     }
 
-    /// The last-value topics that `filters` may match, in the order of their ids. Only a wildcard in the first
-    /// level visits all of them.
+    /// Returns the last-value topics that `filters` may match, ordered by id. Only a wildcard in
+    /// the first level visits all topics.
     fn last_value_topics_near(&self, filters: &[&str]) -> Vec<Arc<Topic>> {
         let all = self.last_value_topics();
         if all.is_empty() {
@@ -270,13 +279,13 @@ impl Retained {
 
     async fn reach_last_values(self: &Arc<Self>, topic: &Topic, id: PartitionId) -> bool {
         let progress = self.source(id).progress();
-        // An in-sync replica has all that was acknowledged, so the leader need not be asked.
+        // An in-sync replica has every acknowledged record, so the leader need not be asked.
         let reader = self
             .core
             .log
             .partition(id)
             .and_then(|_| self.core.reader(id).ok());
-        let in_sync = reader.filter(|it| it.local().is_some() && !it.is_catching_up());
+        let in_sync = reader.filter(|reader| reader.local().is_some() && !reader.is_catching_up());
         if in_sync.is_some_and(|reader| progress.borrow().stable >= reader.ends().log_end) {
             return true;
         }

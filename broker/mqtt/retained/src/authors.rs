@@ -1,4 +1,4 @@
-//! Finding the messages of a publisher, and detaching them from it.
+//! Finds the retained messages that a user has published, and detaches the messages from that user.
 
 use std::sync::Arc;
 
@@ -9,8 +9,9 @@ use super::{Retained, RetainedEntry, index::Budget, records::Entry, store::Write
 use crate::limits::RETAINED_PAGE_BYTES;
 
 impl Retained {
-    /// One step of a search of all topics after `after` for the messages of `user`, and where to go on.
-    /// The index does not know publishers, so it reads every message.
+    /// Runs one step of a search for the messages of `user`, beginning after the topic `after`.
+    /// Returns the messages and the topic after which to continue. The index does not know
+    /// publishers, so the search reads every message.
     pub async fn published_by(
         &self,
         user: &User,
@@ -22,7 +23,7 @@ impl Retained {
             bytes: RETAINED_PAGE_BYTES,
         };
         let selection = {
-            // Without the name, so that a message is found even while presence hides it.
+            // Pass an empty name, so that a message is found even while presence hides the topic.
             let is_live = self.liveness();
             let index = self.index.read();
             index.search("", after, budget, |_, slot| is_live("", slot))
@@ -35,8 +36,9 @@ impl Retained {
         Ok((entries, selection.next))
     }
 
-    /// Writes `entries` again without their user, like messages that were retained without security.
-    /// Each keeps its place, so it replaces no later message or deletion, and nobody gets it again.
+    /// Writes `entries` again without a user, like messages that were retained without security.
+    /// Each entry keeps its place, so the write replaces no later message or deletion, and no
+    /// subscriber gets the message again.
     pub async fn disown(&self, entries: &[RetainedEntry]) -> Result<(), PublishError> {
         let mut writes = Writes::default();
         for retained in entries {

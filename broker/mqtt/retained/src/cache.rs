@@ -1,4 +1,4 @@
-//! Retained messages that were read recently, so that subscribers share them. Pure.
+//! A cache of recently read retained messages, which subscribers share. The cache does no I/O.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -6,13 +6,14 @@ use mainstem_record::{Offset, PartitionIndex};
 
 use super::RetainedEntry;
 
-/// The memory of a cached message besides its contents, in bytes.
+/// The memory overhead of one cached message, in bytes.
 const OVERHEAD_BYTES: usize = 384;
 
-/// Where an entry is in `__mqtt_retained`. What is there never changes, so nothing is invalidated.
+/// The position of an entry in `__mqtt_retained`. The record at a position never changes, so the
+/// cache needs no invalidation.
 pub(super) type Location = (PartitionIndex, Offset);
 
-/// Evicts the oldest message, but gives one that was used again a second chance.
+/// A second-chance cache: the oldest message is evicted, unless that message was used again.
 #[derive(Debug)]
 pub(super) struct Cache {
     cached: HashMap<Location, Cached>,
@@ -27,7 +28,8 @@ struct Cached {
     is_used: bool,
 }
 
-/// Twice the contents, because a message that is delivered also keeps its encoded packet.
+/// Returns the memory that an entry costs. The contents count twice, because a delivered message
+/// also keeps its encoded packet.
 fn cost(entry: &RetainedEntry) -> usize {
     2 * entry.message.queued_bytes() + entry.topic.len() + entry.publisher.len() + OVERHEAD_BYTES
 }
@@ -55,7 +57,7 @@ impl Cache {
         Some(cached.entry.clone())
     }
 
-    /// Keeps an entry, unless it is larger than the cache.
+    /// Caches an entry, unless the entry is larger than the cache.
     pub(super) fn insert(&mut self, location: Location, entry: &RetainedEntry) {
         let bytes = cost(entry);
         if bytes > self.bytes_max || self.cached.contains_key(&location) {

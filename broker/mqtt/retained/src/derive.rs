@@ -1,5 +1,5 @@
-//! From the records of a partition to entries. One task per partition does it on the leader, in the
-//! order of the log and in batches.
+//! Derives retained entries from the records of a partition. The leader runs one task per
+//! partition, which works in log order and in batches.
 //!
 //! The task has two cursors. Records with the RETAIN flag are derived up to the high watermark, because
 //! their publishers wait for that. With `mqtt.retained=last-value`, all keyed records are derived up to
@@ -36,14 +36,14 @@ pub(super) struct LastValueTopics {
     topics: Arc<[Arc<Topic>]>,
 }
 
-/// Which records a pass over the log derives.
+/// The kind of records that a pass over the log derives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pass {
-    /// Those with the RETAIN flag.
+    /// Records with the RETAIN flag.
     Flagged,
-    /// Keyed ones below the last stable offset, unless they were aborted.
+    /// Keyed records below the last stable offset, except aborted ones.
     Stable,
-    /// Keyed ones that belong to no transaction, up to the high watermark.
+    /// Keyed records outside transactions, up to the high watermark.
     Ahead,
 }
 
@@ -52,13 +52,14 @@ struct Derived {
     place: Place,
     records: Vec<KeyValue>,
     is_deletion: bool,
-    /// It was checked against the limits when it was published, or is of presence, which they do not bind.
+    /// True if the record was checked against the limits when published, or is a presence record,
+    /// which is exempt.
     is_admitted: bool,
-    /// A Kafka producer wrote it, and chose its timestamp.
+    /// True if a Kafka producer wrote the record, and so chose the timestamp.
     is_produced: bool,
 }
 
-/// By MQTT topic.
+/// The latest record of each MQTT topic.
 type Latest = BTreeMap<String, Derived>;
 
 // === impl Pass ===
@@ -130,8 +131,9 @@ impl Retained {
         self.core.topic_config(topic).mqtt_isolation == mainstem_config::Isolation::ReadUncommitted
     }
 
-    /// Where a subscription starts in a partition that ends at `end`. Last values behind an open
-    /// transaction are not retained yet, so it starts before them; it would never get them otherwise.
+    /// Returns the start offset of a subscription in a partition that ends at `end`. Last values
+    /// after an open transaction are not retained yet, so the subscription starts before those
+    /// records and would otherwise never get them.
     pub async fn start_of(&self, topic: &Topic, id: PartitionId, end: Offset) -> Offset {
         if !self.retains_last_values(topic) || self.reads_uncommitted(topic) {
             return end;
@@ -171,7 +173,7 @@ impl Retained {
         }
     }
 
-    /// The task of a source.
+    /// Runs the derive task of a source.
     pub(super) async fn derive(self: Arc<Self>, source: Arc<Source>) {
         let mut loaded_since = None;
         loop {
@@ -200,7 +202,7 @@ impl Retained {
         loaded_since: &mut Option<LeaderEpoch>,
     ) -> Result<(), PublishError> {
         if !loaded_since.is_some_and(|since| has_led_since(&self.core, source.id, since)) {
-            // Where the former leader has stopped, and which entries it has written.
+            // Learn where the former leader stopped, and which entries that leader wrote.
             let (store, epoch) = (&self.store, partition.epoch());
             store.reach_all(store.indexes()).await;
             store.reach(source.store_index).await?;
@@ -216,7 +218,8 @@ impl Retained {
             let (next, written) = self.pass(partition, Pass::Flagged, from).await?;
             source.advance(next);
             if last_values.is_some() {
-                // The other cursor skips what the index has.
+                // The other cursor skips records that are in the index, so wait until these entries
+                // are applied.
                 self.store.wait_for(written).await;
             }
             has_worked = true;
@@ -234,7 +237,7 @@ impl Retained {
         Ok(())
     }
 
-    /// Returns whether there was anything to read.
+    /// Derives one read of last values. Returns whether there was anything to read.
     async fn derive_last_values(
         self: &Arc<Self>,
         source: &Source,
@@ -248,7 +251,7 @@ impl Retained {
         } else if progress.seen < ends.committed_end && self.reads_uncommitted(topic) {
             let written;
             (progress.seen, written) = self.pass(partition, Pass::Ahead, progress.seen).await?;
-            // The stable pass must see these, because it finds earlier records.
+            // The stable pass must see these entries, because that pass finds earlier records.
             self.store.wait_for(written).await;
         } else {
             return Ok(false);
@@ -261,7 +264,8 @@ impl Retained {
         Ok(true)
     }
 
-    /// Reads once from `from` on and stores the entries. Returns where to continue.
+    /// Reads once at `from` and stores the entries. Returns the offset at which to continue, and
+    /// the ends of the writes.
     async fn pass(
         self: &Arc<Self>,
         partition: &Partition,
@@ -297,7 +301,8 @@ impl Retained {
         let mut writes = Writes::default();
         for (topic, derived) in latest {
             let index = self.store.index_of(&topic);
-            // No publish waits for a partition that has failed to load, and it must not hold up others.
+            // No publish waits for a partition that has failed to load, and such a partition must
+            // not hold up the others.
             if pass != Pass::Flagged || self.store.check(index).is_ok() {
                 writes.push(index, derived.records);
             }
@@ -305,8 +310,8 @@ impl Retained {
         Ok((next, self.store.write(writes).await?))
     }
 
-    /// The latest record of each topic in `chunk`, and where to continue. It stops early if the chunk
-    /// decompresses to much.
+    /// Returns the latest record of each topic in `chunk`, and the offset at which to continue.
+    /// Stops early if the chunk decompresses to many bytes.
     fn collect(
         &self,
         id: PartitionId,
@@ -327,7 +332,7 @@ impl Retained {
             image: &image,
         };
         let skipped = inspect(&how, chunk, from, &mut String::new(), |scanned| {
-            // A record whose key cannot be part of an MQTT topic goes by the name of its Kafka topic.
+            // A record whose key cannot be part of an MQTT topic gets the name of the Kafka topic.
             let is_keyed = scanned.view.has_key() && scanned.topic != topic.name;
             if !scanned.view.retain() && (pass == Pass::Flagged || !is_keyed) {
                 return ControlFlow::Continue(());
@@ -357,7 +362,8 @@ impl Retained {
         let place = Place {
             partition,
             offset: scanned.offset,
-            // A producer must not mark a removal, or outlast the publishes to other partitions.
+            // Clamp the timestamp: a producer must not mark a removal, or outlast the publishes to
+            // other partitions.
             timestamp: scanned.timestamp.min(now).max(TimestampMs::NONE),
         };
         let message = scanned.message("");
@@ -390,8 +396,9 @@ impl Retained {
         }
     }
 
-    /// Removes the records that the index has, or has a later one for. Where the later timestamp of
-    /// another Kafka topic does not count, that message is removed ahead of the new one.
+    /// Removes the records for which the index has the same or a later record. If the index has a
+    /// message from another Kafka topic whose later timestamp does not count, a removal of that
+    /// message is written ahead of the new entry.
     async fn drop_superseded(
         &self,
         id: PartitionId,
@@ -413,7 +420,9 @@ impl Retained {
                     .topic_by_id(known.partition.topic)
                     .is_none()
         };
-        let needs_metadata = rivals.iter().any(|(_, it)| !it.is_removal() && is_gone(it));
+        let needs_metadata = rivals
+            .iter()
+            .any(|(_, known)| !known.is_removal() && is_gone(known));
         if needs_metadata && !self.has_fresh_metadata().await {
             return Err(unavailable(&self.core, id, &"the metadata is unavailable"));
         }
@@ -423,7 +432,8 @@ impl Retained {
             let Some(derived) = latest.get_mut(&topic) else {
                 continue;
             };
-            // A scan after a crash must not bring back what was replaced behind a change of routes.
+            // A scan after a crash must not bring back a message that was replaced after a change
+            // of routes.
             let may_win = is_foreign(&known)
                 && !mapping::is_routed_away(&image, &topic, name)
                 && !mapping::precedes_route_change(&image, &topic, id, derived.place.offset);
@@ -440,7 +450,7 @@ impl Retained {
         Ok(())
     }
 
-    /// Removes the new topics that exceed the limits, and reserves the places of the others.
+    /// Removes the new topics that exceed the limits, and reserves room for the other topics.
     async fn enforce_limits(self: &Arc<Self>, latest: &mut Latest) -> Vec<Reservation> {
         let mut unchecked: Vec<(&String, &Derived)> = latest.iter().collect();
         let clears = |(topic, derived): &&(&String, &Derived)| {
@@ -448,7 +458,7 @@ impl Retained {
         };
         let freed = unchecked.iter().filter(clears).count();
         unchecked.retain(|(_, derived)| !derived.is_deletion && !derived.is_admitted);
-        // The earlier records get the free places.
+        // The earlier records get the free room.
         unchecked.sort_unstable_by_key(|(_, derived)| derived.place.offset);
         let topics: Vec<&str> = unchecked.iter().map(|(topic, _)| topic.as_str()).collect();
         let reserved = self.reserve(&topics, freed).await;

@@ -1,9 +1,10 @@
-//! Joins the retained messages of a new subscription to its live ones (I-MQTT-8).
+//! Joins the retained messages of a new subscription to the live messages (I-MQTT-8).
 //!
-//! A record is committed before it has its entry. If it lies before the subscription's live messages, only
-//! that entry can deliver it, and only the partition's leader knows whether one is still to come. So the
-//! subscriber's node asks the leaders once the subscription is live. Each answers when the committed records
-//! have their entries, and says how far `__mqtt_retained` must be applied to have them.
+//! A record is committed before its entry is written. If the record lies before the subscription's
+//! live messages, only the entry can deliver the message, and only the partition's leader knows
+//! whether an entry is still to come. So the subscriber's node asks the leaders once the
+//! subscription is live. Each leader answers when the committed records have entries, and reports
+//! how far `__mqtt_retained` must be applied to see those entries.
 //!
 //! ```text
 //! MQTT_RETAINED call   version, partitions   -> version, unfinished partitions, ends of `__mqtt_retained`
@@ -35,21 +36,22 @@ use super::{
 };
 use crate::limits::RETAINED_WAIT_MAX;
 
-/// The version of both bodies.
+/// The format version of the request and the response.
 const VERSION: u8 = 1;
-/// How long a leader waits for entries before it answers another node.
+/// The longest time that a leader waits for entries before answering another node.
 const ANSWER_WAIT: Duration = Duration::from_secs(3);
-/// Less than [`APPLY_WAIT`], so that the successor of a stalled leader is asked too.
+/// The timeout of a call. Less than [`APPLY_WAIT`], so that the successor of a stalled leader is
+/// asked too.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// The pause before a subscription asks again.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
-/// What leaders answer.
+/// The answer of one or more leaders.
 #[derive(Default)]
 struct Answer {
     /// The partitions whose committed records may still lack entries.
     unfinished: Vec<PartitionId>,
-    /// The entries of the others are below these.
+    /// The ends of `__mqtt_retained` below which the entries of all other partitions lie.
     ends: Written,
 }
 
@@ -77,13 +79,13 @@ async fn reply(retained: Weak<Retained>, call: Incoming) -> Reply {
 // === impl Retained ===
 
 impl Retained {
-    /// Answers other nodes from now on.
+    /// Starts answering the join calls of other nodes.
     pub(super) fn serve_joins(self: &Arc<Self>) {
         Endpoint::calls(Arc::downgrade(self), reply).serve(&self.core, Service::MQTT_RETAINED);
     }
 
-    /// Waits, within limits, until this node knows the retained messages of `filters` among the records
-    /// that `partitions` have committed by now. Returns whether it does.
+    /// Waits until this node knows the retained messages of `filters` among the records that
+    /// `partitions` have committed so far. Returns `false` if the wait fails or times out.
     pub async fn join(
         self: &Arc<Self>,
         filters: &[&str],
@@ -154,10 +156,12 @@ impl Retained {
     }
 
     fn is_marked(&self, id: PartitionId) -> bool {
-        self.known_source(id).is_some_and(|it| it.has_mark())
+        self.known_source(id)
+            .is_some_and(|source| source.has_mark())
     }
 
-    /// No subscription waits for these partitions until a leader answers for them again.
+    /// Stops subscriptions from waiting for `partitions`, until a leader answers for each partition
+    /// again.
     fn stop_waiting_for(self: &Arc<Self>, mut partitions: Vec<PartitionId>) {
         partitions.retain(|id| self.unanswered.lock().insert(*id));
         if partitions.is_empty() || self.core.stop.is_cancelled() {
@@ -228,7 +232,8 @@ impl Retained {
         Some(Answer { unfinished, ends })
     }
 
-    /// The leader's side: waits up to `limit` until the committed records have their entries.
+    /// Answers a join as the leader, after waiting up to `limit` for the committed records to have
+    /// entries.
     async fn answer(&self, partitions: Vec<PartitionId>, limit: Duration) -> Answer {
         let (core, mut unfinished, mut waits) = (&*self.core, Vec::new(), Vec::new());
         for id in partitions {
@@ -237,7 +242,7 @@ impl Retained {
                 continue;
             };
             let source = self.known_source(id);
-            if let Some(source) = source.filter(|it| !it.is_derived(core, &partition)) {
+            if let Some(source) = source.filter(|source| !source.is_derived(core, &partition)) {
                 waits.push(async move {
                     let reached = core.env.timeout(limit, source.reach_end(core)).await;
                     (!matches!(reached, Ok(true)) || !core.leads(id)).then_some(id)

@@ -1,14 +1,16 @@
 //! Retained messages: a view of the log, by MQTT topic (decision 0062).
 //!
-//! A new subscription at any node needs the last retained message of each topic that it matches, even after
-//! retention has deleted the record, and there may be more of them than fit in memory.
+//! A new subscription at any node needs the last retained message of each matching topic, even
+//! after retention has deleted the record. There may be more retained messages than fit in memory.
 //!
-//! A retained message is an ordinary record. Once that is committed, the leader of its partition
-//! derives an *entry* and appends it to the compacted topic `__mqtt_retained`. An entry has the
-//! message and the *place* of its record. The later place wins, in whatever order entries arrive.
+//! A retained message is an ordinary record. Once the record is committed, the partition's leader
+//! derives an *entry* and appends the entry to the compacted topic `__mqtt_retained`. An entry has
+//! the message and the *place* of the record. The later place wins, in whatever order entries
+//! arrive.
 //!
-//! Every node applies `__mqtt_retained` to an index of topics, and reads messages back from it on
-//! demand. A new subscription waits until its node has applied all that was committed before.
+//! Every node applies `__mqtt_retained` to an index of topics, and reads messages from the log on
+//! demand. A new subscription waits until the node has applied every entry that was committed
+//! before.
 //!
 //! ```text
 //!   admit.rs     the limits, checked before a publish is appended
@@ -86,7 +88,8 @@ pub struct Retained {
     sources: RwLock<BTreeMap<PartitionId, Arc<Source>>>,
     last_value_topics: Mutex<LastValueTopics>,
     deleted_topics: Mutex<DeletedTopics>,
-    /// The partitions for which no leader has answered a join, and for which none waits.
+    /// The partitions for which no leader has answered a join. No subscription waits for these
+    /// partitions.
     unanswered: Mutex<BTreeSet<PartitionId>>,
     /// Locked during a check.
     metadata_check: tokio::sync::Mutex<MetadataCheck>,
@@ -99,9 +102,8 @@ pub struct Retained {
 pub struct RetainedEntry {
     /// The MQTT topic.
     pub topic: Arc<str>,
-    /// The message.
     pub message: Arc<Message>,
-    /// The client that published it; empty for a Kafka producer.
+    /// The publisher's client id. Empty for a Kafka producer.
     pub publisher: Arc<str>,
     /// The partition of the message's record.
     pub partition: PartitionId,
@@ -109,11 +111,11 @@ pub struct RetainedEntry {
     pub offset: Offset,
     /// The timestamp of the message's record.
     pub timestamp: TimestampMs,
-    /// The offset of its entry in `__mqtt_retained`.
+    /// The offset of the message's entry in `__mqtt_retained`.
     location: Offset,
 }
 
-/// Where a record is, and when it was written.
+/// The position and the timestamp of a record, which decide the winner among retained messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Place {
     partition: PartitionId,
@@ -150,8 +152,8 @@ impl Place {
         (self.partition, self.offset) == (other.partition, other.offset)
     }
 
-    /// The place of a deletion that removes this record's message, but none that has replaced it:
-    /// every record of another partition is later.
+    /// Returns the place of a deletion that removes this record's message but no replacement. Every
+    /// record of another partition is later than the returned place.
     fn removal(self) -> Self {
         let timestamp = Self::REMOVAL;
         Self { timestamp, ..self }
@@ -218,7 +220,8 @@ impl Retained {
         self.store.is_any_silent()
     }
 
-    /// All retained records of a partition that are known here are below.
+    /// Returns the offset below which all of a partition's retained records that this node knows
+    /// lie.
     pub fn passed(&self, partition: PartitionId) -> Offset {
         self.index.read().passed(partition)
     }

@@ -2,37 +2,44 @@
 
 use std::time::Duration;
 
-/// Bytes of retained messages that one step reads or writes; the last message may exceed it.
+/// The bytes of retained messages that one step reads or writes. The last message may exceed the
+/// limit.
 pub(crate) const RETAINED_PAGE_BYTES: usize = 1 << 20;
 
-/// Bytes of retained entries that are appended as one batch. Reading one entry reads its whole batch.
+/// The bytes of retained entries that are appended as one batch. Reading one entry reads the whole
+/// batch.
 pub(crate) const RETAINED_BATCH_BYTES: usize = 8 << 10;
 
-/// Bytes of the retained index beyond which no topic is added: topic names, and about 20 for each.
+/// The size of the retained index beyond which no topic is added. Each topic costs its name and
+/// about 20 bytes.
 pub(crate) const RETAINED_INDEX_BYTES_MAX: usize = 1 << 30;
 
-/// With fewer free retained topics than this, a node catches up with the others before it admits a
-/// new one.
+/// The number of free retained topics below which a node catches up with the other nodes before
+/// admitting a new topic.
 pub(crate) const RETAINED_MARGIN: usize = 64;
 
-/// New retained topics after which a node catches up in any case, and stops tracking them.
+/// The number of new retained topics after which a node always catches up and stops tracking those
+/// topics.
 pub(crate) const RETAINED_UNAPPLIED_MAX: u64 = 16_384;
 
-/// Bytes of retained publishes whose entries are not stored yet; more wait.
+/// The maximum bytes of retained publishes whose entries are not stored yet. Further publishes
+/// wait.
 pub(crate) const RETAINED_IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 
-/// What each of those counts besides its topic and payload, which bounds their number.
+/// The bytes that each retained publish in flight counts besides topic and payload. This overhead
+/// bounds the number of such publishes.
 pub(crate) const RETAINED_IN_FLIGHT_OVERHEAD_BYTES: usize = 4096;
 
-/// Deleted retained messages that are remembered, so that a late, older publish cannot bring one
-/// back.
+/// The number of deletions that are remembered, so that a late, older publish cannot bring a
+/// message back.
 pub(crate) const RETAINED_DELETIONS_MAX: usize = 65_536;
 
-/// Bytes of the topics of those.
+/// The maximum total length of the topics of the remembered deletions, in bytes.
 pub(crate) const RETAINED_DELETIONS_BYTES_MAX: usize = 16 << 20;
 
-/// How long a subscription waits for retained messages that are being loaded or derived.
+/// The longest time that a subscription waits for retained messages that are being loaded or
+/// derived.
 pub(crate) const RETAINED_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// How often expired retained messages are swept.
+/// The interval at which expired retained messages are swept.
 pub(crate) const RETAINED_SWEEP_INTERVAL: Duration = Duration::from_secs(60);

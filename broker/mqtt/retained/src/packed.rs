@@ -1,5 +1,5 @@
-//! A sorted map of short byte strings that costs about 10 bytes per entry besides the entry itself;
-//! a `BTreeMap` of boxed keys costs about 60. Pure.
+//! A sorted map of short byte strings, with an overhead of about 10 bytes per entry. A `BTreeMap`
+//! of boxed keys has an overhead of about 60 bytes.
 //!
 //! Entries lie back to back in blocks, and a tree finds the block.
 //!
@@ -18,10 +18,11 @@ const BLOCK_BYTES: usize = 1024;
 const GROWTH_BYTES: usize = 128;
 const HEADER_BYTES: usize = 3;
 
-/// Keys have at most 65,535 bytes, and values at most 255.
+/// A sorted map whose keys have at most 65,535 bytes, and whose values have at most 255.
 #[derive(Debug, Default)]
 pub(super) struct PackedMap {
-    /// By a key that is at most the block's first, and above all keys of the blocks before it.
+    /// The blocks, each under a key that is at most the block's first key and above all keys of
+    /// earlier blocks.
     blocks: BTreeMap<Box<[u8]>, Vec<u8>>,
     len: usize,
     bytes: usize,
@@ -50,7 +51,7 @@ fn entries(block: &[u8]) -> impl Iterator<Item = Entry<'_>> {
     })
 }
 
-/// Where the entry of `key` is in a block; if there is none, the empty range where it belongs.
+/// Returns the range of the entry of `key` in a block, or the empty range where the entry belongs.
 fn locate(block: &[u8], key: &[u8]) -> Range<usize> {
     match entries(block).find(|entry| entry.key >= key) {
         Some(entry) if entry.key == key => entry.range,
@@ -63,7 +64,7 @@ fn up_to(key: &[u8]) -> (Bound<&[u8]>, Bound<&[u8]>) {
     (Bound::Unbounded, Bound::Included(key))
 }
 
-/// Makes `range` of a block `len` bytes long, and returns it.
+/// Resizes `range` of a block to `len` bytes, and returns the resized range.
 fn resize_range(block: &mut Vec<u8>, range: Range<usize>, len: usize) -> &mut [u8] {
     let (old_len, new_len) = (block.len(), block.len() - range.len() + len);
     let capacity = new_len.next_multiple_of(GROWTH_BYTES);
@@ -77,13 +78,17 @@ fn resize_range(block: &mut Vec<u8>, range: Range<usize>, len: usize) -> &mut [u
     &mut block[range.start..range.start + len]
 }
 
-/// Moves the entries of the upper half of a block to a new one, and returns it with its first key.
+/// Moves the upper half of a block's entries to a new block. Returns the new block and its first
+/// key.
 fn split(block: &mut Vec<u8>) -> Option<(Box<[u8]>, Vec<u8>)> {
     let half = block.len() / 2;
-    let first = entries(block).skip(1).find(|it| it.range.end > half)?;
+    let first = entries(block)
+        .skip(1)
+        .find(|entry| entry.range.end > half)?;
     let (key, at) = (first.key.into(), first.range.start);
     let upper = block.split_off(at);
-    // A copy: shrinking in place leaves holes that are too small for growing blocks.
+    // Copy the block, because shrinking in place leaves holes that are too small for growing
+    // blocks.
     *block = block.as_slice().into();
     Some((key, upper))
 }
@@ -147,7 +152,7 @@ impl PackedMap {
         }
     }
 
-    /// The keys from `from` on, in order, with their values.
+    /// Iterates in order over the keys and values from `from` on.
     pub(super) fn iter_from<'a>(
         &'a self,
         from: &'a [u8],

@@ -1,4 +1,6 @@
-//! From the index to messages: out of the cache, or out of `__mqtt_retained` on this node or another.
+//! Loads the messages that the index selects. A message comes from the cache, or from
+//! `__mqtt_retained` on this node or another. Entries that lie close together are read in one
+//! request.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,15 +30,15 @@ use crate::limits::RETAINED_PAGE_BYTES;
 
 /// Entries that are at most this many records apart are read together.
 const RUN_GAP_MAX: i64 = 64;
-/// What a read allows for each record that it covers, besides the wanted entries, in bytes.
+/// The bytes that a read allows for each record that it covers, in addition to the wanted entries.
 const RUN_RECORD_BYTES: usize = 256;
-/// How often entries are read that are replaced during the read.
+/// The maximum number of attempts to read entries that are replaced during the read.
 const LOAD_ROUNDS_MAX: usize = 3;
 
-/// Some retained messages, in the order of topics.
+/// A page of retained messages, ordered by topic.
 #[derive(Debug, Default)]
 pub struct Page {
-    /// The messages; there may be none although more follow.
+    /// The messages. The list may be empty although more messages follow.
     pub entries: Vec<RetainedEntry>,
     /// The topic after which to continue; `None` if there is no more.
     pub next: Option<Arc<str>>,
@@ -46,7 +48,7 @@ pub struct Page {
 #[derive(Default)]
 pub(super) struct Loaded {
     pub(super) entries: Vec<RetainedEntry>,
-    /// How many reads of the log that took.
+    /// The number of log reads that the load took.
     pub(super) reads: u64,
 }
 
@@ -57,10 +59,11 @@ struct PendingLoad {
     is_corrupt: bool,
 }
 
-/// The entries that must be read: by location, the position in the list of [`PendingLoad`] and the size.
+/// The entries that must be read, by location. Each value is the position in the list of
+/// [`PendingLoad`] and the entry's size.
 type Misses = BTreeMap<Location, (usize, usize)>;
 
-/// How many bytes to read for the first of `misses` and those that closely follow it.
+/// Returns the bytes to read for the first of `misses` and the entries that closely follow.
 fn run_bytes(misses: &Misses) -> usize {
     let mut all = misses.iter();
     let Some((&(index, mut last), &(_, mut bytes))) = all.next() else {
@@ -80,8 +83,8 @@ fn run_bytes(misses: &Misses) -> usize {
 // === impl Retained ===
 
 impl Retained {
-    /// At most `limit` of the retained messages that `filter` matches, after the topic `after`. The
-    /// work of one call is bounded, so a page may be short or empty although more follow.
+    /// Returns at most `limit` retained messages that match `filter`, after the topic `after`. The
+    /// work of one call is bounded, so a page may be short or empty although more messages follow.
     pub async fn page(
         &self,
         filter: &str,
@@ -93,8 +96,8 @@ impl Retained {
         Ok(Page { entries, next })
     }
 
-    /// The first topic after `after` that starts with `prefix`. Without one, where to go on if the
-    /// search has stopped early.
+    /// Returns the first topic after `after` that starts with `prefix` and passes `is_wanted`. The
+    /// second value is the topic after which to continue if the search stopped early.
     pub fn first_under(
         &self,
         prefix: &str,
@@ -114,7 +117,8 @@ impl Retained {
         (found.into_iter().next().map(|(topic, _)| topic), next)
     }
 
-    /// The retained message of a topic, if it is still that of the record at `offset`.
+    /// Returns the retained message of `topic`, if that message still comes from the record at
+    /// `offset`.
     pub async fn message(
         &self,
         topic: &str,
@@ -136,7 +140,8 @@ impl Retained {
         found.is_empty() && next.is_none()
     }
 
-    /// As [`Retained::page`], without reading; only what `is_wanted`.
+    /// Like [`Retained::page`], but reads no messages, and selects only the topics that pass
+    /// `is_wanted`.
     pub(super) fn select(
         &self,
         filter: &str,
@@ -154,20 +159,22 @@ impl Retained {
         self.index.read().matching(filter, after, budget, is_wanted)
     }
 
-    /// Tells the messages that count from those that wait for the sweep: expired ones, and those of
-    /// deleted Kafka topics. While presence is on, only the broker's count under `$presence`.
+    /// Returns a predicate that is false for messages that wait for the sweep: expired messages,
+    /// and messages of deleted Kafka topics. While presence is on, only the broker's own messages
+    /// pass under `$presence`.
     pub(super) fn liveness(&self) -> impl Fn(&str, &Slot) -> bool + use<> {
         let (image, time) = (self.core.image(), self.core.env.timeline());
         let core = self.core.clone();
         move |name: &str, slot: &Slot| {
             let stored_in = image.topic_by_id(slot.place.partition.topic);
             !slot.has_expired(&time)
-                && stored_in
-                    .is_some_and(|it| it.is_presence() || !is_reserved_for_presence(&core, name))
+                && stored_in.is_some_and(|topic| {
+                    topic.is_presence() || !is_reserved_for_presence(&core, name)
+                })
         }
     }
 
-    /// The present messages of some topics, in their order.
+    /// Loads the current messages of the topics in `found`, in the same order.
     pub(super) async fn load(&self, found: Vec<(Arc<str>, Slot)>) -> Result<Loaded, PublishError> {
         let want = |(topic, _)| PendingLoad {
             topic,
@@ -183,7 +190,7 @@ impl Retained {
             }
             reads += Box::pin(self.read_misses(misses, &mut wanted)).await?;
         }
-        let entries = wanted.into_iter().filter_map(|it| it.entry).collect();
+        let entries = wanted.into_iter().filter_map(|load| load.entry).collect();
         Ok(Loaded { entries, reads })
     }
 
@@ -197,7 +204,7 @@ impl Retained {
                 wanted.entry = None;
                 continue;
             };
-            if wanted.entry.as_ref().map(|it| it.location) == Some(slot.location) {
+            if wanted.entry.as_ref().map(|entry| entry.location) == Some(slot.location) {
                 continue;
             }
             let location = (self.store.index_of(&wanted.topic), slot.location);
@@ -251,23 +258,29 @@ impl Retained {
         self.drops.record(why, "", 1, detail);
     }
 
-    /// Compaction has removed these entries, so later records replace them, which this node may not
-    /// have applied yet. If there are none, it has missed a tombstone that is compacted too.
+    /// Handles entries that compaction has removed. Later records replace such entries, but this
+    /// node may not have applied those records yet. If there is no later record, the node has
+    /// missed a tombstone that was compacted too.
     async fn resolve_absent(&self, absent: Vec<(Arc<str>, Location)>) -> Result<(), PublishError> {
-        let indexes: BTreeSet<PartitionIndex> = absent.iter().map(|(_, it)| it.0).collect();
+        let indexes: BTreeSet<PartitionIndex> =
+            absent.iter().map(|(_, location)| location.0).collect();
         for index in indexes {
             self.store.reach(index).await?;
         }
         for (topic, (_, location)) in absent {
             let mut index = self.index.write();
-            if index.get(&topic).is_some_and(|it| it.location == location) {
+            if index
+                .get(&topic)
+                .is_some_and(|slot| slot.location == location)
+            {
                 index.remove(&topic);
             }
         }
         Ok(())
     }
 
-    /// Gives the topic, location and value of each entry from `from` on to `visit`, until it breaks.
+    /// Passes the topic, location and value of each entry from `from` on to `visit`, until `visit`
+    /// breaks.
     pub(super) fn each_entry(
         &self,
         chunk: &Chunk,
@@ -276,11 +289,18 @@ impl Retained {
     ) {
         let limit = self.core.config.storage.decompressed_batch_bytes_max;
         let batches = chunk.batches.iter().cloned().flat_map(Batches::new);
-        for (_, batch) in batches.flatten().filter(|it| it.0.next_offset() > from) {
+        for (_, batch) in batches
+            .flatten()
+            .filter(|batch| batch.0.next_offset() > from)
+        {
             let Ok(opened) = records(&batch, limit) else {
                 continue;
             };
-            for record in opened.iter().flatten().filter(|it| it.offset >= from) {
+            for record in opened
+                .iter()
+                .flatten()
+                .filter(|record| record.offset >= from)
+            {
                 if let (Some(Key::Topic(topic)), Some(value)) =
                     (record.key.and_then(Key::decode), record.value)
                     && visit(topic, record.offset, value).is_break()
@@ -291,7 +311,7 @@ impl Retained {
         }
     }
 
-    /// The message of an entry that was read; shared with other readers through the cache.
+    /// Decodes an entry that was read, and shares the message with other readers through the cache.
     pub(super) fn decode(
         &self,
         location: Location,

@@ -27,17 +27,17 @@ use super::{Place, RetainedEntry, source::Progress};
 
 /// The format of all values.
 const FORMAT: u8 = 1;
-/// Where a leader epoch was: offsets alone decide which record is later.
+/// The value of the unused leader epoch field. Offsets alone decide which record is later.
 const NO_EPOCH: u32 = 0;
 
-/// What a record is about.
+/// The key of a record in `__mqtt_retained`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Key<'a> {
     /// The retained message of a topic.
     Topic(&'a str),
     /// The mark of a partition.
     Mark(PartitionId),
-    /// How far the last values of a partition have entries.
+    /// The offsets up to which the last values of a partition have entries.
     Progress(PartitionId),
 }
 
@@ -49,14 +49,15 @@ pub(super) struct Entry<'a> {
     pub(super) publisher: &'a str,
     pub(super) qos: QoS,
     pub(super) properties: MessageProperties,
-    /// Empty for a deletion (MQTT 5.0 section 3.3.1.3).
+    /// The payload. Empty for a deletion (MQTT 5.0 section 3.3.1.3).
     pub(super) payload: &'a [u8],
     pub(super) user: Option<User>,
-    /// Only with a user.
+    /// The rights from the publisher's login. Set only together with `user`.
     pub(super) login_rights: Option<Arc<LoginRights>>,
 }
 
-/// An entry whose user, if it has one, `change` has seen; `None` if it is corrupt.
+/// Applies `change` to the user of an encoded entry, if there is a user, and encodes the entry
+/// again. Returns `None` if the entry is corrupt.
 pub fn with_user(value: &[u8], change: impl FnOnce(&mut User)) -> Option<Bytes> {
     let mut entry = Entry::decode(value)?;
     if let Some(user) = &mut entry.user {
@@ -95,7 +96,7 @@ impl<'a> Key<'a> {
         }
     }
 
-    /// The record of this key; a tombstone without a value.
+    /// Returns the record with this key. A `value` of `None` gives a tombstone.
     pub(super) fn record(&self, value: Option<Bytes>) -> KeyValue {
         let key = self.encode();
         KeyValue { key, value }
@@ -127,7 +128,7 @@ impl<'a> Entry<'a> {
             properties: message.properties.clone(),
             payload: &message.payload,
             user: message.author.as_ref().map(|author| author.user.clone()),
-            login_rights: (message.author.as_ref()).and_then(|it| it.login_rights.clone()),
+            login_rights: (message.author.as_ref()).and_then(|author| author.login_rights.clone()),
         }
     }
 
@@ -135,13 +136,13 @@ impl<'a> Entry<'a> {
         self.payload.is_empty()
     }
 
-    /// When the message expires, in milliseconds since the Unix epoch.
+    /// Returns the message's expiry time, in milliseconds since the Unix epoch.
     pub(super) fn deadline_ms(&self) -> Option<i64> {
         let expiry_ms = i64::from(self.properties.expiry_s?) * 1000;
         Some(self.place.timestamp.0.saturating_add(expiry_ms))
     }
 
-    /// The records that store it; they belong in one batch.
+    /// Returns the records that store the entry. The records must be appended in one batch.
     pub(super) fn records(&self, topic: &str) -> Vec<KeyValue> {
         let key = Key::Topic(topic);
         let mut records = vec![key.record(Some(self.encode()))];
@@ -192,7 +193,7 @@ impl<'a> Entry<'a> {
         let (place, publisher) = (self.place, Arc::<str>::from(self.publisher));
         let mut message = Message::new(
             topic.to_owned(),
-            // A copy: a cached message must not keep a whole read in memory.
+            // Copy the payload, because a cached message must not keep a whole read in memory.
             Bytes::copy_from_slice(self.payload),
             (self.qos, true),
             self.properties,
@@ -217,7 +218,7 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// A reader behind the format byte, if that is known.
+/// Returns a reader positioned after the format byte, or `None` if the format is unknown.
 fn versioned(bytes: &[u8]) -> Option<Reader<'_>> {
     let mut reader = Reader::new(bytes);
     (reader.u8()? == FORMAT).then_some(reader)

@@ -1,12 +1,13 @@
-//! A partition whose records become retained messages.
+//! The state of a source, which is a partition whose records become retained messages.
 //!
-//! Before the first retained publish to a partition, a *mark* is made durable: below it, every record
-//! with the RETAIN flag has its entry. A new leader scans from the mark, so a crash between a record
-//! and its entry loses nothing. After that it knows of each retained publish, and skips the records
-//! that are appended while none is in flight. The mark follows once a minute, and sooner under load.
+//! A crash between a record and its entry must lose nothing. So a *mark* is made durable before the
+//! first retained publish to a partition: below the mark, every record with the RETAIN flag has an
+//! entry. A new leader scans from the mark. After that scan the leader knows of each retained
+//! publish, and skips the records that are appended while no retained publish is in flight. The
+//! mark advances once a minute, and sooner under load.
 //!
-//! Marks and [`Progress`] are written only when they are true, so the highest counts, whichever node
-//! wrote it.
+//! A mark or a [`Progress`] is written only once it is true, so the highest value counts, whichever
+//! node wrote it.
 
 use std::sync::Arc;
 
@@ -27,32 +28,33 @@ use super::{
     store::{unavailable, wait_while_moving},
 };
 
-/// The mark moves once it is this many records behind, which bounds the scan at a start.
+/// The number of records that the mark may lag before it moves. This bounds the scan at a start.
 const MARK_LAG_MAX: i64 = 50_000;
 
-/// How far the records of a partition with `mqtt.retained=last-value` have their entries.
+/// The offsets up to which the records of a partition with `mqtt.retained=last-value` have entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Progress {
-    /// All below it.
+    /// All records below this offset have entries.
     pub(super) stable: Offset,
-    /// All below it that belong to no transaction; at least `stable`.
+    /// All non-transactional records below this offset have entries. At least `stable`.
     pub(super) seen: Offset,
 }
 
-/// What this node knows of a partition with retained records. Its task works while the node leads it.
+/// This node's state for a partition with retained records. The derive task works while the node
+/// leads the partition.
 pub(super) struct Source {
     pub(super) id: PartitionId,
-    /// The partition of `__mqtt_retained` that has its mark and its progress.
+    /// The partition of `__mqtt_retained` that stores the source's mark and progress.
     pub(super) store_index: PartitionIndex,
-    /// Below it, every record with the RETAIN flag has a durable entry.
+    /// The offset below which every record with the RETAIN flag has a durable entry.
     flagged: watch::Sender<Offset>,
     progress: watch::Sender<Progress>,
     state: Mutex<State>,
     /// Held while the first mark is written.
     marking: tokio::sync::Mutex<()>,
-    /// Wakes the task.
+    /// Wakes the derive task.
     pub(super) wake: Arc<Notify>,
-    /// Ends the task.
+    /// Ends the derive task.
     stop: CancellationToken,
 }
 
@@ -68,16 +70,16 @@ struct State {
     tracked: Option<Tracked>,
 }
 
-/// While this node leads without a break since `since`, every retained record from `from` on has had
-/// a [`Pending`].
+/// The range in which retained publishes are tracked. While this node has led without a break since
+/// the epoch `since`, every retained record from `from` on has had a [`Pending`].
 #[derive(Clone, Copy)]
 struct Tracked {
     since: LeaderEpoch,
     from: Offset,
 }
 
-/// A retained publish in flight. If it is dropped unfinished, its record may be in the log without an
-/// entry, and the partition is scanned for it.
+/// A retained publish in flight. If the value is dropped unfinished, the record may be in the log
+/// without an entry, so the partition is scanned.
 pub struct Pending {
     core: Arc<Core>,
     source: Arc<Source>,
@@ -94,13 +96,14 @@ pub(super) fn has_led_since(core: &Core, id: PartitionId, since: LeaderEpoch) ->
 // === impl Pending ===
 
 impl Pending {
-    /// It will never be a record.
+    /// Finishes a publish that will never be appended.
     pub fn cancel(mut self) {
         self.is_finished = true;
     }
 
-    /// Its record is committed at `offset`: waits until the entry is durable, as long as this node
-    /// leads the partition. The offset is negative for a repeat of QoS 2 that was stored long ago.
+    /// Waits until the entry of the record committed at `offset` is durable. Fails if this node
+    /// stops leading the partition. `offset` is negative for a repeated QoS 2 publish that was
+    /// stored long ago.
     pub async fn stored_at(mut self, offset: Offset) -> Result<(), PublishError> {
         let (core, source) = (&self.core, &self.source);
         let mut flagged = source.flagged.subscribe();
@@ -170,7 +173,7 @@ impl Source {
         });
     }
 
-    /// Every record with the RETAIN flag below `end` has a durable entry.
+    /// Notes that every record with the RETAIN flag below `end` has a durable entry.
     pub(super) fn advance(&self, end: Offset) {
         self.flagged.send_if_modified(|flagged| {
             let is_further = end > *flagged;
@@ -186,7 +189,8 @@ impl Source {
         self.wake.notify_one();
     }
 
-    /// Whether the leader knows without a scan that the committed records with the RETAIN flag have their entries.
+    /// Whether the leader knows without a scan that all committed records with the RETAIN flag have
+    /// entries.
     pub(super) fn is_derived(&self, core: &Core, partition: &Partition) -> bool {
         let end = partition.ends().committed_end;
         let mut state = self.state.lock();
@@ -196,8 +200,8 @@ impl Source {
         }
     }
 
-    /// Waits until the committed records with the RETAIN flag have their entries, if this node leads
-    /// the partition. Returns `false` if that makes no progress.
+    /// Waits until all committed records with the RETAIN flag have entries, if this node leads the
+    /// partition. Returns `false` if the scan makes no progress.
     pub(super) async fn reach_end(&self, core: &Core) -> bool {
         let Ok(partition) = core.led(self.id) else {
             return true;
@@ -207,7 +211,8 @@ impl Source {
         wait_while_moving(core, self.flagged.subscribe(), |flagged| *flagged >= end).await
     }
 
-    /// From where the leader must scan for records with the RETAIN flag; `None` if there are none.
+    /// Returns the offset from which the leader must scan for records with the RETAIN flag, or
+    /// `None` if no scan is needed.
     pub(super) fn unscanned(&self, core: &Core, partition: &Partition) -> Option<Offset> {
         let mut state = self.state.lock();
         state.mark?;
@@ -216,12 +221,12 @@ impl Source {
         (flagged < tracked.from || state.awaited >= Some(flagged)).then_some(flagged)
     }
 
-    /// Starts tracking if necessary, and skips what cannot hold a retained record.
+    /// Starts tracking if necessary, and skips the offsets that cannot hold a retained record.
     fn track(&self, core: &Core, partition: &Partition, state: &mut State) -> Tracked {
         let ends = partition.ends();
         state
             .tracked
-            .take_if(|it| !has_led_since(core, self.id, it.since));
+            .take_if(|tracked| !has_led_since(core, self.id, tracked.since));
         let tracked = *state.tracked.get_or_insert_with(|| Tracked {
             since: partition.epoch(),
             from: ends.log_end,
@@ -238,9 +243,13 @@ impl Source {
         self.wake.notify_one();
     }
 
-    /// As [`Source::request_mark`], but wakes the task only if the log here has records beyond the mark.
+    /// Like [`Source::request_mark`], but wakes the task only if the local log has records beyond
+    /// the mark.
     pub(super) fn request_mark_if_behind(&self, core: &Core) {
-        let end = core.log.partition(self.id).map(|it| it.ends().log_end);
+        let end = core
+            .log
+            .partition(self.id)
+            .map(|partition| partition.ends().log_end);
         let mut state = self.state.lock();
         state.is_mark_due = true;
         if end > state.mark {
@@ -248,7 +257,8 @@ impl Source {
         }
     }
 
-    /// The mark to write, if it is far behind, or if one was requested and it has moved.
+    /// Returns the mark to write, if the stored mark is far behind, or if a mark was requested and
+    /// would advance.
     pub(super) fn take_due_mark(&self) -> Option<Offset> {
         let mut state = self.state.lock();
         let is_due = std::mem::take(&mut state.is_mark_due);
@@ -261,7 +271,7 @@ impl Source {
 // === impl Retained ===
 
 impl Retained {
-    /// The source of a partition; creates it and starts its task if there is none.
+    /// Returns the source of a partition. A missing source is created, and its task is started.
     pub(super) fn source(self: &Arc<Self>, id: PartitionId) -> Arc<Source> {
         if let Some(source) = self.sources.read().get(&id) {
             return source.clone();
@@ -284,12 +294,11 @@ impl Retained {
         self.sources.read().values().cloned().collect()
     }
 
-    /// The source of a partition, if it has one.
     pub(super) fn known_source(&self, id: PartitionId) -> Option<Arc<Source>> {
         self.sources.read().get(&id).cloned()
     }
 
-    /// A partition was deleted.
+    /// Drops the source of a deleted partition.
     pub(super) fn forget_source(&self, id: PartitionId) {
         if let Some(source) = self.sources.write().remove(&id) {
             source.stop.cancel();
@@ -302,7 +311,8 @@ impl Retained {
         self.sources.read().len()
     }
 
-    /// Comes before the append of a retained publish to a partition that this node leads.
+    /// Registers a retained publish before it is appended to a partition that this node leads.
+    /// Writes the partition's first mark if there is none.
     pub async fn begin(self: &Arc<Self>, partition: &Partition) -> Result<Pending, PublishError> {
         let source = self.source(partition.id());
         self.store.check(source.store_index)?;
@@ -330,7 +340,7 @@ impl Retained {
     ) -> Result<(), PublishError> {
         let _marking = source.marking.lock().await;
         if !source.has_mark() {
-            // A former leader may have written one that is not applied here yet.
+            // A former leader may have written a mark that is not applied here yet.
             self.store.reach(source.store_index).await?;
         }
         match source.has_mark() {
@@ -351,21 +361,22 @@ impl Retained {
         Ok(())
     }
 
-    /// Waits, within limits, until the retained records of the partitions that this node leads have
-    /// their entries: a crash may have left some without.
+    /// Waits, up to a timeout, until the retained records in the partitions that this node leads
+    /// have entries. A crash may have left some records without an entry.
     pub(super) async fn recovered(&self) {
         let all = async {
-            for source in self.all_sources().iter().filter(|it| it.has_mark()) {
+            for source in self.all_sources().iter().filter(|source| source.has_mark()) {
                 source.reach_end(&self.core).await;
             }
         };
-        // The tasks go on, and report what fails.
+        // After a timeout the tasks continue, and report their own failures.
         let _ = self.core.env.timeout(APPLY_WAIT, all).await;
     }
 }
 
 impl LocalReader for Retained {
-    /// A new leader scans from the mark, and the last values are derived from their progress on.
+    /// Keeps the log from the mark on, which a new leader scans, and from the progress on, where
+    /// last values are derived.
     fn needs_from(&self, id: PartitionId, wanted: Offset) -> Option<Offset> {
         let source = self.known_source(id)?;
         let mark = source.state.lock().mark;

@@ -1,4 +1,4 @@
-//! `__mqtt_retained`: appending to it, reading it, and waiting until this node has applied it.
+//! Access to `__mqtt_retained`: appends, reads, and waits until this node has applied the topic.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,15 +21,15 @@ use tokio::sync::watch;
 
 use crate::limits::{RETAINED_BATCH_BYTES, RETAINED_WAIT_MAX};
 
-/// The topic, and how far this node has applied it.
+/// The topic `__mqtt_retained`, and the offsets up to which this node has applied each partition.
 pub(super) struct Store {
     pub(super) topic: InternalTopic,
     applied: Vec<watch::Sender<Offset>>,
-    /// Above what this node has written.
+    /// The end of this node's own writes in each partition.
     written: Mutex<Written>,
-    /// Partitions that were waited for in vain, and have not moved since.
+    /// The partitions for which a wait has timed out, and which have not advanced since.
     silent: Mutex<BTreeSet<PartitionIndex>>,
-    /// Held while those are tried again.
+    /// Held while the silent partitions are tried again.
     probing: tokio::sync::Mutex<()>,
 }
 
@@ -43,10 +43,10 @@ struct Batch {
     bytes: usize,
 }
 
-/// By partition, the offset above what was appended.
+/// The offset after the appended records, by partition.
 pub(super) type Written = BTreeMap<PartitionIndex, Offset>;
 
-/// Raises each of `ends` to that of `other`.
+/// Raises each offset in `ends` to at least the offset in `other`.
 pub(super) fn raise(ends: &mut Written, other: &Written) {
     for (index, end) in other {
         let known = ends.entry(*index).or_insert(*end);
@@ -62,11 +62,13 @@ pub(super) fn unavailable(core: &Core, id: PartitionId, reason: &dyn Display) ->
 
 /// The bytes of keys and values.
 pub(super) fn bytes_of(records: &[KeyValue]) -> usize {
-    let size = |it: &KeyValue| it.key.len() + it.value.as_ref().map_or(0, |value| value.len());
+    let size =
+        |record: &KeyValue| record.key.len() + record.value.as_ref().map_or(0, |value| value.len());
     records.iter().map(size).sum()
 }
 
-/// Waits until a watched value `is_reached`, as long as it keeps changing. Returns whether it is.
+/// Waits until a watched value satisfies `is_reached`. Returns `false` if the value stops changing,
+/// the wait times out or the node stops.
 pub(super) async fn wait_while_moving<T>(
     core: &Core,
     mut value: watch::Receiver<T>,
@@ -142,32 +144,39 @@ impl Store {
         unavailable(self.core(), self.topic.partition_id(index), reason)
     }
 
-    /// The bytes of the replicas on this node, with what compaction has yet to remove.
+    /// Returns the size of the replicas on this node, including records that compaction has yet to
+    /// remove.
     pub(super) fn local_bytes(&self) -> u64 {
         let replica = |index| self.core().log.partition(self.topic.partition_id(index));
         let replicas = self.indexes().filter_map(replica);
         replicas.map(|replica| replica.size_bytes()).sum()
     }
 
-    /// Appends the records, and waits until they are durable.
+    /// Appends the records, and waits until the records are durable.
     pub(super) async fn write(&self, writes: Writes) -> Result<Written, PublishError> {
         let mut tickets = Vec::new();
         for (index, batches) in writes.0 {
             for batch in batches {
                 let ticket = self.topic.append_anywhere(index, batch.records).await;
-                tickets.push((index, ticket.map_err(|it| self.unavailable(index, &it))?));
+                tickets.push((
+                    index,
+                    ticket.map_err(|error| self.unavailable(index, &error))?,
+                ));
             }
         }
         let mut written = Written::new();
         for (index, ticket) in tickets {
-            let appended = ticket.await.map_err(|it| self.unavailable(index, &it))?;
+            let appended = ticket
+                .await
+                .map_err(|error| self.unavailable(index, &error))?;
             written.insert(index, appended.last_offset.next());
         }
         raise(&mut self.written.lock(), &written);
         Ok(written)
     }
 
-    /// For every partition, the offset above all that this node has written or applied.
+    /// Returns, for every partition, the offset after all records that this node has written or
+    /// applied.
     pub(super) fn known_ends(&self) -> Written {
         let applied = self.indexes().map(|index| (index, self.applied(index)));
         let mut ends = applied.collect();
@@ -232,7 +241,8 @@ impl Store {
         self.silent.lock().contains(&index)
     }
 
-    /// Waits, within limits, until what was written is applied. Returns `false` if more is to come.
+    /// Waits until the writes up to `written` are applied. Returns `false` if a wait has timed out
+    /// with records still to come.
     pub(super) async fn wait_for(&self, written: Written) -> bool {
         let mut is_complete = true;
         for (index, end) in written {
@@ -249,7 +259,7 @@ impl Store {
         wait_while_moving(self.core(), applied, |applied| *applied >= end).await
     }
 
-    /// Waits until everything is applied that the leader of a partition has acknowledged.
+    /// Waits until this node has applied every record that the partition's leader has acknowledged.
     pub(super) async fn reach(&self, index: PartitionIndex) -> Result<(), PublishError> {
         self.check(index)?;
         let (core, id) = (self.core(), self.topic.partition_id(index));
@@ -273,8 +283,9 @@ impl Store {
         }
     }
 
-    /// [`Store::reach`] for several partitions, as far as possible. Once a wait for a partition has
-    /// timed out, no caller waits for it until it moves again. Returns `false` if more is to come.
+    /// Calls [`Store::reach`] for several partitions, as far as possible. Once a wait for a
+    /// partition has timed out, no caller waits for that partition until it advances again. Returns
+    /// `false` if records are still to come.
     pub(super) async fn reach_all(
         &self,
         indexes: impl IntoIterator<Item = PartitionIndex>,
@@ -291,7 +302,8 @@ impl Store {
         is_complete
     }
 
-    /// Tries the silent partitions again, unless another caller does: one may be back without having moved.
+    /// Tries the silent partitions again, because a partition may be back without having advanced.
+    /// Does nothing while another caller is probing.
     pub(super) async fn probe_silent(&self) {
         let Ok(_turn) = self.probing.try_lock() else {
             return;
@@ -304,12 +316,12 @@ impl Store {
         }
     }
 
-    /// A partition has failed to load: nothing waits for it.
+    /// Stops all waits for a partition that has failed to load.
     pub(super) fn give_up(&self, index: PartitionIndex) {
         self.silent.lock().insert(index);
     }
 
-    /// Fails if a partition has failed to load. It takes no records then.
+    /// Fails if a partition has failed to load. Such a partition accepts no records.
     pub(super) fn check(&self, index: PartitionIndex) -> Result<(), PublishError> {
         match self.core().is_broken(self.topic.partition_id(index)) {
             true => Err(self.unavailable(index, &"failed to load retained messages")),

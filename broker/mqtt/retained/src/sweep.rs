@@ -1,8 +1,9 @@
-//! Cleaning up `__mqtt_retained`. The leader of each of its partitions does that for all nodes.
+//! Removes obsolete entries from `__mqtt_retained`. The leader of each partition sweeps on behalf
+//! of all nodes.
 //!
-//! Readers skip expired messages and those of deleted Kafka topics at once. Here they are removed from
-//! the log, and so from every index. Each sweep starts from the index and the metadata alone, so a
-//! new leader finishes what a former one has left.
+//! Readers skip expired messages and the messages of deleted Kafka topics at once. The sweep
+//! removes such messages from the log, and so from every index. Each sweep starts from the index
+//! and the metadata alone, so a new leader finishes the work of a former leader.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -20,7 +21,8 @@ use super::{
 };
 use crate::limits::RETAINED_SWEEP_INTERVAL;
 
-/// A topic is missing from the image, and its deletion is not confirmed.
+/// Returns the error for a topic that is missing from the image, but whose deletion is not
+/// confirmed.
 fn stale_metadata() -> PublishError {
     PublishError::Transient("the metadata is not known to be current".to_owned())
 }
@@ -28,7 +30,7 @@ fn stale_metadata() -> PublishError {
 // === impl Retained ===
 
 impl Retained {
-    /// Sweeps when it is woken, and for expired messages at an interval.
+    /// Sweeps on each wake-up, and at an interval for expired messages.
     pub(super) async fn keep_sweeping(self: Arc<Self>) {
         let env = &self.core.env;
         let mut due = env.now() + RETAINED_SWEEP_INTERVAL;
@@ -45,14 +47,14 @@ impl Retained {
                 env.sleep(RETRY_PAUSE).await;
                 continue;
             }
-            // Woken or due: both lead to a sweep.
+            // A wake-up and a timeout both lead to a sweep.
             let pause = due.saturating_sub(env.now());
             let _ = env.timeout(pause, self.sweep.notified()).await;
         }
     }
 
-    /// Rewrites entries that came out of order, and deletes those of deleted Kafka topics. `with_expired` deletes
-    /// expired messages too.
+    /// Rewrites entries that came out of order, and deletes the entries of deleted Kafka topics.
+    /// With `with_expired`, also deletes expired messages.
     pub async fn sweep_once(&self, with_expired: bool) -> Result<(), PublishError> {
         self.rewrite_overtaken().await?;
         let deleted = self.find_deleted_topics().await;
@@ -71,9 +73,9 @@ impl Retained {
         }
     }
 
-    /// Writes the message or deletion that counts again where an earlier one follows it in the log.
-    /// The leader of the record's partition does so too, because a leader of `__mqtt_retained` that is
-    /// not upgraded yet leaves it to that one.
+    /// Writes the winning message or deletion again where an earlier one follows it in the log. The
+    /// leader of the record's partition does this too, because a leader of `__mqtt_retained` that
+    /// is not upgraded yet leaves the job to that node.
     async fn rewrite_overtaken(&self) -> Result<(), PublishError> {
         let is_ours = |(topic, latest): &(&Arc<str>, Place)| {
             let index = self.store.index_of(topic);
@@ -86,8 +88,11 @@ impl Retained {
             ours.map(|(topic, latest)| (topic.clone(), latest))
                 .collect()
         };
-        // While the log is being loaded, the record that counts may be a later one.
-        let indexes: BTreeSet<_> = ours().iter().map(|it| self.store.index_of(&it.0)).collect();
+        // While the log is being loaded, the winning record may be a later one.
+        let indexes: BTreeSet<_> = ours()
+            .iter()
+            .map(|entry| self.store.index_of(&entry.0))
+            .collect();
         for index in &indexes {
             self.store.reach(*index).await?;
         }
@@ -109,7 +114,7 @@ impl Retained {
         Ok(())
     }
 
-    /// Removes expired messages and those of the `deleted` Kafka topics.
+    /// Removes expired messages and the messages of the `deleted` Kafka topics.
     async fn remove_obsolete(&self, deleted: &BTreeSet<TopicId>) -> Result<(), PublishError> {
         let budget = Budget {
             topics: RETAINED_SCAN_STEP,
@@ -142,7 +147,8 @@ impl Retained {
         }
     }
 
-    /// Waits for the index too, so that the next sweep does not write the same again.
+    /// Writes the records and waits for the index to apply them, so that the next sweep does not
+    /// write the same records again.
     pub(super) async fn write_and_apply(&self, writes: Writes) -> Result<(), PublishError> {
         let written = self.store.write(writes).await?;
         self.store.wait_for(written).await;
@@ -153,7 +159,7 @@ impl Retained {
     async fn forget_deleted_sources(&self) -> Result<(), PublishError> {
         let mut deleted = self.all_sources();
         deleted.retain(|source| self.core.image().partition(source.id).is_none());
-        // The image here may be older than a topic whose mark is applied already.
+        // The local image may predate a topic whose mark is already applied.
         if deleted.is_empty() {
             return Ok(());
         }

@@ -1,10 +1,10 @@
-//! All retained messages that a filter matches, in steps.
+//! Walks all retained messages that match a filter, in bounded steps.
 //!
-//! A walk starts in the order of topics, and reads each page of entries where they are. Entries that
-//! are scattered over the log take one read each. Once those reads have cost as much as reading the whole
-//! log would, it does that for the remaining topics, and takes the entries that the index points to. So
-//! no walk costs more than about twice the cheaper of the two ways. A walk whose position is stored stays in
-//! the order of topics, which is the same at every node.
+//! A walk starts in topic order, and reads each page of entries by location. Entries that are
+//! scattered over the log take one read each. Once those reads have cost as much as reading the
+//! whole log, the walk scans the log for the remaining topics, and takes the entries that the index
+//! points to. So no walk costs more than about twice the cheaper strategy. A walk whose position is
+//! stored stays in topic order, which is the same at every node.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -21,32 +21,32 @@ const READS_MIN: u64 = 256;
 /// Bytes that a scan of the log reads at once.
 const SCAN_READ_BYTES: usize = 128 << 10;
 
-/// Where a walk is.
+/// The position of a walk.
 #[derive(Debug, Clone, Default)]
 pub struct Walk {
-    /// The topics up to this one are done.
+    /// The last topic that is done.
     after: Option<Arc<str>>,
     phase: Phase,
 }
 
 #[derive(Debug, Clone)]
 enum Phase {
-    /// In the order of topics.
+    /// Reading by index, in topic order.
     Index { reads: u64 },
-    /// In the order of the log, each partition up to its end in `ends`.
+    /// Scanning in log order, each partition up to its offset in `ends`.
     Log {
         ends: Arc<[Offset]>,
         index: PartitionIndex,
         from: Offset,
     },
-    /// In the order of topics, for the entries that were written after the scan had started.
+    /// Reading in topic order the entries that were written after the scan began.
     Recent { ends: Arc<[Offset]> },
-    /// The topics that were cleared since a cut, as empty messages; [`Phase::Recent`] follows. The
-    /// location of such a message is the number of its deletion.
+    /// Returning the topics that were cleared since a cut, as empty messages. The location of such
+    /// a message is the number of the deletion. [`Phase::Recent`] follows.
     Cleared(Cut),
 }
 
-/// What the index had at some moment.
+/// The position of the index at one moment, which tells later entries from earlier ones.
 #[derive(Debug, Clone)]
 pub struct Cut {
     ends: Arc<[Offset]>,
@@ -57,7 +57,7 @@ pub struct Cut {
 pub struct Stride {
     /// The messages of this step.
     pub entries: Vec<RetainedEntry>,
-    /// The walk after all of `entries`; `None` if it is over.
+    /// The position after all of `entries`. `None` if the walk is over.
     pub next: Option<Walk>,
 }
 
@@ -74,7 +74,7 @@ fn end_of(ends: &[Offset], index: PartitionIndex) -> Option<Offset> {
 // === impl Walk ===
 
 impl Walk {
-    /// A walk over what has changed since `cut`.
+    /// Creates a walk over the messages that have changed since `cut`.
     pub fn since(cut: Cut) -> Self {
         Self {
             after: None,
@@ -88,7 +88,7 @@ impl Walk {
         Self { after, phase }
     }
 
-    /// Moves past one entry of the next stride, for a caller that cannot take all.
+    /// Moves past one entry of the next stride, for a caller that cannot take the whole stride.
     pub fn pass(&mut self, entry: &RetainedEntry) {
         match &mut self.phase {
             Phase::Log { from, .. } => *from = entry.location.next(),
@@ -97,8 +97,8 @@ impl Walk {
         }
     }
 
-    /// Whether the next stride has only messages that changed during the walk. It may have returned
-    /// earlier messages of their topics.
+    /// Whether the next stride has only messages that changed during the walk. The walk may already
+    /// have returned earlier messages of the same topics.
     pub fn is_revisiting(&self) -> bool {
         matches!(self.phase, Phase::Recent { .. })
     }
@@ -107,7 +107,8 @@ impl Walk {
 // === impl Retained ===
 
 impl Retained {
-    /// The next messages of a walk, at most `limit`. There may be none although the walk goes on.
+    /// Returns at most `limit` next messages of a walk. The stride may be empty although the walk
+    /// continues.
     pub async fn stride(
         &self,
         filter: &str,
@@ -142,7 +143,8 @@ impl Retained {
         Ok(Stride { entries, next })
     }
 
-    /// As [`Retained::stride`], for what any of `filters` matches, and always in the order of topics.
+    /// Like [`Retained::stride`], for the messages that match any of `filters`, and always in topic
+    /// order.
     pub async fn stride_in_order(
         &self,
         filters: &[Arc<str>],
@@ -155,7 +157,7 @@ impl Retained {
         Ok(Stride { entries, next })
     }
 
-    /// As [`Retained::page`], for what any of `filters` matches.
+    /// Like [`Retained::page`], for the messages that match any of `filters`.
     pub async fn page_of_any(
         &self,
         filters: &[Arc<str>],
@@ -177,7 +179,7 @@ impl Retained {
         Ok(Page { entries, next: end })
     }
 
-    /// The present state of the index, by which later entries can be told from earlier ones.
+    /// Returns the current position of the index.
     pub fn cut(&self) -> Cut {
         let ends = self.store.indexes().map(|index| self.store.applied(index));
         Cut {
@@ -226,7 +228,7 @@ impl Retained {
         }
     }
 
-    /// One read of the log, for the topics after `after`. Returns the phase that follows it.
+    /// Reads the log once, for the topics after `after`. Returns the entries and the next phase.
     async fn scan(
         &self,
         filter: &str,
@@ -251,7 +253,8 @@ impl Retained {
             let index = self.index.read();
             (index.len(), index.stored_bytes())
         };
-        // A scan of more than the cache holds would only evict what other subscriptions use.
+        // A scan of more than the cache holds would only evict the messages that other
+        // subscriptions use.
         let is_cached = self.cache.lock().could_hold(count, stored_bytes);
         let (is_live, mut next) = (self.liveness(), chunk.next);
         self.each_entry(&chunk, from, |name, location, value| {

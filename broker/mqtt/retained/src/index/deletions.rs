@@ -13,11 +13,12 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
     places: HashMap<Arc<str>, Place>,
-    /// Oldest first. A topic that was deleted several times appears that often.
+    /// The deletions, oldest first. A topic appears once for each deletion.
     order: VecDeque<(Arc<str>, Place)>,
     /// The bytes of the topics in `order`.
     bytes: usize,
-    /// How many have left `order`, which is the number of its first.
+    /// The count of deletions that have left `order`, which is also the number of the first
+    /// deletion in `order`.
     forgotten: usize,
 }
 
@@ -52,7 +53,8 @@ impl Deletions {
         self.forgotten + self.order.len()
     }
 
-    /// The deletions from the number `from` on that still hold, each with its number.
+    /// Returns the deletions from the number `from` on that are still in effect, with their
+    /// numbers.
     pub(super) fn since(&self, from: usize) -> impl Iterator<Item = (usize, &str, Place)> {
         let all = self.order.iter().enumerate();
         all.skip(from.saturating_sub(self.forgotten))
@@ -60,7 +62,7 @@ impl Deletions {
             .map(|(at, (topic, place))| (self.forgotten + at, &**topic, *place))
     }
 
-    /// The topic has a message again.
+    /// Forgets the deletion of a topic that has a message again.
     pub(super) fn remove(&mut self, topic: &str) {
         self.places.remove(topic);
     }

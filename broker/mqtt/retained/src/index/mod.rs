@@ -1,5 +1,5 @@
-//! Which topics have a retained message, and where its entry is in `__mqtt_retained`. Pure: it
-//! depends only on the records that were applied.
+//! The index of retained messages, which maps each MQTT topic to the location of an entry in
+//! `__mqtt_retained`. The index does no I/O, and depends only on the records that were applied.
 
 mod deletions;
 mod origins;
@@ -17,16 +17,16 @@ use mainstem_record::{Offset, PartitionId, TimestampMs, TopicId};
 use self::{deletions::Deletions, origins::Origins};
 use super::{Place, packed::PackedMap, records::Entry};
 
-/// About what the index holds for a message beside its topic, in bytes.
+/// The approximate bytes that the index holds per message, excluding the topic.
 const SLOT_BYTES: usize = 20;
 
-/// What is in memory of one retained message.
+/// The in-memory part of one retained message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Slot {
     pub(super) place: Place,
-    /// The offset of its entry, in the partition of `__mqtt_retained` that its topic hashes to.
+    /// The offset of the entry, in the partition of `__mqtt_retained` that the topic hashes to.
     pub(super) location: Offset,
-    /// The size of that record.
+    /// The size of the entry's record.
     pub(super) bytes: usize,
     pub(super) deadline_ms: Option<i64>,
 }
@@ -40,28 +40,28 @@ impl Slot {
     }
 }
 
-/// A topic whose last record in `__mqtt_retained` is not the one that counts. Compaction keeps the
-/// last, so the one that counts must be written again.
+/// A topic whose last record in `__mqtt_retained` is not the winning one. Compaction keeps the last
+/// record, so the winning one must be written again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Overtaken {
     /// The location of the record that came late.
     late: Offset,
-    /// The place of the message or deletion that counts.
+    /// The place of the winning message or deletion.
     latest: Place,
 }
 
-/// Where a search of the index stops.
+/// The limits at which a search of the index stops.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Budget {
-    /// Topics that are examined.
+    /// The maximum number of topics to examine.
     pub(super) topics: usize,
-    /// Messages that are selected.
+    /// The maximum number of messages to select.
     pub(super) messages: usize,
-    /// Bytes of selected messages; the last may exceed it.
+    /// The maximum bytes of selected messages. The last message may exceed the limit.
     pub(super) bytes: usize,
 }
 
-/// What a search has found.
+/// The result of a search.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
     pub(super) found: Vec<(Arc<str>, Slot)>,
@@ -76,11 +76,11 @@ pub(super) struct Index {
     origins: Origins,
     /// The sum of [`Slot::bytes`].
     stored_bytes: u64,
-    /// The messages that have a deadline.
+    /// The number of messages that have a deadline.
     expiring: usize,
     deletions: Deletions,
     overtaken: BTreeMap<Arc<str>, Overtaken>,
-    /// By partition: above its latest record that has an entry.
+    /// For each partition, the offset after the latest record that has an entry.
     passed: HashMap<PartitionId, Offset>,
 }
 
@@ -96,7 +96,8 @@ impl Index {
         self.slots.bytes()
     }
 
-    /// The number of messages and their approximate memory, without those from one Kafka topic.
+    /// Returns the number and the approximate memory of the messages, excluding those from the
+    /// Kafka topic `exempt`.
     pub(super) fn usage_without(&self, exempt: Option<TopicId>) -> (usize, usize) {
         let (messages, name_bytes) = exempt.map_or((0, 0), |topic| self.origins.totals(topic));
         let bytes = name_bytes + messages * SLOT_BYTES;
@@ -134,7 +135,7 @@ impl Index {
         self.deletions.end()
     }
 
-    /// The recent deletions by clients from the number `from` on, each with its number.
+    /// Returns the recent deletions by clients from the number `from` on, with their numbers.
     pub(super) fn cleared(&self, from: usize) -> impl Iterator<Item = (usize, &str, Place)> {
         let since = self.deletions.since(from);
         since.filter(|(_, _, place)| !place.is_removal())
@@ -150,12 +151,14 @@ impl Index {
         self.origins.topics()
     }
 
-    /// The topics that must be written again, each with the place that counts.
+    /// Returns the topics that must be written again, each with the winning place.
     pub(super) fn overtaken(&self) -> impl Iterator<Item = (&Arc<str>, Place)> {
-        self.overtaken.iter().map(|(topic, it)| (topic, it.latest))
+        self.overtaken
+            .iter()
+            .map(|(topic, overtaken)| (topic, overtaken.latest))
     }
 
-    /// Whether a message comes from that partition.
+    /// Whether any retained message comes from `partition`.
     pub(super) fn has_messages_of(&self, partition: PartitionId) -> bool {
         self.origins.contains(partition)
     }
@@ -165,7 +168,7 @@ impl Index {
         self.passed.get(&partition).copied().unwrap_or(Offset::ZERO)
     }
 
-    /// A partition was deleted.
+    /// Forgets a deleted partition.
     pub(super) fn forget_partition(&mut self, partition: PartitionId) {
         self.passed.remove(&partition);
     }
@@ -187,7 +190,7 @@ impl Index {
         let latest = former.map(|former| former.place);
         if let Some(latest) = latest.or_else(|| self.deletions.get(topic))
             && !place.is_after(&latest)
-            // A message may be written twice or removed, but does not return once it is removed.
+            // A message may be written twice or removed, but does not return after a removal.
             && !(place.is_of_same_record(&latest) && (former.is_some() || entry.is_deletion()))
         {
             if former.is_none() && entry.is_deletion() {
@@ -219,7 +222,7 @@ impl Index {
         true
     }
 
-    /// Applies a tombstone, unless it belongs to a deletion that came late.
+    /// Applies a tombstone, unless the tombstone belongs to a deletion that came late.
     pub(super) fn apply_tombstone(&mut self, topic: &str, location: Offset) {
         let overtaken = self.overtaken.get(topic);
         if overtaken.is_none_or(|overtaken| overtaken.late.next() != location) {
@@ -227,7 +230,6 @@ impl Index {
         }
     }
 
-    /// Forgets a topic.
     pub(super) fn remove(&mut self, topic: &str) {
         self.overtaken.remove(topic);
         if let Some(former) = self.get(topic) {
@@ -236,7 +238,7 @@ impl Index {
         }
     }
 
-    /// Searches the topics after `after` that `filter` matches for those that `is_wanted`.
+    /// Returns the topics after `after` that match `filter` and pass `is_wanted`, within `budget`.
     pub(super) fn matching(
         &self,
         filter: &str,
@@ -259,7 +261,8 @@ impl Index {
         }
     }
 
-    /// Searches the topics after `after` that start with `prefix` for those that `is_wanted`.
+    /// Returns the topics after `after` that start with `prefix` and pass `is_wanted`, within
+    /// `budget`.
     pub(super) fn search(
         &self,
         prefix: &str,
@@ -327,8 +330,8 @@ impl Index {
     }
 }
 
-/// What every topic that `filter` matches begins with: the levels before the first wildcard,
-/// without the slash after them, since `a/#` matches `a`.
+/// Returns the prefix of every topic that `filter` matches: the levels before the first wildcard.
+/// The trailing slash is left out, since `a/#` matches `a`.
 fn literal_prefix(filter: &str) -> &str {
     let mut end = 0;
     for level in filter.split('/') {

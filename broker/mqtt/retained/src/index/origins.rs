@@ -1,4 +1,5 @@
-//! Small numbers for the partitions that retained messages come from: an id takes 20 bytes.
+//! Assigns small numbers to the partitions that retained messages come from. A partition id takes
+//! 20 bytes, which is too much to store in every slot of the index.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ pub(super) struct Origins {
     by_id: BTreeMap<PartitionId, Origin>,
     /// Numbers that no message uses.
     free: Vec<usize>,
-    /// Rises whenever a partition is added or removed.
+    /// A counter that rises whenever a partition is added or removed.
     pub(super) version: u64,
 }
 
@@ -18,7 +19,7 @@ pub(super) struct Origins {
 struct Origin {
     number: usize,
     messages: usize,
-    /// The length of their topics.
+    /// The total length of the messages' MQTT topics.
     name_bytes: usize,
 }
 
@@ -29,7 +30,7 @@ impl Origins {
         self.by_number.get(number).copied()
     }
 
-    /// The number of a partition, for one more message.
+    /// Counts one more message from a partition, and returns the partition's number.
     pub(super) fn acquire(&mut self, id: PartitionId, name: &str) -> usize {
         let origin = self.by_id.entry(id).or_insert_with(|| {
             self.version += 1;
@@ -49,7 +50,7 @@ impl Origins {
         origin.number
     }
 
-    /// A partition has one message less.
+    /// Counts one message less from a partition, and frees the number after the last message.
     pub(super) fn release(&mut self, id: PartitionId, name: &str) {
         match self.by_id.get_mut(&id) {
             Some(origin) if origin.messages > 1 => {
@@ -58,22 +59,24 @@ impl Origins {
             }
             _ => {
                 self.version += 1;
-                self.free.extend(self.by_id.remove(&id).map(|it| it.number));
+                self.free
+                    .extend(self.by_id.remove(&id).map(|origin| origin.number));
             }
         }
     }
 
-    /// The number of the messages from a Kafka topic, and the length of their topics.
+    /// Returns the number of messages from a Kafka topic, and the total length of their MQTT
+    /// topics.
     pub(super) fn totals(&self, topic: TopicId) -> (usize, usize) {
         let index = PartitionIndex(0);
         let from = self.by_id.range(PartitionId { topic, index }..);
         from.take_while(|(id, _)| id.topic == topic)
-            .fold((0, 0), |sum, (_, it)| {
-                (sum.0 + it.messages, sum.1 + it.name_bytes)
+            .fold((0, 0), |sum, (_, origin)| {
+                (sum.0 + origin.messages, sum.1 + origin.name_bytes)
             })
     }
 
-    /// Whether a message comes from that partition.
+    /// Whether any retained message comes from the partition `id`.
     pub(super) fn contains(&self, id: PartitionId) -> bool {
         self.by_id.contains_key(&id)
     }
