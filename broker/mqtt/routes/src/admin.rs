@@ -1,4 +1,5 @@
-//! What operators do with routes.
+//! The operator's commands on routes: list, explain, add and remove. A change is checked against an
+//! image of the metadata, and is checked again if another change commits first.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use super::{
     stored, validate,
 };
 
-/// How often a change is checked again because another one came first.
+/// The maximum number of times that a change is checked, when other changes keep coming first.
 const ATTEMPTS_MAX: usize = 16;
 
 /// The routes of the cluster. The caller has authorized each call.
@@ -33,28 +34,29 @@ pub struct Routes {
 pub struct NewRoute {
     /// An MQTT filter whose wildcards may have names: `site/{s}/device/{d}/{rest...}`.
     pub filter: String,
-    /// The Kafka topic. It is created if it does not exist.
+    /// The Kafka topic, which is created if it does not exist.
     pub topic: String,
     /// The key template, such as `{d}`; `None` for the whole MQTT topic.
     pub key: Option<String>,
-    /// The partitions that the topic must have; `None`: any number, and one if it is created.
+    /// The partition count that the topic must have. `None` accepts any count, and creates one
+    /// partition.
     pub partitions: Option<i32>,
-    /// Whether to accept that its MQTT topics have stored data elsewhere.
+    /// True to add the route although the route's MQTT topics have data stored in other Kafka
+    /// topics.
     pub from_now: bool,
 }
 
-/// A route as it is listed.
+/// A route in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteInfo {
     /// The filter, as it was written.
     pub filter: String,
-    /// The Kafka topic.
     pub topic: String,
     /// The key template; `None` for the whole MQTT topic.
     pub key: Option<String>,
-    /// The partitions of the topic, or those that it will be created with.
+    /// The topic's partition count, or the count that the topic will be created with.
     pub partitions: i32,
-    /// Whether it was added regardless of stored data.
+    /// True if the route was added regardless of stored data.
     pub from_now: bool,
 }
 
@@ -62,7 +64,8 @@ pub(super) fn invalid(message: impl Into<String>) -> AdminError {
     AdminError::new(ErrorCode::InvalidRequest, message.into())
 }
 
-/// A route as it will be once it is added, as far as it decides which topics lose MQTT topics.
+/// Builds a route that is about to be added, with just enough detail to decide which Kafka topics
+/// lose MQTT topics.
 pub(super) fn draft(pattern: &RoutePattern, topic: &str) -> MqttRoute {
     MqttRoute {
         pattern: pattern.clone(),
@@ -98,25 +101,25 @@ impl RouteInfo {
 // === impl Routes ===
 
 impl Routes {
-    /// The routes in the order in which they are tried, as this node knows them.
+    /// Returns the routes that this node knows, in the order in which they are tried.
     pub fn list(&self) -> Vec<RouteInfo> {
         let image = self.router.core.image();
         let routes = image.mqtt_routes.active();
         routes.map(|route| RouteInfo::of(&image, route)).collect()
     }
 
-    /// Where a publish to `mqtt_topic` would go, and why. For a delayed one, that is when it is due. Nothing
-    /// is created or decided.
+    /// Returns the destination of a publish to `mqtt_topic`, and the reason. For a delayed publish,
+    /// the destination is the one at the due time. Nothing is created or decided.
     ///
     /// # Errors
-    /// 42 if no client may publish to it.
+    /// Code 42 if no client may publish to the topic.
     pub fn explain(&self, mqtt_topic: &str) -> Result<RouteDecision, AdminError> {
         let topics = EmqxTopics::new(self.router.core.config.mqtt.emqx_topics);
         self.router.explain(topics.target(mqtt_topic))
     }
 
-    /// Adds a route in front of the first wider one, or else last; audited. When it returns, every
-    /// reachable node follows the route.
+    /// Adds a route in front of the first wider route, or else last, and audits the change. When
+    /// the call returns, every reachable node follows the route.
     ///
     /// # Errors
     /// 42 with the reason for a rejection, and a retriable code if the quorum or a partition is
@@ -155,8 +158,8 @@ impl Routes {
         })
     }
 
-    /// Removes the route with this filter, whatever its wildcards are called; audited. Its records
-    /// stay readable under their MQTT topics.
+    /// Removes the route with this filter, ignoring the names of wildcards, and audits the change.
+    /// The route's records stay readable under their MQTT topics.
     ///
     /// # Errors
     /// 91 if there is no such route, and a retriable code as for [`Self::add`].
@@ -183,7 +186,7 @@ impl Routes {
         })
     }
 
-    /// Returns the version of the removal.
+    /// Ends a route, and returns the metadata version of the removal.
     async fn end(&self, route: &MqttRoute) -> Result<u64, AdminError> {
         let id = route.added.version;
         for _ in 0..ATTEMPTS_MAX {
@@ -203,7 +206,8 @@ impl Routes {
         Err(contended())
     }
 
-    /// An image with all that was committed before the call.
+    /// Returns an image with all metadata that was committed before the call. Fails below feature
+    /// level 2.
     async fn present_image(&self) -> Result<Arc<Image>, AdminError> {
         self.router.core.metadata.barrier().await?;
         let image = self.router.core.image();
@@ -215,7 +219,7 @@ impl Routes {
         Ok(image)
     }
 
-    /// Checks a new route against `image`, and only then creates its topic.
+    /// Checks a new route against `image`, and only then creates the route's topic.
     async fn prepare_addition(
         &self,
         image: &Image,
@@ -239,7 +243,7 @@ impl Routes {
         let topic = router.create_target(&new.topic, partitions).await?;
         let offsets = match image.topic_by_id(topic.id) {
             Some(_) => router.measure(&[&topic], End::Committed).await?,
-            // It is new, and its leaders may not have opened it yet.
+            // The topic is new, and the leaders may not have opened the partitions yet.
             None => TopicOffsets::new(),
         };
         Ok(RouteChange::Add {
@@ -252,7 +256,8 @@ impl Routes {
         })
     }
 
-    /// The version of the change; `None` if it must be checked again.
+    /// Proposes a change and returns the change's version. Returns `None` if the change must be
+    /// checked again.
     async fn propose(&self, change: RouteChange) -> Result<Option<u64>, AdminError> {
         let command = Command::AlterMqttRoutes { change };
         match self.router.core.metadata.propose(command).await {

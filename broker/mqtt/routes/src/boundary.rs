@@ -1,8 +1,9 @@
-//! Completes a change of the routes: waits for the other nodes, and then records where the Kafka topics
-//! that lost MQTT topics have ended. Any node does that for a change whose proposer did not.
+//! Completes a change of the routes. The proposer waits for the other nodes, and then records the
+//! end offsets of the Kafka topics that lost MQTT topics. If the proposer fails, any node completes
+//! the change.
 //!
-//! From feature level 3 the change is settled only once every live node has applied it, and each of those
-//! ends is committed and [fenced](super::fence).
+//! From feature level 3, the change is settled only once every live node has applied the change,
+//! and each end offset is committed and [fenced](super::fence).
 //!
 //! ```text
 //! MQTT_ROUTES call   version, the metadata version to wait for (u64)   -> version
@@ -35,34 +36,37 @@ use mainstem_record::{Offset, PartitionId, TopicId};
 
 use super::Router;
 
-/// The version of both bodies.
+/// The format version of the request and the response.
 const VERSION: u8 = 1;
-/// What a node does once it has applied the metadata.
+/// The operations that a node runs after applying the metadata.
 const DRAIN: u8 = 1;
 const FENCE: u8 = 2;
 const ROUTES_VERSION: u8 = 3;
 
-/// How long a node is given to apply a change, and a leader to fence a partition.
+/// The time that a node has to apply a change, and a leader has to fence a partition.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a change is left to its proposer, and the pause between two attempts.
+/// The time for which a change is left to the proposer, and the pause between two attempts by other
+/// nodes.
 const SETTLE_AFTER: Duration = Duration::from_secs(10);
-/// For how long the proposer tries to settle its change: longer than a failover takes.
+/// The time for which the proposer tries to settle a change. Longer than a failover takes.
 const SETTLE_FOR: Duration = Duration::from_secs(20);
-/// How long publishes by the former routes are given to reach their leaders, which do not reject them yet.
+/// The time that publishes by the former routes have to reach their leaders, which do not reject
+/// such publishes yet.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How much longer they are given in the topics that will be fenced. A queue that takes longer is stuck.
+/// The additional drain time for the topics that will be fenced. A queue that takes longer is
+/// stuck.
 const LOSERS_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause between two looks at a partition that is being fenced.
+/// The pause between two polls of a partition that is being fenced.
 const FENCE_PAUSE: Duration = Duration::from_millis(5);
 /// Partitions that are fenced at once.
 const FENCED_AT_ONCE: usize = 32;
 
-/// Which end of a partition a boundary takes, so that no acknowledged record is on the wrong side.
+/// The end offset that a boundary uses, chosen so that no acknowledged record is on the wrong side.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum End {
-    /// Before the change: nothing that is written later is below it.
+    /// The high watermark, taken before the change. No later write lies below it.
     Committed,
-    /// After the change: all that was written earlier is below it.
+    /// The log end, taken after the change. Every earlier write lies below it.
     Written,
 }
 
@@ -72,7 +76,8 @@ pub(super) fn unavailable(core: &Core, id: PartitionId, code: ErrorCode) -> Admi
     AdminError::new(ErrorCode::LeaderNotAvailable, message)
 }
 
-/// The Kafka topics besides its own in which a record can have one of a route's MQTT topics.
+/// Returns the Kafka topics, other than the route's own, in which a record can have one of the
+/// route's MQTT topics.
 pub(super) fn others<'i>(image: &'i Image, route: &MqttRoute) -> Vec<&'i Topic> {
     let topics =
         topics_near(image, route.pattern.plain(), Some(&route.topic)).map(|topic| &**topic);
@@ -90,7 +95,8 @@ fn losers<'i>(image: &'i Image, route: &MqttRoute) -> Vec<&'i Topic> {
         .collect()
 }
 
-/// [`losers`] of the change that was committed at `version`, unless it is settled.
+/// Returns the [`losers`] of the change that was committed at `version`, or nothing if the change
+/// is settled.
 fn losers_at(image: &Image, version: u64) -> Vec<TopicId> {
     let mut open = image.mqtt_routes.unsettled().iter();
     let route = open.find(|route| route.last_change().version == version);
@@ -106,7 +112,8 @@ fn unsettled(image: &Image) -> Vec<u64> {
 // === impl Router ===
 
 impl Router {
-    /// Answers other nodes, and settles what they leave unsettled, until the node stops.
+    /// Answers other nodes, and settles the changes that proposers leave unsettled, until the node
+    /// stops.
     pub(super) fn start_settling(self: &Arc<Self>) {
         Endpoint::calls(Arc::downgrade(self), reply).serve(&self.core, Service::MQTT_ROUTES);
         let this = self.clone();
@@ -136,7 +143,8 @@ impl Router {
         }
     }
 
-    /// The present ends of the partitions of `topics`, without the topics that were never written.
+    /// Returns the current ends of the partitions of `topics`, omitting topics that were never
+    /// written.
     pub(super) async fn measure(
         &self,
         topics: &[&Topic],
@@ -160,8 +168,9 @@ impl Router {
         Ok(offsets)
     }
 
-    /// As [`Router::measure`], at leaders that have applied `version` and reject publishes that were routed
-    /// before `floor`. All that they had admitted is committed, and below the result.
+    /// Like [`Router::measure`], but each leader first applies `version` and starts rejecting
+    /// publishes that were routed before `floor`. Every publish that the leaders had admitted is
+    /// then committed and lies below the result.
     pub(super) async fn fence_topics(
         &self,
         topics: &[&Topic],
@@ -188,7 +197,8 @@ impl Router {
         Ok(offsets)
     }
 
-    /// Waits until all that a partition has admitted is committed, so that a search of its log misses nothing.
+    /// Waits until every append that a partition has admitted is committed, so that a search of the
+    /// log misses nothing.
     pub async fn until_committed(&self, id: PartitionId) -> Result<(), PublishError> {
         let image = self.core.image();
         if image.feature_level >= FeatureLevel::V3 && image.partition(id).is_some() {
@@ -248,10 +258,11 @@ impl Router {
         committed.ok().flatten()
     }
 
-    /// Fails unless a change that leaves `route` as it is given could be settled now. Its publishes would wait.
+    /// Checks that a change that results in `route` could be settled now. The route's publishes
+    /// would otherwise wait.
     ///
-    /// It first settles the changes that must precede it. No other can come between, because a change names the
-    /// version of the routes in `image`.
+    /// Changes that must come first are settled here. No other change can come between, because a
+    /// change names the version of the routes in `image`.
     pub(super) async fn check_losers(
         &self,
         image: &Image,
@@ -275,7 +286,8 @@ impl Router {
         Ok(())
     }
 
-    /// Completes the change that was committed at `version`. It holds even if this fails.
+    /// Completes the change that was committed at `version`. The change stays in force even if this
+    /// call fails.
     pub(super) async fn complete(&self, version: u64) -> Result<(), AdminError> {
         let deadline = self.core.env.now() + SETTLE_FOR;
         loop {
@@ -304,7 +316,8 @@ impl Router {
             return Ok(());
         }
         let is_fenced = self.core.image().feature_level >= FeatureLevel::V3;
-        // The subscribers of a node that does not know of the change would not wait at it.
+        // The subscribers of a node that does not know of the change would not wait at the
+        // boundary.
         if !self.spread(boundary, is_fenced).await && is_fenced {
             let message = "a node has not confirmed the change";
             return Err(AdminError::new(ErrorCode::RequestTimedOut, message));
@@ -325,8 +338,9 @@ impl Router {
         Ok(())
     }
 
-    /// Waits until every live broker and gateway has applied the metadata up to `version`, or is late. With
-    /// `drains`, each also waits for the publishes that it is forwarding. Returns whether all have confirmed.
+    /// Waits until every live broker and gateway has applied the metadata up to `version`, or has
+    /// timed out. With `drains`, each node also waits for the publishes that it is forwarding.
+    /// Returns whether all nodes have confirmed.
     pub(super) async fn spread(&self, version: u64, drains: bool) -> bool {
         let mut is_confirmed = self.until_applied(version).await;
         if drains {
@@ -337,7 +351,8 @@ impl Router {
         };
         let image = self.core.image();
         let brokers = image.brokers.values();
-        let live = brokers.filter(|it| it.roles.serves_clients() && !it.fenced && !it.lost);
+        let live = brokers
+            .filter(|broker| broker.roles.serves_clients() && !broker.fenced && !broker.lost);
         for node in live.map(|broker| broker.id) {
             if node == self.core.node_id() {
                 continue;
@@ -359,8 +374,9 @@ impl Router {
         is_confirmed
     }
 
-    /// Lets forwarded publishes arrive. Returns whether the subscribers follow the topics of `version`: their
-    /// followers of a topic that was opened again start at its end, and must be there before its next publish.
+    /// Waits for forwarded publishes to arrive. Returns whether this node's subscribers follow the
+    /// topics of `version`. Followers of a reopened topic start at the topic's end, so they must
+    /// exist before the next publish.
     async fn drain(&self, version: u64) -> bool {
         self.core.drain_forwarded(None, DRAIN_TIMEOUT).await;
         let ids = losers_at(&self.core.image(), version);
@@ -379,8 +395,9 @@ impl Router {
         reached.ok().flatten().is_some()
     }
 
-    /// Whether the metadata of version `known` has every change that precedes what was just read from a
-    /// partition. A change is settled without a fenced node, so one that may be fenced asks the leader.
+    /// Whether the metadata of version `known` has every route change that precedes the records
+    /// just read from a partition. A change is settled without fenced nodes, so a node that may be
+    /// fenced asks the leader.
     pub async fn knows_changes(&self, id: PartitionId, known: u64) -> bool {
         if self.core.may_be_fenced() && !Box::pin(self.leader_confirms(id, known)).await {
             return false;
@@ -388,7 +405,8 @@ impl Router {
         self.core.image().mqtt_routes.version() <= known
     }
 
-    /// Whether the other node that leads a partition, if one does, knows no change after version `known`.
+    /// Whether the partition's leader knows no route change after version `known`. True if no other
+    /// node leads the partition.
     pub async fn leader_confirms(&self, id: PartitionId, known: u64) -> bool {
         let (Leader::At(leader), Some(access)) = (self.core.leader(id), self.core.access()) else {
             return true;
@@ -407,7 +425,8 @@ impl Router {
         version.is_some_and(|version| version <= known)
     }
 
-    /// Whether this node, with its authorizer, has reached `version` in time.
+    /// Waits until this node and its authorizer have applied `version`. Returns `false` on a
+    /// timeout.
     async fn until_applied(&self, version: u64) -> bool {
         let has_applied = self.core.has_applied(version, APPLY_TIMEOUT).await;
         if let Some(security) = &self.security {

@@ -1,9 +1,10 @@
-//! Records when the publishes of a first level go to the overflow topic because its own Kafka topic is closed to
-//! MQTT, and when they return. From feature level 3.
+//! Records when the publishes of a first level go to the overflow topic because the level's own
+//! Kafka topic is closed to MQTT, and when the publishes return. Used from feature level 3.
 //!
-//! Such a *closure* is stored as a route into the overflow topic that no publish follows. It has a route's
-//! boundaries, so subscribers know where its messages are, and get them in order. The first publish that finds
-//! the topic closed adds it, and the first that finds the topic open again removes it.
+//! Such a *closure* is stored as a route into the overflow topic that no publish follows. A closure
+//! has a route's boundaries, so subscribers know where the messages are, and get the messages in
+//! order. The first publish that finds the topic closed adds the closure, and the first publish
+//! that finds the topic open again removes the closure.
 
 use std::sync::Arc;
 
@@ -22,13 +23,13 @@ use super::{Router, admin::draft};
 /// The closure of `level` that has not ended.
 fn closure<'i>(image: &'i Image, level: &str) -> Option<&'i Arc<MqttRoute>> {
     let mut closures = image.mqtt_routes.closures().iter();
-    closures.find(|it| it.is_active() && split_first_level(it.pattern.plain()).0 == level)
+    closures.find(|route| route.is_active() && split_first_level(route.pattern.plain()).0 == level)
 }
 
 // === impl Router ===
 
 impl Router {
-    /// Whether a closure of `level` has to begin or end before its next publish.
+    /// Whether a closure of `level` has to begin or end before the level's next publish.
     pub(super) fn needs_closure_change(&self, image: &Image, level: &str) -> bool {
         let target = image.routes.get(level).map(|route| route.target);
         let (Some(RouteTarget::OwnTopic(_)), Some(own)) = (target, image.topic(level)) else {
@@ -60,14 +61,15 @@ impl Router {
         };
         let this = self.clone();
         self.core.spawn("mqtt routes", async move {
-            // If it fails, every node tries again.
+            // If this attempt fails, every node tries again.
             let completing = Box::pin(this.complete(version));
             let _ = this.core.stop.run_until_cancelled(completing).await;
         });
         Ok(())
     }
 
-    /// The version of the change; `None` if none is needed.
+    /// Proposes the closure change and returns the change's version, or `None` if no change is
+    /// needed.
     async fn propose_closure(&self, level: &str) -> Result<Option<u64>, AdminError> {
         self.core.metadata.barrier().await?;
         let image = self.core.image();

@@ -1,4 +1,4 @@
-//! Says where a publish would go and why, for `mainstem mqtt route test`.
+//! Explains where a publish would be stored and why, for `mainstem mqtt route test`.
 
 use mainstem_broker_mapping::{RecordKey, may_have_own_topic, presence, topic};
 use mainstem_broker_mqtt_base::is_reserved_for_presence;
@@ -8,34 +8,32 @@ use mainstem_metadata::{Image, PRESENCE_TOPIC};
 
 use super::{RouteInfo, Router, admin::invalid};
 
-/// Where a publish would be stored.
+/// The destination that a publish would have.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouteDecision {
-    /// What decides it.
+    /// The rule that chooses the destination.
     pub rule: RouteRule,
-    /// The Kafka topic.
     pub topic: String,
-    /// The record's key.
     pub key: Option<String>,
-    /// The record's partition.
     pub partition: i32,
-    /// Why, for people.
+    /// A human-readable explanation.
     pub reason: String,
 }
 
-/// What sends a publish to its Kafka topic.
+/// The rule that sends a publish to a Kafka topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RouteRule {
-    /// This route.
+    /// An operator's route matches.
     Route(RouteInfo),
-    /// Its first level is the Kafka topic.
+    /// The first level names the Kafka topic.
     Default,
-    /// Its first level has no Kafka topic.
+    /// The first level has no Kafka topic.
     Overflow,
 }
 
 impl Router {
-    /// The Kafka topic whose ACLs decide who may read an MQTT topic; `None` if it is not stored.
+    /// Returns the Kafka topic whose ACLs decide who may read an MQTT topic, or `None` if the MQTT
+    /// topic is not stored.
     pub fn read_from<'a>(&self, image: &'a Image, mqtt_topic: &'a str) -> Option<&'a str> {
         if presence::holds(image, mqtt_topic) {
             return Some(PRESENCE_TOPIC);

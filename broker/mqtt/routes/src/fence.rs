@@ -1,14 +1,17 @@
-//! No publish is stored behind the boundary of a change that has moved its topic (I-MQTT-9).
+//! Ensures that no publish is stored after the boundary of a change that has moved the publish's
+//! topic (I-MQTT-9).
 //!
-//! From feature level 3, a publish carries the version of the metadata by which it was routed. A leader
-//! rejects one from before a change once it has been asked for that change's boundary, and its sender
-//! routes it again. A later leader cannot know whether its predecessor was asked, so it rejects what was
-//! routed before the last change that it knows. A roll under the same leader rejects nothing.
+//! From feature level 3, a publish carries the metadata version by which it was routed. Once a
+//! leader has been asked for a change's boundary, the leader rejects publishes from before that
+//! change, and the sender routes them again. A later leader cannot know whether its predecessor was
+//! asked, and so rejects every publish that was routed before the last known change. A segment roll
+//! under the same leader rejects nothing.
 //!
 //! A publish whose topic is moving waits until the change is settled.
 //!
-//! A publish that goes to the overflow topic before its first level is decided names that level. The leader
-//! rejects it once the level has a Kafka topic, so the search that decides the level misses no publish.
+//! A publish that goes to the overflow topic before its first level is decided names that level.
+//! The leader rejects such a publish once the level has a Kafka topic, so the search that decides
+//! the level misses no publish.
 
 use std::{collections::BTreeSet, future::poll_fn, pin::pin, sync::Arc, task::Poll};
 
@@ -26,10 +29,10 @@ use parking_lot::Mutex;
 
 use super::{Router, Via};
 
-/// When a destination was chosen.
+/// The metadata version at which a destination was chosen.
 #[derive(Debug, Clone, Default)]
 pub struct Stamp {
-    /// What its appends carry; `None` below feature level 3.
+    /// The routing information that appends to the destination carry. `None` below feature level 3.
     pub routed: Option<Routed>,
     /// The version of the last change for which a leader may reject earlier publishes.
     pub changed_at: u64,
@@ -39,11 +42,12 @@ pub struct Stamp {
 pub struct RouteFence {
     core: Arc<Core>,
     floors: DashMap<PartitionId, Floor>,
-    /// The Kafka topics for whose levels a publish was rejected. So are those behind it, whatever is decided.
+    /// The Kafka topics for whose first levels a publish was rejected. The publishes behind a
+    /// rejected one are rejected too, however the level is decided.
     contested: Mutex<BTreeSet<TopicId>>,
 }
 
-/// What a partition still admits.
+/// The oldest routing that a partition still admits.
 struct Floor {
     /// The leader epoch for which `version` holds.
     epoch: LeaderEpoch,
@@ -67,7 +71,8 @@ fn has_moved(image: &Image, mqtt_topic: &str) -> bool {
         })
 }
 
-/// The version that decided `level`, if publishes from before it may be rejected; else 0.
+/// Returns the metadata version that decided `level`, if earlier publishes may be rejected, and
+/// otherwise 0.
 fn decided_at(image: &Image, level: &str) -> u64 {
     let route = image.routes.get(level);
     let is_contested = image.routes.contains_key(MARK_LEVEL)
@@ -83,7 +88,8 @@ fn is_undecided(image: &Image, level: &str) -> bool {
     may_have_own_topic(level) && !image.routes.contains_key(level) && has_room_for_route(image)
 }
 
-/// The floor of a partition's new leader. It leaves out an unsettled change that takes nothing from the partition.
+/// Returns the floor of a partition's new leader. An unsettled change that takes nothing from the
+/// partition does not count.
 fn inherited_floor(image: &Image, id: PartitionId) -> u64 {
     let topic = image.topic_by_id(id.topic);
     let versions = image.mqtt_routes.with_closures().map(|route| {
@@ -119,14 +125,17 @@ impl RouteFence {
         routed: Option<&Routed>,
     ) -> Result<AppendTicket, AppendError> {
         let mut appending = pin!(partition.append_in(chain, append));
-        // Checked at each poll and under the lock, so nothing is enqueued after a raise that it has not seen.
+        // The floor is checked at each poll and under the lock, so no append is enqueued after a
+        // raise that the check has not seen.
         poll_fn(|context| {
             let Some(routed) = routed else {
                 return appending.as_mut().poll(context);
             };
             let floor = self.floor(partition);
             let level = routed.undecided_level.as_deref();
-            if routed.version < floor.version || level.is_some_and(|it| self.may_have_left(it)) {
+            if routed.version < floor.version
+                || level.is_some_and(|level| self.may_have_left(level))
+            {
                 return Poll::Ready(Err(AppendError::Rerouted));
             }
             appending.as_mut().poll(context)
@@ -134,7 +143,8 @@ impl RouteFence {
         .await
     }
 
-    /// When it returns, every publish that was routed before `version` is enqueued, or will be rejected.
+    /// Raises a partition's floor. On return, every publish that was routed before `version` is
+    /// enqueued or will be rejected.
     pub(super) fn raise(&self, partition: &Partition, version: u64) {
         drop(self.floor(partition));
         if let Some(mut floor) = self.floors.get_mut(&partition.id()) {
@@ -142,7 +152,7 @@ impl RouteFence {
         }
     }
 
-    /// Whether a level that its sender took for undecided may have left the overflow topic.
+    /// Whether a level that the sender considered undecided may have left the overflow topic.
     fn may_have_left(&self, level: &str) -> bool {
         let image = self.core.image();
         let target = image.routes.get(level).map(|route| route.target);
@@ -176,11 +186,13 @@ impl RouteFence {
         floor.downgrade()
     }
 
-    /// Whether this node led a partition in `epoch`, so that no other was asked to fence it then.
+    /// Whether this node led a partition in `epoch`, so that no other node was asked to fence the
+    /// partition then.
     fn has_led(&self, image: &Image, id: PartitionId, epoch: LeaderEpoch) -> bool {
         image.partition(id).is_some_and(|record| {
             let mut newest_first = record.segments.iter().rev();
-            newest_first.any(|it| it.epoch == epoch && it.leader == self.core.node_id())
+            newest_first
+                .any(|segment| segment.epoch == epoch && segment.leader == self.core.node_id())
         })
     }
 }
@@ -188,7 +200,8 @@ impl RouteFence {
 // === impl Stamp ===
 
 impl Stamp {
-    /// For a repeat that goes where its first attempt went. `None` if it could be stored behind a boundary there.
+    /// Returns the stamp of a repeated publish that goes to the partition of the first attempt.
+    /// Returns `None` if the publish could be stored after a boundary there.
     pub fn of_repeat(image: &Image, mqtt_topic: &str) -> Option<Self> {
         if image.feature_level < FeatureLevel::V3 {
             return Some(Self::default());
@@ -209,7 +222,8 @@ impl Stamp {
 // === impl Router ===
 
 impl Router {
-    /// As [`Router::route`], at a moment at which `mqtt_topic` is not moving.
+    /// Like [`Router::route`], but waits while `mqtt_topic` is moving, and also returns the stamp
+    /// of the decision.
     pub async fn stamped_route(
         self: &Arc<Self>,
         client_id: &str,

@@ -1,9 +1,10 @@
 //! Routes: the Kafka topic that an MQTT publish goes to.
 //!
-//! All nodes must send an MQTT topic to the same partition, also while operators change routes, or subscribers
-//! would get its messages out of order. A publish goes to the topic of the first route that matches it, or else
-//! to the topic of its first level. The [`Router`] reads both from the metadata, and the [`RouteFence`] of a
-//! partition's leader rejects publishes that were routed by outdated metadata.
+//! All nodes must send an MQTT topic to the same partition, even while operators change routes, or
+//! subscribers would get messages out of order. A publish goes to the topic of the first matching
+//! route, or else to the topic of the first level. The [`Router`] reads both from the metadata, and
+//! the [`RouteFence`] of a partition's leader rejects publishes that were routed by outdated
+//! metadata.
 //!
 //! - `admin`: adding, removing and listing routes; `validate` and `stored`: the checks of a new one.
 //! - `boundary`: where in the log a route begins and ends; `fence`: no publish is stored behind that.
@@ -11,11 +12,12 @@
 //! - `explain`: where a topic goes, and why.
 //! - `unrecorded`: deciding a first level that may have gone to the overflow topic without a record.
 //!
-//! The Kafka topic of a first level is decided once and recorded in the metadata; nothing moves it afterwards. The decision is
-//! recorded before the level's first record, with one exception: past the limit on created topics a
-//! fleet may bring a new level with every device, so those are recorded in the background, up to a limit.
-//! A mark, recorded before the first of them, says that any level decided later may have
-//! records in the overflow topic. See `docs/decisions/0051-mqtt-limits-and-overflow-routes.md`.
+//! The Kafka topic of a first level is decided once and recorded in the metadata, and never changes
+//! afterwards. The decision is recorded before the level's first record, with one exception. Past
+//! the limit on created topics, a fleet may bring a new level with every device, so such levels are
+//! recorded in the background, up to a limit. A mark, recorded before the first such level, says
+//! that any level decided later may have records in the overflow topic. See
+//! `docs/decisions/0051-mqtt-limits-and-overflow-routes.md`.
 
 mod admin;
 mod boundary;
@@ -66,14 +68,14 @@ use crate::{
     rights::check_store,
 };
 
-/// Sends publishes to their Kafka topics.
+/// Chooses the Kafka topic of each publish.
 pub struct Router {
     core: Arc<Core>,
     drops: Arc<DropMetrics>,
     security: Option<Security>,
     /// Checks the route of each append to a partition that this node leads.
     pub fence: Arc<RouteFence>,
-    /// The version of the metadata for which this node's subscribers follow their topics.
+    /// The metadata version up to which this node's subscribers follow the topics that they match.
     pub followed: watch::Sender<u64>,
     /// Held while a first level is decided.
     deciding: tokio::sync::Mutex<()>,
@@ -81,14 +83,14 @@ pub struct Router {
     searching: Arc<tokio::sync::Mutex<()>>,
     /// Held while this node adds or removes a route or a closure.
     changing: tokio::sync::Mutex<()>,
-    /// First levels that this node sends to the overflow topic, until the metadata says so too. A task
-    /// records them while there are any.
+    /// The first levels that this node sends to the overflow topic, and that the metadata does not
+    /// record yet. A task records the levels while the set is not empty.
     unrecorded: Mutex<BTreeSet<String>>,
-    /// What was said of first levels that cannot have a Kafka topic.
+    /// The warnings that were logged about first levels that cannot have a Kafka topic.
     overflow_notices: OverflowNotices,
 }
 
-/// Why a publish goes to its Kafka topic.
+/// The rule by which a publish goes to a Kafka topic.
 #[derive(Debug, Clone)]
 pub enum Via {
     /// This route matches the MQTT topic.
@@ -97,15 +99,15 @@ pub enum Via {
     FirstLevel,
     /// The first level has no Kafka topic.
     Overflow,
-    /// It waits in `__mqtt_delayed`. The router never chooses this.
+    /// The publish waits in `__mqtt_delayed`. The router never chooses this variant.
     Delayed,
 }
 
-/// What the metadata says of an MQTT topic.
+/// The destination that the metadata records for an MQTT topic.
 enum Settled {
     To(Arc<Topic>, Via),
     Rejected,
-    /// It is to be decided, or its topic to be made.
+    /// The first level must still be decided, or the Kafka topic must be created.
     Open,
 }
 
@@ -140,7 +142,8 @@ impl Router {
             || mapping::is_routed_to(image, filter, kafka_topic)
     }
 
-    /// Whether a filter may match records that a Kafka topic holds without a route, by its first level.
+    /// Whether a filter may match records that a Kafka topic holds without a route, judged by the
+    /// filter's first level.
     pub fn holds_by_default(&self, image: &Image, filter: &str, kafka_topic: &Topic) -> bool {
         let (first, _) = topic::split_first_level(filter);
         if kafka_topic.is_presence() {
@@ -152,14 +155,14 @@ impl Router {
         if kafka_topic.name != OVERFLOW_TOPIC {
             return false;
         }
-        // Records of this first level may be in the overflow topic, unless it is settled that they
-        // are in a topic of its own.
+        // Records of this first level may be in the overflow topic, unless the level has always had
+        // its own topic.
         let own = image.topic(first);
         let is_exposed = own.is_some_and(|own| self.access(own) != MqttAccess::None);
         !(is_exposed && was_always_own(image, first))
     }
 
-    /// The Kafka topic of an MQTT topic, if it is decided and takes publishes.
+    /// Returns the Kafka topic of an MQTT topic, if that topic is decided and accepts publishes.
     pub fn known_route(&self, image: &Image, mqtt_topic: &str) -> Option<(Arc<Topic>, Via)> {
         match self.settled(image, mqtt_topic) {
             Settled::To(topic, via) => Some((topic, via)),
@@ -167,7 +170,8 @@ impl Router {
         }
     }
 
-    /// The Kafka topic of an MQTT topic. Nothing is created or recorded for a publish that `rights` deny.
+    /// Returns the Kafka topic of an MQTT topic, deciding and creating the topic if needed. Nothing
+    /// is created or recorded for a publish that `rights` deny.
     async fn route(
         self: &Arc<Self>,
         client_id: &str,
@@ -193,8 +197,8 @@ impl Router {
         }
     }
 
-    /// By which rule, removed routes included, an MQTT topic came to a partition. `None` if none leads
-    /// there, or if the partition takes no publishes any more.
+    /// Returns the rule by which an MQTT topic came to a partition, including removed routes.
+    /// Returns `None` if no rule leads there, or if the partition no longer accepts publishes.
     pub fn former_route(&self, id: PartitionId, mqtt_topic: &str) -> Option<(Arc<Topic>, Via)> {
         let image = self.core.image();
         image.partition(id)?;
@@ -217,7 +221,8 @@ impl Router {
         self.overflow_notices.was_given(level)
     }
 
-    /// For tests: warns of `level` as a publish at the time `now` would. Returns whether it has.
+    /// For tests: warns of `level` as a publish at the time `now` would. Returns whether a warning
+    /// was logged.
     #[doc(hidden)]
     pub fn warn_of(&self, level: &str, now: Duration) -> bool {
         self.overflow_notices
@@ -279,9 +284,11 @@ impl Router {
                 let own = own.filter(|_| image.feature_level < FeatureLevel::V3);
                 own.map_or_else(overflow, by_access)
             }
-            // With a Kafka topic it is recorded first: the leader would reject the publish.
+            // A level that has a Kafka topic must be recorded first, or the leader would reject the
+            // publish.
             (None, None) if self.unrecorded.lock().contains(level) => overflow(),
-            // Without a record: a client that invents first levels cannot fill the metadata.
+            // The level is not recorded, so a client that invents first levels cannot fill the
+            // metadata.
             (None, None) if self.is_full(image) && image.routes.contains_key(MARK_LEVEL) => {
                 overflow()
             }
@@ -299,8 +306,8 @@ impl Router {
         image.routes.contains_key(MARK_LEVEL) || self.is_full(image)
     }
 
-    /// Whether `image` shows that no publish of a filter's first level has gone to the overflow topic: the level is
-    /// undecided, and its decision would have been recorded first.
+    /// Whether `image` shows that no publish of a filter's first level has gone to the overflow
+    /// topic. That holds for an undecided level whose decision would have been recorded first.
     pub fn has_never_overflowed(&self, image: &Image, filter: &str) -> bool {
         let (level, _) = topic::split_first_level(filter);
         mapping::may_have_own_topic(level)
@@ -330,7 +337,8 @@ impl Router {
         if is_own { level } else { OVERFLOW_TOPIC }
     }
 
-    /// One decision at a time: many clients publish to a new first level at once.
+    /// Decides the destination of an MQTT topic. Decisions run one at a time, because many clients
+    /// publish to a new first level at once.
     async fn decide(
         self: &Arc<Self>,
         mqtt_topic: &str,
@@ -343,7 +351,8 @@ impl Router {
             }
             None => Ok(()),
         };
-        // Also before the turn, which clients without rights must not keep from others.
+        // Check before taking the lock too, so that clients without rights cannot keep the lock
+        // from others.
         check(&self.core.image())?;
         let turn = self.deciding.lock().await;
         let image = self.core.image();
@@ -353,7 +362,7 @@ impl Router {
         }
         check(&image)?;
         if let Some(route) = image.mqtt_routes.find(mqtt_topic) {
-            // Its topic was deleted; the route stands.
+            // The route's topic was deleted, but the route stands.
             let created = self.create_target(&route.topic, route.partitions).await;
             created.map_err(|error| PublishError::Transient(error.message))?;
             return Ok(self.settled(&self.core.image(), mqtt_topic));
@@ -387,7 +396,7 @@ impl Router {
         let route = image.routes.get(level).map(|route| route.target);
         let target = match (route, image.topic(level)) {
             (Some(RouteTarget::Overflow), _) => return Ok(()),
-            // Its topic was deleted; the decision stands.
+            // The level's topic was deleted, but the decision stands.
             (Some(RouteTarget::OwnTopic(_)), None) if self.may_create(image) => {
                 self.create(level).await?;
                 return Ok(());
@@ -411,7 +420,7 @@ impl Router {
                 }
                 RouteTarget::OwnTopic(own.id)
             }
-            // A node of an older level does not know the mark.
+            // A node at an older feature level does not know the mark.
             (None, None) if image.feature_level < FeatureLevel::V2 => RouteTarget::Overflow,
             (None, None) => {
                 self.record_mark().await?;
@@ -435,7 +444,7 @@ impl Router {
             target,
         };
         match self.core.metadata.propose(command).await {
-            // Another node has taken the last place, and the image shows it.
+            // On `TooManyRoutes`, another node has taken the last slot, and the image shows that.
             Ok(_) | Err(ProposeError::Apply(ApplyError::TooManyRoutes)) => Ok(()),
             Err(error) => Err(PublishError::Transient(error.to_string())),
         }
@@ -468,11 +477,12 @@ impl Router {
         }
     }
 
-    /// Records what the background has not, as the node stops.
+    /// Records the overflow levels that the background task has not recorded yet. Called when the
+    /// node stops.
     pub async fn flush(&self) {
         let levels = self.unrecorded.lock().clone();
         let all = async {
-            // Towards the background task, which goes on meanwhile.
+            // Iterate in reverse, towards the background task, which continues meanwhile.
             for level in levels.iter().rev() {
                 if !self.core.image().routes.contains_key(level) {
                     self.record_route(level, RouteTarget::Overflow).await?;
@@ -499,8 +509,8 @@ impl Router {
         self.core.ensure_topic(new).await.map_err(transient)
     }
 
-    /// The topic of a route. An operator chose it, so it is outside the limit and the disk budget of
-    /// the topics that clients bring about.
+    /// Creates the topic of a route. An operator chose the topic, so it is exempt from the count
+    /// limit and the disk budget of the topics that clients create.
     async fn create_target(&self, name: &str, partitions: i32) -> Result<Arc<Topic>, TopicError> {
         let new = self.new_topic(name, partitions, TopicOrigin::AutoCreated);
         self.core.ensure_topic(new).await

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-/// The shortest time between two warnings of first levels that have no Kafka topic.
+/// The shortest time between two warnings about first levels that have no Kafka topic.
 pub(crate) const OVERFLOW_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// First levels that are known to have been warned of; beyond it all are forgotten.
+/// The number of first levels that are remembered as warned about. Beyond this number, all are
+/// forgotten.
 pub(crate) const OVERFLOW_NOTICES_MAX: usize = 1024;
 
 /// Characters of a first level that a warning shows.

@@ -1,7 +1,8 @@
-//! Warnings of MQTT topics whose first level has no Kafka topic: it is no legal name, its topic is
-//! closed to MQTT, or no more topics may be created. What clients publish there goes to the overflow topic, where a
-//! Kafka consumer will not look for it, so the log says so: once for each first level, and once in
-//! [`OVERFLOW_NOTICE_INTERVAL`] at most, whatever clients invent.
+//! Warnings about MQTT topics whose first level has no Kafka topic, because the level is not a
+//! legal name, the topic is closed to MQTT, or no more topics may be created. Such publishes go to
+//! the overflow topic, where a Kafka consumer will not look for them. So the log warns once for
+//! each first level, and at most once per [`OVERFLOW_NOTICE_INTERVAL`], however many levels clients
+//! invent.
 
 use std::{
     collections::{HashSet, hash_map::RandomState},
@@ -14,17 +15,17 @@ use parking_lot::Mutex;
 
 use crate::limits::{OVERFLOW_NOTICE_CHARS_MAX, OVERFLOW_NOTICE_INTERVAL, OVERFLOW_NOTICES_MAX};
 
-/// What a warning says besides the level.
+/// The client and the reason that a warning names.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct OverflowCause<'a> {
     pub(super) client_id: &'a str,
     pub(super) reason: &'static str,
 }
 
-/// Which warnings were given.
+/// The rate limiter of the overflow warnings.
 #[derive(Debug, Default)]
 pub(super) struct OverflowNotices {
-    /// Names are as long as clients like; their hashes are not. Keyed anew at every start.
+    /// Hashes the level names, whose length clients control. The key is new at every start.
     hasher: RandomState,
     given: Mutex<LoggedWarnings>,
 }
@@ -33,14 +34,15 @@ pub(super) struct OverflowNotices {
 struct LoggedWarnings {
     levels: HashSet<u64>,
     last_at: Option<Duration>,
-    /// Warnings that came too soon after the last one.
+    /// The number of warnings that were suppressed because they came too soon after the last one.
     left_out: u64,
 }
 
 // === impl OverflowNotices ===
 
 impl OverflowNotices {
-    /// A client publishes below `level` at `now` (monotonic). Whether it was warned of.
+    /// Notes a publish below `level` at the monotonic time `now`. Returns whether a warning was
+    /// logged.
     pub(super) fn note(&self, level: &str, why: OverflowCause<'_>, now: Duration) -> bool {
         let hash = self.hasher.hash_one(level);
         let left_out = {
@@ -75,7 +77,7 @@ impl OverflowNotices {
         true
     }
 
-    /// Whether `level` is known to have been warned of.
+    /// Whether a warning about `level` is remembered.
     pub(super) fn was_given(&self, level: &str) -> bool {
         let hash = self.hasher.hash_one(level);
         self.given.lock().levels.contains(&hash)

@@ -1,4 +1,4 @@
-//! How the topics that publishes and routes create keep their messages.
+//! The retention settings of the topics that publishes and routes create.
 
 use std::collections::BTreeMap;
 
@@ -6,10 +6,10 @@ use mainstem_broker_core::Core;
 use mainstem_config::HISTORY_COMPRESSION_CONFIG;
 use mainstem_metadata::{FeatureLevel, TopicOrigin};
 
-/// One day in milliseconds.
 const DAY_MS: i64 = 86_400_000;
 
-/// The configs of a new topic. The codec of its history is gzip, which every Kafka client reads.
+/// Returns the configs of a new topic. History is compressed with gzip, which every Kafka client
+/// reads.
 pub(super) fn first_configs(core: &Core) -> BTreeMap<String, String> {
     let retention_ms = core.config.mqtt.created_topic_retention_ms.to_string();
     let mut configs = BTreeMap::from([("retention.ms".to_owned(), retention_ms)]);
@@ -21,8 +21,8 @@ pub(super) fn first_configs(core: &Core) -> BTreeMap<String, String> {
 
 /// Warns of topics that keep messages for a shorter time than offline sessions may expect.
 ///
-/// A topic keeps the retention that it was created with, and one day may as well be an
-/// operator's choice: so it is reported, not changed.
+/// A topic keeps the retention that it was created with, and one day may be an operator's choice.
+/// So the retention is reported and not changed.
 pub fn warn_if_short(core: &Core) {
     let default_ms = core.config.mqtt.created_topic_retention_ms;
     if (0..=DAY_MS).contains(&default_ms) {

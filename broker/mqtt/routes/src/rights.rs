@@ -1,11 +1,12 @@
-//! The checks of a publisher's rights to a Kafka topic. Each comes before anything is created or routed.
+//! The checks of a publisher's rights to a Kafka topic. Each check runs before anything is created
+//! or routed.
 
 use mainstem_broker_mqtt_base::{PublishError, Rejection};
 use mainstem_broker_security::MqttRights;
 use mainstem_metadata::Image;
 
-/// Whether `rights` allow a publish to be stored in the Kafka topic `stored_in`, and to create
-/// that if it does not exist. Without security there are no rights, and all is allowed.
+/// Checks that `rights` allow storing a publish in the Kafka topic `stored_in`, and creating that
+/// topic if it is missing. Without security, `rights` is `None` and everything is allowed.
 pub(super) fn check_store(
     rights: Option<&MqttRights>,
     image: &Image,
@@ -22,7 +23,7 @@ pub(super) fn check_store(
     }
 }
 
-/// Whether `rights` allow a publish to be stored in the existing Kafka topic `stored_in`.
+/// Checks that `rights` allow storing a publish in the existing Kafka topic `stored_in`.
 pub fn check_write(
     rights: Option<&MqttRights>,
     mqtt_topic: &str,

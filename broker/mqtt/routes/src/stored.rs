@@ -1,4 +1,6 @@
-//! Whether the MQTT topics of a new route already have records or retained messages.
+//! Checks whether the MQTT topics of a new route already have records or retained messages. The
+//! route would leave such data behind in the former Kafka topic, so the operator must accept that
+//! with `from_now`.
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -17,18 +19,18 @@ use mainstem_record::PartitionId;
 
 use super::{Router, admin::invalid, boundary::unavailable};
 
-/// Bytes of records that one check reads. With more, the route needs `from_now`.
+/// The maximum bytes of records that one check reads. With more data, the route needs `from_now`.
 const CHECKED_BYTES_MAX: usize = 256 << 20;
-/// How long one check may take, with the same result.
+/// The longest time that one check may take. After a timeout, the route needs `from_now`.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What every rejection here ends with.
+/// The advice that ends every rejection in this module.
 const ADVICE: &str = "add the route with --from-now to leave stored data where it is";
 
 /// The MQTT topics that have retained messages, which outlive their records.
 pub trait RetainedTopics: Send + Sync {
-    /// The first such topic that `filter` matches and that `is_wanted`. Waits, within limits, until this node
-    /// knows all acknowledged retained messages.
+    /// Returns the first retained topic that matches `filter` and passes `is_wanted`. First waits,
+    /// up to a timeout, until this node knows all acknowledged retained messages.
     fn find<'a>(
         &'a self,
         filter: &'a str,
@@ -105,7 +107,8 @@ impl Search<'_> {
                 }))
     }
 
-    /// What an earlier route matches stays with that route, unless that is a wider one.
+    /// Whether the new route would take `mqtt_topic`. A topic that an earlier route matches stays
+    /// with that route, unless that route is wider.
     fn would_move(&self, mqtt_topic: &str) -> bool {
         topic::matches(self.filter, mqtt_topic) && {
             let present = self.image.mqtt_routes.find(mqtt_topic);

@@ -1,8 +1,10 @@
-//! Decides a first level that may have gone to the overflow topic without a record in the metadata: a crash
-//! has lost the record, another node has yet to write it, or there was no room for it.
+//! Decides a first level that may have gone to the overflow topic without a record in the metadata.
+//! The record may be missing because of a crash, because another node has yet to write it, or
+//! because there was no room.
 //!
-//! The overflow topic itself is the record then. A level gets a Kafka topic of its own only if none of its
-//! publishes is there, so that no subscriber has to read one MQTT topic from two partitions.
+//! The overflow topic itself is then the evidence. A level gets its own Kafka topic only if the
+//! overflow topic has no publish of the level, so that no subscriber has to read one MQTT topic
+//! from two partitions.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -36,7 +38,8 @@ impl Router {
             }
     }
 
-    /// Decides `level` in a task, so that a long search ends although its clients give up.
+    /// Decides `level` in a separate task, so that a long search finishes even if the clients give
+    /// up.
     pub(super) async fn decide_by_log(self: &Arc<Self>, level: &str) -> Result<(), PublishError> {
         let turn = self.searching.clone().lock_owned().await;
         if self.core.image().routes.contains_key(level) {
@@ -75,11 +78,12 @@ impl Router {
         self.decide_level(&self.core.image(), level).await
     }
 
-    /// Whether `level` has to stay in the overflow topic. If this node knows the level's Kafka topic, no publish
-    /// of the level is stored there after the search.
+    /// Whether `level` has to stay in the overflow topic. If this node knows the level's Kafka
+    /// topic, no publish of the level is stored in the overflow topic after the search.
     async fn has_overflowed(&self, level: &str) -> Result<bool, PublishError> {
         let version = self.core.image().version;
-        // A node that knows the level's Kafka topic does not start to send it to the overflow topic.
+        // A node that knows the level's Kafka topic does not start sending the level to the
+        // overflow topic.
         self.spread(version, false).await;
         let image = self.core.image();
         if image.feature_level >= FeatureLevel::V3
@@ -89,7 +93,8 @@ impl Router {
             let fenced = self.fence_topics(&topics, version, 0).await;
             fenced.map_err(|error| PublishError::Transient(error.message))?;
         }
-        // A level that is in both has moved already, below feature level 3, and must not move back.
+        // A level that is in both topics has already moved, below feature level 3, and must not
+        // move back.
         Ok(self.has_publishes(OVERFLOW_TOPIC, level).await?
             && !self.has_publishes(level, level).await?)
     }
@@ -121,7 +126,7 @@ impl Router {
         PublishError::Transient(format!("partition {name}: {code}"))
     }
 
-    /// Searches one partition. It reads only the records of `level`.
+    /// Searches one partition, reading only the records of `level`.
     async fn search(&self, how: &Scan<'_>, level: &str) -> Result<bool, ErrorCode> {
         let ends = self.core.leader_ends(how.partition).await?;
         let (mut from, end) = (ends.log_start, ends.committed_end);

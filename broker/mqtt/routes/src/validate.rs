@@ -10,7 +10,8 @@ use super::{NewRoute, Router, admin::invalid};
 
 const NEEDS_LEVEL: &str = ", or upgrade every node to feature level 3";
 
-/// A well-formed filter and key template, of topics that clients may publish to.
+/// Parses a filter and a key template. Fails if either is malformed, or if the filter names the
+/// broker's own topics.
 pub(super) fn pattern(filter: &str, key: Option<&str>) -> Result<RoutePattern, AdminError> {
     let parsed = RoutePattern::parse(filter, key);
     let pattern = parsed.map_err(|error| invalid(format!("malformed route: {error}")))?;
@@ -23,8 +24,9 @@ pub(super) fn pattern(filter: &str, key: Option<&str>) -> Result<RoutePattern, A
     Ok(pattern)
 }
 
-/// The index of the first route that matches all that `new` does. In front of that one, `new` takes
-/// topics from no other. A route that is narrower than `new` is in front of it too, and stays there.
+/// Returns the index of the first route that matches every topic of `new`, or `None` if `new` goes
+/// last. In front of that route, `new` takes topics from no other route. A route that is narrower
+/// than `new` is in front of that route too, and stays there.
 pub(super) fn place_in_list(
     image: &Image,
     new: &RoutePattern,
@@ -51,7 +53,7 @@ pub(super) fn place_in_list(
             route.topic
         )));
     }
-    // The metadata checks it again, but only after the route's topic is created.
+    // The metadata checks this limit again, but only after the route's topic is created.
     match routes.active().count() < MQTT_ROUTES_MAX {
         true => Ok(before),
         false => Err(invalid(format!(
@@ -60,7 +62,8 @@ pub(super) fn place_in_list(
     }
 }
 
-/// A Kafka topic that MQTT may use, with the partitions that were asked for.
+/// Checks that MQTT may use the route's Kafka topic, and that the topic has the requested partition
+/// count.
 pub(super) fn target(router: &Router, image: &Image, new: &NewRoute) -> Result<(), AdminError> {
     let name = new.topic.as_str();
     if !is_legal_topic_name(name) {
