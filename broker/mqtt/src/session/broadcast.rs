@@ -1,5 +1,6 @@
-//! Messages that are not in the log: the node's own `$SYS` topics. They have QoS 0, and the latest of
-//! each topic is kept in memory for new subscriptions, like a retained message.
+//! Delivers the node's own `$SYS` messages, which are not in the log. These messages have QoS 0.
+//! The latest message of each topic is kept in memory for new subscriptions, like a retained
+//! message.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -24,7 +25,8 @@ use crate::{metrics::MqttMetrics, trie::Scratch};
 pub(crate) struct Broadcasts {
     trie: Arc<SessionTrie>,
     metrics: Arc<MqttMetrics>,
-    /// Held while messages are queued, so that no session gets an older value after a newer one.
+    /// The lock is held while messages are queued, so that no session gets an older value after a
+    /// newer one.
     latest: Mutex<BTreeMap<String, Arc<Message>>>,
 }
 
@@ -39,7 +41,7 @@ impl Broadcasts {
         }
     }
 
-    /// Queues a message for the present subscribers, and keeps it for later ones.
+    /// Queues a message for the current subscribers, and keeps the message for later ones.
     pub(crate) fn publish(&self, topic: &str, payload: Bytes) {
         let flags = (QoS::AtMostOnce, true);
         let properties = MessageProperties::default();
@@ -59,7 +61,7 @@ impl Broadcasts {
                 found.push((subscriber.entry.clone(), subscriber.subscription.clone()));
             });
         }
-        // Several of the filters that are granted of one subscription may match.
+        // Several granted filters of one subscription may match.
         let mut seen = HashSet::new();
         found.retain(|(_, subscription)| seen.insert(Arc::as_ptr(subscription)));
         for (entry, subscription) in found {

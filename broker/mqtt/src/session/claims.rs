@@ -1,4 +1,5 @@
-//! Writes the claims by which this node owns sessions, and gives a session up when another node has claimed it.
+//! Writes the claims by which this node owns sessions, and drops a session once another node has
+//! claimed it.
 
 use std::sync::Arc;
 
@@ -41,7 +42,7 @@ impl SessionState {
 // === impl Claims ===
 
 impl Claims {
-    /// Claims a session; returns the offset of the claim's record.
+    /// Claims a session, and returns the offset of the claim's record.
     pub(crate) async fn claim(
         &self,
         client: &str,
@@ -57,7 +58,7 @@ impl Claims {
         };
         match appended {
             Ok(appended) => Ok(appended.base_offset),
-            // Somebody has claimed it whose claim is not applied here yet.
+            // Another node has claimed the session, and that claim is not applied here yet.
             Err(AppendError::InvalidProducerEpoch) => Err(ErrorCode::NotCoordinator),
             Err(_) => Err(ErrorCode::CoordinatorNotAvailable),
         }
@@ -81,8 +82,8 @@ impl Claims {
         self.writer.append_owned(guard, &[record]).await
     }
 
-    /// Proves that this node still owns a session, by writing its claim again: the partition's leader
-    /// admits that only from the owner. What is applied here may be out of date.
+    /// Proves that this node still owns a session by writing the claim again, which the partition's
+    /// leader admits only from the owner. The locally applied state may be out of date.
     pub(crate) async fn confirm_claim(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -106,8 +107,9 @@ impl Claims {
         confirmed.map(drop).map_err(|error| append_error(&error))
     }
 
-    /// Makes the claim on a session name `user`, before that connects to it. The caller holds
-    /// `control`. [`PublishError::Fenced`]: another node was first, and the entry is gone.
+    /// Makes the claim on a session name `user`, before that user connects. The caller holds
+    /// `control`. Fails with [`PublishError::Fenced`] if another node was first, in which case the
+    /// entry is gone.
     pub(crate) async fn claim_for(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -128,7 +130,7 @@ impl Claims {
         Ok(())
     }
 
-    /// Claims a session that has an entry and no claim, unless its partition is private.
+    /// Claims a session that has an entry and no claim, unless the session's partition is private.
     pub(crate) async fn register(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         let is_claimed = entry.state.lock().claim.is_some();
         if !is_claimed
@@ -141,9 +143,10 @@ impl Claims {
         }
     }
 
-    /// Claims a session that this node owns without a claim. Whether nothing is left to do.
+    /// Claims a session that this node owns without a claim. Returns `false` if the claim must be
+    /// retried.
     pub(crate) async fn claim_entry(self: &Arc<Self>, entry: &Arc<SessionEntry>) -> bool {
-        // No record may be enqueued between the claim and the knowledge of it.
+        // No record may be enqueued between appending the claim and noting the claim in the state.
         let _order = entry.writes.lock().await;
         let user = match &*entry.state.lock() {
             state if state.gone || state.claim.is_some() => return true,
@@ -176,7 +179,7 @@ impl Claims {
         true
     }
 
-    /// A claim is committed. If it is another node's, this one is not the owner any more.
+    /// Handles a committed claim. A newer claim of another node ends this node's ownership.
     pub(crate) fn learned_claim(self: &Arc<Self>, client: &str, claim: Claim) {
         if claim.owner == self.core.me() {
             return;
@@ -193,8 +196,8 @@ impl Claims {
         }
     }
 
-    /// The session has gone to another node: its connection here is told so, and nothing is kept or
-    /// written of it.
+    /// Drops a session that has gone to another node. The local connection is notified, and nothing
+    /// more is kept or written for the session.
     fn lose(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         {
             let mut state = entry.state.lock();
@@ -207,7 +210,8 @@ impl Claims {
             {
                 self.sessions.remember_lost(&entry.client_id, claim.term);
             }
-            // Refuses what the connection still tries, and lets it see that it was taken over.
+            // The new epoch rejects the connection's further calls, and shows the connection that
+            // it was taken over.
             state.raise_epoch();
             state.will = None;
             state.order.appends = None;

@@ -1,9 +1,10 @@
-//! Sessions: what is known of a client, with or without a connection.
+//! Sessions: the state of a client, with or without a connection.
 //!
-//! A `SessionEntry` is one client's state unless the session is parked; a `Session` is one connection's handle on
-//! it. A connection that was taken over holds an old owner epoch, and everything that it still tries is rejected.
+//! A `SessionEntry` is one client's state unless the session is parked. A `Session` is one
+//! connection's handle on that entry. A connection that was taken over holds an old owner epoch, so
+//! all further calls of that connection are rejected.
 //!
-//! Each module uses only those below it:
+//! Each module uses only the modules below it:
 //!
 //! ```text
 //! connection      CONNECT, and the handle of one connection

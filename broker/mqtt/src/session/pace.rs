@@ -2,7 +2,8 @@
 
 use crate::limits::FILTERS_PER_STEP;
 
-/// Lets others run now and then: a packet may have hundreds of thousands of filters.
+/// Yields to other tasks at regular counts of `handled`, because a packet may have hundreds of
+/// thousands of filters.
 pub(crate) async fn pace(handled: usize) {
     if handled > 0 && handled.is_multiple_of(FILTERS_PER_STEP) {
         tokio::task::yield_now().await;

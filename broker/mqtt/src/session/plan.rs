@@ -1,4 +1,5 @@
-//! The sessions that get messages in one round of a dispatcher.
+//! Collects the deliveries of one dispatcher round by session, so that each session is locked and
+//! woken once per round.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use crate::{
     trie::Trie,
 };
 
-/// Lists of deliveries that are kept for the next round.
+/// The number of delivery lists that are kept for reuse in the next round.
 const SPARE_LISTS_MAX: usize = 64;
 
 /// The subscriptions of the sessions that are online, except shared ones.
@@ -34,7 +35,8 @@ pub(crate) struct Subscriber {
 /// The deliveries of one round, by stream.
 #[derive(Default)]
 pub(crate) struct SessionPlan {
-    /// The place in `streams`, by the number of a session or a replay. `None` if its follower is behind.
+    /// The index in `streams`, by the number of a session or a replay. `None` if the stream's
+    /// follower is behind.
     places: FxHashMap<u64, Option<usize>>,
     streams: Vec<(Arc<SessionEntry>, Vec<Delivery>)>,
     spare: Vec<Vec<Delivery>>,
@@ -43,7 +45,7 @@ pub(crate) struct SessionPlan {
 }
 
 impl SessionPlan {
-    /// A filter of `subscriber` matches `record`.
+    /// Plans the delivery of `record`, which matches a filter of `subscriber`.
     pub(crate) fn add(
         &mut self,
         subscriber: &Subscriber,
@@ -64,7 +66,8 @@ impl SessionPlan {
         let message = record.message(&entry.client_id);
         let deliveries = &mut self.streams[place].1;
         match deliveries.last_mut() {
-            // A session gets a record once, so a presence record not also under its alias.
+            // A session gets a record once, so a presence record is not delivered again under its
+            // alias.
             Some(last) if last.token.offset == offset => {
                 if Arc::ptr_eq(&last.message, &message) {
                     subscription.merge_into(last);
@@ -77,8 +80,8 @@ impl SessionPlan {
         }
     }
 
-    /// The place for the deliveries of a subscriber's stream. `None` if its follower is behind, and so
-    /// returns to the tail only above this round.
+    /// Returns the index of a subscriber's stream in `streams`. Returns `None` if the follower is
+    /// behind, and so returns to the tail only after this round.
     fn place_of(&mut self, subscriber: &Subscriber, partition: PartitionId) -> Option<usize> {
         let entry = &subscriber.entry;
         let replay = subscriber.subscription.replay_number();
@@ -95,7 +98,7 @@ impl SessionPlan {
         })
     }
 
-    /// Whether it is time to hand over what is planned.
+    /// Whether the round has enough deliveries to be handed over.
     pub(crate) fn is_full(&self) -> bool {
         self.planned >= ROUND_DELIVERIES
     }

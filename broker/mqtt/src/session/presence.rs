@@ -1,7 +1,9 @@
-//! The owner of a session reports the beginning and the end of its connections to `__mqtt_sessions`.
+//! The owner of a session reports the beginning and the end of each connection to
+//! `__mqtt_sessions`.
 //!
-//! CONNACK waits until the beginning is stored. An end is enqueued before the session's next record, so it precedes
-//! the next connection and the next claim. It repeats the beginning, which comes late when presence is switched on.
+//! CONNACK waits until the beginning is stored. An end is enqueued before the session's next
+//! record, and so precedes the next connection and the next claim. The end event repeats the
+//! beginning, which arrives late when presence is switched on.
 
 use std::sync::Arc;
 
@@ -25,7 +27,7 @@ use crate::{
     presence::records::{ConnectionId, Event},
 };
 
-/// One append of an event, and the claim under which it was made.
+/// One append of an event, and the claim under which the append was made.
 type Attempt = (Result<AccessTicket, AppendError>, Option<Claim>);
 
 /// Stores the beginning and the end of each connection for presence.
@@ -38,7 +40,8 @@ pub(crate) struct ConnectionEvents {
 // === impl SessionState ===
 
 impl SessionState {
-    /// Notes why the present connection ends, if it is reported and nothing else has ended it.
+    /// Notes why the current connection ends, if the connection is reported to presence and has no
+    /// end reason yet.
     #[inline]
     pub(crate) fn note_end(&mut self, reason: &str, now_ms: impl FnOnce() -> i64) {
         if let Some(event) = &mut self.presence {
@@ -49,9 +52,16 @@ impl SessionState {
     /// Whether an event that may not be stored has to be appended (again).
     fn must_report(&self, event: &Event) -> bool {
         match event.has_ended() {
-            // The tombstone of its claim ends the connection too, and the claim may be given out again.
+            // The tombstone of the session's claim also ends the connection, and the claim may be
+            // given out again.
             true => !self.gone || self.claim.is_none() || self.is_persistent(),
-            false => !self.gone && self.presence.as_ref().is_some_and(|it| it.id == event.id),
+            false => {
+                !self.gone
+                    && self
+                        .presence
+                        .as_ref()
+                        .is_some_and(|open| open.id == event.id)
+            }
         }
     }
 }
@@ -70,7 +80,8 @@ impl ConnectionEvents {
         }
     }
 
-    /// The beginning of a session's connection, which is reported from now on; `None` if it has none to report.
+    /// Returns the beginning event of a session's connection, which is reported from now on.
+    /// Returns `None` if there is no connection to report.
     pub(crate) fn open_event(
         &self,
         entry: &SessionEntry,
@@ -114,7 +125,8 @@ impl ConnectionEvents {
         Some(Event { id, record })
     }
 
-    /// Enqueues the end of the connection that was detached, if it was reported. The caller holds `control`.
+    /// Enqueues the end of the connection that was detached, if the connection was reported. The
+    /// caller holds `control`.
     pub(crate) async fn report_end(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         let Some(event) = entry.state.lock().presence.take() else {
             return;
@@ -159,8 +171,8 @@ impl ConnectionEvents {
         });
     }
 
-    /// Appends an event until it is stored, or until a later claim or connection has taken its place. Returns
-    /// whether it is stored.
+    /// Appends an event until the event is stored, or until a later claim or connection has
+    /// superseded it. Returns whether the event is stored.
     pub(crate) async fn store_event(
         &self,
         entry: &SessionEntry,
@@ -190,7 +202,8 @@ impl ConnectionEvents {
     /// Whether this node reports a later connection of the same client.
     fn has_later(&self, event: &Event) -> bool {
         let entry = self.sessions.entries.get(&event.record.clientid);
-        let present = entry.and_then(|entry| entry.state.lock().presence.as_ref().map(|it| it.id));
+        let present =
+            entry.and_then(|entry| entry.state.lock().presence.as_ref().map(|open| open.id));
         present.is_some_and(|id| id.number > event.id.number)
     }
 }

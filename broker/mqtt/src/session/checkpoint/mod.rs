@@ -1,20 +1,23 @@
-//! Stores the positions of online sessions. An older position only repeats QoS 1.
+//! Stores the positions of online sessions. An outdated position only causes QoS 1 messages to be
+//! repeated.
 //!
-//! A session that gets messages is written once in each interval. A quiet one passes the records of all
-//! other devices, and would have to pass them again after a crash. A write for each such session would cost
-//! more than its messages do. So from feature level 4 its record refers to a progress record of its node,
-//! and only that one is written as the tails move.
+//! A session that gets messages is written once per interval. A quiet session passes the records of
+//! all other devices, and would have to pass those records again after a crash. Writing each quiet
+//! session would cost more than its messages do. So from feature level 4, a quiet session's record
+//! refers to a progress record of the node, and only the progress record is written as the tails
+//! move.
 //!
-//! I-MQTT-13: a progress record passes no message that a session which refers to it has queued, has in
-//! flight without a record of that, or has yet to read. A round upholds that in this order:
+//! I-MQTT-13: a progress record passes no message that a referring session has queued, has in
+//! flight without a record of that, or has yet to read. A round upholds the invariant in this
+//! order:
 //!
-//! 1. It notes how far the tails have been pushed.
-//! 2. It compares every session whose stored record may refer to the progress with that record, and writes
-//!    the session again if they differ. Only this task writes a reference.
-//! 3. It writes the progress of a partition of `__mqtt_sessions` once all those writes are durable.
+//! 1. Note how far the tails have been pushed.
+//! 2. Compare every session whose stored record may refer to the progress with that record, and
+//!    write the session again if the two differ. Only this task writes a reference.
+//! 3. Write the progress of a partition of `__mqtt_sessions` once all those writes are durable.
 //!
-//! A session that another node has claimed cannot be written. Its partition then gets a new generation, to
-//! which that session's record does not refer.
+//! A session that another node has claimed cannot be written. The session's partition then gets a
+//! new generation, to which the session's record does not refer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,16 +43,19 @@ use crate::{
 
 /// The shortest time between two progress records.
 const PROGRESS_PAUSE: Duration = Duration::from_secs(5);
-/// What each online session adds to that time, which bounds the share of CPU that comparing them takes.
+/// The time that each online session adds to `PROGRESS_PAUSE`. This bounds the CPU share of
+/// comparing the sessions.
 const PROGRESS_PAUSE_PER_SESSION: Duration = Duration::from_micros(20);
-/// So many records must have passed before progress is written, and more if the vector is long.
+/// The number of records that must have passed before progress is written. A long vector needs
+/// more.
 const PROGRESS_RECORDS_MIN: i64 = 256;
 const PROGRESS_RECORDS_PER_PARTITION: i64 = 16;
-/// After this time any progress is written, so that retention does not overtake a quiet session.
+/// The time after which any progress is written, so that retention does not overtake a quiet
+/// session.
 const PROGRESS_AGE_MAX: Duration = Duration::from_secs(60);
 /// A session that is off the tail in more partitions than this does not refer to the progress.
 const EXCEPTED_MAX: usize = 64;
-/// How long a round waits for its writes to become durable.
+/// The longest time that a round waits for writes to become durable.
 const DURABLE_WAIT: Duration = Duration::from_secs(2);
 
 /// The task that writes checkpoints.
@@ -59,9 +65,9 @@ struct Checkpoints {
     sessions: Arc<Sessions>,
     writer: Arc<SessionWriter>,
     delivery: Arc<Deliverer>,
-    /// By the index of a partition of `__mqtt_sessions`.
+    /// The current generation of each partition of `__mqtt_sessions`, by index.
     generations: Vec<u64>,
-    /// By number, the sessions whose stored record may refer to the progress.
+    /// The sessions whose stored record may refer to the progress, by session number.
     referrers: BTreeMap<u64, Referrer>,
     /// For each partition, the highest offset that a progress record may have.
     highest: BTreeMap<PartitionId, Offset>,
@@ -74,19 +80,20 @@ struct Checkpoints {
 struct Referrer {
     entry: Arc<SessionEntry>,
     index: PartitionIndex,
-    /// The session as its record has it. `None` unless that record is known to be durable.
+    /// The summary of the session's stored record. `None` unless that record is known to be
+    /// durable.
     stored: Option<Summary>,
 }
 
-/// All of a session that decides whether the progress may move it.
+/// The parts of a session that decide whether the progress may move the session's positions.
 #[derive(PartialEq, Eq)]
 struct Summary {
     reference: ProgressReference,
     epoch: u32,
     subscriptions_version: u64,
-    /// The number of partitions that it follows.
+    /// The number of partitions that the session follows.
     followed: usize,
-    /// The number of messages that it has had in flight.
+    /// The number of messages that the session has had in flight so far.
     flights: u64,
 }
 
@@ -97,7 +104,7 @@ struct Written {
     ticket: Option<AccessTicket>,
 }
 
-/// Runs until the node ends.
+/// Writes checkpoints until the node stops.
 pub(crate) async fn run(writer: Arc<SessionWriter>, delivery: Arc<Deliverer>) {
     let core = writer.core.clone();
     let mut checkpoints = Checkpoints::new(writer, delivery);
@@ -130,7 +137,8 @@ pub(crate) async fn write_all(writer: &SessionWriter) {
 // === impl Summary ===
 
 impl Summary {
-    /// `None` if the session has no position that the progress could move.
+    /// Summarises a session, or returns `None` if the session has no position that the progress
+    /// could move.
     fn of(state: &SessionState, generation: u64) -> Option<Self> {
         let is_following = state.online && state.is_persistent() && !state.subscriptions.is_empty();
         is_following.then(|| Self {
@@ -170,7 +178,8 @@ impl Checkpoints {
     async fn round(&mut self) {
         let mut entries = self.sessions.take_dirty();
         let may_refer = self.core.image().feature_level >= FeatureLevel::V4;
-        // The dispatchers are held throughout, so that no session meets a successor that starts lower.
+        // Hold the dispatchers for the whole round, so that no session meets a successor that
+        // starts lower.
         let dispatchers = may_refer.then(|| self.due_dispatchers()).flatten();
         let passed = dispatchers.iter().flatten().map(|one| one.tail.partition());
         let passed: Vec<_> = passed.map(|id| (id, self.highest[&id])).collect();
@@ -189,7 +198,7 @@ impl Checkpoints {
         }
     }
 
-    /// Notes how far the tails are. Returns their dispatchers if that progress is worth a record.
+    /// Notes the positions of the tails. Returns the dispatchers if the progress is worth a record.
     fn due_dispatchers(&mut self) -> Option<Vec<Arc<RunningDispatcher>>> {
         let (core, now) = (&self.core, self.core.env.now());
         if now < self.next_look {
@@ -219,8 +228,8 @@ impl Checkpoints {
         is_due.then_some(dispatchers)
     }
 
-    /// Forgets the sessions whose last record is known not to refer to the progress, and those that cannot
-    /// be written any more.
+    /// Forgets the sessions whose last record is known not to refer to the progress, and the
+    /// sessions that can no longer be written.
     fn forget_departed(&mut self) {
         self.referrers.retain(|_, referrer| {
             let state = referrer.entry.state.lock();
@@ -233,7 +242,8 @@ impl Checkpoints {
         });
     }
 
-    /// The sessions that must be written before the progress is, and those that could refer to it.
+    /// Returns the sessions that must be written before the progress, and the sessions that could
+    /// start referring to the progress.
     async fn outdated(&self) -> Vec<Arc<SessionEntry>> {
         let online = self.sessions.online.iter();
         let unlisted = online.filter(|entry| !self.referrers.contains_key(entry.key()));
@@ -250,7 +260,8 @@ impl Checkpoints {
         found
     }
 
-    /// Returns the partitions of `__mqtt_sessions` in which a write is not known to be durable.
+    /// Writes the sessions, and returns the partitions of `__mqtt_sessions` in which a write is not
+    /// known to be durable.
     async fn write_sessions(
         &mut self,
         entries: Vec<Arc<SessionEntry>>,
@@ -305,7 +316,8 @@ impl Checkpoints {
             let state = entry.state.lock();
             (state.epoch, state.online)
         };
-        // A session without a connection may be in the midst of a clean start, which deletes its records.
+        // A session without a connection may be in the middle of a clean start, which deletes the
+        // session's records.
         let control = (!is_online).then(|| entry.control.try_lock());
         let mut summary = None;
         let outbound = |state: &mut SessionState| {

@@ -1,7 +1,8 @@
-//! A queue that another broker kept for a session.
+//! Adopts the queue that another broker kept for a session.
 //!
-//! A cursor cannot say which of the records behind it were queued for one client. So each message of
-//! such a queue becomes a flight, which names its record and is sent before anything new.
+//! A cursor cannot express which of the records behind it were queued for one client. So each
+//! message of such a queue becomes a message in flight, which names its record and is sent before
+//! any new message.
 
 use mainstem_broker_mapping::QoS;
 use mainstem_broker_mqtt_base::PublishError;
@@ -18,22 +19,23 @@ use crate::{
 /// A message that waits for a client.
 #[derive(Debug, Clone, Copy)]
 pub struct Queued {
-    /// Its record.
+    /// The location of the message's record.
     pub location: Location,
-    /// Its packet id, which is not 0 and not in use.
+    /// The packet id, which must be neither 0 nor in use.
     pub packet_id: u16,
-    /// The quality of service to send it with: 1 or 2.
+    /// The QoS to send the message with: 1 or 2.
     pub qos: QoS,
     /// The RETAIN flag to send.
     pub retain: bool,
-    /// Whether the client's PUBREC has come, so that only PUBREL is sent.
+    /// True if the client's PUBREC has arrived, so that only PUBREL is sent.
     pub is_released: bool,
     /// The identifier of the subscription that matched.
     pub subscription_id: Option<u32>,
 }
 
 impl Session {
-    /// Makes the next connection of this session begin with `queue`. Durable when it returns.
+    /// Makes the next connection of this session begin with `queue`. The queue is durable on
+    /// return.
     ///
     /// # Errors
     /// [`PublishError::Transient`] or [`PublishError::Fenced`].

@@ -1,4 +1,4 @@
-//! CONNECT: a connection gets a session, a new one or the one that is there.
+//! Handles CONNECT: gives the connection a new session or the existing one.
 
 use std::sync::Arc;
 
@@ -25,7 +25,8 @@ use crate::{
 const CLIENT_ID_BYTES_MAX: usize = 65_535;
 
 impl Connections {
-    /// Gives a connection its session.
+    /// Gives a connection a session, taking the session over from an earlier connection or another
+    /// node if needed.
     pub(crate) async fn connect(
         self: &Arc<Self>,
         caller: &Caller,
@@ -34,8 +35,9 @@ impl Connections {
     ) -> Result<Connected, ConnectError> {
         self.wills.unpublished.wait(&self.core.env).await;
         if !request.clean_start {
-            // A fleet that returns waits here, and not in the scheduler's queue ahead of live messages. A turn
-            // lasts one round of the scheduler, so a session that waits for its partition holds up no other.
+            // A returning fleet waits here, and not in the scheduler's queue ahead of live
+            // messages. A turn lasts one round of the scheduler, so a session that waits for its
+            // partition holds up no other session.
             let _turn = self.resumes.acquire().await;
             tokio::task::yield_now().await;
         }
@@ -69,7 +71,7 @@ impl Connections {
             let control = entry.control.lock().await;
             let (standing, is_claimed_for_user) = {
                 let state = entry.state.lock();
-                // It may have ended while we waited for it.
+                // The session may have ended while this task waited for `control`.
                 if state.gone {
                     continue;
                 }
@@ -102,11 +104,11 @@ impl Connections {
         if request.client_id.len() > CLIENT_ID_BYTES_MAX || request.client_id.contains('\0') {
             return Err(ConnectError::ClientIdentifier);
         }
-        // A link would take its messages for its own, and not send them.
+        // A link would mistake this client's messages for its own, and not send them.
         if request.client_id.starts_with(LINK_CLIENT_PREFIX) {
             return Err(ConnectError::ClientIdentifier);
         }
-        // What was kept of the session is not known: it must not begin as a new one.
+        // The stored state of the session is unknown, so the session must not begin as a new one.
         if !request.client_id.is_empty()
             && !self.sessions.store.serves(request.client_id.as_bytes())
         {
@@ -118,7 +120,7 @@ impl Connections {
         }
     }
 
-    /// A connect that failed must not leave an empty session behind.
+    /// Removes the empty session that a failed CONNECT would leave behind.
     fn discard_unused(&self, entry: &Arc<SessionEntry>) {
         let mut state = entry.state.lock();
         if state.online || state.is_persistent() || state.is_stored() {
@@ -181,7 +183,7 @@ impl Connections {
             Err(error) => {
                 let quietly = Disconnect {
                     publish_will: false,
-                    // The next attempt must not be told of a session that this one has made.
+                    // The next attempt must not be told of a session that this attempt has created.
                     session_expiry_s: (!session_present).then_some(0),
                 };
                 self.lifecycle.go_offline(entry, &quietly).await;
@@ -220,8 +222,9 @@ impl Connections {
         })
     }
 
-    /// Forgets all that is known of an earlier session; `false` if that has failed. A new session that
-    /// `is_persistent` will be read from its records, so none of the earlier one's may remain.
+    /// Discards the earlier session, and returns `false` if that fails. A new session that
+    /// `is_persistent` will be read from its records, so no record of the earlier session may
+    /// remain.
     async fn start_anew(&self, entry: &SessionEntry, is_persistent: bool) -> bool {
         let (keys, claim, must_wait) = {
             let mut state = entry.state.lock();
@@ -263,8 +266,8 @@ impl Connections {
         state.inbox = LazyInbox::new(self.sessions.queue_limits());
     }
 
-    /// The new owner epoch is durable before the client hears of it, if the session is to outlive
-    /// the process.
+    /// Stores the new owner epoch. For a persistent session, the epoch is durable before the client
+    /// gets its CONNACK.
     async fn record_owner(
         &self,
         entry: &Arc<SessionEntry>,
@@ -273,7 +276,8 @@ impl Connections {
     ) -> Result<(), ConnectError> {
         let client = entry.client_id.clone();
         let build = move |state: &mut SessionState| {
-            // Of a clean session only the will must outlive a crash, and nobody waits for that.
+            // For a clean session only the will must outlive a crash, and the CONNACK does not wait
+            // for that write.
             let needed = state.is_persistent() || state.will.is_some() || state.durable;
             if needed {
                 vec![encode::session(&client, state)]
@@ -286,7 +290,7 @@ impl Connections {
                 .await
                 .map(|_| ())
                 .map_err(|_| ConnectError::Unavailable),
-            // It has gone to another node meanwhile.
+            // The session has gone to another node meanwhile.
             Err(PublishError::Fenced) => Err(ConnectError::Unavailable),
             Err(_) if expiry_s > 0 => Err(ConnectError::Unavailable),
             _ => Ok(()),
@@ -294,19 +298,19 @@ impl Connections {
     }
 }
 
-/// What CONNACK says, and what a session that goes on must send again.
+/// The contents of CONNACK, and the messages that a resumed session must send again.
 #[derive(Debug)]
 pub struct Connected {
     /// The connection's handle on the session.
     pub session: Session,
-    /// Whether there was a session (Session Present).
+    /// The Session Present flag.
     pub session_present: bool,
-    /// The client identifier, the assigned one if the client gave none.
+    /// The client id, which the broker assigns if the client gave none.
     pub client_id: String,
-    /// Seconds that the session outlives the connection, as granted.
+    /// The granted Session Expiry Interval, in seconds.
     pub session_expiry_s: u32,
     /// Packet ids of QoS 2 publishes that were received and not yet released.
     pub inbound_qos2: Vec<u16>,
-    /// What must be sent again, in this order, before anything new.
+    /// The packets to send again, in this order, before any new message.
     pub outbound: Vec<Resume>,
 }

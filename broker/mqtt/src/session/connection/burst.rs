@@ -1,8 +1,8 @@
-//! Publishes that a client sent together become one append.
+//! Joins the publishes that a client sent together into one append, called a burst.
 //!
-//! The first one takes the general path. Those behind it join its append for as long as they pass the same
-//! checks and go to the same partition. One that does not is left to the connection, which then publishes it
-//! as the first of the next burst: only the general path rejects, waits or retries.
+//! The first publish takes the general path. The following publishes join the append as long as
+//! they pass the same checks and go to the same partition. A publish that cannot join is left to
+//! the connection, and starts the next burst. Only the general path rejects, waits or retries.
 
 use std::sync::atomic::Ordering;
 
@@ -15,13 +15,15 @@ use mainstem_record::{EncodedRecords, PartitionIndex};
 use super::handle::Session;
 use crate::{publish::Destination, types::Follower};
 
-/// A client that pauses this long between publishes loses little of its rate to a millisecond's wait.
+/// The gap between publishes from which a client counts as unhurried. Such a client loses little of
+/// its rate to a millisecond's wait.
 const UNHURRIED_GAP_MS: i64 = 100;
 
 // === impl Session ===
 
 impl Session {
-    /// Adds the leading `followers` to `append`, which is that of `first`. Returns how many publishes it holds.
+    /// Adds the leading `followers` to `append`, which is the append of `first`. Returns the number
+    /// of publishes in the append.
     pub(crate) fn extend<'a>(
         &self,
         append: &mut Append,
@@ -45,7 +47,7 @@ impl Session {
         let partition = destination.partition_index(&first.topic);
         let format = self.connections.publisher.header_format();
         let mut records = None;
-        // The topic that was checked last, and where it goes.
+        // The topic that was checked last, and that topic's destination.
         let mut last: Option<(&str, Destination)> = None;
         for follower in followers {
             if last.as_ref().is_none_or(|last| last.0 != follower.topic) {
@@ -91,7 +93,8 @@ impl Session {
         count
     }
 
-    /// Lets `append` wait for those of other clients, if this one has not published for a while.
+    /// Lets `append` wait for the appends of other clients, if this client has not published for a
+    /// while.
     pub(crate) fn mark_unhurried(&self, append: &mut Append) {
         if let Append::Record { timestamp, ack, .. } = append {
             let last_ms = self.published_at_ms.swap(timestamp.0, Ordering::Relaxed);
@@ -101,7 +104,8 @@ impl Session {
         }
     }
 
-    /// Counts a burst that has its place. Its first publish was counted as received when it came.
+    /// Counts a burst that is enqueued. The first publish was already counted as received on
+    /// arrival.
     pub(crate) fn count_taken(&self, qos: QoS, destination: &Destination, count: usize) {
         let metrics = &self.connections.metrics;
         if count > 1 {
@@ -112,7 +116,8 @@ impl Session {
         }
     }
 
-    /// The destination of `topic`, if the client may publish there and it is `partition` of `first`.
+    /// Returns the destination of `topic`, if the client may publish there and the topic goes to
+    /// the same `partition` as `first`.
     fn joins(
         &self,
         (topic, qos): (&str, QoS),

@@ -1,8 +1,8 @@
 //! Carries out the reads that a session's inbox asks for.
 //!
-//! A read runs in a task of its own, so that the connection goes on with its packets and its queued
-//! messages while the read waits for its turn. The task ends with the first read that finds a message, and wakes
-//! the session.
+//! A read runs in a separate task, so that the connection keeps handling packets and queued
+//! messages while the read waits for a turn. The task ends with the first read that finds a
+//! message, and wakes the session.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -21,7 +21,7 @@ use crate::{
     },
 };
 
-/// The look-ups that a connection makes on its own task before it waits for a turn.
+/// The number of index lookups that a connection makes on its own task before waiting for a turn.
 const SKIPS_AT_ONCE: usize = 256;
 
 /// The connection for which a read is made.
@@ -32,12 +32,12 @@ pub(crate) struct CatchUp<'a> {
     pub(crate) epoch: u32,
 }
 
-/// A record, and its message or why the log no longer has it.
+/// A record, with the record's message or the reason why the log no longer has the record.
 type Reloaded = ((PartitionId, Offset), Result<Arc<Message>, Lost>);
 
 /// The result of a read.
 enum Found {
-    /// The messages in a range, or why the log no longer has that range.
+    /// The messages in a range, and the reason if the log no longer has that range.
     Matched(MatchedRange, Option<Lost>),
     Reloaded(Vec<Reloaded>),
     /// The read is to be repeated after a pause.
@@ -52,7 +52,7 @@ struct Drops {
 }
 
 impl Found {
-    /// Nothing of `request` below `end` is for the session.
+    /// Returns the result that says that `request` has no message for the session below `end`.
     fn nothing(request: &ReadRequest, end: Offset, lost: Option<Lost>) -> Self {
         let empty = MatchedRange {
             partition: request.partition,
@@ -64,7 +64,8 @@ impl Found {
 }
 
 impl CatchUp<'_> {
-    /// Starts `job`, whose matcher is current. It is over at once if the index in memory has no message.
+    /// Starts `job`, whose matcher must be current. The job ends at once if the in-memory index
+    /// shows no message.
     pub(crate) fn start(&self, job: ReadJob) {
         let Some(job) = self.skip_all(job) else {
             return;
@@ -96,7 +97,7 @@ impl CatchUp<'_> {
             if !self.is_connected(&self.entry.state.lock()) {
                 return;
             }
-            // The reads that had their turns earlier may have built the index.
+            // Reads that had earlier turns may have built the index.
             if let Some(found) = self.skip(&job) {
                 next = self.finish(job, found).and_then(|job| self.skip_all(job));
                 continue;
@@ -107,8 +108,8 @@ impl CatchUp<'_> {
         }
     }
 
-    /// Passes what the index in memory rules out, in one partition after the other. Returns the job that
-    /// needs a read, if one is left.
+    /// Skips the records that the in-memory index rules out, one partition after another. Returns
+    /// the job that needs a real read, if one is left.
     fn skip_all(&self, mut job: ReadJob) -> Option<ReadJob> {
         for _ in 0..SKIPS_AT_ONCE {
             let Some(found) = self.skip(&job) else {
@@ -127,7 +128,7 @@ impl CatchUp<'_> {
         (end > request.from).then(|| Found::nothing(request, end, None))
     }
 
-    /// The result is `None` if the read has failed.
+    /// Runs the read of `job`. Returns `None` if the read fails.
     async fn read(&self, job: &mut ReadJob) -> Option<Found> {
         let (request, room) = match &job.purpose {
             ReadPurpose::CatchUp(request, room) => (*request, *room),
@@ -160,8 +161,9 @@ impl CatchUp<'_> {
         Some(Found::Matched(matched, None))
     }
 
-    /// The first offset that may belong to a replay, if the time index says that it is above the start of
-    /// `request`. This only saves reading: each record's timestamp is checked anyway.
+    /// Returns the first offset that may belong to a replay, if the time index puts that offset
+    /// above the start of `request`. This only saves reading, because each record's timestamp is
+    /// checked anyway.
     async fn seek(&self, matcher: &mut Matcher, request: &ReadRequest) -> Option<Offset> {
         let (id, from) = (request.partition, request.from);
         let subscription = matcher.replay.as_ref()?;
@@ -187,7 +189,7 @@ impl CatchUp<'_> {
         topic.is_none_or(|topic| core.topic_config(topic).cleanup.compact)
     }
 
-    /// Reads the messages of the first one or more of `records`, up to about the size of one read.
+    /// Reads the messages of a non-empty prefix of `records`, up to about the size of one read.
     async fn reload(&self, records: &[(PartitionId, Offset)]) -> Option<Found> {
         let (deliverer, entry) = (self.deliverer, self.entry);
         let mut known = BTreeMap::new();
@@ -222,8 +224,8 @@ impl CatchUp<'_> {
         state.epoch == self.epoch && state.online
     }
 
-    /// Gives the result of a read to the inbox, and counts what the session does not get. Returns the next
-    /// job if the follower has moved on without a message.
+    /// Gives the result of a read to the inbox, and counts the dropped records. Returns the next
+    /// job if the follower has advanced without finding a message.
     fn finish(&self, job: ReadJob, found: Found) -> Option<ReadJob> {
         let core = &self.deliverer.core;
         let mut state = self.entry.state.lock();
@@ -235,9 +237,9 @@ impl CatchUp<'_> {
         let mut may_continue = false;
         match (found, &job.purpose) {
             (Found::Failed, _) => retry_at = Some(core.env.now() + RETRY_PAUSE),
-            // The subscriptions have changed meanwhile, and the read is repeated with them.
+            // The subscriptions have changed meanwhile, so the read is repeated with the new ones.
             (Found::Matched(..), _) if !job.matcher.is_current(&state) => {}
-            // The follower reports a loss when it gets there.
+            // A loss is not reported here, because the follower reports it on reaching the range.
             (Found::Matched(read, _), ReadPurpose::Count(_)) => {
                 state.inbox.push_counted(&read, &core.env.timeline());
             }
@@ -261,7 +263,7 @@ impl CatchUp<'_> {
         None
     }
 
-    /// Queues the messages of a catch-up, whose range is `lost` if the log no longer has it.
+    /// Queues the messages of a catch-up. `lost` is set if the log no longer has the range.
     fn queue(
         &self,
         state: &mut SessionState,
@@ -292,7 +294,7 @@ impl CatchUp<'_> {
     }
 }
 
-/// Gives evicted entries their messages, as far as the session may hold them.
+/// Restores the messages of evicted entries, as far as the session may hold them.
 fn restore(state: &mut SessionState, job: &ReadJob, messages: Vec<Reloaded>) -> Vec<Drops> {
     let mut drops: Vec<Drops> = Vec::new();
     for (record, message) in messages {

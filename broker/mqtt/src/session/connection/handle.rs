@@ -1,4 +1,5 @@
-//! One connection's handle on its session.
+//! [`Session`], the handle through which one connection uses its session. Every call checks the
+//! handle's owner epoch, so a connection that was taken over changes nothing.
 
 use std::sync::{
     Arc, OnceLock,
@@ -32,36 +33,38 @@ use crate::{
     types::{Disconnect, Follower},
 };
 
-/// One connection's handle on its session. Dropped without [`Session::disconnect`], the connection
-/// counts as lost, and the will is published.
+/// One connection's handle on a session. If the handle is dropped without [`Session::disconnect`],
+/// the connection counts as lost, and the will is published.
 pub struct Session {
     pub(crate) connections: Arc<Connections>,
     pub(crate) entry: Arc<SessionEntry>,
     /// The owner epoch of this connection.
     pub(crate) epoch: u32,
-    /// Its user; `None` if it is anonymous.
+    /// The connection's user. `None` for an anonymous client.
     pub(crate) user: Option<Arc<User>>,
-    /// Whether its caller has [`Caller::login_rights`].
+    /// True if the caller has [`Caller::login_rights`].
     pub(crate) has_login_rights: bool,
-    /// Whether its client can be told of a rejection.
+    /// True for MQTT 5, whose clients can be told of a rejection.
     pub(crate) is_v5: bool,
     pub(crate) appends: Arc<Appends>,
-    /// What earlier connections had left when this one began; stored before any of its publishes.
+    /// The appends and wills that earlier connections had in flight when this one began. These are
+    /// stored before any publish of this connection.
     pub(crate) earlier: Option<Pending>,
-    /// Shared by its retained publishes until they are in the view.
+    /// Held shared by each retained publish of this connection until the retained entry is stored.
     pub(crate) retaining: OnceLock<Arc<RwLock<()>>>,
-    /// The last stall of the node after which this connection is known to have its session.
+    /// The last stall of the node after which this connection is confirmed to own the session.
     pub(crate) confirmed_stall: AtomicU64,
-    /// The timestamp of its last publish; before the first one, the largest there is.
+    /// The timestamp of the last publish. `i64::MAX` before the first publish.
     pub(crate) published_at_ms: AtomicI64,
     pub(crate) qos2_queue: OnceLock<mpsc::Sender<QueuedQos2>>,
-    /// Where the last topic went: a device publishes to few.
+    /// The destination of the last topic, which is cached because a device publishes to few topics.
     pub(crate) route: Mutex<Option<Box<RouteMemo>>>,
     pub(crate) counters: Arc<ConnectionCounters>,
     is_ended: bool,
 }
 
-/// Whether no other member of its share group may get it once it is sent.
+/// Whether a delivery is QoS 2 from a share group, so that no other member may get the message once
+/// it is sent.
 fn is_pinned(delivery: &Delivery) -> bool {
     delivery.qos == QoS::ExactlyOnce && matches!(delivery.token.origin, Origin::Shared(_))
 }
@@ -117,12 +120,12 @@ impl Session {
         }
     }
 
-    /// Who is connected and, with security, its present rights.
+    /// Returns the connected caller and, with security, the caller's current rights.
     pub(crate) fn caller_and_rights(
         &self,
     ) -> Result<(Caller, Option<Arc<MqttRights>>), PublishError> {
         let mut state = self.entry.state.lock();
-        // After a takeover they may be another user's.
+        // After a takeover, the caller and the rights may be another user's.
         if state.epoch != self.epoch {
             return Err(PublishError::Fenced);
         }
@@ -131,9 +134,9 @@ impl Session {
         Ok((state.caller.clone(), rights))
     }
 
-    /// Takes a PUBLISH. The await is back-pressure and takes the publish's place in the order; the
-    /// ticket completes when PUBACK or PUBREC may be sent. A repeated QoS 2 packet id that is not
-    /// released is not stored again. The ticket of QoS 0 only reports a loss.
+    /// Handles a PUBLISH. The await applies backpressure and fixes the publish's position in the
+    /// order. The ticket completes when PUBACK or PUBREC may be sent. A repeated QoS 2 packet id
+    /// that is not released is not stored again. The ticket of QoS 0 only reports a loss.
     ///
     /// # Errors
     /// Here and from the ticket: see [`PublishError`].
@@ -144,11 +147,11 @@ impl Session {
         self.publish_inner(publish, std::iter::empty())
     }
 
-    /// As [`Session::publish`], and takes the leading `followers` that can be stored in the same append.
-    /// [`PublishTicket::count`] tells how many publishes that makes.
+    /// Like [`Session::publish`], and also takes the leading `followers` that can be stored in the
+    /// same append. [`PublishTicket::count`] reports the number of publishes taken.
     ///
     /// # Errors
-    /// Those of `first`. No follower is taken then.
+    /// The errors of `first`. No follower is taken after an error.
     pub fn publish_burst<'a>(
         &self,
         first: Publish,
@@ -157,8 +160,8 @@ impl Session {
         self.publish_inner(first, followers)
     }
 
-    /// PUBREL: the packet id is free, durably, when it returns, and PUBCOMP may be sent. Whether it
-    /// was known.
+    /// Handles a PUBREL, and returns whether the packet id was known. On return the packet id is
+    /// durably free, and PUBCOMP may be sent.
     ///
     /// # Errors
     /// [`PublishError::Transient`]: send no PUBCOMP. [`PublishError::Fenced`].
@@ -166,9 +169,10 @@ impl Session {
         self.release_inner(packet_id).await
     }
 
-    /// SUBSCRIBE: for each filter the granted QoS, or the v5 reason why not. Every record that is
-    /// committed after it returns is seen, and none that was committed before the call; durable, if
-    /// the session is, when it returns. Retained messages follow by [`Session::next`].
+    /// Handles a SUBSCRIBE, and returns the granted QoS or the v5 reason code for each filter. The
+    /// subscriptions see every record that is committed after the return, and none that was
+    /// committed before the call. For a persistent session, the subscriptions are durable on
+    /// return. Retained messages follow through [`Session::next`].
     ///
     /// # Errors
     /// [`PublishError::Transient`]: send no SUBACK. [`PublishError::Fenced`].
@@ -178,7 +182,8 @@ impl Session {
     ) -> BoxFuture<'_, Result<Vec<Result<QoS, u8>>, PublishError>> {
         Box::pin(async move {
             if let Some(retaining) = self.retaining.get() {
-                // What this connection has published before is among the retained messages.
+                // Wait, so that this connection's earlier publishes are among the retained
+                // messages.
                 drop(
                     self.connections
                         .core
@@ -194,7 +199,8 @@ impl Session {
         })
     }
 
-    /// UNSUBSCRIBE: whether each filter was there. What is queued may still come.
+    /// Handles an UNSUBSCRIBE, and returns whether each filter was subscribed. Messages that are
+    /// already queued may still be delivered.
     ///
     /// # Errors
     /// [`PublishError::Transient`]: send no UNSUBACK. [`PublishError::Fenced`].
@@ -210,18 +216,19 @@ impl Session {
         })
     }
 
-    /// What to do next: at most `window` messages of QoS 1 and 2, and QoS 0; waits until there is
-    /// something. One caller at a time. Cancelling it loses nothing.
+    /// Waits for the connection's next event. A batch has at most `window` messages of QoS 1 and 2,
+    /// and may also have QoS 0. Only one caller may wait at a time. The call is cancel safe.
     ///
-    /// Calling it again says that messages of QoS 1 and 2 that an earlier call gave out and that
-    /// have not been passed to [`Session::sent`] are let go (expired, larger than the client
-    /// takes): they do not come again.
+    /// Calling again discards the QoS 1 and 2 messages that an earlier call returned and that were
+    /// not passed to [`Session::sent`], such as expired or oversized ones. Those messages are not
+    /// delivered again.
     pub async fn next(&self, window: usize) -> SessionEvent {
         self.next_within(window, usize::MAX).await
     }
 
-    /// The connection cannot pass messages on, and will not call [`Session::next`] until it can. What
-    /// is queued may be dropped from memory meanwhile, and read from the log later.
+    /// Reports that the connection cannot pass messages on, and will not call [`Session::next`]
+    /// until it can. Queued messages may be evicted from memory meanwhile, and read from the log
+    /// later.
     pub fn stalled(&self) {
         let mut state = self.entry.state.lock();
         if state.epoch == self.epoch && state.online {
@@ -229,18 +236,19 @@ impl Session {
         }
     }
 
-    /// Before QoS 1 and 2 PUBLISHes go out: they are in flight under these packet ids from now on.
-    /// With QoS 2 among them that is durable when it returns. In the order in which
-    /// [`Session::next`] gave them. Returns the packet ids that are free again and must not be sent:
-    /// their share group has taken the messages back.
+    /// Marks QoS 1 and 2 messages as in flight under the given packet ids. Call this before the
+    /// PUBLISH packets go out, in the order in which [`Session::next`] returned the messages. If a
+    /// message has QoS 2, the state is durable on return. Returns the packet ids that are free
+    /// again and must not be sent, because a share group has taken the messages back.
     ///
     /// # Errors
-    /// [`PublishError::Transient`]: do not send them. [`PublishError::Fenced`].
+    /// [`PublishError::Transient`]: do not send the messages. [`PublishError::Fenced`].
     pub async fn sent(&self, sent: Vec<(u16, Delivery)>) -> Result<Vec<u16>, PublishError> {
         let has_pinned = sent.iter().any(|(_, delivery)| is_pinned(delivery));
         let (is_exact, takes) = {
             let mut state = self.entry.state.lock();
-            // A takeover detaches before it raises the epoch, and the cursors then include these.
+            // A takeover detaches before raising the epoch, and the cursors then include these
+            // messages.
             if state.epoch != self.epoch || !state.online {
                 return Err(PublishError::Fenced);
             }
@@ -278,18 +286,19 @@ impl Session {
         }
         if has_pinned {
             let mut state = self.entry.state.lock();
-            // The connection was detached during the write, and other members get them.
+            // The connection was detached during the write, and other members get the messages.
             if state.epoch != self.epoch || !state.online {
                 return Err(PublishError::Fenced);
             }
-            for (packet_id, _) in sent.iter().filter(|(_, it)| is_pinned(it)) {
+            for (packet_id, _) in sent.iter().filter(|(_, delivery)| is_pinned(delivery)) {
                 state.inbox.take_from_group(*packet_id);
             }
         }
         Ok(Vec::new())
     }
 
-    /// PUBREC for these came: durable when it returns, and PUBREL may be sent.
+    /// Handles the PUBRECs for `packet_ids`. On return the state is durable, and PUBREL may be
+    /// sent.
     ///
     /// # Errors
     /// [`PublishError::Transient`]: send no PUBREL. [`PublishError::Fenced`].
@@ -315,7 +324,7 @@ impl Session {
         }
     }
 
-    /// PUBACK, PUBCOMP, or a PUBREC that refuses: the client is done with these.
+    /// Completes the messages `packet_ids` after a PUBACK, a PUBCOMP or a rejecting PUBREC.
     ///
     /// # Errors
     /// [`PublishError::Fenced`].
@@ -331,7 +340,7 @@ impl Session {
         if known > 0 {
             state.inbox.shrink_flights();
         }
-        // The window may have been held below what the connection has asked for.
+        // The window may have been held below the size that the connection asked for.
         if known > 0 && state.inbox.acknowledge() {
             self.entry.notify.notify_one();
         }
@@ -341,7 +350,7 @@ impl Session {
         Ok(())
     }
 
-    /// The connection ends in an orderly way, or is closed by the node.
+    /// Ends the connection, after an orderly DISCONNECT or a close by the node.
     pub async fn disconnect(mut self, end: Disconnect) {
         self.is_ended = true;
         self.connections

@@ -1,10 +1,11 @@
-//! PUBLISH and PUBREL of a client.
+//! Handles the PUBLISH and PUBREL packets of a client.
 //!
-//! QoS 2 comes in exactly once: of a session that outlives its connection, an intent (packet id and
-//! sequence) is durable before the record is appended under the identity (session, owner epoch,
-//! sequence), which the partition appends only once. Whatever ends in between, the client's resend
-//! finds the intent and appends under the same sequence, to the same partition. Intents are not waited
-//! for one by one: the QoS 2 queue of a connection appends in the order in which the intents were written.
+//! A QoS 2 publish is stored exactly once. For a persistent session, an intent (packet id and
+//! sequence) is made durable first. The record is then appended under the identity (session, owner
+//! epoch, sequence), which the partition appends only once. After any failure in between, the
+//! client's resend finds the intent and appends under the same sequence, to the same partition.
+//! Intents are not awaited one by one: the connection's QoS 2 queue appends in the order in which
+//! the intents were written.
 
 use std::sync::Arc;
 
@@ -38,40 +39,41 @@ use crate::{
     types::Follower,
 };
 
-/// One QoS 2 publish on its way through the QoS 2 queue.
+/// One publish in the QoS 2 queue.
 pub(crate) struct QueuedQos2 {
     intent: Option<AccessTicket>,
     stored: Stored,
     partition: RoutedAccess,
     append: Append,
     retained: Option<Candidate>,
-    /// Held until it is enqueued.
+    /// Held until the publish is enqueued.
     _order: order::Turn,
     reply: oneshot::Sender<Result<Enqueued, PublishError>>,
 }
 
-/// What is to be done for a QoS 2 publish.
+/// The action to take for a QoS 2 publish.
 enum Qos2Action {
     /// The record is stored already.
     Stored,
-    /// Append under this sequence.
+    /// The record must be appended.
     Append(Turn),
 }
 
-/// How to append a QoS 2 publish.
+/// One attempt to append a QoS 2 publish.
 #[derive(Clone, Copy)]
 struct Turn {
     sequence: u64,
-    /// The intent must be written first.
+    /// True if the intent must be written first.
     needs_intent: bool,
-    /// It is the first time that it comes.
+    /// True unless the publish is a resend.
     is_first: bool,
 }
 
 // === impl Session ===
 
 impl Session {
-    /// This future is allocated and copied for every PUBLISH, so all but the common path is boxed.
+    /// Handles a publish and its followers. This future is allocated and copied for every PUBLISH,
+    /// so everything but the common path is boxed.
     pub(crate) async fn publish_inner<'a>(
         &self,
         mut publish: Publish,
@@ -80,7 +82,7 @@ impl Session {
         let qos = publish.qos;
         self.connections.metrics.received[qos as usize].inc();
         self.check_owner()?;
-        // Taken before the first wait, during which an earlier publish may fail.
+        // Take the chain before the first wait, during which an earlier publish may fail.
         let chain = self.appends.chain(qos);
         let is_alone = chain.as_ref().map(order::is_alone);
         let routed = async {
@@ -120,7 +122,8 @@ impl Session {
             PartitionAccess::Remote(forwarder, _) => Some(forwarder.id()),
             PartitionAccess::Local(..) => None,
         };
-        // The queue may have been drained for a change meanwhile, and its leader would drop this.
+        // The queue may have been drained for a route change meanwhile, and the leader would then
+        // drop this publish.
         if qos == QoS::AtMostOnce && forwarded.is_some() && self.is_outdated(&destination) {
             return Err(append_error(&AppendError::Rerouted));
         }
@@ -133,7 +136,7 @@ impl Session {
         };
         let prepared = self.prepare(&mut publish, &destination, begun).await;
         let (mut append, candidate) = prepared.inspect_err(|_| {
-            // Refused for good: it must not keep its packet id.
+            // The publish is rejected permanently, so it must not keep its packet id.
             if let Some(turn) = begun.filter(|turn| turn.is_first) {
                 self.forget(publish.packet_id, turn.sequence);
             }
@@ -161,7 +164,8 @@ impl Session {
             {
                 Ok(Enqueued::Append(ticket)) if qos == QoS::AtMostOnce => Ticket::Unacked(ticket),
                 Ok(enqueued) => enqueued.into_ticket(None),
-                // A full queue is waited for, so the partition is down.
+                // A full queue causes a wait and not an error, so this error means that the
+                // partition is down.
                 Err(error) if qos == QoS::AtMostOnce && !self.is_outdated(&destination) => {
                     self.connections
                         .metrics
@@ -189,8 +193,9 @@ impl Session {
         PublishTicket::new(Ticket::Nothing, 1, qos, None, &self.appends)
     }
 
-    /// Rejects a publish that is not authorized. A repeat of QoS 2 may be of one that was: if that is
-    /// stored it is acknowledged, and else its packet id is freed, as the client takes it to be.
+    /// Rejects a publish that is not authorized. A QoS 2 resend may repeat a publish that was
+    /// authorized. If that publish is stored, the resend is acknowledged. Otherwise the packet id
+    /// is freed, as the client assumes.
     async fn deny(&self, publish: &Publish) -> Result<PublishTicket, PublishError> {
         let Some(rules) = &self.connections.rules else {
             return Err(Rejection::NotAuthorized.into());
@@ -209,7 +214,7 @@ impl Session {
         Err(Rejection::NotAuthorized.into())
     }
 
-    /// The append of a publish, and what is retained of it.
+    /// Builds the append of a publish, and the candidate if the publish is retained.
     async fn prepare(
         &self,
         publish: &mut Publish,
@@ -224,7 +229,7 @@ impl Session {
             false => None,
         };
         let identity = begun.map(|turn| self.identity(turn.sequence));
-        // What is retained must be committed before its entry is derived.
+        // A retained record must be committed before its entry is derived.
         let ack = match publish.qos {
             QoS::AtMostOnce if !publish.retain => Ack::None,
             _ => Ack::Durable,
@@ -257,13 +262,13 @@ impl Session {
         self.connections.publisher.delayed_append(publish, &from)
     }
 
-    /// The place of a retained publish within the limits, if it gets one.
+    /// Admits a retained publish within the limits. Returns `None` if the publish loses RETAIN.
     async fn admit_retained(
         &self,
         publish: &mut Publish,
         begun: Option<Turn>,
     ) -> Result<Option<Candidate>, PublishError> {
-        // A repeat of QoS 2 may be stored already.
+        // A QoS 2 resend may be stored already, so it must not be rejected.
         let may_be_rejected =
             self.is_v5 && publish.qos > QoS::AtMostOnce && begun.is_none_or(|turn| turn.is_first);
         let admitted = self
@@ -286,8 +291,9 @@ impl Session {
         }
     }
 
-    /// Where a QoS 2 publish goes: a resend to the partition that may have it already, else to `present`.
-    /// If it would be stored behind a boundary there, that partition is searched instead.
+    /// Returns the destination of a QoS 2 publish. A resend goes to the partition that may already
+    /// have the record, and any other publish goes to `present`. If the resend would be stored
+    /// after a boundary in the former partition, that partition is searched instead.
     fn resend_destination(
         &self,
         publish: &Publish,
@@ -314,7 +320,8 @@ impl Session {
         Ok(former.unwrap_or(present))
     }
 
-    /// If a resend leaves its former partition, waits for an earlier attempt that is not committed there yet.
+    /// Waits for an earlier attempt to commit in the former partition, if the resend goes to
+    /// another partition.
     async fn await_former(&self, packet_id: u16, present: PartitionId) -> Result<(), PublishError> {
         let known = self.entry.state.lock().inbound.get(&packet_id).copied();
         match known.and_then(|known| known.partition) {
@@ -340,7 +347,8 @@ impl Session {
         }
         let is_persistent = state.is_persistent();
         if let Some(known) = state.inbound.get_mut(&packet_id) {
-            // If its former partition takes it no longer, the intent has to name the new one.
+            // If the former partition no longer takes the publish, the intent has to name the new
+            // partition.
             let former = known.partition.replace(partition);
             if former.is_some_and(|former| former != partition) {
                 (known.is_intended, known.searched_to) = (false, Offset::ZERO);
@@ -357,7 +365,8 @@ impl Session {
         if state.inbound.len() >= limit {
             return Err(Rejection::Quota.into());
         }
-        // Never used before: the owner epoch is durable and has risen at this connect.
+        // This sequence was never used before, because the owner epoch is durable and rose at this
+        // CONNECT.
         let sequence = u64::from(self.epoch) << 32 | u64::from(state.publishes);
         state.publishes = state.publishes.checked_add(1).ok_or(Rejection::Quota)?;
         let fresh = Inbound {
@@ -469,8 +478,8 @@ impl Session {
     pub(crate) async fn release_inner(&self, packet_id: u16) -> Result<bool, PublishError> {
         self.check_owner()?;
         let client = &self.entry.client_id;
-        // Written even if it is not known here: an intent that outlived a failed write would make
-        // the next message under this packet id look like a repeat.
+        // The tombstone is written even if the packet id is unknown here. An intent that outlived a
+        // failed write would make the next message under this packet id look like a repeat.
         self.connections
             .writer
             .write_durable(&self.entry, self.epoch, move |state| {
@@ -488,13 +497,14 @@ impl Session {
     }
 }
 
-/// Appends QoS 2 publishes in the order in which their intents were written; behind one that fails in a way that
-/// may pass, none until that one has come again. Ends with the connection's handle.
+/// Appends QoS 2 publishes in the order in which the intents were written. After a transient
+/// failure, no later publish is appended until the failed one has been resent. The task ends with
+/// the connection's handle.
 async fn run_qos2_queue(publisher: Arc<Publisher>, mut items: mpsc::Receiver<QueuedQos2>) {
     let (mut failed, mut newest): (Option<u64>, Option<u64>) = (None, None);
     while let Some(item) = items.recv().await {
         let sequence = item.stored.sequence;
-        // Its client sends again in order, and what it does not send again was refused.
+        // The client resends in order, and a publish that the client does not resend was rejected.
         let is_again = newest.is_some_and(|newest| sequence <= newest);
         newest = newest.max(Some(sequence));
         let enqueued = match durable_intent(item.intent, &item.stored).await {
@@ -519,7 +529,8 @@ async fn run_qos2_queue(publisher: Arc<Publisher>, mut items: mpsc::Receiver<Que
             _ if is_again => None,
             _ => failed,
         };
-        // Nobody waits any more if the connection has ended; the client will send it again.
+        // Nobody waits any more if the connection has ended. The client will then resend the
+        // publish.
         let _ = item.reply.send(enqueued);
     }
 }

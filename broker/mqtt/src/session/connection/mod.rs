@@ -1,5 +1,5 @@
-//! A connection's side of its session: CONNECT, and then the handle `Session`, through which the connection
-//! publishes, subscribes and gets its messages.
+//! A connection's side of a session: CONNECT, and then the handle `Session`, through which the
+//! connection publishes, subscribes and gets messages.
 
 pub(crate) mod adopt;
 pub(crate) mod attach;
@@ -37,11 +37,11 @@ use crate::{
     rules::Rules, share::members::Members,
 };
 
-/// Gives connections their sessions. Each `Session` reaches the services that it calls through this one.
+/// Attaches connections to sessions, and holds the services that each `Session` calls.
 pub(crate) struct Connections {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
-    /// `None` without security.
+    /// The access rules. `None` without security.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) router: Arc<Router>,
     pub(crate) retained: Arc<Retained>,

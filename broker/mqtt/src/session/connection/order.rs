@@ -1,4 +1,5 @@
-//! Holds a connection's publishes back while earlier ones, or a will, could still overtake them (I-MQTT-5).
+//! Holds a connection's publishes back while they could overtake earlier publishes or a will
+//! (I-MQTT-5).
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +12,8 @@ use crate::session::state::order::Pending;
 // === impl Session ===
 
 impl Session {
-    /// Waits until a publish to `topic` in `partition` may follow what earlier connections have left.
+    /// Waits until a publish to `topic` in `partition` may follow the appends and wills of earlier
+    /// connections.
     pub(crate) async fn follow(&self, earlier: &Pending, topic: &str, partition: PartitionId) {
         if earlier.done.is_cancelled() {
             return;
@@ -32,7 +34,7 @@ impl Session {
         }
     }
 
-    /// Fails if the session went to another node while this one stood still.
+    /// Fails if the session went to another node while this node was paused.
     pub(crate) async fn confirm_after_stall(&self) -> Result<(), PublishError> {
         let stall = self.connections.sessions.last_stall();
         if self.confirmed_stall.load(Ordering::Relaxed) != stall {

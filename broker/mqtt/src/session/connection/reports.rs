@@ -1,4 +1,4 @@
-//! What a connection reports to operators and to presence.
+//! A connection's reports to operators and to presence.
 
 use mainstem_log::AppendError;
 
@@ -31,8 +31,9 @@ impl Session {
         }
     }
 
-    /// After [`Session::set_connection_info`], for a client that has chosen its id: reports this connection
-    /// to presence, now or when that is switched on. CONNACK may be sent when it returns.
+    /// Reports this connection to presence, now or when presence is switched on. Call this after
+    /// [`Session::set_connection_info`], for a client that has chosen its own id. CONNACK may be
+    /// sent on return.
     ///
     /// # Errors
     /// The event is not known to be stored. The caller rejects the CONNECT, and disconnects the session.
@@ -73,7 +74,11 @@ impl Session {
                 Ok(_) => true,
                 // A lone node has stored nothing, so no end has to wait in memory until there is space.
                 Err(AppendError::NoSpace) if claim.is_none() => {
-                    entry.state.lock().presence.take_if(|it| it.id == event.id);
+                    entry
+                        .state
+                        .lock()
+                        .presence
+                        .take_if(|open| open.id == event.id);
                     false
                 }
                 Err(_) => connections.events.store_event(entry, &event, None).await,
@@ -90,7 +95,8 @@ impl Session {
         self.counters.received(payload_bytes as u64);
     }
 
-    /// Records why this connection ends. `reason` is the label of the metric of disconnects.
+    /// Records why this connection ends. `reason` is the label of
+    /// `mainstem_mqtt_disconnects_total`.
     pub fn note_end(&self, reason: &'static str) {
         let departure = Departure {
             at_ms: self.connections.core.env.wall_ms(),

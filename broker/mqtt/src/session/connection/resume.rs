@@ -1,4 +1,5 @@
-//! Messages that were in flight when a connection ended, read again for the next one.
+//! Reads the messages that were in flight when a connection ended, so that the next connection can
+//! resend them.
 
 use std::sync::Arc;
 
@@ -25,8 +26,8 @@ use crate::{
 // === impl Connections ===
 
 impl Connections {
-    /// What a connection must send again, in the order in which it was sent. `None` if it cannot be
-    /// read now.
+    /// Returns the packets that a connection must resend, in the original order. Returns `None` if
+    /// the messages cannot be read now.
     pub(crate) async fn resume(self: &Arc<Self>, entry: &SessionEntry) -> Option<Vec<Resume>> {
         self.resolve_takes(entry).await?;
         let flights: Vec<(u16, InflightMessage)> = {
@@ -61,9 +62,9 @@ impl Connections {
             let phase = match delivery.filter(|again| self.may_resend(entry, again, is_shared)) {
                 Some(delivery) => OutboundPhase::Published(delivery),
                 None if qos == QoS::ExactlyOnce => {
-                    // The message is gone or denied, but the client may have it and wait under this
-                    // packet id. PUBREL frees it at the client whether it came or not; reusing the id
-                    // without that would lose the next message.
+                    // The message is gone or denied, but the client may have received it and wait
+                    // under this packet id. PUBREL frees the id at the client either way. Reusing
+                    // the id without a PUBREL would lose the next message.
                     entry.state.lock().inbox.received(packet_id);
                     OutboundPhase::Released
                 }
@@ -77,13 +78,14 @@ impl Connections {
         Some(resumed)
     }
 
-    /// The read check of a message that was in flight; counts it if it fails.
+    /// Runs the read check on a message that was in flight, and counts a failure.
     fn may_resend(&self, entry: &SessionEntry, delivery: &Delivery, is_shared: bool) -> bool {
         let Some(rules) = &self.rules else {
             return true;
         };
         let mut state = entry.state.lock();
-        // A flight does not remember its share group: any one that matches and is granted will do.
+        // A message in flight does not remember its share group, so any matching and granted group
+        // will do.
         let is_member = !is_shared || {
             let mut matching = state.subscriptions.values().filter(|sub| {
                 sub.group.is_some() && topic::matches(&sub.filter, &delivery.message.topic)
@@ -103,7 +105,8 @@ impl Connections {
     ) -> Result<Option<Arc<Message>>, ()> {
         let client_id = &*entry.client_id;
         match &flight.source {
-            // A retained message that was replaced since has come as an ordinary one.
+            // If the retained message was replaced since, the replacement has arrived as an
+            // ordinary message.
             InflightSource::Retained(topic) => {
                 let message = self
                     .retained
@@ -121,7 +124,8 @@ impl Connections {
     }
 }
 
-/// A presence record was sent under its alias if the session subscribes only to that.
+/// Returns `message` under the topic that it was sent with. A presence record was sent under its
+/// alias if the session subscribes only to the alias.
 pub(crate) fn as_subscribed(
     deliverer: &Deliverer,
     entry: &SessionEntry,
@@ -130,7 +134,9 @@ pub(crate) fn as_subscribed(
 ) -> Arc<Message> {
     let is_presence = |_: &String| {
         let image = deliverer.core.image();
-        image.presence_topic().is_some_and(|it| it.id == id.topic)
+        image
+            .presence_topic()
+            .is_some_and(|topic| topic.id == id.topic)
     };
     let alias = presence::alias(&message.topic, &message.payload);
     let Some(alias) = alias.filter(is_presence) else {
@@ -138,7 +144,10 @@ pub(crate) fn as_subscribed(
     };
     let state = entry.state.lock();
     let is_subscribed = |name: &str| {
-        let mut filters = state.subscriptions.values().flat_map(|it| it.filters());
+        let mut filters = state
+            .subscriptions
+            .values()
+            .flat_map(|subscription| subscription.filters());
         filters.any(|filter| topic::matches(filter, name))
     };
     if is_subscribed(&message.topic) || !is_subscribed(&alias) {

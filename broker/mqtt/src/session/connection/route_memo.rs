@@ -1,5 +1,5 @@
-//! Most clients publish below one first level, so a connection remembers its last destination until the metadata
-//! or the rules change.
+//! Caches a connection's last destination until the metadata or the rules change. Most clients
+//! publish below one first level, so the cache usually hits.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub(crate) struct RouteMemo {
     rights: Option<Arc<MqttRights>>,
 }
 
-/// A destination has to be resolved, for this version of the image.
+/// A cache miss: the destination has to be resolved for this version of the image.
 pub(crate) struct Unresolved {
     version: u64,
 }
@@ -30,7 +30,7 @@ pub(crate) struct Unresolved {
 // === impl Session ===
 
 impl Session {
-    /// The destination of a publish, if the session's user may write it there.
+    /// Returns the destination of a publish, if the session's user may write there.
     pub(crate) async fn destination(
         &self,
         mqtt_topic: &str,
@@ -42,7 +42,8 @@ impl Session {
         }
     }
 
-    /// As [`Session::destination`], if the last one that was resolved holds for `mqtt_topic`.
+    /// Like [`Session::destination`], but only from the cache. Fails if the cached destination does
+    /// not apply to `mqtt_topic`.
     pub(crate) fn known_destination(
         &self,
         mqtt_topic: &str,
@@ -69,21 +70,22 @@ impl Session {
         let stored_in = known.destination.kafka_topic();
         let rights = known.rights.as_deref();
         Ok(
-            match rights.is_none_or(|it| it.may_publish(mqtt_topic, stored_in, kind)) {
+            match rights.is_none_or(|rights| rights.may_publish(mqtt_topic, stored_in, kind)) {
                 true => Ok(known.destination.clone()),
                 false => Err(Rejection::NotAuthorized.into()),
             },
         )
     }
 
-    /// The rights of the connection's login that a retained publish keeps. Its destination must be known.
+    /// Returns the login rights to store with a retained publish. The publish's destination must be
+    /// cached.
     pub(crate) fn retained_note(&self, publish: &Publish) -> Option<LoginRights> {
         let kind = PublishKind::new(publish.qos, true);
         let rights = self.route.lock().as_ref()?.rights.clone()?;
         rights.retained_note(&publish.topic, kind)
     }
 
-    /// Finds the destination, and remembers it for the image's `version`.
+    /// Resolves the destination, and caches the result for the image's `version`.
     async fn resolve(
         &self,
         mqtt_topic: &str,

@@ -1,8 +1,10 @@
-//! The search for a QoS 2 publish that is resent, in a partition that may have evicted its session.
+//! Searches the log for a resent QoS 2 publish, in a partition that may have evicted the session's
+//! producer state.
 //!
-//! Such a partition would store the publish again. But its record has the identity in a header, and its
-//! intent says from when on to look. A partition that has evicted nothing is only asked, and not read.
-//! The append carries how far the search has got, and fails for the moment if an eviction has overtaken it.
+//! Such a partition would store the publish again. But the record has the identity in a header, and
+//! the intent gives the time from which to search. A partition that has evicted nothing is only
+//! asked, and not read. The append carries the offset that the search has reached, and fails with a
+//! transient error if an eviction has overtaken the search.
 
 use std::ops::Range;
 
@@ -15,14 +17,16 @@ use super::handle::Session;
 use crate::limits::{CLOCK_SKEW_MS_MAX, SEARCH_PAUSE, SEARCH_WAIT};
 
 impl Session {
-    /// Whether a QoS 2 publish has come before under this packet id, and is not known to be stored.
+    /// Whether a QoS 2 publish has arrived before under this packet id, and is not known to be
+    /// stored.
     pub(crate) fn is_in_doubt(&self, packet_id: u16) -> bool {
         let state = self.entry.state.lock();
         let known = state.inbound.get(&packet_id);
         known.is_some_and(|known| !known.is_stored)
     }
 
-    /// Where a publish that has come before may be stored. `None` below feature level 3.
+    /// Returns the range in which an earlier attempt of a publish may be stored. Returns `None`
+    /// below feature level 3.
     pub(crate) fn doubt(&self, packet_id: u16) -> Option<Doubt> {
         let known = self.entry.state.lock().inbound.get(&packet_id).copied()?;
         let doubt = Doubt {
@@ -32,17 +36,17 @@ impl Session {
         (self.connections.core.image().feature_level >= FeatureLevel::V3).then_some(doubt)
     }
 
-    /// Notes that the publish is stored, if the log has it and its partition may not recognise it. The
-    /// session's later publishes share the search, and one that is interrupted continues where it was.
-    /// A partition other than the `present` one is always searched.
+    /// Marks the publish as stored if the log has the record and the partition may not recognise
+    /// it. The session's later publishes share the search, and an interrupted search continues
+    /// where it stopped. A partition other than the `present` one is always searched.
     pub(crate) async fn search_log(
         &self,
         packet_id: u16,
         present: PartitionId,
     ) -> Result<(), PublishError> {
         let known = self.entry.state.lock().inbound.get(&packet_id).copied();
-        let Some((id, since_ms, searched_to)) =
-            known.and_then(|it| Some((it.partition?, it.since_ms?, it.searched_to)))
+        let Some((id, since_ms, searched_to)) = known
+            .and_then(|inbound| Some((inbound.partition?, inbound.since_ms?, inbound.searched_to)))
         else {
             return Ok(());
         };
@@ -79,7 +83,7 @@ impl Session {
         Some(start..self.connections.core.leader_end(id).await.ok()?)
     }
 
-    /// The offsets to search. `None` if the partition has no leader that answers.
+    /// Returns the offsets whose producer state may be evicted, or `None` if no leader answers.
     async fn evicted(&self, id: PartitionId, since_ms: i64) -> Option<Range<Offset>> {
         let core = &self.connections.core;
         let since = TimestampMs(since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
@@ -96,8 +100,8 @@ impl Session {
     /// Applies one read of a search that began at `since_ms` to the session's unreleased publishes.
     fn note_stored(&self, (id, since_ms): (PartitionId, i64), found: &[Qos2Id], next: Offset) {
         let mut state = self.entry.state.lock();
-        let own = found.iter().filter(|it| it.session == state.id);
-        let own: Vec<u64> = own.map(|it| it.sequence).collect();
+        let own = found.iter().filter(|identity| identity.session == state.id);
+        let own: Vec<u64> = own.map(|identity| identity.sequence).collect();
         for known in state.inbound.values_mut() {
             known.is_stored |= own.contains(&known.sequence);
             if known.partition == Some(id) && known.since_ms >= Some(since_ms) {

@@ -1,4 +1,5 @@
-//! What [`Session::next`] does until it has something for the connection.
+//! The loop behind [`Session::next`]. Each step is chosen under the session's lock and carried out
+//! without the lock, until there is an event for the connection.
 
 use std::time::Duration;
 
@@ -14,30 +15,30 @@ use crate::{
     share::inbox::renew_credit,
 };
 
-/// After so many steps in a row, other tasks run.
+/// The number of steps after which the loop yields to other tasks.
 const STEPS_PER_TURN: u32 = 256;
 
-/// One thing to do.
+/// The next action of the loop.
 enum Step {
-    /// Tell the connection.
+    /// Return this event to the connection.
     Event(SessionEvent),
     /// Start a read of the log.
     Read(ReadJob),
-    /// So many messages were beyond the limits on the backlog.
+    /// Count this many messages that were beyond the limits on the backlog.
     Skipped(u64),
     /// Queue retained messages.
     Retained(Box<Phase>),
-    /// All retained messages are sent, which the next checkpoint is to say.
+    /// All retained messages are sent, which the next checkpoint must record.
     RetainedSent,
-    /// New subscriptions are at the tails, and no longer need their starts.
+    /// New subscriptions have reached the tails, and no longer need their start offsets.
     DropStarts,
-    /// All that waited has expired or is denied: there is room for more.
+    /// All queued messages have expired or are denied, so there is room for more.
     Again,
     /// Wait to be woken, at most until this time of the node's clock.
     Wait(Option<Duration>),
 }
 
-/// Tells the inbox when the connection stops waiting, also if its call is cancelled.
+/// A guard that tells the inbox when the connection stops waiting, even if the call is cancelled.
 struct Waiting<'a>(&'a SessionEntry);
 
 impl Drop for Waiting<'_> {
@@ -51,15 +52,16 @@ impl Drop for Waiting<'_> {
 // === impl Session ===
 
 impl Session {
-    /// As [`Session::next`], but no message follows the one that exceeds `bytes_max`. What a quota
-    /// holds back thus waits here, where changes of the ACLs still apply to it.
+    /// Like [`Session::next`], but the batch ends with the message that exceeds `bytes_max`.
+    /// Messages that a quota holds back thus wait in the session, where changes of the ACLs still
+    /// apply.
     ///
-    /// Rare steps are boxed: most connections wait most of the time, and those steps would make the
-    /// task of each of them larger for good.
+    /// Rare steps are boxed. Most connections wait most of the time, and those steps would
+    /// permanently enlarge every connection's task.
     pub async fn next_within(&self, window: usize, bytes_max: usize) -> SessionEvent {
         {
             let mut state = self.entry.state.lock();
-            // After a takeover, what was handed out is the next connection's.
+            // After a takeover, the messages that were handed out belong to the next connection.
             if state.epoch == self.epoch
                 && let Some(inbox) = state.inbox.used()
             {
@@ -102,7 +104,8 @@ impl Session {
     }
 
     fn start_read(&self, job: ReadJob) {
-        // A replay may pass much history without a message, which nothing else would store.
+        // A replay may pass much history without a message, and nothing else would store that
+        // progress.
         if job.stream.is_some() {
             self.connections.sessions.mark_dirty(&self.entry);
         }
@@ -129,7 +132,7 @@ impl Session {
     async fn wait_until(&self, until: Duration) {
         let env = &self.connections.core.env;
         let limit = until.saturating_sub(env.now());
-        // Either way the session looks again.
+        // After a wake-up or a timeout, the session checks again.
         let _ = env.timeout(limit, self.entry.notify.notified()).await;
     }
 
@@ -199,8 +202,8 @@ impl Session {
         Step::Event(SessionEvent::Deliveries(deliveries))
     }
 
-    /// The next step that adds to the queues, or else [`Step::Wait`]. It comes before they are handed out,
-    /// because a queue that never runs empty would otherwise never catch up.
+    /// Returns the next step that fills the queues, or else [`Step::Wait`]. Filling comes before
+    /// handing out, because a queue that never runs empty would otherwise never catch up.
     fn filling_step(&self, state: &mut SessionState, window: usize) -> Step {
         let inbox = &mut *state.inbox;
         if settle_retained(inbox) {
@@ -212,7 +215,8 @@ impl Session {
         let has_room = inbox.room() > 0;
         if has_room {
             renew_credit(inbox, window);
-            // A new subscription gets its retained messages before what was published later, unless too much was.
+            // A new subscription gets retained messages before later publishes, unless too many
+            // publishes are waiting.
             if let Some(phase) = inbox.retained.as_ref().and_then(|all| all.ready())
                 && phase.is_new
                 && inbox.is_near_tails()

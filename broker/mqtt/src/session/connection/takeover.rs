@@ -6,9 +6,9 @@ use crate::session::state::{SessionState, connection::Handover};
 // === impl Session ===
 
 impl Session {
-    /// Completes when a new connection wants the session. This one should then process what it has
-    /// received, and call [`Session::hand_over`] unless that ends it. Also completes when it
-    /// [is kicked](Session::is_kicked).
+    /// Completes when a new connection wants the session, or when this connection [is
+    /// kicked](Session::is_kicked). The connection should then process the packets that it has
+    /// received, and call [`Session::hand_over`] unless a packet ends the connection.
     pub async fn superseded(&self) {
         let is_asked = |state: &SessionState| {
             state.epoch != self.epoch || state.handover == Handover::Asked || state.is_kicked()
@@ -25,7 +25,7 @@ impl Session {
         }
     }
 
-    /// After [`Session::superseded`]: whether it is an operator who ends this connection (v5 0x98).
+    /// Whether an operator is ending this connection (v5 0x98). Ask after [`Session::superseded`].
     pub fn is_kicked(&self) -> bool {
         let state = self.entry.state.lock();
         state.epoch == self.epoch && state.is_kicked()

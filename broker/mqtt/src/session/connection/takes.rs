@@ -13,8 +13,8 @@ use crate::{
 // === impl Session ===
 
 impl Session {
-    /// Makes the flights of `takes` this session's alone. Returns the packet ids of those that their groups
-    /// have taken back, which are not in flight any more.
+    /// Asks the share groups to give the messages of `takes` to this session alone. Returns the
+    /// packet ids of the messages that a group has taken back, which are no longer in flight.
     pub(crate) async fn take_from_groups(
         &self,
         takes: Vec<(Arc<Member>, Arc<Take>)>,
@@ -23,12 +23,13 @@ impl Session {
         let (connections, entry) = (&self.connections, &self.entry);
         let mut withdrawn = Vec::new();
         for (member, take) in takes {
-            // It also stores the answer to the take before, whose token this one may replace.
+            // This write also stores the answer to the previous take, whose token this take may
+            // replace.
             if is_persistent {
                 connections.writer.write_outbound(entry, self.epoch).await?;
             }
             let records = match &mut *entry.state.lock() {
-                // The connection was detached during the write, and other members get them.
+                // The connection was detached during the write, and other members get the messages.
                 state if state.epoch != self.epoch || !state.online => {
                     return Err(PublishError::Fenced);
                 }
@@ -40,7 +41,7 @@ impl Session {
                 || PublishError::Transient("the share group has no coordinator".into());
             let is_taken = taking.await.ok_or_else(unavailable)?;
             let mut state = entry.state.lock();
-            // The next connection asks for itself.
+            // The next connection asks for the outcome itself.
             if state.epoch != self.epoch || !state.online {
                 return Err(PublishError::Fenced);
             }
@@ -61,7 +62,8 @@ impl Session {
 // === impl Connections ===
 
 impl Connections {
-    /// Gets the answers that an earlier connection has missed. `None` if a group has no coordinator.
+    /// Gets the answers to the takes that an earlier connection left open. Returns `None` if a
+    /// group has no coordinator.
     pub(crate) async fn resolve_takes(self: &Arc<Self>, entry: &SessionEntry) -> Option<()> {
         loop {
             let Some(take) = entry
@@ -69,7 +71,7 @@ impl Connections {
                 .lock()
                 .inbox
                 .used()
-                .and_then(|it| it.open_take())
+                .and_then(|inbox| inbox.open_take())
             else {
                 return Some(());
             };
@@ -78,8 +80,8 @@ impl Connections {
             let inbox = &mut entry.state.lock().inbox;
             for packet_id in inbox.end_take(&take) {
                 if !is_taken {
-                    // A group that was removed says no to any take. PUBREL frees the packet id at the
-                    // client, whether the message came or not.
+                    // A group that was removed rejects every take. PUBREL frees the packet id at
+                    // the client, whether or not the message arrived.
                     inbox.received(packet_id);
                 }
             }

@@ -1,10 +1,10 @@
-//! The optional limits on what waits for a session's plain subscriptions.
+//! The optional limits on the backlog of a session's plain subscriptions.
 //!
-//! The backlog is what is queued, and what matches in the log ahead of the follower.
-//! The session counts the latter by reading ahead, before it hands anything out, and keeps a few
-//! words about each message that is within the limits. The oldest go first, by timestamp across
-//! partitions. A session that keeps up has no backlog: nothing is skipped of a burst that its
-//! client takes at once.
+//! The backlog is the queued messages plus the matching records ahead of the follower. The session
+//! counts those records by reading ahead before handing anything out, and keeps a few words for
+//! each message within the limits. The oldest messages are skipped first, by timestamp across
+//! partitions. A session that keeps up has no backlog: no message of a burst is skipped if the
+//! client takes the burst at once.
 
 use std::{
     cmp::Reverse,
@@ -16,37 +16,37 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{Inbox, MatchedRange, delivery::Delivery, stream::DeliveryStream};
 
-/// How much may wait for one session; `None` is no limit.
+/// The limits on one session's backlog. `None` means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct BacklogLimits {
     pub(crate) messages: Option<usize>,
-    /// Of payloads.
+    /// The limit on payload bytes.
     pub(crate) bytes: Option<usize>,
     pub(crate) age_ms: Option<i64>,
 }
 
-/// What is known of a session's backlog.
+/// The counted part of a session's backlog.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     limits: BacklogLimits,
     /// The version of the subscriptions for which `counted` holds.
     version: u64,
     counted: BTreeMap<PartitionId, Counted>,
-    /// Of all `counted` entries.
+    /// The total size of all `counted` entries.
     size: Size,
-    /// Whether the targets were set after the last wait for the client or for messages.
+    /// True if the targets were set after the last wait for the client or for messages.
     has_targets: bool,
-    /// The client has been unable to take messages since it last got some.
+    /// True if the client has been unable to take messages since it last got some.
     is_held: bool,
 }
 
-/// What matches ahead of the follower in one partition.
+/// The matching records ahead of the follower in one partition.
 #[derive(Debug)]
 struct Counted {
     entries: VecDeque<Entry>,
-    /// The entries are complete up to here.
+    /// The offset up to which `entries` is complete.
     end: Offset,
-    /// Counting stops here, however fast the partition grows.
+    /// The offset at which counting stops, however fast the partition grows.
     target: Offset,
 }
 
@@ -128,7 +128,8 @@ impl Backlog {
         self.limits.bytes.is_some() || self.limits.messages.is_some_and(|max| at_most > max)
     }
 
-    /// Skips the oldest messages until the rest is within the limits of count and bytes; how many.
+    /// Skips the oldest messages until the rest is within the limits on count and bytes. Returns
+    /// the number skipped.
     fn trim(&mut self, stream: &mut DeliveryStream) -> u64 {
         let queued = || {
             stream
@@ -141,7 +142,8 @@ impl Backlog {
         if !size.exceeds(self.limits) {
             return 0;
         }
-        // Per partition, the numbers and entries of what is queued: it precedes what is counted.
+        // Collect the sequence numbers and entries of the queued messages by partition. Queued
+        // messages precede counted ones.
         let mut in_order: Vec<_> = queued().collect();
         in_order.sort_unstable_by_key(|(sequence, _)| *sequence);
         let mut waiting: BTreeMap<PartitionId, VecDeque<(u64, Entry)>> = BTreeMap::new();
@@ -177,7 +179,8 @@ impl Backlog {
         skipped
     }
 
-    /// The place of a partition's first message in a heap that has the oldest on top.
+    /// Returns the key of a partition's first message, for a heap that has the oldest message on
+    /// top.
     fn first(
         &self,
         partition: PartitionId,
@@ -188,7 +191,7 @@ impl Backlog {
         Some(Reverse((first.timestamp_ms, partition)))
     }
 
-    /// Moves the follower past the first message that is counted for it.
+    /// Moves the follower past the first counted message of a partition.
     fn skip_counted(
         &mut self,
         partition: PartitionId,
@@ -226,8 +229,8 @@ impl Inbox {
         });
     }
 
-    /// Skips what is known to be beyond the limits, and returns how many messages that is.
-    /// `version` is that of the session's subscriptions.
+    /// Skips the messages that are known to be beyond the limits, and returns the number skipped.
+    /// `version` is the version of the session's subscriptions.
     pub(crate) fn trim_backlog(&mut self, version: u64, time: &Timeline) -> u64 {
         let Some(backlog) = &mut self.backlog else {
             return 0;
@@ -253,8 +256,8 @@ impl Inbox {
         skipped + backlog.trim(&mut self.own)
     }
 
-    /// Where the session has to read ahead before it knows its backlog. Follows
-    /// [`Inbox::trim_backlog`].
+    /// Returns the position at which the session has to read ahead to learn its backlog. Call this
+    /// after [`Inbox::trim_backlog`].
     pub(super) fn next_to_count(&mut self) -> Option<(PartitionId, Offset)> {
         let backlog = self.backlog.as_mut()?;
         if !backlog.is_worth_counting(&self.own) {
@@ -304,15 +307,16 @@ impl Inbox {
         }
     }
 
-    /// The client cannot take messages now: what waits is a backlog.
+    /// Notes that the client cannot take messages now, so that the waiting messages count as a
+    /// backlog.
     pub(super) fn hold_backlog(&mut self) {
         if let Some(backlog) = &mut self.backlog {
             backlog.is_held = true;
         }
     }
 
-    /// Time will pass before the next message is handed out: the backlog is to be counted again.
-    /// `is_taken` says that the client has just got messages.
+    /// Notes that time will pass before the next message is handed out, so that the backlog is
+    /// counted again. `is_taken` is true if the client has just got messages.
     pub(crate) fn pause_backlog(&mut self, is_taken: bool) {
         if let Some(backlog) = &mut self.backlog {
             backlog.has_targets = false;

@@ -1,4 +1,5 @@
-//! One message for one session, with the record and the subscription that it comes from.
+//! A delivery: one message for one session, with the record and the subscription that the message
+//! comes from.
 
 use std::{num::NonZeroU64, sync::Arc};
 
@@ -8,7 +9,7 @@ use mainstem_record::{Offset, PartitionId};
 
 use crate::{session::records::Options, share::member::Member, types::SubscriptionIds};
 
-/// The record of a delivery, and the way by which it came.
+/// The record of a delivery, and the path by which the delivery reached the session.
 #[derive(Debug, Clone)]
 pub(crate) struct Token {
     pub(crate) origin: Origin,
@@ -16,7 +17,7 @@ pub(crate) struct Token {
     pub(crate) offset: Offset,
 }
 
-/// The way by which a delivery came.
+/// The path by which a delivery reached the session.
 #[derive(Debug, Clone)]
 pub(crate) enum Origin {
     /// The follower of the session's plain subscriptions.
@@ -29,14 +30,15 @@ pub(crate) enum Origin {
     Shared(Arc<Member>),
 }
 
-/// Names a stored walk over retained messages within its session.
+/// The id of a stored walk over retained messages, unique within a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WalkId(pub(crate) NonZeroU64);
 
 // === impl Token ===
 
 impl Token {
-    /// Whether one of the session's own followers has found it, so that it can be read again by offset.
+    /// Whether one of the session's own followers found the record, so that the message can be read
+    /// again by offset.
     pub(crate) fn is_from_own_follower(&self) -> bool {
         matches!(self.origin, Origin::OwnFollower | Origin::Replay(_))
     }
@@ -45,7 +47,7 @@ impl Token {
         matches!(self.origin, Origin::Retained(_))
     }
 
-    /// The number of its replay.
+    /// Returns the number of the delivery's replay, if a replay found the record.
     pub(crate) fn replay(&self) -> Option<u64> {
         match self.origin {
             Origin::Replay(number) => Some(number),
@@ -64,7 +66,7 @@ impl Token {
 // === impl Delivery ===
 
 impl Delivery {
-    /// A message for a subscription.
+    /// Creates the delivery of `message` for a subscription with `options`.
     pub(crate) fn new(message: Arc<Message>, options: &Options, token: Token) -> Self {
         let mut delivery = Self {
             qos: options.qos.min(message.qos),
@@ -94,16 +96,16 @@ impl Record for Delivery {
 /// One message for one session.
 #[derive(Debug, Clone)]
 pub struct Delivery {
-    /// The message, shared with all who get it.
+    /// The message, which all recipients share.
     pub message: Arc<Message>,
-    /// The quality of service to send it with.
+    /// The QoS to send the message with.
     pub qos: QoS,
     /// The RETAIN flag to send.
     pub retain: bool,
     /// The identifiers of the subscriptions that matched.
     pub subscription_ids: SubscriptionIds,
-    /// Where it comes from.
+    /// The record and the origin of the delivery.
     pub(crate) token: Token,
-    /// It may have been sent before: set DUP.
+    /// True if the message may have been sent before, so that DUP must be set.
     pub duplicate: bool,
 }

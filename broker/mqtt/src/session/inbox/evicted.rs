@@ -1,8 +1,8 @@
-//! Queue entries without their messages.
+//! Queue entries whose messages are evicted from memory.
 //!
-//! A client that does not read must not hold the node's memory, and must get the same messages when it
-//! reads again, also if its subscriptions have changed by then. So its entries become references of 16 bytes
-//! to the records, and their messages are read again by offset.
+//! A client that does not read must not hold the node's memory. The client must still get the same
+//! messages when it reads again, even if the subscriptions have changed by then. So the client's
+//! entries become 16-byte references to the records, and the messages are read again by offset.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -15,7 +15,7 @@ use crate::types::SubscriptionIds;
 /// The evicted entries of one queue, in order.
 #[derive(Debug, Default)]
 pub(super) struct EvictedMessages {
-    /// Each record's offset, and the index of its grant.
+    /// Each record's offset, and the record's index in `grants`.
     references: VecDeque<(Offset, usize)>,
     grants: Vec<Grant>,
 }
@@ -35,7 +35,7 @@ impl EvictedMessages {
         self.references.is_empty()
     }
 
-    /// Puts entries before the ones that it has.
+    /// Inserts `entries` before the existing entries.
     pub(super) fn prepend<'a>(&mut self, entries: impl DoubleEndedIterator<Item = &'a Delivery>) {
         for entry in entries.rev() {
             let grant = Grant {
@@ -63,7 +63,8 @@ impl EvictedMessages {
         })
     }
 
-    /// Removes the first entry if it refers to `record`. The result completes that entry with its message.
+    /// Removes the first entry if it refers to `record`. Returns a function that rebuilds the
+    /// delivery from the message.
     pub(super) fn pop(
         &mut self,
         record: (PartitionId, Offset),

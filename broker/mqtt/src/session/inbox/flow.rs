@@ -1,10 +1,10 @@
-//! What a client that does not read may cost.
+//! Bounds the memory that clients which do not read can cost.
 //!
-//! A session is *stalled* while its socket takes nothing, and while its window is closed and it has
-//! not acknowledged anything on this connection. The queues of all stalled sessions, and the
-//! messages in flight to clients that have not acknowledged any, share one budget of the node. A
-//! session that does not fit evicts its queued messages and reads them again later. Clients that read are
-//! bound by the limits of their own queues only.
+//! A session is *stalled* while the socket accepts nothing, and also while the window is closed and
+//! the client has not acknowledged anything on this connection. One budget per node covers the
+//! queues of all stalled sessions, and the messages in flight to clients that have acknowledged
+//! none. A session that does not fit evicts its queued messages and reads them again later. Clients
+//! that read are bound only by the limits of their own queues.
 
 use std::sync::{
     Arc,
@@ -17,8 +17,8 @@ use crate::{
     limits::{FIRST_BATCH_BYTES, FLIGHT_BYTES, UNACKNOWLEDGED_WINDOW_MIN},
 };
 
-/// A batch may have this part of the bytes that its connection has taken before. Socket buffers
-/// take a few megabytes from a client that does not read.
+/// The divisor that limits a batch to a fraction of the bytes that the connection has taken before.
+/// Socket buffers accept a few megabytes even for a client that does not read.
 const BATCH_PART: usize = 256;
 
 /// The memory that the stalled sessions of a node share.
@@ -28,23 +28,24 @@ pub(crate) struct StallBudget {
     used: AtomicUsize,
 }
 
-/// How the present connection takes its messages.
+/// The flow control state of the current connection.
 #[derive(Debug, Default)]
 pub(super) struct Flow {
-    /// `None` without a connection.
+    /// The node's budget. `None` without a connection.
     budget: Option<Arc<StallBudget>>,
-    /// This session's part of what is used of the budget.
+    /// The bytes of the budget that this session uses.
     charged: usize,
     pub(super) taken_bytes: usize,
     pub(super) is_stalled: bool,
     has_acknowledged: bool,
-    /// The most messages that it may have in flight.
+    /// The maximum number of messages in flight.
     window: usize,
-    /// Messages of an earlier connection wait for the window, and QoS 0 must not pass them.
+    /// True while messages of an earlier connection wait for the window. QoS 0 must not pass those
+    /// messages.
     pub(super) is_resending: bool,
-    /// The connection waits for messages, and runs as soon as it is woken.
+    /// True while the connection waits for messages, and so runs as soon as it is woken.
     is_waiting: bool,
-    /// A dispatcher has woken the connection, which has not run yet.
+    /// Set while a dispatcher has woken the connection and the connection has not run yet.
     wakeup: Option<Wakeup>,
 }
 
@@ -77,7 +78,8 @@ impl Flow {
         }
     }
 
-    /// The most bytes to hand out at once: what the socket does not take of them stays in memory.
+    /// Returns the maximum bytes to hand out at once. The bytes that the socket does not accept
+    /// stay in memory.
     pub(super) fn batch_bytes_max(&self) -> usize {
         match self.budget.is_none() || self.has_acknowledged {
             true => usize::MAX,
@@ -89,7 +91,7 @@ impl Flow {
         let Some(budget) = self.budget.as_ref().filter(|_| bytes != self.charged) else {
             return;
         };
-        // Wraps around to a subtraction.
+        // If `bytes` is smaller, the addition wraps around to a subtraction.
         let change = bytes.wrapping_sub(self.charged);
         budget.used.fetch_add(change, Ordering::Relaxed);
         self.charged = bytes;
@@ -111,7 +113,7 @@ impl Inbox {
         self.flow.budget = Some(budget);
     }
 
-    /// Sets the window of the present connection. What is in flight is about to be sent again.
+    /// Sets the window of the current connection. The messages in flight are about to be resent.
     pub(crate) fn set_window(&mut self, window: u16) {
         self.flow.window = usize::from(window.max(1));
         self.flow.is_resending = self.inflight.len() > self.flow.window;
@@ -122,16 +124,17 @@ impl Inbox {
         self.flow.window
     }
 
-    /// What is left of `free` places in the window once the queued messages of share groups have theirs.
-    /// Other messages do not count, or a busy subscription would keep the session's groups from it.
+    /// Returns how many of `free` slots in the window remain after the queued messages of share
+    /// groups. Other messages do not count, or a busy subscription would keep the session's groups
+    /// out of the window.
     pub(crate) fn left_for_groups(&self, free: usize) -> usize {
         let queued = self.own.queue.windowed();
         let shared = queued.filter(|entry| matches!(entry.token.origin, Origin::Shared(_)));
         free - shared.take(free).count()
     }
 
-    /// The connection asks for messages, `window` of them of QoS 1 and 2. Returns how many of those
-    /// it may have.
+    /// Handles the connection's request for messages, up to `window` of QoS 1 and 2. Returns the
+    /// window that is granted.
     pub(crate) fn ask(&mut self, mut window: usize) -> usize {
         if !self.flow.has_acknowledged {
             let granted = UNACKNOWLEDGED_WINDOW_MIN.saturating_sub(self.inflight.len());
@@ -149,7 +152,8 @@ impl Inbox {
         window
     }
 
-    /// The client takes nothing for now; until [`Inbox::ask`].
+    /// Marks the session as stalled until the next [`Inbox::ask`], and evicts the queues if they
+    /// exceed the budget.
     pub(crate) fn stall(&mut self) {
         self.hold_backlog();
         if std::mem::replace(&mut self.flow.is_stalled, true) {
@@ -164,7 +168,8 @@ impl Inbox {
         self.settle();
     }
 
-    /// The client has acknowledged a message. Whether that lets it have messages that were held back.
+    /// Notes that the client has acknowledged a message. Returns whether that releases messages
+    /// that were held back.
     pub(crate) fn acknowledge(&mut self) -> bool {
         let is_resent = self.flow.is_resending && self.inflight.len() <= self.flow.window;
         self.flow.is_resending &= !is_resent;
@@ -172,18 +177,19 @@ impl Inbox {
     }
 
     /// Whether a whole batch waits for a client that has not shown that it reads. Nothing more is
-    /// read for it then: many such sessions may be waiting for their reads at once.
+    /// read for such a client, because many such sessions may be waiting for reads at once.
     pub(crate) fn has_first_batch(&self) -> bool {
         self.own.queue.bytes() > self.flow.batch_bytes_max()
     }
 
-    /// Whether the connection waits for messages.
+    /// Records whether the connection waits for messages.
     pub(crate) fn set_waiting(&mut self, is_waiting: bool) {
         self.flow.is_waiting = is_waiting;
         self.flow.wakeup = None;
     }
 
-    /// Holds a clone of `wakeup` until the connection has run, if all it waits for is its turn.
+    /// Holds a clone of `wakeup` until the connection has run, if the connection waits only to be
+    /// scheduled.
     pub(crate) fn woken_by(&mut self, wakeup: &Wakeup) {
         if self.flow.is_waiting && self.flow.wakeup.is_none() {
             self.flow.wakeup = Some(wakeup.clone());

@@ -1,4 +1,5 @@
-//! What is in flight to a client. Pure.
+//! The QoS 1 and 2 messages that are in flight to a client. Only the offset of each message is
+//! kept, and not the payload.
 
 use std::sync::Arc;
 
@@ -24,20 +25,21 @@ pub(crate) struct InflightMessage {
     pub(crate) retain: bool,
     pub(crate) subscription_ids: SubscriptionIds,
     pub(crate) source: InflightSource,
-    /// It must not be sent before its share group has answered this.
+    /// The open take. The message must not be sent before the share group has answered the take.
     pub(crate) take: Option<Arc<Take>>,
     pub(crate) partition: PartitionId,
     pub(crate) offset: Offset,
 }
 
-/// Where a flight's message can be read again.
+/// The source from which a message in flight can be read again.
 #[derive(Debug, Clone)]
 pub(crate) enum InflightSource {
-    /// In the partition.
+    /// The message is in the partition.
     OwnFollower,
-    /// In the retained view.
+    /// The message is the retained message of this topic.
     Retained(String),
-    /// In the partition; the group waits for it.
+    /// The message is in the partition and comes from a share group. The member is set while the
+    /// group waits for the acknowledgement.
     Shared(Option<Arc<Member>>),
 }
 
@@ -92,10 +94,11 @@ impl InflightMessage {
 // === impl Inbox ===
 
 impl Inbox {
-    /// A message goes out under a packet id.
+    /// Records that a message goes out under `packet_id`.
     pub(crate) fn sent(&mut self, packet_id: u16, delivery: &Delivery) {
         let token = &delivery.token;
-        // In order: what was handed out before it and is still here was let go.
+        // Messages are sent in order, so any message that was handed out earlier and is still
+        // listed was discarded.
         if let Some(at) = self.handed.iter().position(|other| other.is_same(token)) {
             let passed: Vec<Token> = self.handed.drain(..=at).collect();
             for passed in &passed[..at] {
@@ -132,14 +135,14 @@ impl Inbox {
         self.inflight.reserve(count);
     }
 
-    /// Gives back the memory of a burst of flights that are over.
+    /// Frees the memory that a finished burst of messages in flight has used.
     pub(crate) fn shrink_flights(&mut self) {
         if self.inflight.capacity() > 4 * self.inflight.len().max(4) {
             self.inflight.shrink_to_fit();
         }
     }
 
-    /// PUBREC came. Whether the packet id is in flight.
+    /// Handles a PUBREC. Returns whether the packet id is in flight.
     pub(crate) fn received(&mut self, packet_id: u16) -> bool {
         let Some(flight) = self.inflight.get_mut(&packet_id) else {
             return false;
@@ -148,8 +151,8 @@ impl Inbox {
         true
     }
 
-    /// Gives a take to the QoS 2 flights among `packet_ids` for which a share group waits, one for each
-    /// membership.
+    /// Starts takes for the QoS 2 messages among `packet_ids` that a share group waits for, one
+    /// take per membership.
     pub(crate) fn begin_takes(
         &mut self,
         packet_ids: impl Iterator<Item = u16>,
@@ -179,8 +182,8 @@ impl Inbox {
         flights.filter(move |(_, flight)| flight.take.as_deref() == Some(take))
     }
 
-    /// A take is about to be sent: from here on its flights are not given back when the connection ends.
-    /// Returns their records.
+    /// Commits to a take that is about to be sent, and returns the take's records. From here on,
+    /// the messages are not given back when the connection ends.
     pub(crate) fn commit_to(&mut self, take: &Take) -> Vec<(PartitionId, Offset)> {
         let commit = |(_, flight): (&u16, &mut InflightMessage)| {
             flight.source = InflightSource::Shared(None);
@@ -191,7 +194,7 @@ impl Inbox {
         records
     }
 
-    /// A take has its answer. Returns the packet ids of its flights.
+    /// Ends a take that has been answered. Returns the packet ids of the take's messages.
     pub(crate) fn end_take(&mut self, take: &Take) -> Vec<u16> {
         let end = |(packet_id, flight): (&u16, &mut InflightMessage)| {
             flight.take = None;
@@ -200,14 +203,14 @@ impl Inbox {
         self.flights_of(take).map(end).collect()
     }
 
-    /// A take that has no answer.
+    /// Returns a take that has no answer yet.
     pub(crate) fn open_take(&self) -> Option<Arc<Take>> {
         let mut flights = self.inflight.values();
         flights.find_map(|flight| flight.take.clone())
     }
 
-    /// Below feature level 3: a QoS 2 flight is stored and about to be sent, and its share group is done
-    /// with it.
+    /// Acknowledges a QoS 2 message to its share group once the message is stored as in flight and
+    /// about to be sent. Used below feature level 3.
     pub(crate) fn take_from_group(&mut self, packet_id: u16) {
         if let Some(flight) = self.inflight.get_mut(&packet_id)
             && let InflightSource::Shared(member) = &mut flight.source
@@ -217,7 +220,8 @@ impl Inbox {
         }
     }
 
-    /// The client is done with it. Whether it was in flight.
+    /// Completes a message that the client has acknowledged. Returns whether the message was in
+    /// flight.
     pub(crate) fn completed(&mut self, packet_id: u16) -> bool {
         let Some(flight) = self.inflight.remove(&packet_id) else {
             return false;
@@ -228,7 +232,7 @@ impl Inbox {
         true
     }
 
-    /// What is in flight, in the order in which it was sent.
+    /// Returns the messages in flight, in the order in which they were sent.
     pub(crate) fn inflight(&self) -> Vec<(u16, &InflightMessage)> {
         let mut flights: Vec<(u16, &InflightMessage)> = self
             .inflight
@@ -243,14 +247,14 @@ impl Inbox {
         self.inflight.len()
     }
 
-    /// Puts back what is known of an earlier connection's flights.
+    /// Restores a message that was in flight on an earlier connection.
     pub(crate) fn restore_flight(&mut self, packet_id: u16, mut flight: InflightMessage) {
         self.flights += 1;
         flight.order = self.flights;
         self.inflight.insert(packet_id, flight);
     }
 
-    /// Takes a flight out that cannot be resumed.
+    /// Removes a message in flight that cannot be resumed.
     pub(crate) fn drop_flight(&mut self, packet_id: u16) {
         self.inflight.remove(&packet_id);
     }

@@ -1,7 +1,7 @@
-//! An inbox that takes no memory until it is needed: many devices only publish.
+//! An inbox that takes no memory until it is needed, because many devices only publish.
 //!
-//! Any use as an [`Inbox`] creates it. The methods here hide those of the same name, and are the ones
-//! that a session without subscriptions calls. They do what an empty inbox would.
+//! Any use as an [`Inbox`] creates the inbox. The methods here shadow the `Inbox` methods that a
+//! session without subscriptions calls, and behave as an empty inbox would.
 
 use std::{
     cell::OnceCell,
@@ -17,7 +17,7 @@ use super::{BacklogLimits, Inbox, QueueLimits, StallBudget, inflight::InflightMe
 pub(crate) struct LazyInbox {
     inbox: OnceCell<Box<Inbox>>,
     limits: QueueLimits,
-    /// Of the present connection.
+    /// The budget and the window of the current connection, kept until the inbox is created.
     budget: Option<Arc<StallBudget>>,
     window: Option<u16>,
 }

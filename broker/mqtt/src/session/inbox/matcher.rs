@@ -15,30 +15,33 @@ use crate::{
     trie::{Scratch, Trie},
 };
 
-/// With fewer subscriptions a rebuild is cheap, and no change is kept.
+/// The number of subscriptions below which a matcher is cheap to rebuild, so that no changes are
+/// kept.
 pub(crate) const SUBSCRIPTIONS_MIN: usize = 64;
 
-/// A copy of the plain subscriptions of a session, or of one of its replays.
+/// A copy of a session's plain subscriptions, or of one replay.
 #[derive(Debug, Default)]
 pub(crate) struct Matcher {
-    /// The version of the session's subscriptions that it has.
+    /// The version of the session's subscriptions that this copy reflects.
     pub(crate) version: Option<u64>,
     pub(crate) trie: Trie<Arc<Subscription>>,
     pub(crate) filters: ReadFilters,
     pub(crate) unread: Unread,
-    /// The subscription of its stream, if that is a replay.
+    /// The stream's subscription, if the stream is a replay.
     pub(crate) replay: Option<Arc<Subscription>>,
     /// The partitions in which the start time of that replay has been looked up.
     pub(crate) sought: HashSet<PartitionId>,
 }
 
 impl Matcher {
-    /// Whether it has so few filters that it need not be kept between two times of being behind.
+    /// Whether the matcher has so few filters that it need not be kept while the follower is at the
+    /// tail.
     pub(crate) fn is_cheap_to_rebuild(&self) -> bool {
         self.trie.len() < SUBSCRIPTIONS_MIN
     }
 
-    /// The messages of `chunk` for a client, up to `room` that have not expired. `None` if the topic is deleted.
+    /// Returns a client's messages in `chunk`, up to `room` that have not expired. Returns `None`
+    /// if the topic is deleted.
     pub(crate) fn match_chunk(
         &self,
         deliverer: &Deliverer,

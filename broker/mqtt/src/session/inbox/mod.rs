@@ -1,17 +1,19 @@
-//! What waits for one session, and what is in flight to it. No I/O, and no clock.
+//! The inbox of a session: the messages that are queued for the client or in flight. The inbox does
+//! no I/O and reads no clock.
 //!
-//! A follower of the log fills a queue ([`stream`], [`queue`]). When the queue is full, no message is
-//! dropped, whatever its QoS: the follower stays where it is, and reads on once there is room. Only QoS 0
-//! that is more than [`QueueLimits::lag`] records behind by then is shed.
+//! A follower of the log fills a queue ([`stream`], [`queue`]). When the queue is full, no message
+//! is dropped, whatever the QoS: the follower keeps its position, and reads on once there is room.
+//! Only QoS 0 that is more than [`QueueLimits::lag`] records behind by then is shed.
 //!
-//! I-MQTT-1: a record of QoS 1 or 2 that matches is in the queue, handed out, in flight, done, or at
-//! or above the follower's position. [`Inbox::positions`] passes none that is queued or handed out, and
-//! is stored together with what is in flight.
+//! I-MQTT-1: a matching record of QoS 1 or 2 is queued, handed out, in flight, done, or at or above
+//! the follower's position. [`Inbox::positions`] passes no record that is queued or handed out, and
+//! is stored together with the messages in flight.
 //!
-//! - [`reads`]: which read of the log comes next. Each of the [`replays`] has a stream of its own.
-//! - [`topics`]: which QoS 0 has to wait for the window.
+//! - [`reads`]: the choice of the next read of the log. Each of the [`replays`] has a separate
+//!   stream.
+//! - [`topics`]: the QoS 0 messages that have to wait for the window.
 //! - [`flow`]: the node's budget for clients that do not read, whose messages are [`evicted`].
-//! - [`backlog`]: the optional limits on what waits.
+//! - [`backlog`]: the optional limits on the backlog.
 
 mod backlog;
 pub(crate) mod delivery;
@@ -59,37 +61,37 @@ pub(crate) use self::{
 use super::retained::PendingRetained;
 use crate::{limits::BROADCAST_RESERVE, share::member::Member};
 
-/// How much may wait.
+/// The limits of one queue.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct QueueLimits {
     pub(crate) messages: usize,
     pub(crate) bytes: usize,
-    /// Records by which a follower may be behind without loss.
+    /// The number of records by which a follower may be behind without losing QoS 0.
     pub(crate) lag: i64,
 }
 
-/// What waits for one session, and what is in flight to it.
+/// The messages that are queued for one session or in flight to the client.
 #[derive(Debug)]
 pub(crate) struct Inbox {
     /// The stream of everything but replays.
     own: DeliveryStream,
     replays: Vec<Replay>,
-    /// Whether the replays come first in the next batch.
+    /// True if the replays come first in the next batch.
     is_replays_turn: bool,
     flow: Flow,
-    /// `None` without limits.
+    /// The backlog's state. `None` if no backlog limit is configured.
     backlog: Option<Box<Backlog>>,
-    /// QoS 1 and 2, given out and not yet in flight.
+    /// The QoS 1 and 2 messages that are handed to the connection and not yet in flight.
     pub(super) handed: VecDeque<Token>,
     pub(super) inflight: FxHashMap<u16, InflightMessage>,
     pub(super) flights: u64,
-    /// `None` unless a subscription has retained messages to come.
+    /// The retained phases. `None` unless a subscription has retained messages to come.
     pub(super) retained: Option<Box<PendingRetained>>,
     /// Memberships of share groups that get new credit when there is room.
     pub(crate) uncredited: Vec<Weak<Member>>,
 }
 
-/// Records of shared subscriptions that others must get.
+/// The records of shared subscriptions that go back to their groups for other members.
 pub(crate) type Returned = Vec<(Arc<Member>, PartitionId, Offset)>;
 
 // === impl Inbox ===
@@ -110,7 +112,7 @@ impl Inbox {
         }
     }
 
-    /// The messages that wait in memory.
+    /// Returns the number of messages that are queued in memory.
     pub(crate) fn queued(&self) -> usize {
         self.streams().map(|stream| stream.queue.pinned()).sum()
     }
@@ -120,12 +122,13 @@ impl Inbox {
         std::iter::once(&self.own).chain(replays)
     }
 
-    /// `None` if the stream was that of a replay which has ended.
+    /// Returns a stream, or `None` if the stream belonged to a replay that has ended.
     fn stream_mut(&mut self, id: StreamId) -> Option<&mut DeliveryStream> {
         Some(self.stream_and_retained(id)?.0)
     }
 
-    /// A stream, and the retained phases that must see the messages which it queues.
+    /// Returns a stream, and the retained phases that must see the messages which the stream
+    /// queues.
     fn stream_and_retained(
         &mut self,
         id: StreamId,
@@ -138,7 +141,7 @@ impl Inbox {
         Some((&mut replay.stream, None))
     }
 
-    /// The retained phases, and the follower that they may hold back.
+    /// Returns the retained phases, and the follower that the phases may hold back.
     pub(super) fn retained_and_follower(
         &mut self,
     ) -> (Option<&mut PendingRetained>, &mut LogFollower) {
@@ -150,7 +153,7 @@ impl Inbox {
         &self.own.follower
     }
 
-    /// The same, to change what it follows.
+    /// The follower of the plain subscriptions, for changing the followed topics.
     pub(crate) fn follower_mut(&mut self) -> &mut LogFollower {
         &mut self.own.follower
     }
@@ -160,12 +163,14 @@ impl Inbox {
         Some(&mut self.stream_mut(id)?.follower)
     }
 
-    /// How many more messages may be queued for the plain subscriptions; 0 until half of the queue is free.
+    /// Returns how many more messages may be queued for the plain subscriptions. The result is 0
+    /// until half of the queue is free.
     pub(crate) fn room(&self) -> usize {
         self.own.queue.room(self.flow.spare())
     }
 
-    /// Queues a retained message or one of a shared subscription; gives it back if it does not fit.
+    /// Queues a retained message or a message of a shared subscription. Returns the delivery if it
+    /// does not fit.
     pub(crate) fn push(&mut self, delivery: Delivery) -> Result<(), Delivery> {
         self.own
             .queue
@@ -174,7 +179,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// Queues QoS 0 that is not in the log, also beyond a full queue; whether it fits even so.
+    /// Queues a QoS 0 message that is not in the log, using a reserve beyond the queue's limit.
+    /// Returns whether the message fits.
     pub(crate) fn push_broadcast(&mut self, delivery: Delivery) -> bool {
         let queue = &mut self.own.queue;
         let fits = queue.pinned() < queue.limits.messages + BROADCAST_RESERVE;
@@ -184,8 +190,8 @@ impl Inbox {
         fits
     }
 
-    /// Queues what the dispatcher of `tail` has found for one stream, and empties `deliveries`. Returns
-    /// whether the session has something to do.
+    /// Queues the messages that the dispatcher of `tail` has matched for one stream, and empties
+    /// `deliveries`. Returns whether the session has work to do.
     pub(crate) fn push_live(
         &mut self,
         image: &Image,
@@ -203,11 +209,11 @@ impl Inbox {
         is_pushed
     }
 
-    /// Stops following the topics that are not `is_open`. Those that still exist keep their positions,
-    /// without which they would be delivered again.
+    /// Stops following the topics that fail `is_open`. Topics that still exist keep their
+    /// positions, or their messages would be delivered again.
     pub(crate) fn close_topics(&mut self, image: &Image, is_open: impl Fn(TopicId) -> bool) {
         let exists = |topic| image.topic_by_id(topic).is_some();
-        // The queued messages are still sent, so the parked positions lie behind them.
+        // The queued messages are still sent, so the parked positions lie after those messages.
         self.own.follower.park(&is_open);
         self.own.follower.forget(|id| is_open(id) || exists(id));
         for replay in &mut self.replays {
@@ -224,7 +230,8 @@ impl Inbox {
         self.handed.iter().chain(queued).any(Token::is_retained)
     }
 
-    /// By partition, from where every record is still to come from the log.
+    /// Returns, for each partition, the offset from which every record is still to come from the
+    /// log.
     pub(super) fn live_starts(&self) -> BTreeMap<PartitionId, Offset> {
         self.own.follower.complete_from().collect()
     }
@@ -234,7 +241,7 @@ impl Inbox {
         self.own.follower.lag() <= self.own.queue.limits.messages as i64
     }
 
-    /// Whether it is too far behind, and dropping QoS 0 does not help.
+    /// Whether the session is too far behind, and dropping QoS 0 does not help.
     pub(crate) fn is_too_slow(&self) -> bool {
         let queue = &self.own.queue;
         let waiting = queue.windowed().len();
@@ -243,9 +250,9 @@ impl Inbox {
             && self.own.follower.lag() > queue.limits.lag
     }
 
-    /// Takes what may be sent now: `window` of QoS 1 and 2, and QoS 0, until they exceed `bytes_max`.
-    /// What has expired is dropped; the second value counts it. Replays come first in every other
-    /// batch at most, and take turns among each other.
+    /// Takes the messages that may be sent now: up to `window` of QoS 1 and 2, and QoS 0, until the
+    /// batch exceeds `bytes_max`. Expired messages are dropped, and counted in the second value.
+    /// Replays come first in at most every other batch, and take turns among each other.
     pub(crate) fn take(
         &mut self,
         window: usize,
@@ -289,22 +296,23 @@ impl Inbox {
         }
     }
 
-    /// Whether anything of QoS 0, or of QoS 1 or 2 if `window` allows, waits.
+    /// Whether a message can be sent: one of QoS 0, or one of QoS 1 or 2 if `window` allows.
     pub(crate) fn has_deliverable(&self, window: usize) -> bool {
         let has_deliverable = |stream: &DeliveryStream| stream.queue.has_deliverable(window);
         !self.flow.is_resending && self.streams().any(has_deliverable)
     }
 
-    /// What was handed out and never sent counts as done: the connection has let it go (expired,
-    /// larger than the client takes).
+    /// Treats the messages that were handed out and never sent as done. The connection has
+    /// discarded them as expired or oversized.
     pub(crate) fn forget_handed(&mut self) {
         for token in std::mem::take(&mut self.handed) {
             self.acknowledge_shared(&token);
         }
     }
 
-    /// Per partition the lowest offset that has not gone out for plain subscriptions: with what is in
-    /// flight, all that must survive of them.
+    /// Returns, for each partition, the lowest offset that has not been sent for the plain
+    /// subscriptions. These positions and the messages in flight are all the delivery state that
+    /// must be stored.
     pub(crate) fn positions(&self) -> Vec<(PartitionId, Offset)> {
         self.own.positions(&self.handed)
     }
@@ -318,8 +326,8 @@ impl Inbox {
         partitions
     }
 
-    /// The connection has ended: parks the positions and drops the queues. Retained messages that were
-    /// queued stay queued.
+    /// Parks the positions and drops the queues when the connection ends. Queued retained messages
+    /// stay queued. Returns the records that go back to share groups.
     pub(crate) fn detach(&mut self) -> Returned {
         let mut returned = Returned::new();
         self.detach_replays();
@@ -328,7 +336,7 @@ impl Inbox {
         let is_interrupted = retained.is_some_and(|pending| pending.on_detached(has_dropped));
         for delivery in self.own.detach(&self.handed) {
             match &delivery.token.origin {
-                // Its walk goes on behind the last message that was sent.
+                // The message's walk resumes after the last message that was sent.
                 Origin::Retained(Some(_)) if is_interrupted => {}
                 Origin::Retained(_) => self.own.queue.enqueue(delivery),
                 Origin::Shared(group) => {
@@ -343,7 +351,8 @@ impl Inbox {
                 returned.push((group, token.partition, token.offset));
             }
         }
-        // What a group still waits for goes to another member: QoS 1, and QoS 2 that was not sent.
+        // A message that a group still waits for goes to another member. That covers QoS 1, and QoS
+        // 2 that was not sent.
         self.inflight.retain(|_, flight| {
             let InflightSource::Shared(group) = &mut flight.source else {
                 return true;
@@ -354,7 +363,7 @@ impl Inbox {
             returned.push((group, flight.partition, flight.offset));
             false
         });
-        // The group may hand out the first before it hears of the last.
+        // Sort the records, because the group may reassign the first before it hears of the last.
         returned.sort_by_key(|(_, partition, offset)| (*partition, *offset));
         self.flow = Flow::default();
         self.backlog = None;

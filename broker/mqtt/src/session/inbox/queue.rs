@@ -1,10 +1,10 @@
 //! The messages that have been chosen for a client and wait to be sent.
 //!
-//! Each entry is a decision that is made once: the record, the granted QoS and the subscription ids. While
-//! the client reads, an entry also pins its message. A client that does not read loses those messages and
-//! keeps the decisions ([`super::evicted`]).
+//! Each entry is a decision that is made once: the record, the granted QoS and the subscription
+//! ids. While the client reads, an entry also pins the message in memory. For a client that does
+//! not read, the messages are evicted and the decisions are kept ([`super::evicted`]).
 //!
-//! I-MQTT-7: the messages of a topic leave in the order in which they came, whatever their QoS.
+//! I-MQTT-7: the messages of a topic leave in arrival order, whatever the QoS.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -26,19 +26,21 @@ pub(super) struct DeliveryQueue {
     pub(super) limits: QueueLimits,
     /// True if QoS 0 never passes other messages, and counts for the stored positions.
     is_ordered: bool,
-    /// QoS 0 that need not wait for the client's window. The number orders it among `windowed`.
+    /// The QoS 0 messages that need not wait for the client's window. The sequence number orders
+    /// each message relative to `windowed`.
     passing: VecDeque<(u64, Delivery)>,
-    /// QoS 1 and 2, and QoS 0 that has met a message of its topic here.
+    /// The QoS 1 and 2 messages, and the QoS 0 messages that have met a message of the same topic
+    /// here.
     windowed: VecDeque<(u64, Delivery)>,
-    /// The entries without a message. They follow the log's entries in the two lists above, and nothing
-    /// else is accepted until all of them have their messages again.
+    /// The entries without a message. These follow the log's entries in `passing` and `windowed`.
+    /// No new message is accepted until all evicted messages are reloaded.
     evicted: Option<Box<EvictedMessages>>,
     /// The topics in `windowed`, once QoS 0 has met messages there.
     waiting_topics: Option<Box<WaitingTopics>>,
-    /// Whether a retained message may be in `windowed`.
+    /// True if a retained message may be in `windowed`.
     may_hold_retained: bool,
     sequence: u64,
-    /// The memory of the pinned messages.
+    /// The memory of the pinned messages, in bytes.
     bytes: usize,
     /// True from when a message did not fit until some are taken.
     is_full: bool,
@@ -46,7 +48,7 @@ pub(super) struct DeliveryQueue {
 
 /// The messages that one call hands out, from all queues of a session.
 pub(super) struct Batch {
-    /// How many more of QoS 1 and 2 it may have.
+    /// The number of QoS 1 and 2 messages that may still be added.
     window: usize,
     count_max: usize,
     bytes_max: usize,
@@ -90,17 +92,18 @@ impl DeliveryQueue {
         }
     }
 
-    /// The number of entries that have their message.
+    /// Returns the number of entries whose message is in memory.
     pub(super) fn pinned(&self) -> usize {
         self.passing.len() + self.windowed.len()
     }
 
-    /// The memory of their messages.
+    /// Returns the memory of the pinned messages.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Those entries with their sequence numbers: first the ones that wait for the window, each kind in order.
+    /// Iterates over the pinned entries with their sequence numbers: first `windowed` and then
+    /// `passing`, each in order.
     pub(super) fn iter(&self) -> impl Iterator<Item = &(u64, Delivery)> + Clone {
         self.windowed.iter().chain(&self.passing)
     }
@@ -114,8 +117,8 @@ impl DeliveryQueue {
         self.evicted.is_some()
     }
 
-    /// How many new messages may be read for it. Here and below, `spare` is the bytes that the node allows
-    /// it to add.
+    /// Returns how many new messages may be read for the queue. Here and below, `spare` is the
+    /// bytes that the node allows the queue to add.
     pub(super) fn room(&self, spare: usize) -> usize {
         if self.has_evicted() {
             return 0;
@@ -123,7 +126,8 @@ impl DeliveryQueue {
         self.room_to_pin(spare)
     }
 
-    /// How many more messages it may pin. That is 0 until half of it is free, so that reads are worth their cost.
+    /// Returns how many more messages the queue may pin. The result is 0 until half of the queue is
+    /// free, so that reads are worth their cost.
     pub(super) fn room_to_pin(&self, spare: usize) -> usize {
         if spare == 0 || (self.is_full && self.pinned() > 0) {
             return 0;
@@ -134,7 +138,7 @@ impl DeliveryQueue {
         (self.limits.messages - self.pinned()).max(1)
     }
 
-    /// Queues a delivery; gives it back if it does not fit.
+    /// Queues a delivery, or returns the delivery if it does not fit.
     pub(super) fn push(
         &mut self,
         delivery: Delivery,
@@ -145,7 +149,7 @@ impl DeliveryQueue {
             return Err(delivery);
         }
         let bytes = delivery.message.queued_bytes();
-        // One message always fits, however large it is.
+        // An empty queue accepts one message of any size.
         let fits = self.pinned() == 0
             || (self.pinned() < self.limits.messages && self.bytes + bytes <= self.limits.bytes);
         if *spare == 0 || !fits {
@@ -172,7 +176,7 @@ impl DeliveryQueue {
         }
     }
 
-    /// Whether QoS 0 may pass what waits for the window (I-MQTT-7).
+    /// Whether a QoS 0 message may pass the messages that wait for the window (I-MQTT-7).
     fn may_pass(&mut self, message: &Message) -> bool {
         if self.is_ordered || self.windowed.is_empty() {
             return !self.is_ordered;
@@ -181,7 +185,8 @@ impl DeliveryQueue {
         !topics.contains(&self.windowed, &message.topic)
     }
 
-    /// QoS 0 need not wait for the window behind the retained message that it replaces.
+    /// Removes a queued retained message that the live QoS 0 message `new` replaces, so that `new`
+    /// need not wait for the window.
     fn withdraw_replaced(&mut self, new: &Delivery) {
         self.may_hold_retained =
             new.token.is_retained() || (self.may_hold_retained && !self.windowed.is_empty());
@@ -201,7 +206,7 @@ impl DeliveryQueue {
         }
     }
 
-    /// Drops the messages that can be read from the log again, and keeps their entries.
+    /// Drops the messages that can be read from the log again, and keeps the entries.
     pub(super) fn evict(&mut self) {
         // Retained messages stay, and must not get ahead of older ones.
         let retained = self.iter().filter(|(_, entry)| entry.token.is_retained());
@@ -225,8 +230,8 @@ impl DeliveryQueue {
         evicted.take(count).map(|(record, _)| record).collect()
     }
 
-    /// Gives the first evicted entry its message, or drops it if the log no longer has one. Returns false,
-    /// and does nothing, if `record` is not that entry's.
+    /// Restores the message of the first evicted entry, or drops the entry if `message` is `None`.
+    /// Returns `false`, and does nothing, if that entry does not refer to `record`.
     pub(super) fn reload(
         &mut self,
         record: (PartitionId, Offset),
@@ -243,18 +248,19 @@ impl DeliveryQueue {
         true
     }
 
-    /// Whether anything waits that `window` allows to be sent.
+    /// Whether `window` allows any queued message to be sent.
     pub(super) fn has_deliverable(&self, window: usize) -> bool {
         !self.passing.is_empty() || self.next_windowed(window).is_some()
     }
 
-    /// The number of the first entry of `windowed`, if `window` allows it to be sent.
+    /// Returns the sequence number of the first entry of `windowed`, if `window` allows sending
+    /// that entry.
     fn next_windowed(&self, window: usize) -> Option<u64> {
         let (sequence, delivery) = self.windowed.front()?;
         (window > 0 || delivery.qos == QoS::AtMostOnce).then_some(*sequence)
     }
 
-    /// Moves what may be sent now to `batch`.
+    /// Moves the messages that may be sent now to `batch`.
     pub(super) fn take(&mut self, batch: &mut Batch) {
         self.is_full = false;
         let due = self.passing.len() + self.windowed.len().min(batch.window);
@@ -280,7 +286,8 @@ impl DeliveryQueue {
         self.give_back_memory();
     }
 
-    /// Removes the pinned entries that `is_removed` names. It sees them in the order of [`Self::iter`].
+    /// Removes the pinned entries that `is_removed` selects. The predicate sees the entries in the
+    /// order of [`Self::iter`].
     pub(super) fn remove(&mut self, mut is_removed: impl FnMut(u64, &Delivery) -> bool) {
         let before = self.pinned();
         let mut keep = |(sequence, delivery): &(u64, Delivery)| {
@@ -308,7 +315,8 @@ impl DeliveryQueue {
         self.evicted.take_if(|evicted| evicted.is_empty());
     }
 
-    /// A burst must not cost an idle session its memory for ever.
+    /// Frees the capacity of empty lists, so that a burst does not cost an idle session memory for
+    /// ever.
     fn give_back_memory(&mut self) {
         assert!(
             self.pinned() > 0 || self.bytes == 0,
@@ -332,7 +340,7 @@ impl DeliveryQueue {
         pinned.chain(evicted.map(|(record, _)| record))
     }
 
-    /// Empties it, and returns the pinned entries of QoS 1 and 2.
+    /// Empties the queue, and returns the pinned entries of QoS 1 and 2.
     pub(super) fn clear(&mut self) -> impl Iterator<Item = Delivery> + use<> {
         let former = std::mem::replace(self, Self::new(self.limits, self.is_ordered));
         let queued = former.windowed.into_iter().map(|(_, delivery)| delivery);
@@ -340,7 +348,7 @@ impl DeliveryQueue {
     }
 }
 
-/// Takes a message out of the byte count of its queue.
+/// Subtracts a message from the byte count of a queue.
 fn unpin(bytes: &mut usize, delivery: &Delivery) {
     let own = delivery.message.queued_bytes();
     assert!(*bytes >= own, "a queue has counted each of its messages");

@@ -1,4 +1,4 @@
-//! Which read of the log a session needs next, and what its result does to the queues.
+//! Chooses the next read of the log for a session, and applies the read's result to the queues.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,8 +13,8 @@ use super::{
     stream::{DeliveryStream, ReadCounts},
 };
 
-/// A read to start. Without one, the time of the node's clock at which to ask again, if nothing else will
-/// wake the session.
+/// A read to start. The error is the node's monotonic time at which to ask again, or `None` if
+/// something else will wake the session.
 pub(crate) type NextJob = Result<ReadJob, Option<Duration>>;
 
 impl Inbox {
@@ -29,7 +29,8 @@ impl Inbox {
         self.own.is_reading
     }
 
-    /// The next read that fills a queue. With `may_follow` false, the plain subscriptions stay where they are.
+    /// Returns the next read that fills a queue. If `may_follow` is false, the follower of the
+    /// plain subscriptions does not advance.
     pub(crate) fn next_read(
         &mut self,
         image: &Image,
@@ -58,8 +59,8 @@ impl Inbox {
         next.map_err(|until| earliest.into_iter().chain(until).min())
     }
 
-    /// The read that must end before any message is handed out, because the session's backlog has limits
-    /// and is not known yet. Follows [`Inbox::trim_backlog`].
+    /// Returns the read that must finish before any message is handed out, because the session's
+    /// backlog has limits and is not counted yet. Call this after [`Inbox::trim_backlog`].
     pub(crate) fn read_for_backlog(&mut self, now: impl FnOnce() -> Duration) -> Option<NextJob> {
         self.backlog.as_ref()?;
         let purpose = if !self.own.queue.has_evicted() {
@@ -73,7 +74,8 @@ impl Inbox {
         Some(self.own.start_read(purpose, now()))
     }
 
-    /// Queues what was read for a follower that is behind. The result is `None` if the read is outdated.
+    /// Queues the messages that were read for a follower that is behind. Returns `None` if the read
+    /// is outdated.
     pub(crate) fn push_read(
         &mut self,
         image: &Image,
@@ -84,7 +86,8 @@ impl Inbox {
         let spare = self.flow.spare();
         let (stream, retained) = self.stream_and_retained(id)?;
         let counts = stream.push_read(image, read, time, spare, retained);
-        // What a read has queued is a backlog, also if the follower has reached the tail with it.
+        // Messages that a read has queued are a backlog, even if the follower has reached the tail
+        // with that read.
         if id.is_none() && counts.as_ref().is_some_and(|counts| counts.queued > 0) {
             self.hold_backlog();
         }
@@ -92,8 +95,9 @@ impl Inbox {
         counts
     }
 
-    /// Gives the first evicted entry of a stream its message, or drops it if there is none. Returns false if
-    /// `record` is not that entry's, or if the session may not hold more now.
+    /// Restores the message of a stream's first evicted entry, or drops the entry if `message` is
+    /// `None`. Returns `false` if that entry does not refer to `record`, or if the session may not
+    /// hold more now.
     pub(crate) fn reload(
         &mut self,
         id: StreamId,
@@ -107,8 +111,8 @@ impl Inbox {
         is_reloaded
     }
 
-    /// A catch-up has found no message. Returns the next one of its stream, which needs no new decision on what
-    /// comes first.
+    /// Ends a catch-up read that has found no message, and returns the same stream's next read. The
+    /// choice between streams need not be made again.
     pub(crate) fn continue_read(
         &mut self,
         job: ReadJob,
@@ -122,7 +126,7 @@ impl Inbox {
         may_go_on.then(|| stream.next_read(image, now, spare, true).ok())?
     }
 
-    /// A read is over. If it has failed, it is not repeated before `retry_at`.
+    /// Ends a read. A failed read is not repeated before `retry_at`.
     pub(crate) fn end_read(&mut self, job: ReadJob, retry_at: Option<Duration>) {
         if let Some(stream) = self.stream_mut(job.stream) {
             stream.end_read(job, retry_at);

@@ -1,8 +1,9 @@
 //! The streams of a session's `$replay` subscriptions.
 //!
-//! A replay has a follower of its own, which begins in the past. So it reaches the tail as any follower
-//! does, without a gap or a repeat, and neither moves nor holds back the positions of the session's other
-//! subscriptions. Nothing of it is shed, and QoS 0 keeps its place.
+//! A replay has a separate follower, which begins in the past. The replay therefore reaches the
+//! tail as any follower does, without a gap or a repeat, and neither moves nor holds back the
+//! positions of the session's other subscriptions. No message of a replay is shed, and QoS 0 keeps
+//! its position in the order.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::{limits::REPLAY_QUEUE_BYTES, session::records::ReplayRecord};
 /// One `$replay` subscription.
 #[derive(Debug)]
 pub(super) struct Replay {
-    /// The subscription, as the client names it.
+    /// The subscription's filter, as the client wrote it.
     filter: Arc<str>,
     pub(super) start: Arc<ReplayStart>,
     pub(super) stream: DeliveryStream,
@@ -34,7 +35,7 @@ pub(crate) struct ReplayGate {
     admitting: Mutex<()>,
 }
 
-/// Counts a replay as behind until it is dropped.
+/// A guard that counts a replay as behind.
 #[derive(Debug)]
 pub(crate) struct ReplaySlot(IntGauge);
 
@@ -71,7 +72,7 @@ impl Drop for ReplaySlot {
 // === impl Inbox ===
 
 impl Inbox {
-    /// Adds a replay that goes on at `positions`. It follows no topic yet.
+    /// Adds a replay that resumes at `positions`. The replay follows no topic yet.
     pub(crate) fn add_replay(
         &mut self,
         filter: Arc<str>,
@@ -98,17 +99,17 @@ impl Inbox {
         });
     }
 
-    /// Ends the replay of this name, if there is one, and drops what is queued of it.
+    /// Ends the replay with this filter, if there is one, and drops the replay's queued messages.
     pub(crate) fn remove_replay(&mut self, filter: &str) {
         self.replays.retain(|replay| &*replay.filter != filter);
     }
 
-    /// The names of the replays.
+    /// The filters of the replays.
     pub(crate) fn replay_filters(&self) -> impl ExactSizeIterator<Item = &Arc<str>> {
         self.replays.iter().map(|replay| &replay.filter)
     }
 
-    /// What must survive of the replays, together with what is in flight.
+    /// Returns the state of the replays that must be stored together with the messages in flight.
     pub(crate) fn replay_records(&self) -> Vec<ReplayRecord> {
         let record = |replay: &Replay| ReplayRecord {
             filter: replay.filter.to_string(),
@@ -118,7 +119,7 @@ impl Inbox {
         self.replays.iter().map(record).collect()
     }
 
-    /// The connection has ended: keeps the positions only.
+    /// Drops everything but the replays' positions when the connection ends.
     pub(super) fn detach_replays(&mut self) {
         for replay in &mut self.replays {
             drop(replay.stream.detach(&self.handed));

@@ -1,5 +1,5 @@
-//! A follower of the log and the queue that it fills. A session has one such stream for all its plain
-//! subscriptions, and one for each replay.
+//! A delivery stream is a follower of the log and the queue that the follower fills. A session has
+//! one stream for all plain subscriptions, and one for each replay.
 
 use std::{collections::VecDeque, ops::Range, time::Duration};
 
@@ -16,10 +16,11 @@ use super::{
 };
 use crate::session::retained::PendingRetained;
 
-/// Names a stream within its session: the number of its replay, or `None` for the plain subscriptions.
+/// The id of a stream within a session: the number of the replay, or `None` for the plain
+/// subscriptions.
 pub(crate) type StreamId = Option<u64>;
 
-/// A follower of the log and the queue that it fills.
+/// A follower of the log and the queue that the follower fills.
 #[derive(Debug)]
 pub(super) struct DeliveryStream {
     id: StreamId,
@@ -41,7 +42,7 @@ pub(crate) struct ReadJob {
     pub(crate) matcher: Box<Matcher>,
 }
 
-/// What a stream reads the log for.
+/// The reason why a stream reads the log.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ReadPurpose {
     /// The follower is behind, and the queue has room for so many messages.
@@ -60,19 +61,19 @@ pub(crate) struct MatchedRange {
     pub(crate) deliveries: Vec<Delivery>,
 }
 
-/// What has become of the messages of a read.
+/// The outcome of the messages of a read.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReadCounts {
     /// The follower's new position. The messages from there on are not counted.
     pub(crate) reached: Offset,
     pub(crate) queued: u64,
-    /// QoS 0 that was too far behind.
+    /// The number of QoS 0 messages that were dropped as too far behind.
     pub(crate) shed: u64,
     pub(crate) expired: u64,
 }
 
 impl ReadPurpose {
-    /// Where the read begins.
+    /// Returns the request for the first record to read.
     pub(crate) fn request(&self) -> ReadRequest {
         match self {
             Self::CatchUp(request, _) | Self::Count(request) => *request,
@@ -93,13 +94,13 @@ impl DeliveryStream {
         }
     }
 
-    /// Whether it has nothing to read from the log.
+    /// Whether the stream has nothing to read from the log.
     pub(super) fn is_caught_up(&self) -> bool {
         self.follower.is_caught_up() && !self.queue.has_evicted()
     }
 
-    /// Queues what the dispatcher of `tail` has found, as far as it fits. Returns whether the session has
-    /// something to do.
+    /// Queues the messages that the dispatcher of `tail` has matched, as far as they fit. Returns
+    /// whether the session has work to do.
     pub(super) fn push_live(
         &mut self,
         image: &Image,
@@ -118,8 +119,8 @@ impl DeliveryStream {
         advance.is_some()
     }
 
-    /// Queues all that matches in `range` of a partition, as far as it fits. The result is `None` if the
-    /// follower has moved since the read began.
+    /// Queues the messages of a read, as far as they fit. Returns `None` if the follower has moved
+    /// since the read began.
     pub(super) fn push_read(
         &mut self,
         image: &Image,
@@ -156,8 +157,9 @@ impl DeliveryStream {
         Some(counts)
     }
 
-    /// The next read that fills the queue. Without one, the time at which to ask again, if nothing else
-    /// will wake the session. With `may_follow` false, only evicted messages are read.
+    /// Returns the next read that fills the queue. The error is the time at which to ask again, or
+    /// `None` if something else will wake the session. If `may_follow` is false, only evicted
+    /// messages are read.
     pub(super) fn next_read(
         &mut self,
         image: &Image,
@@ -208,7 +210,7 @@ impl DeliveryStream {
         }
     }
 
-    /// A read is over. If it has failed, it is not repeated before `retry_at`.
+    /// Ends a read. A failed read is not repeated before `retry_at`.
     pub(super) fn end_read(&mut self, job: ReadJob, retry_at: Option<Duration>) {
         match (job.purpose, retry_at) {
             (ReadPurpose::CatchUp(request, _), Some(at)) => {
@@ -229,8 +231,8 @@ impl DeliveryStream {
             .take_if(|matcher| is_idle && matcher.is_cheap_to_rebuild());
     }
 
-    /// The records that have been chosen and are not in flight. `handed` has those of the whole session
-    /// that have left their queues.
+    /// Returns the records that are chosen for the client and not yet in flight. `handed` lists the
+    /// messages of the whole session that have left the queues.
     pub(super) fn unsent(
         &self,
         handed: &VecDeque<Token>,
@@ -253,7 +255,7 @@ impl DeliveryStream {
         positions
     }
 
-    /// Stops following the topics that `keep` rejects, and parks their [`DeliveryStream::positions`].
+    /// Stops following the topics that `keep` rejects, and parks the [`DeliveryStream::positions`].
     pub(super) fn park(&mut self, handed: &VecDeque<Token>, keep: impl Fn(TopicId) -> bool) {
         self.follower.park(&keep);
         for (partition, offset) in self.positions(handed) {
@@ -261,7 +263,8 @@ impl DeliveryStream {
         }
     }
 
-    /// The connection has ended. Keeps only the positions, and returns what was queued of QoS 1 and 2.
+    /// Drops everything but the positions when the connection ends. Returns the queued messages of
+    /// QoS 1 and 2.
     pub(super) fn detach(
         &mut self,
         handed: &VecDeque<Token>,

@@ -1,6 +1,7 @@
-//! The topics of the messages that wait for a client's window. QoS 0 must not pass one of its own topic.
+//! An index of the topics of the messages that wait for a client's window. A QoS 0 message must not
+//! pass a waiting message of the same topic.
 //!
-//! They are collected only when QoS 0 meets such messages, so a stream of one QoS pays nothing.
+//! The index is built only when QoS 0 meets waiting messages, so a stream of one QoS pays nothing.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -12,13 +13,14 @@ use super::delivery::Delivery;
 /// An index of a queue whose messages are numbered in ascending order.
 #[derive(Debug, Default)]
 pub(super) struct WaitingTopics {
-    /// By the hash of a topic, the number of its last message. That may have left the queue.
+    /// The number of each topic's last message, by the hash of the topic. That message may have
+    /// left the queue.
     last: HashMap<u64, u64>,
-    /// The messages up to this number are in `last`.
+    /// The highest message number that `last` covers.
     indexed: u64,
 }
 
-/// Stands for a topic, so that long topics take no more memory.
+/// Hashes a topic, so that long topics take no more memory than short ones.
 pub(crate) fn hash(topic: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     topic.hash(&mut hasher);
@@ -28,7 +30,8 @@ pub(crate) fn hash(topic: &str) -> u64 {
 // === impl WaitingTopics ===
 
 impl WaitingTopics {
-    /// Whether `queue` has a message of `topic`. Since the last call, messages have left it only at the front.
+    /// Whether `queue` has a message of `topic`. Between calls, messages may leave the queue only
+    /// at the front.
     pub(super) fn contains(&mut self, queue: &VecDeque<(u64, Delivery)>, topic: &str) -> bool {
         let Some((first, _)) = queue.front() else {
             return false;

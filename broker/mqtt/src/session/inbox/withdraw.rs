@@ -1,4 +1,4 @@
-//! Taking back what a session may not have after all.
+//! Withdraws queued or handed-out messages that a session may not get after all.
 
 use mainstem_broker_mapping::QoS;
 
@@ -9,8 +9,8 @@ use super::{
 use crate::share::member::Member;
 
 impl Inbox {
-    /// What was just handed out is not sent. The position moves past it; its share group, if it has one,
-    /// still waits for it.
+    /// Withdraws a message that was just handed out and will not be sent. The position moves past
+    /// the message. A share group still waits for the message.
     pub(crate) fn withdraw_handed(&mut self, token: &Token) {
         let is_same = |other: &Token| match (&other.origin, &token.origin) {
             (Origin::Shared(one), Origin::Shared(two)) if one.number != two.number => false,
@@ -21,8 +21,9 @@ impl Inbox {
         }
     }
 
-    /// Drops the QoS 1 and 2 messages that are queued for a membership: its group has released them. QoS 0
-    /// behind them is dropped too, because they would come after it.
+    /// Drops the QoS 1 and 2 messages that are queued for a membership, because the group has
+    /// released them. Later QoS 0 messages are dropped too, or the released messages would arrive
+    /// after those.
     pub(crate) fn discard_shared(&mut self, member: &Member) {
         let mut first = u64::MAX;
         self.own
@@ -38,7 +39,8 @@ impl Inbox {
         self.settle();
     }
 
-    /// Takes what is queued of the share groups that `is_lost` names, for their other members.
+    /// Removes the queued messages of the share groups that `is_lost` selects, and returns the
+    /// records for other members.
     pub(crate) fn withdraw_shared(&mut self, is_lost: impl Fn(&Member) -> bool) -> Returned {
         let mut returned = Returned::new();
         self.own

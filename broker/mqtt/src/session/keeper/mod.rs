@@ -1,9 +1,9 @@
-//! The care of sessions that have no entry.
+//! Looks after the sessions that have no entry in memory.
 //!
-//! The *keeper* of a session is its owner or, if that is gone or it has no claim, the leader of its
-//! partition. It gives the session an entry when that is due: at once if it was online or has a
-//! will, and else when it expires. So a restart or a failover claims and writes
-//! nothing for a parked session.
+//! The *keeper* of a session is the owner or, if the owner is gone or there is no claim, the leader
+//! of the session's partition. The keeper loads the session into an entry when the session is due:
+//! at once if the session was online or has a will, and otherwise at expiry. So a restart or a
+//! failover claims and writes nothing for a parked session.
 
 mod revoke;
 mod rule_changes;
@@ -33,10 +33,10 @@ use crate::{
     rules::Rules,
 };
 
-/// Loads sessions, and acts for them when they expire or the rules change.
+/// Loads sessions, and acts for offline sessions at expiry or when the rules change.
 pub(crate) struct Keeper {
     pub(crate) core: Arc<Core>,
-    /// `None` without security.
+    /// The access rules. `None` without security.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) writer: Arc<SessionWriter>,
@@ -48,8 +48,9 @@ pub(crate) struct Keeper {
 // === impl Keeper ===
 
 impl Keeper {
-    /// Starts to apply `__mqtt_sessions`. The partitions that only this node has are read, and their
-    /// sessions that are due have their entries, when it returns. `observer` gets the records for the other parts.
+    /// Starts applying `__mqtt_sessions`. On return, the partitions that only this node has are
+    /// read, and their due sessions have entries. `observer` gets the records that belong to other
+    /// parts of the engine.
     pub(crate) async fn load_sessions(
         self: &Arc<Self>,
         observer: impl Fn(PartitionIndex, &ReplayRecord<'_>) + Clone + Send + Sync + 'static,
@@ -80,7 +81,7 @@ impl Keeper {
         }
     }
 
-    /// Runs until the node ends.
+    /// Runs the keeper's background work until the node stops.
     pub(crate) async fn keep_sessions(self: Arc<Self>) {
         tokio::select! {
             biased;
@@ -116,7 +117,8 @@ impl Keeper {
             changes.borrow_and_update();
             let (situation, now) = (Some(self.sessions.situation()), self.core.env.now());
             let has_changed = situation != seen;
-            // The last records of an owner may come after it was found to be gone.
+            // An owner's last records may arrive after the owner was found to be gone, so sweep
+            // periodically.
             let sweeps = has_changed || now >= swept + SWEEP_INTERVAL;
             let earliest = if sweeps { ALWAYS } else { ALWAYS + 1 };
             if sweeps {
@@ -128,7 +130,7 @@ impl Keeper {
                     seen = None;
                 }
             }
-            // A user may have been removed while its sessions had no keeper.
+            // A user may have been removed while the user's sessions had no keeper.
             if has_changed && self.rules.is_some() && !self.end_removed().await {
                 seen = None;
             }
@@ -140,8 +142,8 @@ impl Keeper {
         }
     }
 
-    /// Gives an entry to each session that this node keeps and that is due within `times`. Whether all
-    /// have got one.
+    /// Gives an entry to each session that this node keeps and that is due within `times`. Returns
+    /// whether all such sessions got an entry.
     async fn attend(
         self: &Arc<Self>,
         part: &SessionsPartition,
@@ -202,7 +204,7 @@ impl Keeper {
         true
     }
 
-    /// Records that an adopted session has no connection, so that it can be parked.
+    /// Records that an adopted session has no connection, so that the session can be parked.
     async fn record_offline(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         let _control = entry.control.lock().await;
         let epoch = match &mut *entry.state.lock() {
@@ -217,7 +219,7 @@ impl Keeper {
         }
     }
 
-    /// Gives a session that this node keeps its entry, if it has none.
+    /// Gives an entry to a session that this node keeps, unless the session has one.
     pub(crate) async fn wake(self: &Arc<Self>, client: &str) -> Result<(), ErrorCode> {
         self.adopt(&Arc::from(client), |_| true).await.map(drop)
     }
@@ -230,7 +232,8 @@ impl Keeper {
         let _turn = self.sessions.owners.acquiring(client).lock().await;
         let part = self.sessions.owners.part_of(client);
         let keeping = KeeperRule::of(&self.sessions, part);
-        // In this order: what an entry has written is in the table before the entry goes.
+        // Check the entry before the table, because an entry's writes reach the table before the
+        // entry is removed.
         let is_adoptable = self.sessions.entries.get(client).is_none() && {
             let known = part.known.lock();
             let stored = known.session(client);
@@ -252,7 +255,7 @@ impl Keeper {
             .map(Some)
     }
 
-    /// Runs a task for each item, a bounded number at once. Whether all have succeeded.
+    /// Runs a task for each item, a bounded number at once. Returns whether all tasks succeeded.
     async fn run_all<T, F>(&self, items: Vec<T>, start: impl Fn(T) -> F) -> bool
     where
         F: Future<Output = bool> + Send + 'static,
@@ -260,7 +263,7 @@ impl Keeper {
         let turns = Arc::new(Semaphore::new(ADOPTIONS_AT_ONCE as usize));
         let failed = CancellationToken::new();
         for item in items {
-            // It is never closed.
+            // The semaphore is never closed.
             let turn = turns.clone().acquire_owned().await;
             let (task, failed) = (Box::pin(start(item)), failed.clone());
             self.core.spawn("mqtt session care", async move {

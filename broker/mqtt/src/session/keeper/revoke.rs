@@ -1,7 +1,8 @@
-//! What a removal or a ban does to sessions: both drop the will, and a removal ends the session.
+//! Applies user removals and bans to sessions. Both drop the will, and a removal also ends the
+//! session.
 //!
-//! The protocol crate closes the connection, with the right reason code. So an online session is
-//! seen to when its connection has ended, and only offline ones are looked for.
+//! The protocol crate closes the connection with the right reason code. An online session is
+//! therefore handled when the connection has ended, and this module searches only offline sessions.
 
 use std::sync::Arc;
 
@@ -22,8 +23,8 @@ impl Keeper {
         self.end_removed().await;
     }
 
-    /// Ends the parked sessions of removed users that this node keeps; whether all have ended. They
-    /// have no will, and end as they get their entry.
+    /// Ends the parked sessions of removed users that this node keeps, and returns whether all have
+    /// ended. Such a session has no will, and ends as soon as it gets an entry.
     pub(crate) async fn end_removed(self: &Arc<Self>) -> bool {
         let mut is_done = true;
         let removed = self

@@ -1,4 +1,5 @@
-//! How a node becomes the owner of a session.
+//! Makes this node the owner of a session. The node asks the former owner to release the session,
+//! writes a claim with a higher term, and then rebuilds the session from the applied records.
 
 use std::sync::Arc;
 
@@ -19,8 +20,8 @@ use crate::{
 // === impl SessionLifecycle ===
 
 impl SessionLifecycle {
-    /// Makes this node the owner of a client's session, if it is not. Returns its entry, with the
-    /// state that the last owner has left. Another user's session stays where it is.
+    /// Makes this node the owner of a client's session, and returns the entry with the state that
+    /// the last owner left. Another user's session stays with its owner.
     pub(crate) async fn acquire(
         self: &Arc<Self>,
         caller: &Caller,
@@ -29,7 +30,8 @@ impl SessionLifecycle {
         let client = &caller.client_id;
         let mut term = 0;
         for attempt in 0..CLAIM_ATTEMPTS_MAX {
-            // Outside the lock, which the other node's request would wait for in turn.
+            // Ask outside the lock, because the other node's own release request would wait for
+            // that lock.
             let released = self.request_release(client, user.map(Arc::as_ref)).await;
             let _turn = self.sessions.owners.acquiring(client).lock().await;
             if let Some(entry) = self.sessions.entries.get(client) {
@@ -58,7 +60,7 @@ impl SessionLifecycle {
             let taken = self.take_session(client, term, Some(caller), user.cloned());
             match taken.await {
                 Ok(entry) => return Ok(entry),
-                // Another node has claimed it.
+                // Another node has claimed the session.
                 Err(ErrorCode::NotCoordinator) => {
                     let applied = self
                         .sessions
@@ -75,7 +77,7 @@ impl SessionLifecycle {
         Err(ConnectError::Unavailable)
     }
 
-    /// Whether the log says that a session is another user's than `claimant`'s.
+    /// Whether the log says that a session belongs to a user other than `claimant`.
     async fn is_foreign(
         &self,
         client: &str,
@@ -88,7 +90,7 @@ impl SessionLifecycle {
         if self.rules.is_none() || !seems_foreign() {
             return Ok(false);
         }
-        // It may just have ended.
+        // The session may just have ended, so catch up and check again.
         let applied = self
             .sessions
             .owners
@@ -97,8 +99,9 @@ impl SessionLifecycle {
         Ok(seems_foreign())
     }
 
-    /// Gives a session that has no entry one, after a claim of `term` for `user` if it needs one. A new
-    /// session is begun for a `caller` that connects. The caller holds the turn to acquire it.
+    /// Creates the entry of a session that has none, after writing a claim of `term` for `user` if
+    /// a claim is needed. With a connecting `caller`, a missing session is begun as a new one. The
+    /// caller holds the session's `acquiring` lock.
     pub(crate) async fn take_session(
         self: &Arc<Self>,
         client: &Arc<str>,
@@ -111,14 +114,15 @@ impl SessionLifecycle {
             .sessions
             .owners
             .claim(client)
-            .filter(|it| it.owner == owner);
+            .filter(|claim| claim.owner == owner);
         // Under an older claim of this node, records may be in flight that are not applied yet.
         let mut may_have_records = claim.is_some();
         if claim.is_none() && !self.sessions.owners.needs_no_claim(client) {
             let term = term.max(self.sessions.lowest_term(client));
             let new = Claim { term, owner };
             let at = Box::pin(self.claims.claim(client, new, user.as_deref())).await?;
-            // Nobody else has written after the claim: what is applied then is what its owner left.
+            // No other node has written after the claim, so the state applied up to the claim is
+            // the last owner's final state.
             self.sessions.owners.applied_to(part, at.next()).await?;
             claim = Some(new);
             may_have_records = !self.sessions.owners.has_only_claim(client);
@@ -162,7 +166,7 @@ impl SessionLifecycle {
         Ok(entry)
     }
 
-    /// Gives a session its entry, and starts its timers. One that is over ends.
+    /// Gives a stored session an entry, and starts the timers. A session that has expired ends.
     pub(crate) async fn restore(
         self: &Arc<Self>,
         client: &Arc<str>,
@@ -180,7 +184,7 @@ impl SessionLifecycle {
             client.clone(),
             state,
         ));
-        // Before a connection can find it.
+        // Take `control` before a connection can find the entry.
         let control = entry.control.lock().await;
         self.sessions.entries.insert(entry.clone());
         for due in due_wills {

@@ -1,4 +1,5 @@
-//! The end of a connection, and the end of a session.
+//! Ends connections and sessions. A persistent session goes offline and starts the timers of its
+//! will and expiry. A session that is over is deleted once the will is stored.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +20,7 @@ use crate::{
 };
 
 impl SessionLifecycle {
-    /// A connection has ended. Does nothing if another one has taken over.
+    /// Handles the end of a connection. Does nothing if another connection has taken over.
     pub(crate) fn end_connection<'a>(
         self: &'a Arc<Self>,
         entry: &'a Arc<SessionEntry>,
@@ -44,7 +45,7 @@ impl SessionLifecycle {
         self.leave(entry, end).await;
     }
 
-    /// What follows when a session is detached from its connection. The caller holds `control`.
+    /// Takes a detached session offline, or ends a clean session. The caller holds `control`.
     pub(crate) async fn leave(self: &Arc<Self>, entry: &Arc<SessionEntry>, end: &Disconnect) {
         self.events.report_end(entry).await;
         let (epoch, expiry_s, delay_s) = {
@@ -68,7 +69,8 @@ impl SessionLifecycle {
         }
         self.wills.wind_up(entry, None);
         self.joins.drop_empty(entry);
-        // Not waited for. Without it a crash leaves an older checkpoint, which repeats QoS 1 only.
+        // This write is not awaited. Without the write, a crash leaves an older checkpoint, which
+        // only repeats QoS 1.
         if let Err(error) = self.writer.store_offline(entry, epoch).await {
             tracing::warn!(%error, "failed to persist offline session state");
         }
@@ -79,7 +81,7 @@ impl SessionLifecycle {
         self.start_timers(entry, epoch, (expiry_s, delay_s), 0);
     }
 
-    /// Starts the timers of an offline session, of which `elapsed_s` have passed.
+    /// Starts the timers of a session that has been offline for `elapsed_s`.
     pub(crate) fn start_timers(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -109,7 +111,7 @@ impl SessionLifecycle {
         entry.state.lock().timers.extend(keys);
     }
 
-    /// A timer of an offline session has run out.
+    /// Handles an expired timer of an offline session.
     pub(crate) async fn timer_fired(
         self: &Arc<Self>,
         entry: Arc<SessionEntry>,
@@ -132,8 +134,8 @@ impl SessionLifecycle {
         }
     }
 
-    /// Publishes the will of an offline session. Its record forgets it only after that: a crash in
-    /// between publishes it again, never not.
+    /// Publishes the will of an offline session. The session's record drops the will only
+    /// afterwards, so a crash in between may repeat the will but never loses it.
     fn publish_pending_will(self: &Arc<Self>, entry: &Arc<SessionEntry>, epoch: u32) {
         let Some(will) = entry.state.lock().will.take() else {
             return;
@@ -144,15 +146,16 @@ impl SessionLifecycle {
         let (lifecycle, entry) = (self.clone(), entry.clone());
         self.sessions.spawn_ending("mqtt will", async move {
             pending.wait().await;
-            // Fenced: a new connection has replaced the will already.
+            // If this write is fenced, a new connection has already replaced the will.
             if let Ok(Some(stored)) = lifecycle.writer.store_offline(&entry, epoch).await {
                 stored.cancelled().await;
             }
         });
     }
 
-    /// The session is over. The caller holds `control`; no connection has it. It is removed when
-    /// its will is stored; a connection that comes before that starts anew in the same entry.
+    /// Ends a session that has no connection. The caller holds `control`. The session is removed
+    /// once the will is stored, and a connection that arrives before then starts anew in the same
+    /// entry.
     pub(crate) async fn end_session(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         let (epoch, will, is_claimed) = {
             let mut state = entry.state.lock();
@@ -177,10 +180,11 @@ impl SessionLifecycle {
         });
     }
 
-    /// Nothing remains of a session that was over at `epoch`, unless a connection has come since or
-    /// its will is left for the next owner. The caller holds `control`.
+    /// Deletes a session that ended at `epoch`, unless a connection has arrived since or the will
+    /// is left for the next owner. The caller holds `control`.
     pub(crate) async fn remove_session(self: &Arc<Self>, entry: &Arc<SessionEntry>, epoch: u32) {
-        // A claim that is being written is known afterwards.
+        // Taking this lock waits for a claim that is being written, so the state then knows the
+        // claim.
         let _order = entry.writes.lock().await;
         let (keys, claim) = {
             let mut state = entry.state.lock();
@@ -217,7 +221,8 @@ impl SessionLifecycle {
         if claim.is_none() {
             return self.forget_when_applied(entry, ticket);
         }
-        // The next claim must not find them.
+        // Wait for the tombstones to be applied, because the next claim must not find the old
+        // records.
         match ticket.await {
             Ok(last) => {
                 _ = self
@@ -230,8 +235,8 @@ impl SessionLifecycle {
         }
     }
 
-    /// No CONNECT waits for the tombstones of a session without a claim: it counts as ended until they
-    /// are applied. What survives a crash meanwhile is deleted at the next start.
+    /// Treats an unclaimed session as ended until its tombstones are applied, so that no CONNECT
+    /// waits for them. Records that survive a crash meanwhile are deleted at the next start.
     fn forget_when_applied(self: &Arc<Self>, entry: &SessionEntry, tombstones: AccessTicket) {
         let (lifecycle, client, number) = (self.clone(), entry.client_id.clone(), entry.number);
         self.core.spawn("mqtt session end", async move {
@@ -272,8 +277,8 @@ impl SessionLifecycle {
     }
 }
 
-/// Takes an entry out of the table when dropped: after the tombstones of its records, which would
-/// otherwise delete those of the client's next session.
+/// A guard that removes an entry from the table. The removal must follow the session's tombstones,
+/// which would otherwise delete the records of the client's next session.
 struct Unlist<'a> {
     sessions: &'a Sessions,
     entry: &'a Arc<SessionEntry>,

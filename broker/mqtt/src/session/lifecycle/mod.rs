@@ -1,5 +1,5 @@
-//! Takes sessions through their states: this node acquires one, a connection takes it over or leaves it, and the
-//! session is released to another node or ends.
+//! The state transitions of a session. This node acquires the session, a connection takes the
+//! session over or leaves it, and finally the session is released to another node or ends.
 
 mod acquire;
 mod detach;
@@ -24,7 +24,7 @@ use crate::{metrics::MqttMetrics, rules::Rules};
 pub(crate) struct SessionLifecycle {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
-    /// `None` without security.
+    /// The access rules. `None` without security.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) writer: Arc<SessionWriter>,

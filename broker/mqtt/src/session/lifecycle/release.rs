@@ -1,10 +1,10 @@
-//! A client connects to another node: that node asks the owner of the session to release it, and
-//! claims it afterwards.
+//! Moves a session between nodes. When a client connects to another node, that node asks the owner
+//! to release the session, and then claims the session.
 //!
-//! The owner ends the connection as in a takeover, stores its publishes and its will, and writes the
-//! session's last state. So the new owner finds no will that is due, and nothing of the old
-//! connection is on its way. If the owner does not answer, the new one publishes the will that it
-//! finds in the session's record. For another user than the session's, the owner does nothing.
+//! The owner ends the connection as in a takeover, stores the connection's publishes and will, and
+//! writes the session's last state. So the new owner finds no due will, and nothing of the old
+//! connection is in flight. If the owner does not answer, the new owner publishes the will from the
+//! session's record. The owner does nothing if the connecting user is not the session's user.
 //!
 //! ```text
 //! MQTT_SESSIONS call   version, client id, the connecting user unless anonymous   -> version
@@ -32,24 +32,24 @@ use crate::{
     types::Disconnect,
 };
 
-/// The version of both bodies.
+/// The format version of the request and the response.
 const VERSION: u8 = 1;
 
 // === impl SessionLifecycle ===
 
 impl SessionLifecycle {
-    /// Releases sessions to other nodes from now on.
+    /// Starts answering the release requests of other nodes.
     pub(crate) fn serve_releases(self: &Arc<Self>) {
         Endpoint::calls(Arc::downgrade(self), reply).serve(&self.core, Service::MQTT_SESSIONS);
     }
 
-    /// Has the node that owns a client's session release it, if that is another one. Returns the
-    /// claim that was found.
+    /// Asks the owner of a client's session to release it, if the owner is another node. Returns
+    /// the claim that was found.
     pub(crate) async fn request_release(&self, client: &str, user: Option<&User>) -> Option<Claim> {
         let here = self.sessions.entries.get(client);
         let may_be_elsewhere = match here {
             Some(entry) => entry.state.lock().is_released,
-            // A claim that is not applied here yet shows when ours is rejected.
+            // A claim that is not applied here yet shows up when this node's claim is rejected.
             None => self.sessions.owners.claim(client).is_some(),
         };
         if !may_be_elsewhere {
@@ -76,7 +76,7 @@ impl SessionLifecycle {
         let Some(access) = self.core.access() else {
             return;
         };
-        // It is never closed.
+        // The semaphore is never closed.
         let _turn = self.sessions.owners.releases.acquire().await;
         let mut body = Writer::new(VERSION);
         body.text(client);
@@ -92,9 +92,10 @@ impl SessionLifecycle {
         }
     }
 
-    /// Returns when all effects of the client's connections to this node are stored.
+    /// Releases a session, and returns when all effects of the client's connections to this node
+    /// are stored.
     async fn release_session(self: &Arc<Self>, client: &str, claimant: Option<&User>) {
-        // One that is being acquired here has its entry afterwards.
+        // Wait for an acquisition in flight, after which the session has an entry.
         drop(self.sessions.owners.acquiring(client).lock().await);
         let Some(entry) = self.sessions.entries.get(client) else {
             return;
@@ -113,7 +114,8 @@ impl SessionLifecycle {
         let (epoch, will) = {
             let mut state = entry.state.lock();
             state.is_released = true;
-            // Whether one with a delay is published depends on the new connection.
+            // A will with a delay stays, because the new connection decides whether that will is
+            // published.
             (state.epoch, state.will.take_if(|will| will.delay_s == 0))
         };
         let pending = self.wills.wind_up(&entry, will);

@@ -1,8 +1,8 @@
-//! A new connection takes a session from the one that has it.
+//! Takes a session from the old connection for a new one.
 //!
-//! The old connection may still have packets to process that its client sent before it connected
-//! again: a publish, and the DISCONNECT that cancels the will. So it is asked to finish first, and
-//! is fenced when it has, or after [`TAKEOVER_WAIT`].
+//! The old connection may still have packets that the client sent before reconnecting, such as a
+//! publish, or the DISCONNECT that cancels the will. So the old connection is asked to finish
+//! first, and is fenced once it has finished, or after [`TAKEOVER_WAIT`].
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ use crate::{
 // === impl SessionLifecycle ===
 
 impl SessionLifecycle {
-    /// Gives the connection that has the session time to finish, unless `claimant` may not have it.
-    /// The caller must not hold `control`, which the connection needs for that.
+    /// Gives the session's connection time to finish, unless `claimant` may not have the session.
+    /// The caller must not hold `control`, which the connection needs in order to finish.
     pub(crate) async fn drain_connection(&self, entry: &SessionEntry, claimant: Option<&User>) {
         let epoch = {
             let mut state = entry.state.lock();
@@ -37,7 +37,7 @@ impl SessionLifecycle {
         let drained = entry.until(|state| {
             state.epoch != epoch || !state.online || state.handover == Handover::Ready
         });
-        // What it has not processed by then was not acknowledged.
+        // Packets that the connection has not processed by the timeout were not acknowledged.
         if let Err(late) = self.core.env.timeout(TAKEOVER_WAIT, drained).await {
             self.metrics
                 .drops
@@ -45,7 +45,8 @@ impl SessionLifecycle {
         }
     }
 
-    /// Takes the session from its connection; whether it had one. The caller holds `control`.
+    /// Takes the session from its connection, and returns whether there was a connection. The
+    /// caller holds `control`.
     pub(crate) fn fence(self: &Arc<Self>, entry: &Arc<SessionEntry>) -> bool {
         {
             let mut state = entry.state.lock();
@@ -66,9 +67,9 @@ impl SessionLifecycle {
         true
     }
 
-    /// Ends the connection that has the session now, if one has, and publishes the will that is
-    /// due. Returns whether the session goes on, or `None` if its record must not be replaced. The caller
-    /// holds `control`.
+    /// Ends the session's current connection, if there is one, and publishes a due will. Returns
+    /// whether the session is resumed, or `None` if the session's record must not be replaced. The
+    /// caller holds `control`.
     pub(crate) async fn take_over(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -86,7 +87,8 @@ impl SessionLifecycle {
             (goes_on, will.filter(|will| !goes_on || will.delay_s == 0))
         };
         if let Some(pending) = self.wills.wind_up(entry, will) {
-            // A partition that is down must not keep the client out: its publishes wait instead.
+            // A partition that is down must not keep the client out, so the client's publishes wait
+            // instead.
             let waited = self.core.env.timeout(TAKEOVER_WAIT, pending.wait()).await;
             if waited.is_err() && !Box::pin(self.wills.record_due_wills(entry)).await {
                 return None;

@@ -1,8 +1,8 @@
-//! The records of `__mqtt_sessions`. Pure.
+//! The record formats of `__mqtt_sessions`.
 //!
-//! All records of a client have its client id in the key and are hashed by it, so they are in one
-//! partition, in order. A key is a kind, the owner's name and what the kind adds; the first byte of
-//! a value is its format.
+//! All records of a client have the client id in the key and are hashed by that id, so they are in
+//! one partition, in order. A key is a kind, the owner's name and any fields that the kind adds.
+//! The first byte of a value is the format.
 //!
 //! ```text
 //! 0 client             -> the session: id, owner epoch, expiry, connected or since when not, will;
@@ -58,7 +58,7 @@ use crate::{delivery::InProgress, types::Will};
 /// The format of all values that are not [`packed`].
 const FORMAT: u8 = 1;
 
-/// In place of a will's QoS: 2, and its [`WillIntent`] follows.
+/// The QoS byte of a will that has QoS 2 and is followed by a [`WillIntent`].
 const QOS2_INTENDED: u8 = 3;
 
 /// The kinds of records.
@@ -71,51 +71,67 @@ pub(super) const VECTOR: u8 = 6;
 pub(super) const WILL: u8 = 10;
 pub(super) const PROGRESS: u8 = 14;
 
-/// What a record is about.
+/// The key of a record in `__mqtt_sessions`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Key<'a> {
-    /// A session.
-    Session { client: &'a str },
+    Session {
+        client: &'a str,
+    },
     /// A subscription; the filter includes `$share/{group}/`.
-    Subscription { client: &'a str, filter: &'a str },
+    Subscription {
+        client: &'a str,
+        filter: &'a str,
+    },
     /// An inbound QoS 2 publish.
-    Intent { client: &'a str, packet_id: u16 },
-    /// Outbound state.
-    Outbound { client: &'a str },
-    /// Who owns a session.
-    Claim { client: &'a str },
+    Intent {
+        client: &'a str,
+        packet_id: u16,
+    },
+    /// The positions and the messages in flight of a session.
+    Outbound {
+        client: &'a str,
+    },
+    /// The claim that names a session's owner.
+    Claim {
+        client: &'a str,
+    },
     /// The due will of the connection with this owner epoch.
-    Will { client: &'a str, epoch: u32 },
-    /// An offset vector.
-    Vector { id: VectorId },
+    Will {
+        client: &'a str,
+        epoch: u32,
+    },
+    Vector {
+        id: VectorId,
+    },
 }
 
-/// A session.
+/// The value of [`Key::Session`] and of [`Key::Will`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SessionRecord {
     pub(crate) id: [u8; 16],
     pub(crate) epoch: u32,
     pub(crate) expiry_s: u32,
-    /// When its connection ended, in milliseconds since the Unix epoch; `None` while it has one.
+    /// The time at which the connection ended, in milliseconds since the Unix epoch. `None` while
+    /// the session is online.
     pub(crate) offline_since_ms: Option<i64>,
     pub(crate) will: Option<Will>,
-    /// Only in the record of a due will, at QoS 2.
+    /// The will's intent. Set only in the record of a due will at QoS 2.
     pub(crate) will_intent: Option<WillIntent>,
-    /// Whose it is, and from where it last connected; `None` if it is anonymous.
+    /// The session's user, and the address of the last connection. `None` for an anonymous client.
     pub(crate) user: Option<(User, IpAddr)>,
-    /// Those of that connection, which only a user has.
+    /// The rights that came with the last login. Set only together with `user`.
     pub(crate) login_rights: Option<Arc<LoginRights>>,
 }
 
-/// Where a QoS 2 will may be stored already.
+/// The partition in which a QoS 2 will may already be stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct WillIntent {
     pub(crate) partition: PartitionId,
-    /// When it was first tried there, in milliseconds since the Unix epoch.
+    /// The time of the first attempt in that partition, in milliseconds since the Unix epoch.
     pub(crate) since_ms: i64,
 }
 
-/// What of a [`SessionRecord`] can be read without allocating.
+/// The fields of a [`SessionRecord`] that can be read without allocating.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SessionHead {
     pub(crate) expiry_s: u32,
@@ -132,11 +148,12 @@ pub(crate) struct Options {
     pub(crate) subscription_id: Option<u32>,
 }
 
-/// A subscription.
+/// The value of [`Key::Subscription`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SubscriptionRecord {
     pub(crate) options: Options,
-    /// For each partition that was there: nothing below belongs to this subscription.
+    /// The start offset in each partition that existed when the subscription was made. No earlier
+    /// record belongs to the subscription.
     pub(crate) starts: Vec<(PartitionId, Offset)>,
     pub(crate) in_progress: InProgress,
 }
@@ -200,7 +217,7 @@ impl<'a> Key<'a> {
     }
 }
 
-/// Whether the records of a kind are those of one client.
+/// Whether the records of a kind belong to one client.
 pub(super) fn is_of_client(kind: u8) -> bool {
     matches!(
         kind,
@@ -340,12 +357,14 @@ fn read_options(reader: &mut Reader<'_>) -> Option<Options> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Intent {
     pub(crate) sequence: u64,
-    /// The record is durable: a trailing byte, which readers may ignore.
+    /// True if the publish's record is durable. Stored as a trailing byte, which readers may
+    /// ignore.
     pub(crate) is_stored: bool,
-    /// Where it is appended, which is the only partition that can recognise a repeat. It follows the
-    /// trailing byte, from feature level 3 on.
+    /// The partition that the publish is appended to, which is the only one that can recognise a
+    /// repeat. Stored after the trailing byte, from feature level 3.
     pub(crate) partition: Option<PartitionId>,
-    /// When it first came, in milliseconds since the Unix epoch. It follows the partition.
+    /// The time at which the publish first arrived, in milliseconds since the Unix epoch. Stored
+    /// after the partition.
     pub(crate) since_ms: Option<i64>,
 }
 
@@ -397,7 +416,7 @@ pub(crate) fn decode_claim(bytes: &[u8]) -> Option<(Claim, Option<User>)> {
     Some((read_claim(&mut reader)?, User::read_trailing(&mut reader)?))
 }
 
-/// As [`decode_claim`], without its user.
+/// Like [`decode_claim`], but without the user.
 pub(crate) fn claim_of(bytes: &[u8]) -> Option<Claim> {
     read_claim(&mut open(bytes)?)
 }

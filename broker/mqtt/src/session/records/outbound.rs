@@ -1,4 +1,5 @@
-//! The record of kind 3: what a session has sent, has in flight and is still to get. Pure.
+//! The outbound record (kind 3), which stores a session's positions, messages in flight, replays
+//! and pending retained messages.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{FORMAT, open, progress::ProgressReference, read_positions, write_positions};
 
-/// Where a message in flight comes from.
+/// The origin of a message in flight.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum FlightOrigin {
     /// A partition that the session follows.
@@ -18,16 +19,17 @@ pub(crate) enum FlightOrigin {
     Retained(String),
     /// A shared subscription.
     Shared,
-    /// From feature level 3: a shared subscription, whose group may have given it to another member.
+    /// A shared subscription whose group may have given the message to another member. From feature
+    /// level 3.
     Taking(Take),
 }
 
 /// One attempt of a session to take QoS 2 messages from a share group (`share/takes.rs`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Take {
-    /// `{group}/{filter}`.
+    /// The group's name, as `{group}/{filter}`.
     pub(crate) group: Arc<str>,
-    /// Random.
+    /// A random number that identifies the attempt.
     pub(crate) token: u64,
 }
 
@@ -36,7 +38,7 @@ pub(crate) struct Take {
 pub(crate) struct FlightRecord {
     pub(crate) packet_id: u16,
     pub(crate) qos: QoS,
-    /// PUBREC came.
+    /// True if the PUBREC has arrived.
     pub(crate) released: bool,
     pub(crate) retain: bool,
     pub(crate) origin: FlightOrigin,
@@ -45,41 +47,44 @@ pub(crate) struct FlightRecord {
     pub(crate) subscription_ids: Vec<u32>,
 }
 
-/// Outbound state.
+/// The value of `Key::Outbound`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct OutboundRecord {
     pub(crate) feeds: Vec<(PartitionId, Offset)>,
-    /// In the order in which they were sent.
+    /// The messages in flight, in the order in which they were sent.
     pub(crate) inflight: Vec<FlightRecord>,
-    /// Here, so that their positions are written together with their flights.
+    /// The replays. Stored here so that their positions are written together with the messages in
+    /// flight.
     pub(crate) replays: Vec<ReplayRecord>,
-    /// The subscriptions that have not got all their retained messages (`retained/stored.rs`).
+    /// The filters of the subscriptions that have retained messages to come (`retained/stored.rs`).
     pub(crate) retained: Vec<String>,
-    /// In place of that for subscriptions of QoS 2. Here, so that they are written together with their flights.
+    /// The same for subscriptions of QoS 2. Stored here so that the cursors are written together
+    /// with the messages in flight.
     pub(crate) walks: Vec<WalkRecord>,
-    /// The progress record that moves `feeds` on, from feature level 4.
+    /// The reference to the progress record that advances `feeds`. From feature level 4.
     pub(crate) progress: Option<ProgressReference>,
 }
 
-/// How far a QoS 2 subscription has got with its retained messages, in the order of their topics.
+/// The cursor of a QoS 2 subscription over its retained messages, in topic order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WalkRecord {
     pub(crate) filter: Arc<str>,
-    /// The topic of the last one that was sent.
+    /// The topic of the last retained message that was sent.
     pub(crate) after: Option<Arc<str>>,
-    /// Of a new subscription: where its live messages begin, in the partitions where that is above
-    /// its start. Sorted. The filters of one SUBSCRIBE share it, also in the record.
+    /// For a new subscription, the offsets at which live messages begin, in the partitions where
+    /// that is above the subscription's start. Sorted. The filters of one SUBSCRIBE share the list,
+    /// also in the record.
     pub(crate) live_from: Option<Arc<[(PartitionId, Offset)]>>,
 }
 
 /// The progress of a `$replay` subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReplayRecord {
-    /// The subscription, as the client names it.
+    /// The subscription's filter, as the client wrote it.
     pub(crate) filter: String,
-    /// Its FROM, in milliseconds since the Unix epoch.
+    /// The replay's FROM, in milliseconds since the Unix epoch.
     pub(crate) from_ms: i64,
-    /// Per partition that it has begun, the lowest offset not yet sent.
+    /// The lowest offset not yet sent, for each partition that the replay has begun.
     pub(crate) positions: Vec<(PartitionId, Offset)>,
 }
 
@@ -120,7 +125,7 @@ impl OutboundRecord {
                 writer.varint(u64::from(*id));
             }
         }
-        // A list is left out only if all that follows it is.
+        // A list is omitted only if everything after it is omitted too.
         let has_retained =
             !self.retained.is_empty() || !self.walks.is_empty() || self.progress.is_some();
         if !self.replays.is_empty() || has_retained {
@@ -168,7 +173,8 @@ impl OutboundRecord {
     }
 }
 
-/// Each walk ends with a byte for its `live_from`: 0 none, 1 the last one before it, 2 one that follows.
+/// Writes the walks. Each ends with a tag for `live_from`: 0 for none, 1 for the same list as the
+/// last one written, and 2 for a list that follows.
 fn write_walks(writer: &mut Writer, walks: &[WalkRecord]) {
     writer.varint(walks.len() as u64);
     let mut last = None;

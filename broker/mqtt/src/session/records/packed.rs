@@ -1,11 +1,13 @@
-//! Subscription and outbound records whose positions refer to a shared offset vector. Pure.
+//! Packed subscription and outbound records. Many sessions have nearly the same positions, so a
+//! packed record refers to a shared offset vector and stores only the differences.
 //!
 //! ```text
 //! 2, the vector's id, exceptions, the value in format 1 with only the positions that the vector lacks
 //! ```
 //!
-//! A vector is a record of the same partition. It is in every batch that refers to it, unless the
-//! writer sees other records refer to it; the leader admits no other reference (`../store/admission.rs`).
+//! A vector is a record of the same partition. Every batch that refers to a vector includes the
+//! vector, unless the writer sees other records refer to it. The leader admits no other reference
+//! (`../store/admission.rs`).
 
 use std::collections::VecDeque;
 
@@ -21,24 +23,24 @@ use super::{
     write_positions,
 };
 
-/// The first byte of such a value.
+/// The first byte of a packed value.
 const PACKED: u8 = 2;
-/// Fewer positions are not worth a reference.
+/// The number of positions below which a reference is not worthwhile.
 const POSITIONS_MIN: usize = 3;
-/// Vectors that new records of one partition may refer to.
+/// The number of vectors that new records of one partition may refer to.
 const BASES_MAX: usize = 16;
-/// A vector is renewed when the exceptions to it have taken so many times its size. That bounds what
-/// vectors add to the sessions, however the partitions move.
+/// A vector is renewed when the exceptions to it have taken this many times the vector's size. That
+/// bounds the bytes that vectors add to the sessions, however the partitions move.
 const RENEWAL_FACTOR: usize = 4;
-/// What a position outside the vector takes, about.
+/// The approximate size of a position outside the vector, in bytes.
 const EXTRA_BYTES: usize = 20;
-/// What exceptions take when there is none, at most.
+/// The maximum encoded size of an empty list of exceptions, in bytes.
 const NO_EXCEPTIONS_BYTES: usize = 2;
 
 /// Packs the records that one node writes to one partition.
 #[derive(Default)]
 pub(crate) struct Packer {
-    /// The most recently used first.
+    /// The vectors in use, most recently used first.
     bases: VecDeque<Base>,
 }
 
@@ -47,11 +49,11 @@ struct Base {
     id: VectorId,
     positions: Vec<Position>,
     encoded: Bytes,
-    /// Bytes of the exceptions to it in records that stay.
+    /// The bytes of exceptions to this vector in long-lived records.
     spent: usize,
 }
 
-/// A value in format 1, cut around its positions.
+/// A value in format 1, split around the positions.
 struct Parts<'a> {
     before: &'a [u8],
     positions: Vec<Position>,
@@ -61,8 +63,8 @@ struct Parts<'a> {
 // === impl Packer ===
 
 impl Packer {
-    /// Packs the values of a batch, and puts the vectors that `is_in_use` denies before it. The
-    /// outbound record of a session that `is_online` is soon replaced, and gets no vector of its own.
+    /// Packs the values of a batch, and prepends the vectors for which `is_in_use` is false. The
+    /// outbound record of a session that `is_online` is soon replaced, and gets no new vector.
     pub(crate) fn pack(
         &mut self,
         batch: &mut Vec<KeyValue>,
@@ -102,7 +104,8 @@ impl Packer {
         Some((parts.join(writer), base))
     }
 
-    /// Makes the vector for `positions` the first, and returns how they differ from it.
+    /// Moves the best vector for `positions` to the front, creating one if needed. Returns the
+    /// difference from that vector.
     fn choose_base(&mut self, positions: &[Position], stays: bool) -> Option<Difference> {
         if let Some(mut base) = self.take_closest(positions) {
             let difference = vector::difference(&base.positions, positions);
@@ -111,7 +114,7 @@ impl Packer {
                 base.spent += bytes.saturating_sub(NO_EXCEPTIONS_BYTES);
             }
             let is_spent = stays && base.spent > base.encoded.len() * RENEWAL_FACTOR;
-            // One of other partitions may suit other sessions.
+            // A spent vector of other partitions may still suit other sessions.
             if !is_spent || base.positions.len() != positions.len() {
                 base.spent *= usize::from(!is_spent);
                 self.bases.push_front(base);
@@ -134,7 +137,8 @@ impl Packer {
         Some(vector::difference(positions, positions))
     }
 
-    /// The smallest of the vectors that have most of the partitions, and at least half.
+    /// Removes and returns the vector that shares the most partitions with `positions`, and at
+    /// least half of them. Among equals, the smallest vector wins.
     fn take_closest(&mut self, positions: &[Position]) -> Option<Base> {
         let mut closest = None;
         for (at, base) in self.bases.iter().enumerate() {
@@ -176,15 +180,16 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// The vector that a record refers to, if it is packed. Only the first byte of `key` counts.
+/// Returns the vector that a record refers to, if the record is packed. Only the first byte of
+/// `key` is used.
 pub(crate) fn reference(key: &[u8], value: &[u8]) -> Option<VectorId> {
     let mut reader = Reader::new(value);
     let is_packed = matches!(*key.first()?, SUBSCRIPTION | OUTBOUND) && reader.u8()? == PACKED;
     is_packed.then(|| reader.id().map(VectorId))?
 }
 
-/// The value in format 1 of a packed record. Without its `vector` it keeps only the positions
-/// outside that, so that the session goes on earlier and misses nothing.
+/// Converts a packed value to format 1. Without `vector`, only the positions outside the vector are
+/// kept, so the session resumes earlier and misses nothing.
 pub(crate) fn unpack(key: &[u8], value: &[u8], vector: Option<&[u8]>) -> Option<Bytes> {
     let mut reader = Reader::new(value);
     reader.u8().and(reader.id())?;

@@ -1,11 +1,12 @@
-//! The record of kind 14, by which a node advances the positions of its quiet sessions. Pure.
+//! The progress record (kind 14), by which a node advances the positions of quiet sessions.
 //!
 //! ```text
 //! 14 broker id, parity of its incarnation   -> format, generation, an offset vector
 //! ```
 //!
-//! An outbound record may end with a [`ProgressReference`]. A reference whose record is missing, or has
-//! another generation, moves nothing: the session then goes on at its own positions and misses nothing.
+//! An outbound record may end with a [`ProgressReference`]. If the progress record is missing or
+//! has another generation, the reference moves nothing: the session then resumes at its own
+//! positions and misses nothing.
 
 use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
@@ -16,28 +17,30 @@ use super::{
     vector::{self, Position},
 };
 
-/// How far the sessions that refer to it have got.
+/// The offsets that the referring sessions have reached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProgressRecord {
     /// A random number that names one writer in one partition of `__mqtt_sessions`.
     pub(crate) generation: u64,
-    /// Sorted by partition.
+    /// The offsets, sorted by partition.
     pub(crate) passed: Vec<Position>,
 }
 
-/// Says that a session has been sent all its messages below the offsets of a [`ProgressRecord`].
+/// A statement that a session has been sent every message below the offsets of a
+/// [`ProgressRecord`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProgressReference {
     pub(crate) generation: u64,
-    /// The partitions for which that does not hold. Sorted.
+    /// The partitions for which the statement does not hold. Sorted.
     pub(crate) excepted: Vec<PartitionId>,
 }
 
 // === impl ProgressRecord ===
 
 impl ProgressRecord {
-    /// Two incarnations in a row have different keys, so that a restarted node does not replace its former
-    /// record before the sessions that refer to it are adopted. No record has to be deleted.
+    /// Returns the key of a node's progress record. Consecutive incarnations have different keys,
+    /// so that a restarted node does not replace its former record before the referring sessions
+    /// are adopted. No record has to be deleted.
     pub(crate) fn key(node: Member) -> Bytes {
         let mut writer = Writer::new(PROGRESS);
         writer.text(&node.broker.to_string());

@@ -1,4 +1,5 @@
-//! Offset vectors that many sessions share, and how one session's positions differ from one. Pure.
+//! The encoding of the offset vectors that many sessions share, and of one session's differences
+//! from a vector.
 //!
 //! ```text
 //! vector       format, runs of (topic, first partition, length, offsets)
@@ -8,7 +9,7 @@
 //!              from the median (order k)
 //! ```
 //!
-//! Nothing is rounded: the positions that are read are those that were written.
+//! The encoding is lossless: the positions that are read equal the positions that were written.
 
 use bytes::Bytes;
 use mainstem_broker_core::codec::{Reader, Writer};
@@ -16,17 +17,17 @@ use mainstem_record::{Offset, PartitionId, PartitionIndex};
 
 use super::{FORMAT, open};
 
-/// An offset in a partition. Lists of them are sorted.
+/// An offset in a partition. Lists of positions are sorted.
 pub(crate) type Position = (PartitionId, Offset);
 
-/// Identifies a vector by its content: the first half of its SHA-256.
+/// The content hash of a vector: the first half of the SHA-256.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct VectorId(pub(crate) [u8; 16]);
 
 /// Positions, relative to a vector.
 pub(super) struct Difference {
     pub(super) exceptions: Bytes,
-    /// In partitions that the vector does not have.
+    /// The positions in partitions that the vector does not have.
     pub(super) extra: Vec<Position>,
 }
 
@@ -37,7 +38,7 @@ struct BitWriter {
     len: usize,
 }
 
-/// Reads what [`BitWriter`] wrote.
+/// Reads the bits that [`BitWriter`] wrote.
 struct BitReader<'a> {
     bytes: &'a [u8],
     at: usize,
@@ -80,7 +81,7 @@ pub(super) fn decode(bytes: &[u8]) -> Option<Vec<Position>> {
     Some(vector)
 }
 
-/// For each of `positions`, its index in `vector` if that has its partition.
+/// Returns, for each of `positions`, the index of the same partition in `vector`, if there is one.
 pub(super) fn places<'a>(
     vector: &'a [Position],
     positions: &'a [Position],
@@ -126,7 +127,8 @@ pub(super) fn difference(vector: &[Position], positions: &[Position]) -> Differe
     Difference { exceptions, extra }
 }
 
-/// `changes`: the unchanged offsets before each, and by how much it has changed.
+/// Writes the changed offsets. Each of `changes` is the number of unchanged offsets before the
+/// change, and the size of the change.
 fn write_changes(writer: &mut Writer, changes: &[(u64, i64)]) {
     writer.varint(changes.len() as u64);
     let Some(center) = median(changes.iter().map(|(_, change)| *change)) else {
@@ -144,7 +146,8 @@ fn write_changes(writer: &mut Writer, changes: &[(u64, i64)]) {
     writer.raw(&bits.bytes);
 }
 
-/// The positions of which `exceptions` were made; `None` if they are corrupt.
+/// Rebuilds the positions from `vector` and `exceptions`. Returns `None` if the exceptions are
+/// corrupt.
 pub(super) fn apply(vector: &[Position], exceptions: &[u8]) -> Option<Vec<Position>> {
     let mut reader = Reader::new(exceptions);
     let length = |reader: &mut Reader<'_>| usize::try_from(reader.varint()?).ok();
@@ -190,8 +193,8 @@ fn unzigzag(value: u64) -> i64 {
 // === impl BitWriter ===
 
 impl BitWriter {
-    /// The Exp-Golomb code of `order`: `value + 2^order`, after a zero for each of its bits beyond
-    /// `order + 1`.
+    /// Writes the Exp-Golomb code of `order`: the number `value + 2^order`, preceded by one zero
+    /// for each bit beyond `order + 1`.
     fn code(&mut self, value: u64, order: u32) {
         let number = u128::from(value) + (1 << order);
         let width = number.ilog2();

@@ -1,9 +1,10 @@
-//! How a phase begins. It walks only once the index has all retained publishes that do not come live
-//! (I-MQTT-8), and the wait for that is its join.
+//! Begins a retained phase. A phase walks the index only once the index has all retained publishes
+//! that do not arrive live (I-MQTT-8). The wait for that is the phase's *join*.
 //!
-//! A SUBSCRIBE joins before its SUBACK. If that times out, the subscription gets what the node knows at once,
-//! and the rest late: one task for each session repeats the join until it succeeds. The same task joins
-//! for the phases that an earlier connection has left, so that CONNACK waits for no join.
+//! A SUBSCRIBE joins before the SUBACK. If the join times out, the subscription at once gets the
+//! messages that the node knows, and the rest late: one task per session repeats the join until it
+//! succeeds. The same task joins for the phases that an earlier connection has left, so that
+//! CONNACK waits for no join.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -26,22 +27,24 @@ use crate::{
     starts::StartFinder,
 };
 
-/// The pause between two late joins doubles up to this: a whole fleet may wait for one partition.
+/// The longest pause between two late joins. The pause doubles up to this value, because a whole
+/// fleet may wait for one partition.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// Phases whose retained messages are looked for at the end of one connection.
+/// The number of phases that are checked for retained messages at the end of one connection.
 const PHASES_EXAMINED_MAX: usize = 64;
 
-/// One SUBSCRIBE in progress, whose caller holds `control`. If it fails or is cancelled, the next connection
-/// restarts its phases.
+/// One SUBSCRIBE in progress, whose caller holds `control`. If the SUBSCRIBE fails or is cancelled,
+/// the next connection restarts the phases.
 pub(crate) struct Subscribing<'a> {
     entry: &'a Arc<SessionEntry>,
-    /// The subscriptions that get retained messages, each with whether it is new.
+    /// The subscriptions that get retained messages, each with a flag that is true for a new
+    /// subscription.
     wanted: Vec<(Arc<Subscription>, bool)>,
     /// The bytes of filters that may still get a walk. `None` if the phases are not stored.
     walk_room: Option<usize>,
 }
 
-/// The positions of a session with interrupted phases, as it gets a connection.
+/// The positions of a session with interrupted phases, taken when the session gets a connection.
 pub(crate) struct Interrupted(Offsets);
 
 /// Runs the joins of retained phases, at a SUBSCRIBE and late.
@@ -57,9 +60,11 @@ pub(crate) struct RetainedJoins {
 // === impl Subscribing ===
 
 impl<'a> Subscribing<'a> {
-    /// Call it before the first subscription is added. The follower reads nothing until the SUBSCRIBE ends.
-    /// A read could match a subscription that the dispatchers do not know yet, so that no offset would separate
-    /// its live messages from its retained ones, and could queue live messages ahead of the retained ones.
+    /// Begins a SUBSCRIBE. Call this before the first subscription is added.
+    ///
+    /// The follower reads nothing until the SUBSCRIBE ends. A read could match a subscription that
+    /// the dispatchers do not know yet, so that no offset would separate the live messages from the
+    /// retained ones. A read could also queue live messages ahead of the retained ones.
     pub(crate) fn begin(entry: &'a Arc<SessionEntry>, may_store: bool) -> Self {
         let mut state = entry.state.lock();
         let is_stored = may_store && state.is_persistent();
@@ -73,7 +78,8 @@ impl<'a> Subscribing<'a> {
         }
     }
 
-    /// Reserves the room for a walk of `filter`, if phases are stored. Returns false if there is none.
+    /// Reserves room for a walk of `filter`, if phases are stored. Returns `false` if no room is
+    /// left.
     pub(crate) fn reserve_walk(&mut self, filter: &str) -> bool {
         let Some(room) = &mut self.walk_room else {
             return true;
@@ -83,15 +89,15 @@ impl<'a> Subscribing<'a> {
         left.is_some()
     }
 
-    /// A subscription is to get retained messages.
+    /// Notes that a subscription is to get retained messages.
     pub(crate) fn want(&mut self, subscription: Arc<Subscription>, is_new: bool) {
         self.wanted.push((subscription, is_new));
     }
 
-    /// Creates the phases, before their subscriptions are listed. The follower leaves the tails, so that no
-    /// later record is matched without those subscriptions.
+    /// Creates the phases, before the subscriptions are added to the trie. The follower leaves the
+    /// tails, so that no later record is matched without those subscriptions.
     pub(crate) fn create_phases(&mut self) {
-        // The last subscription to a filter replaces those before it.
+        // The last subscription to a filter replaces the earlier ones.
         let mut seen = HashSet::new();
         self.wanted.reverse();
         self.wanted.retain(|(one, _)| seen.insert(one.full.clone()));
@@ -105,7 +111,7 @@ impl<'a> Subscribing<'a> {
         pending.drop_unneeded_notes();
         pending.is_joining = true;
         for (subscription, is_new) in &self.wanted {
-            // A new subscription's own starts say where its live messages begin.
+            // A new subscription's own starts say where the live messages begin.
             let stored = self.walk_room.map_or(Stored::Nothing, |_| {
                 pending.stored_from_start(subscription, is_new.then(Arc::default))
             });
@@ -114,8 +120,8 @@ impl<'a> Subscribing<'a> {
         }
     }
 
-    /// Joins, and lets the phases walk. `is_loaded` says that the node knew all acknowledged retained messages
-    /// before the subscriptions were made.
+    /// Joins, and lets the phases walk. `is_loaded` is true if the node knew all acknowledged
+    /// retained messages before the subscriptions were made.
     pub(crate) async fn join(self, joins: &Arc<RetainedJoins>, is_loaded: bool) {
         if self.wanted.is_empty() {
             return;
@@ -152,7 +158,7 @@ impl<'a> Subscribing<'a> {
             };
             let timeout = if *is_new { of_new } else { of_repeated }.clone();
             if phase.walk_id().is_some() {
-                // One cursor cannot describe two passes, so a stored walk gets all its messages late.
+                // One cursor cannot describe two passes, so a stored walk gets every message late.
                 phase.pass = Pass::Missed(timeout);
                 pending.insert(phase, Stage::JoiningLate);
             } else {
@@ -181,14 +187,16 @@ impl Drop for Subscribing<'_> {
 // === impl Interrupted ===
 
 impl Interrupted {
-    /// Call it before the session follows the log.
+    /// Takes the positions of a session that has interrupted phases. Call this before the session
+    /// follows the log.
     pub(crate) fn take(state: &mut SessionState) -> Option<Self> {
         let inbox = state.inbox.used()?;
         let is_interrupted = inbox.retained.as_ref()?.is_interrupted;
         is_interrupted.then(|| Self(inbox.positions().into_iter().collect()))
     }
 
-    /// Restarts the phases with the session's present subscriptions, which it follows by now.
+    /// Restarts the phases with the session's current subscriptions. The session must already
+    /// follow the log.
     pub(crate) fn restart(self, joins: &Arc<RetainedJoins>, entry: &Arc<SessionEntry>) {
         let mut guard = entry.state.lock();
         let state = &mut *guard;
@@ -228,7 +236,8 @@ impl Interrupted {
 // === impl PendingRetained ===
 
 impl PendingRetained {
-    /// Takes the phase of `subscription`, unless it has left `stage` or a later SUBSCRIBE has replaced it.
+    /// Removes and returns the phase of `subscription`, unless the phase has left `stage` or a
+    /// later SUBSCRIBE has replaced it.
     fn take_at(&mut self, subscription: &Arc<Subscription>, stage: Stage) -> Option<Phase> {
         let phase = self.phases.get(&subscription.full);
         phase.filter(|phase| phase.stage == stage && phase.is_for(subscription))?;
@@ -241,7 +250,7 @@ fn has_none(index: &Retained, subscription: &Subscription) -> bool {
     filters.all(|filter| index.has_none(filter))
 }
 
-/// Calls `change` with the phases of a session, if it exists and has any.
+/// Calls `change` with the phases of a session, if the session exists and has phases.
 fn with_pending<T>(
     entry: &SessionEntry,
     change: impl FnOnce(&mut PendingRetained) -> Option<T>,
@@ -254,8 +263,8 @@ fn with_pending<T>(
 // === impl RetainedJoins ===
 
 impl RetainedJoins {
-    /// Ends the passes of an offline session that would deliver nothing, and would keep it from being parked.
-    /// The caller holds `control`.
+    /// Ends the passes of an offline session that would deliver nothing and would keep the session
+    /// from being parked. The caller holds `control`.
     pub(crate) fn drop_empty(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         for _ in 0..PHASES_EXAMINED_MAX {
             let first = with_pending(entry, |all| {
@@ -275,7 +284,8 @@ impl RetainedJoins {
         self.start_late_join(entry);
     }
 
-    /// Starts the task for the late join, if a phase waits for one and the session has none.
+    /// Starts the task for the late join, if a phase waits for a late join and the session has no
+    /// such task.
     pub(crate) fn start_late_join(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         let task = with_pending(entry, |pending| {
             let is_needed = pending.late_task.is_none() && !pending.late.is_empty();
@@ -316,7 +326,8 @@ impl RetainedJoins {
         }
     }
 
-    /// One attempt. Returns whether no phase waits any more; `None` if the session no longer needs `task`.
+    /// Attempts one late join. Returns whether no phase waits any more, or `None` if the session no
+    /// longer needs `task`.
     async fn join_late(&self, entry: &SessionEntry, task: u64) -> Option<bool> {
         let is_own = |pending: &PendingRetained| (pending.late_task == Some(task)).then_some(());
         let asked: Vec<Arc<Subscription>> = with_pending(entry, |pending| {
@@ -325,8 +336,9 @@ impl RetainedJoins {
             Some(phases.map(|phase| phase.subscription.clone()).collect())
         })?;
         let filters: Vec<&str> = asked.iter().map(|one| &*one.filter).collect();
-        // Live messages are not noted for as long as a partition is down, but only from here on. The second
-        // join brings the entries of all earlier ones, so no retained message follows what has replaced it.
+        // Live messages are not noted while a partition is down, but only after this first join.
+        // The second join brings the entries of all earlier live messages, so no retained message
+        // follows its replacement.
         if !(self.retained.catch_up_again(&filters).await
             && self.starts.join_retained(&filters).await)
         {

@@ -1,8 +1,9 @@
 //! Retained messages are the first phase of a subscription (I-MQTT-8).
 //!
-//! The retained index and the log both have a retained publish, and a subscriber must get it from one of
-//! them, and never after the message that has replaced it. [`PendingRetained`] holds one [`Phase`] for each
-//! subscription that has retained messages to come, and exists only while there is one.
+//! A retained publish is in both the retained index and the log. A subscriber must get the publish
+//! from one of the two, and never after the message that has replaced it. [`PendingRetained`] holds
+//! one [`Phase`] for each subscription that has retained messages to come, and exists only while
+//! there is such a subscription.
 //!
 //! ```text
 //! SUBSCRIBE -> Joining ---------> Walking <-> Paused
@@ -12,11 +13,11 @@
 //!                 ^-------------------' after a pass over what was known at the timeout
 //! ```
 //!
-//! - [`join`]: how a phase begins, at a SUBSCRIBE or a CONNECT, and waits for the index.
-//! - [`walk`]: how its messages are read and queued. One phase walks at a time.
-//! - [`phase`]: its state, and the rule for which records come from the log instead.
+//! - [`join`]: the beginning of a phase at a SUBSCRIBE or a CONNECT, and the wait for the index.
+//! - [`walk`]: reading and queueing the messages. One phase walks at a time.
+//! - [`phase`]: the state of a phase, and the rule for which records come from the log instead.
 //! - [`replacements`]: the live messages that were queued meanwhile.
-//! - [`stored`]: what the session's next owner learns of it.
+//! - [`stored`]: the part of a phase that is stored for the session's next owner.
 
 pub(crate) mod join;
 pub(super) mod phase;
@@ -38,7 +39,7 @@ use self::{
 };
 use super::inbox::delivery::{Delivery, WalkId};
 
-/// The retained phases of one session. Filters are in their full form.
+/// The retained phases of one session, keyed by the filter as the client wrote it.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRetained {
     phases: BTreeMap<Arc<str>, Phase>,
@@ -50,7 +51,7 @@ pub(crate) struct PendingRetained {
     walks: BTreeMap<WalkId, Arc<str>>,
     /// The last number given to a turn or a walk.
     last_number: u64,
-    /// The walk of the last flight, unless the phases have restarted since.
+    /// The walk of the last message that was sent, unless the phases have restarted since.
     sending: Option<WalkId>,
     /// True if the session's stored record may name a phase, also one that has ended.
     is_stored: bool,
@@ -68,7 +69,7 @@ pub(crate) struct PendingRetained {
 }
 
 impl PendingRetained {
-    /// Whether a phase is in progress in a way that no record holds, so that the session cannot be parked.
+    /// Whether a phase has progress that no record holds, so that the session cannot be parked.
     pub(super) fn is_active(&self) -> bool {
         !self.turns.is_empty() || !self.late.is_empty()
     }
@@ -77,7 +78,7 @@ impl PendingRetained {
         self.is_active() || self.is_interrupted || self.is_subscribing || self.is_joining
     }
 
-    /// The phase whose turn it is, unless it is paused.
+    /// Returns the phase that has the turn, unless that phase is paused.
     pub(super) fn ready(&self) -> Option<&Phase> {
         let first = self.first()?;
         matches!(first.stage, Stage::Walking(_)).then_some(first)
@@ -91,12 +92,13 @@ impl PendingRetained {
         self.phases.get_mut(self.turns.values().next()?)
     }
 
-    /// Ends the phase of a subscription, if it has one.
+    /// Ends the phase of the subscription `filter`, if there is one.
     pub(super) fn remove(&mut self, filter: &str) {
         self.take(filter);
     }
 
-    /// A phase changes its turn or its walk only between this and [`Self::insert`], which keep the indexes.
+    /// Removes a phase. A phase may change its turn or walk only between this call and
+    /// [`Self::insert`], which maintain the indexes.
     fn take(&mut self, filter: &str) -> Option<Phase> {
         let phase = self.phases.remove(filter)?;
         if let Stage::Walking(turn) | Stage::Paused(turn) = phase.stage {
@@ -109,7 +111,7 @@ impl PendingRetained {
         Some(phase)
     }
 
-    /// Adds a phase in `stage`, in place of any that its subscription has.
+    /// Adds a phase in `stage`, replacing any phase of the same subscription.
     fn insert(&mut self, mut phase: Phase, stage: Stage) {
         let filter = phase.subscription.full.clone();
         self.remove(&filter);
@@ -143,7 +145,7 @@ impl PendingRetained {
         self.insert(phase, Stage::Walking(turn));
     }
 
-    /// The phase whose turn it is has queued all messages of its pass.
+    /// Ends the pass of the phase that has the turn, once all messages of the pass are queued.
     fn end_pass(&mut self) {
         let first = self.turns.values().next().cloned();
         let Some(mut phase) = first.and_then(|filter| self.take(&filter)) else {
@@ -182,7 +184,7 @@ impl PendingRetained {
         }
     }
 
-    /// Returns whether the session's follower must not read now. Call it at each step.
+    /// Returns whether the session's follower must not read now. Call this at each step.
     pub(super) fn hold(
         &mut self,
         follower: &mut LogFollower,
@@ -191,14 +193,15 @@ impl PendingRetained {
         self.replacements.hold(follower, is_last_value) || self.is_subscribing
     }
 
-    /// A message is queued for the first time.
+    /// Notes a message that is queued for the first time.
     pub(super) fn on_queued(&mut self, delivery: &Delivery) {
         if self.is_noting() {
             self.replacements.note(delivery);
         }
     }
 
-    /// The retained message of `topic` has become a flight, which moves the stored cursor of its walk.
+    /// Advances the stored cursor of a walk, because the retained message of `topic` is now in
+    /// flight.
     pub(super) fn on_sent(&mut self, id: WalkId, topic: &str) {
         let filter = self.walks.get(&id);
         let phase = filter.and_then(|filter| self.phases.get_mut(filter));
@@ -213,8 +216,9 @@ impl PendingRetained {
         }
     }
 
-    /// The connection has ended. `has_dropped` says that it was handed retained messages and has not sent them.
-    /// Returns whether the walks go on at their stored cursors, so that their queued messages must be dropped.
+    /// Handles the end of the connection. `has_dropped` is true if the connection was handed
+    /// retained messages and has not sent them. Returns whether the walks resume at the stored
+    /// cursors, in which case the queued messages of the walks must be dropped.
     pub(super) fn on_detached(&mut self, has_dropped: bool) -> bool {
         let restarts = self.is_stored && (has_dropped || self.is_interrupted);
         if restarts {

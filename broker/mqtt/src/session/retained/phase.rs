@@ -1,4 +1,5 @@
-//! The retained phase of one subscription, and which of its records come from the log instead.
+//! The retained phase of one subscription, and the rules that decide which records come from the
+//! log instead.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -14,7 +15,8 @@ use crate::session::{
     state::subscription::Subscription,
 };
 
-/// After so many pauses in a row for the log, a phase goes on: an open transaction may hold the log for long.
+/// The number of consecutive pauses for the log after which a phase proceeds anyway, because an
+/// open transaction may block the log for a long time.
 pub(super) const LOG_WAITS_MAX: u16 = 200;
 
 pub(super) type Offsets = BTreeMap<PartitionId, Offset>;
@@ -22,42 +24,43 @@ pub(super) type Offsets = BTreeMap<PartitionId, Offset>;
 /// The retained messages that one subscription is still to get.
 #[derive(Debug, Clone)]
 pub(crate) struct Phase {
-    /// The subscription as it was when the phase began, with its starts.
+    /// The subscription as it was when the phase began, including the starts.
     pub(super) subscription: Arc<Subscription>,
-    /// True if the subscription was made on this connection, so that all its live messages are newer.
+    /// True if the subscription was made on this connection, so that all live messages are newer.
     pub(crate) is_new: bool,
     pub(super) stage: Stage,
     pub(super) pass: Pass,
     pub(super) stored: Stored,
-    /// The index of the granted filter that is being read. A stored walk reads all of them at once.
+    /// The index of the granted filter that is being read. A stored walk reads all granted filters
+    /// at once.
     pub(super) part: usize,
-    /// Where the next read begins. It is ahead of a stored cursor by what is queued.
+    /// The position of the next read, which is ahead of a stored cursor by the queued messages.
     pub(super) next: Walk,
-    /// The pauses in a row for [`Verdict::Wait`].
+    /// The number of consecutive pauses for [`Verdict::Wait`].
     pub(super) log_waits: u16,
 }
 
-/// Where a phase is; see the diagram of the parent module.
+/// The stage of a phase. See the diagram in the parent module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Its SUBSCRIBE waits until the index has all committed retained publishes.
+    /// The SUBSCRIBE waits until the index has all committed retained publishes.
     Joining,
-    /// A task of the session waits for the same.
+    /// A background task of the session waits until the index has all committed retained publishes.
     JoiningLate,
-    /// It queues messages when this turn has come.
+    /// The phase queues messages when this turn comes.
     Walking(u64),
-    /// It keeps its turn, and live messages are delivered until a timer ends the pause.
+    /// The phase keeps its turn, and live messages are delivered until a timer ends the pause.
     Paused(u64),
-    /// All its messages are queued or sent.
+    /// All messages of the phase are queued or sent.
     Queued,
-    /// The next connection restarts it from what is stored.
+    /// The next connection restarts the phase from the stored state.
     Interrupted,
 }
 
 /// The part of the index that a phase delivers.
 #[derive(Debug, Clone)]
 pub(super) enum Pass {
-    /// The join has succeeded in time.
+    /// The whole index, because the join succeeded in time.
     Whole,
     /// The entries that the node had when the join timed out. [`Pass::Missed`] follows.
     Known(Arc<JoinTimeout>),
@@ -67,35 +70,37 @@ pub(super) enum Pass {
     Resumed(Arc<ResumePoint>),
 }
 
-/// What the node knew when a join timed out.
+/// The node's state when a join timed out.
 #[derive(Debug)]
 pub(super) struct JoinTimeout {
     pub(super) cut: Cut,
-    /// Where the live messages of a repeated subscription begin: its starts are those of the first one.
+    /// The offsets at which the live messages of a repeated subscription begin. The subscription's
+    /// own starts date from the first SUBSCRIBE.
     pub(super) live_starts: Option<Offsets>,
 }
 
-/// From where the log brings every message to a session that has resumed.
+/// The offsets from which the log delivers every message to a resumed session.
 #[derive(Debug)]
 pub(super) struct ResumePoint {
-    /// For QoS 1 and 2.
+    /// The offsets for QoS 1 and 2.
     pub(super) positions: Offsets,
-    /// For QoS 0.
+    /// The offsets for QoS 0.
     pub(super) live_starts: Offsets,
 }
 
-/// What the session's next owner learns of a phase.
+/// The part of a phase that is stored for the session's next owner.
 #[derive(Debug, Clone)]
 pub(super) enum Stored {
     /// The session is not persistent, or the feature level is below 3.
     Nothing,
-    /// A subscription of QoS 0 or 1 starts again with its first message.
+    /// A subscription of QoS 0 or 1 starts again with the first message.
     Filter,
-    /// A subscription of QoS 2 passes each topic once and in order, and goes on after its last flight.
+    /// A subscription of QoS 2 passes each topic once and in order, and resumes after the last
+    /// message that was sent.
     Walk(WalkId, WalkRecord),
 }
 
-/// What becomes of an entry of a pass.
+/// The decision on one entry of a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Queue,
@@ -130,7 +135,8 @@ impl Phase {
         }
     }
 
-    /// Whether it is the phase of this very SUBSCRIBE, and not of a later one with the same filter.
+    /// Whether the phase belongs to this very SUBSCRIBE, and not to a later one with the same
+    /// filter.
     pub(super) fn is_for(&self, subscription: &Arc<Subscription>) -> bool {
         Arc::ptr_eq(&self.subscription, subscription)
     }
@@ -165,7 +171,7 @@ impl Phase {
         let is_own = self.subscription.options.no_local
             && !entry.publisher.is_empty()
             && *entry.publisher == *client_id;
-        // What an earlier filter of the subscription matches has been queued with that.
+        // A topic that an earlier granted filter matches was already queued with that filter.
         let mut earlier = self.subscription.filters()[..self.part].iter();
         let is_in_pass = match &self.pass {
             // The second pass leaves out live records, so `verdict` decides on them in this one.
@@ -175,8 +181,9 @@ impl Phase {
         !is_own && is_in_pass && !earlier.any(|filter| topic::matches(filter, &entry.topic))
     }
 
-    /// Whether its offset alone says that a record is one of the subscription's live messages. That has to
-    /// decide wherever live messages were not noted throughout: after a timeout, and on a later connection.
+    /// Whether the offset alone shows that a record is one of the subscription's live messages. The
+    /// offset has to decide wherever live messages were not noted throughout: after a timeout, and
+    /// on a later connection.
     fn is_live(&self, entry: &RetainedEntry) -> bool {
         let (partition, offset) = (entry.partition, entry.offset);
         if !self.subscription.covers(partition, offset) {
@@ -206,7 +213,8 @@ impl Phase {
         }
     }
 
-    /// Decides on the delivery of an included entry, by what the log has brought and is still to bring.
+    /// Decides whether to deliver an included entry, given the records that the log has delivered
+    /// and is still to deliver.
     pub(super) fn verdict(
         &self,
         delivery: &Delivery,
@@ -223,7 +231,8 @@ impl Phase {
         let latest = replacements.latest(&delivery.message.topic, |id| index.is_last_value(id));
         let is_replaced = latest.is_some_and(|(id, at)| match id == partition {
             true => at > offset,
-            // A backlog may be older than the entry; what follows a new subscription is not.
+            // A backlog may be older than the entry, but a record after the start of a new
+            // subscription is not.
             false => self.is_new && self.subscription.covers(id, at),
         });
         // A repeated subscription gets the retained copy as well.

@@ -1,5 +1,5 @@
-//! The live messages that a session has queued while retained ones are still to come. A retained
-//! message must not follow the message that has replaced it.
+//! Tracks the live messages that a session has queued while retained messages are still to come. A
+//! retained message must not follow the message that has replaced it.
 
 use std::collections::HashMap;
 
@@ -16,9 +16,11 @@ use crate::{
 
 #[derive(Debug, Default)]
 pub(super) struct Replacements {
-    /// By a hash of the topic, so that long topics take no more memory.
+    /// The latest live messages, keyed by a hash of the topic so that long topics take no more
+    /// memory.
     topics: HashMap<u64, Latest>,
-    /// The number of topics when the follower last had to leave the tails. `None` while it may read.
+    /// The number of topics when the follower last had to leave the tails. `None` while the
+    /// follower may read.
     held_at: Option<usize>,
 }
 
@@ -41,8 +43,9 @@ impl Replacements {
         }
     }
 
-    /// The record of the latest live message that set or cleared the retained message of `topic`.
-    /// Messages without RETAIN do so only if `is_last_value` holds for their partition.
+    /// Returns the record of the latest live message that set or cleared the retained message of
+    /// `topic`. A message without RETAIN counts only if `is_last_value` holds for the message's
+    /// partition.
     pub(super) fn latest(
         &self,
         topic: &str,
@@ -90,7 +93,7 @@ impl Replacements {
 
 #[cfg(test)]
 impl super::PendingRetained {
-    /// Stands for the start or the end of a SUBSCRIBE's join.
+    /// For tests: simulates the start or the end of a SUBSCRIBE's join.
     pub(crate) fn set_joining(&mut self, is_joining: bool) {
         self.is_joining = is_joining;
     }

@@ -1,5 +1,5 @@
-//! The phases in a session's outbound record. They are stored with its positions and flights, so that its
-//! next owner sends the remaining messages.
+//! Stores retained phases in a session's outbound record, together with the positions and the
+//! messages in flight, so that the next owner sends the remaining retained messages.
 
 use std::{collections::BTreeSet, num::NonZeroU64, sync::Arc};
 
@@ -16,14 +16,15 @@ use crate::session::{
     state::{SessionState, subscription::Subscription},
 };
 
-/// Bytes of filters without a walk that are stored. Beyond that, [`ALL_FILTERS`] is stored instead.
+/// The maximum bytes of stored filters without a walk. Beyond that, [`ALL_FILTERS`] is stored
+/// instead.
 const FILTER_BYTES_MAX: usize = 64 << 10;
-/// Stands for all of a session's subscriptions of QoS 0 and 1. No filter is empty.
+/// The marker for all of a session's subscriptions of QoS 0 and 1. No real filter is empty.
 const ALL_FILTERS: &str = "";
-/// Bytes of walks beyond which a session gets no more of them.
+/// The bytes of walks beyond which a session gets no further walk.
 const WALK_BYTES_MAX: usize = 4 << 20;
 
-/// The filters without a walk, and the walks, to store.
+/// Returns the filters without a walk, and the walks, for the outbound record.
 pub(crate) fn retained_record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
     let Some(pending) = inbox
         .retained
@@ -42,7 +43,8 @@ pub(crate) fn retained_record(inbox: &Inbox) -> (Vec<String>, Vec<WalkRecord>) {
     (filters, pending.cursors().cloned().collect())
 }
 
-/// Puts back what [`record`] has stored. The session has its subscriptions already.
+/// Restores the phases that [`retained_record`] has stored. The session must already have its
+/// subscriptions.
 pub(crate) fn restore_retained(state: &mut SessionState, stored: &OutboundRecord) {
     if stored.retained.is_empty() && stored.walks.is_empty() {
         return;
@@ -80,7 +82,8 @@ impl PendingRetained {
         })
     }
 
-    /// What is stored of a phase that has sent nothing yet. For `live_from`, see [`WalkRecord`].
+    /// Returns the stored form of a phase that has sent nothing yet. For `live_from`, see
+    /// [`WalkRecord`].
     pub(super) fn stored_from_start(
         &mut self,
         subscription: &Subscription,
@@ -122,7 +125,8 @@ pub(crate) fn has_unsent_retained(inbox: &Inbox) -> bool {
     inbox.retained.as_ref().is_some_and(|all| all.has_work()) || inbox.holds_retained()
 }
 
-/// Frees what is no longer needed. Returns whether the stored record has to change, because all is sent.
+/// Frees the retained state that is no longer needed. Returns whether the stored record has to
+/// change, because all retained messages are sent.
 pub(crate) fn settle_retained(inbox: &mut Inbox) -> bool {
     let Some(pending) = inbox.retained.as_deref_mut() else {
         return false;

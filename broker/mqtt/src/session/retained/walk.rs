@@ -1,4 +1,4 @@
-//! Reads the retained messages of the phase whose turn it is, and queues them.
+//! Reads and queues the retained messages of the phase that has the turn.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// How long a phase pauses for a follower that has not reached a retained message.
+/// The time that a phase pauses for a follower that has not reached a retained message.
 const LOG_PAUSE: Duration = Duration::from_millis(5);
 
 /// The connection for which retained messages are read.
@@ -32,7 +32,7 @@ pub(crate) struct Walker<'a> {
 }
 
 impl Walker<'_> {
-    /// Queues some of the messages of a phase, of which `phase` is a copy.
+    /// Queues the next messages of the phase that `phase` is a copy of.
     pub(crate) async fn advance(&self, phase: &Phase) {
         let (index, client_id) = (self.index, &*self.entry.client_id);
         let filters = phase.subscription.filters();
@@ -82,7 +82,8 @@ impl Walker<'_> {
         }
     }
 
-    /// The phase of which `copy` was made, unless it or the connection has ended during the read.
+    /// Returns the phase that `copy` was made from, unless the phase or the connection has ended
+    /// during the read.
     fn original<'s>(&self, state: &'s mut SessionState, copy: &Phase) -> Option<&'s mut Phase> {
         let is_connected = state.epoch == self.epoch && state.online;
         let first = state.inbox.retained.as_mut()?.first_mut()?;

@@ -1,7 +1,8 @@
-//! The latest changes of a session's subscriptions. Pure.
+//! A log of the latest changes to a session's subscriptions.
 //!
-//! A session that is behind matches the log against a trie of its own. With these it updates that
-//! trie, where a client that subscribes filter by filter would have it rebuilt each time.
+//! A session that is behind matches records against a private trie. The change log lets the session
+//! update that trie. Without the log, a client that subscribes filter by filter would cause a
+//! rebuild each time.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -16,22 +17,22 @@ use crate::{
     trie::Trie,
 };
 
-/// Changes are kept for one in so many subscriptions, which bounds the rebuilding for each change.
+/// One change is kept per this many subscriptions, which bounds the amortised cost of rebuilding.
 const SUBSCRIPTIONS_PER_CHANGE: usize = 4;
 
-/// One subscription was added, replaced or removed.
+/// The addition, replacement or removal of one subscription.
 pub(crate) struct Change {
-    /// The version of the subscriptions that it has led to.
+    /// The version of the subscriptions after this change.
     version: u64,
     pub(crate) removed: Option<Arc<Subscription>>,
     pub(crate) added: Option<Arc<Subscription>>,
 }
 
-/// The oldest first.
+/// The kept changes, oldest first.
 pub(crate) type Changes = VecDeque<Change>;
 
 impl SessionState {
-    /// Adds or replaces the subscription to `full`, or removes it; returns the former one.
+    /// Adds, replaces or removes the subscription to `full`, and returns the former subscription.
     pub(crate) fn set_subscription(
         &mut self,
         full: &str,
@@ -58,24 +59,25 @@ impl SessionState {
         removed
     }
 
-    /// What has changed since the subscriptions had `version`, if all of it is known.
+    /// Returns the changes since the subscriptions had `version`, or `None` if some are no longer
+    /// kept.
     pub(crate) fn changes_since(&self, version: u64) -> Option<impl Iterator<Item = &Change>> {
         let first = self
             .notes
             .changes
-            .partition_point(|it| it.version <= version);
+            .partition_point(|change| change.version <= version);
         let changes = self.notes.changes.range(first..);
         (version + changes.len() as u64 == self.subscriptions_version).then_some(changes)
     }
 }
 
 impl Matcher {
-    /// Whether it has the session's present subscriptions.
+    /// Whether the matcher has the session's current subscriptions.
     pub(crate) fn is_current(&self, state: &SessionState) -> bool {
         self.version == Some(state.subscriptions_version)
     }
 
-    /// Takes over the present subscriptions of a stream, if they have changed.
+    /// Updates the matcher to the current subscriptions of a stream.
     pub(crate) fn refresh(&mut self, state: &SessionState, stream: StreamId) {
         if self.is_current(state) {
             return;
@@ -95,7 +97,7 @@ impl Matcher {
         let filters = own.clone().flat_map(|subscription| subscription.filters());
         self.filters = ReadFilters::new(filters.map(|filter| &**filter));
         self.unread = Unread::default();
-        // The trie keeps a subscription alive, so no other has its address.
+        // The trie keeps each subscription alive, so the address is a unique id.
         let id = |subscription: &Arc<Subscription>| Arc::as_ptr(subscription).addr() as u64;
         let insert = |trie: &mut Trie<_>, added: &Arc<Subscription>| {
             for filter in added.filters() {

@@ -1,4 +1,4 @@
-//! The part of a session's state that describes its present connection.
+//! The part of a session's state that describes the current connection.
 
 use std::sync::{
     Arc,
@@ -7,14 +7,14 @@ use std::sync::{
 
 use crate::mqtt_api::Counters;
 
-/// What only the protocol crate knows of a connection.
+/// The facts about a connection that only the protocol crate knows.
 #[derive(Debug, Clone, Copy)]
 pub struct ConnectionInfo {
     /// The protocol version: `3.1`, `3.1.1` or `5`.
     pub protocol: &'static str,
     /// `tcp`, `tls`, `ws` or `wss`.
     pub transport: &'static str,
-    /// The keep alive in force, in seconds; 0 is none.
+    /// The keep alive in force, in seconds. 0 turns keep alive off.
     pub keep_alive_s: u16,
 }
 
@@ -22,14 +22,14 @@ pub struct ConnectionInfo {
 pub(crate) struct OnlineConnection {
     pub(crate) info: ConnectionInfo,
     pub(crate) connected_at_ms: i64,
-    /// `None` if presence leaves it out.
+    /// The details for presence. `None` if presence does not report this connection.
     pub(crate) arrival: Option<Arrival>,
     pub(crate) listener_port: Option<u16>,
     pub(crate) is_kicked: bool,
     pub(crate) counters: Arc<ConnectionCounters>,
 }
 
-/// What presence reports of a CONNECT and its CONNACK.
+/// The fields of a CONNECT and its CONNACK that presence reports.
 #[derive(Debug, Clone, Copy)]
 pub struct Arrival {
     /// The protocol level: 3, 4 or 5.
@@ -40,18 +40,18 @@ pub struct Arrival {
     pub session_present: bool,
 }
 
-/// Where the present connection is in a takeover.
+/// The stage of the current connection in a takeover.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handover {
     /// No other connection wants the session.
     NotAsked,
-    /// It is to process what it has received.
+    /// The connection has been asked to process the packets that it has received.
     Asked,
-    /// It may be fenced at once.
+    /// The connection may be fenced at once.
     Ready,
 }
 
-/// The counters of one connection. Only its own task writes them.
+/// The counters of one connection. Only the connection's task writes the counters.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionCounters {
     messages_in: AtomicU64,
@@ -60,7 +60,7 @@ pub(crate) struct ConnectionCounters {
     bytes_out: AtomicU64,
 }
 
-/// With one writer, this needs no locked instruction.
+/// Adds to a counter that has a single writer, which needs no locked instruction.
 fn add(counter: &AtomicU64, amount: u64) {
     counter.store(counter.load(Ordering::Relaxed) + amount, Ordering::Relaxed);
 }

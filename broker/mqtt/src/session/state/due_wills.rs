@@ -1,8 +1,9 @@
 //! Wills that are due and not stored yet.
 //!
-//! A session's record has the will of one connection. If the client is back before that will is stored, the
-//! will gets a record of its own, from which any later owner of the session publishes it. A QoS 2 will always
-//! gets one, which names its partition (`../wills/intents.rs`).
+//! A session's record holds the will of one connection. If the client reconnects before that will
+//! is stored, the will gets a separate record, from which any later owner of the session can
+//! publish it. A QoS 2 will always gets a separate record, which names the will's partition
+//! (`../wills/intents.rs`).
 
 use std::sync::{
     Arc,
@@ -21,14 +22,15 @@ use crate::{
     types::Will,
 };
 
-/// The bits of [`DueWill::flags`]: it may have a record of its own; it needs none any more.
+/// The bits of [`DueWill::flags`]. `RECORDED` means that the will may have a separate record, and
+/// `OVER` that the will no longer needs one.
 pub(crate) const RECORDED: u8 = 1;
 pub(crate) const OVER: u8 = 2;
 
 /// The will of a connection that has ended.
 pub(crate) struct DueWill {
     pub(crate) will: Box<Will>,
-    /// Of QoS 2, once it has been tried.
+    /// The attempts to store a QoS 2 will. `None` before the first attempt.
     pub(crate) attempts: Mutex<Option<Attempts>>,
     pub(crate) caller: Caller,
     pub(crate) user: Option<Arc<User>>,
@@ -41,14 +43,14 @@ pub(crate) struct DueWill {
 // === impl DueWill ===
 
 impl DueWill {
-    /// As its own record has it.
+    /// Rebuilds a due will from its separate record.
     pub(crate) fn of(
         record: SessionRecord,
         (caller, user): (Caller, Option<Arc<User>>),
     ) -> Option<Self> {
         Some(Self {
             will: Box::new(record.will?),
-            attempts: Mutex::new(record.will_intent.map(|it| Attempts::new(it, true))),
+            attempts: Mutex::new(record.will_intent.map(|intent| Attempts::new(intent, true))),
             caller,
             user,
             session: record.id,
@@ -57,7 +59,8 @@ impl DueWill {
         })
     }
 
-    /// Its session id differs from that of the publishes, so that neither's epoch fences the other.
+    /// Returns the identity of a QoS 2 will. The session id differs from that of the publishes, so
+    /// that neither's epoch fences the other.
     pub(crate) fn identity(&self) -> Option<Qos2Id> {
         let mut session = self.session;
         session[15] ^= 1;
@@ -68,7 +71,8 @@ impl DueWill {
         })
     }
 
-    /// Whether the session's record has to keep it for the next owner. A record of its own may have failed.
+    /// Whether the session's record has to keep the will for the next owner. The write of a
+    /// separate record may have failed.
     pub(crate) fn needs_session_record(&self, state: &SessionState) -> bool {
         self.epoch == state.connection_epoch || self.flags.load(Ordering::SeqCst) & RECORDED == 0
     }
@@ -78,7 +82,7 @@ impl DueWill {
         Key::Will { client, epoch }.encode()
     }
 
-    /// Its record, unless it is over.
+    /// Returns the will's separate record, unless the will is over.
     pub(crate) fn record(&self, client: &str) -> Option<KeyValue> {
         let is_over = self.flags.fetch_or(RECORDED, Ordering::SeqCst) & OVER != 0;
         let address = self.caller.address.ip();
@@ -88,7 +92,7 @@ impl DueWill {
             expiry_s: 0,
             offline_since_ms: None,
             will: Some((*self.will).clone()),
-            will_intent: self.attempts.lock().map(|it| it.intent),
+            will_intent: self.attempts.lock().map(|attempts| attempts.intent),
             user: self.user.as_deref().map(|user| (user.clone(), address)),
             login_rights: self.caller.login_rights.clone(),
         };
@@ -102,7 +106,7 @@ impl DueWill {
 // === impl SessionState ===
 
 impl SessionState {
-    /// The will of the last connection is to be published.
+    /// Marks the will of the last connection as due.
     pub(crate) fn make_due(&mut self, will: Box<Will>) -> Arc<DueWill> {
         let due = Arc::new(DueWill {
             will,
@@ -118,12 +122,12 @@ impl SessionState {
     }
 }
 
-/// What is known of the attempts to store a QoS 2 will.
+/// The state of the attempts to store a QoS 2 will.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Attempts {
     pub(crate) intent: WillIntent,
     pub(crate) is_durable: bool,
-    /// The will is not below this offset of the intent's partition.
+    /// The offset of the intent's partition below which the will is known not to be stored.
     pub(crate) searched_to: Offset,
 }
 

@@ -5,12 +5,12 @@ use mainstem_broker_core::coordinator::KeyValue;
 use super::{SessionState, subscription::Subscription};
 use crate::session::records::{Key, OutboundRecord, SubscriptionRecord};
 
-/// The record of what is outbound.
+/// Builds the session's outbound record.
 pub(crate) fn outbound(client: &str, state: &SessionState) -> KeyValue {
     outbound_of(client, &state.outbound_record())
 }
 
-/// The same, of an outbound record that the caller has built.
+/// Encodes an outbound record that the caller has built.
 pub(crate) fn outbound_of(client: &str, record: &OutboundRecord) -> KeyValue {
     KeyValue {
         key: Key::Outbound { client }.encode(),
@@ -18,7 +18,7 @@ pub(crate) fn outbound_of(client: &str, record: &OutboundRecord) -> KeyValue {
     }
 }
 
-/// The record of the session itself.
+/// Builds the record of the session itself.
 pub(crate) fn session(client: &str, state: &SessionState) -> KeyValue {
     KeyValue {
         key: Key::Session { client }.encode(),
@@ -26,7 +26,7 @@ pub(crate) fn session(client: &str, state: &SessionState) -> KeyValue {
     }
 }
 
-/// The record of a subscription that is there.
+/// Builds the record of an existing subscription.
 pub(crate) fn subscription(client: &str, subscription: &Subscription) -> KeyValue {
     let record = SubscriptionRecord {
         options: subscription.options,
@@ -43,8 +43,8 @@ pub(crate) fn subscription(client: &str, subscription: &Subscription) -> KeyValu
     }
 }
 
-/// All keys that a session may have records of, the session itself last: a crash in between leaves
-/// a session that is deleted again, not parts without one.
+/// Returns all keys that a session may have records for. The session's own key is last, so a crash
+/// during a deletion leaves a session that is deleted again, and never orphaned parts.
 pub(crate) fn all_keys(client: &str, state: &SessionState) -> Vec<bytes::Bytes> {
     let filters = state.subscriptions.keys();
     let mut keys = state.undeleted.clone();

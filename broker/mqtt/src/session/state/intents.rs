@@ -1,12 +1,14 @@
-//! The intents of inbound QoS 2 publishes, and their marks.
+//! The intents of inbound QoS 2 publishes, and the marks that say that a publish is stored.
 //!
-//! A partition remembers only the last sequences of a session, and a client may have thousands of
-//! publishes unreleased. So while more than [`QOS2_UNANSWERED_MAX`] are, each new intent carries
-//! marks for those that are stored by now, and a resend of a marked one is not appended at all. A
-//! partition also forgets the sessions that were silent longest, so the end of a connection writes the marks too.
-//! What is not marked then is searched for in the log (`../connection/search.rs`).
+//! A partition's producer state holds only the last sequences of a session, and a client may have
+//! thousands of unreleased publishes. So while more than [`QOS2_UNANSWERED_MAX`] are unreleased,
+//! each new intent carries marks for the publishes that are stored by then, and a resend of a
+//! marked publish is not appended at all. A partition also evicts the sessions that were silent
+//! longest, so the end of a connection writes the marks too. A publish that is still unmarked is
+//! searched for in the log (`../connection/search.rs`).
 //!
-//! An intent names its partition, so a resend goes there even if routes or partitions have changed.
+//! An intent names the publish's partition, so a resend goes there even if routes or partitions
+//! have changed.
 //!
 //! [`QOS2_UNANSWERED_MAX`]: crate::QOS2_UNANSWERED_MAX
 
@@ -20,37 +22,37 @@ use crate::session::records::{Intent, Key};
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Inbound {
     pub(crate) sequence: u64,
-    /// Where it was appended last, if that is known.
+    /// The partition of the last append, if known.
     pub(crate) partition: Option<PartitionId>,
-    /// When it first came, in milliseconds since the Unix epoch, if that is known.
+    /// The time at which the publish first arrived, in milliseconds since the Unix epoch, if known.
     pub(crate) since_ms: Option<i64>,
-    /// Its record is not below this offset of that partition.
+    /// The offset of `partition` below which the record is known not to be stored.
     pub(crate) searched_to: Offset,
-    /// The intent is known to be durable.
+    /// True if the intent is known to be durable.
     pub(crate) is_intended: bool,
-    /// The record is known to be durable.
+    /// True if the record is known to be durable.
     pub(crate) is_stored: bool,
     pub(crate) mark: Mark,
 }
 
-/// Whether an intent says that its record is stored.
+/// The state of the mark by which an intent says that the publish is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mark {
     Unwritten,
     Written,
-    /// The intent is being deleted, and a mark would bring it back.
+    /// The intent is being deleted, and a mark would bring the intent back.
     Released,
 }
 
 // === impl Inbound ===
 
 impl Inbound {
-    /// Whether its record is stored, and its intent does not say so.
+    /// Whether the publish is stored and the intent does not say so yet.
     fn is_due(&self) -> bool {
         self.is_stored && self.mark == Mark::Unwritten
     }
 
-    /// As the session's records have it.
+    /// Rebuilds an unreleased publish from its stored intent.
     pub(crate) fn of(intent: Intent) -> Self {
         Self {
             sequence: intent.sequence,
@@ -78,7 +80,7 @@ impl SessionEntry {
         }
     }
 
-    /// The marks that are due, which count as written from here on.
+    /// Returns the marks that are due, and counts the marks as written from here on.
     pub(crate) fn marks(&self, state: &mut SessionState) -> Vec<KeyValue> {
         let due = self.due_marks(state);
         for known in state.inbound.values_mut().filter(|known| known.is_due()) {
@@ -87,11 +89,11 @@ impl SessionEntry {
         due
     }
 
-    /// The marks that are due, and stay so.
+    /// Returns the marks that are due, without counting the marks as written.
     pub(crate) fn due_marks(&self, state: &SessionState) -> Vec<KeyValue> {
         let due = state.inbound.iter().filter(|(_, known)| known.is_due());
         let mut due: Vec<_> = due.map(|(id, known)| (*id, known.sequence)).collect();
-        // The same state is the same batch, whatever the order of the map.
+        // Sort, so that the same state gives the same batch whatever the order of the map.
         due.sort_unstable();
         let mark = |(packet_id, sequence)| {
             let intent = Intent {
@@ -105,7 +107,7 @@ impl SessionEntry {
         due.into_iter().map(mark).collect()
     }
 
-    /// A write that may have had marks has failed: they are due again.
+    /// Makes all marks due again, after the failure of a write that may have contained marks.
     pub(crate) fn forget_marks(&self) {
         for known in self.state.lock().inbound.values_mut() {
             if known.mark == Mark::Written {

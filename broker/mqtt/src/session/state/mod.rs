@@ -1,9 +1,13 @@
 //! The state of one session, which all services share. Nothing in this module knows a service.
 //!
-//! Locks, in the order in which they may be taken: `control` (connect, subscribe, disconnect: one at
-//! a time), `writes` (records go to the log in the order in which the state changed), `state`
-//! (short, never across an await; the dispatcher of a partition takes it to push). The subscription
-//! trie is never locked inside any of them but `control`.
+//! The locks may be taken only in this order:
+//!
+//! 1. `control` serialises connect, subscribe and disconnect.
+//! 2. `writes` makes records reach the log in the order in which the state changed.
+//! 3. `state` is held briefly and never across an await. The dispatcher of a partition takes this
+//!    lock to push messages.
+//!
+//! The subscription trie is never locked inside `writes` or `state`.
 
 pub(crate) mod changes;
 pub(crate) mod connection;
@@ -42,20 +46,18 @@ use super::{
 };
 use crate::{presence::records::Event, rules::SessionRights, types::Will};
 
-/// A running timer: when it runs out, and a number that tells it from others.
+/// The key of a running timer: the expiry time, and a number that makes the key unique.
 pub(crate) type TimerKey = (Duration, u64);
 
 /// One client's state.
 pub(crate) struct SessionEntry {
-    /// Unique in this process; names the session in the trie.
+    /// The session's id in the trie, unique in this process.
     pub(crate) number: u64,
-    /// The client identifier.
     pub(crate) client_id: Arc<str>,
-    /// Held by whoever connects, subscribes or disconnects.
+    /// Held during a connect, subscribe or disconnect.
     pub(crate) control: tokio::sync::Mutex<()>,
-    /// Held while records are built and take their place in the log.
+    /// Held while records are built and enqueued on the log.
     pub(crate) writes: tokio::sync::Mutex<()>,
-    /// The state.
     pub(crate) state: Mutex<SessionState>,
     /// Wakes the connection.
     pub(crate) notify: Notify,
@@ -65,85 +67,88 @@ pub(crate) struct SessionEntry {
 
 /// The part of a session that changes.
 pub(crate) struct SessionState {
-    /// The identity of the session; a clean start makes a new one.
+    /// The session's identity. A clean start creates a new one.
     pub(crate) id: [u8; 16],
-    /// The owner epoch: one more at each connect.
+    /// The owner epoch, which rises at each connect.
     pub(crate) epoch: u32,
-    /// The owner epoch of the present or the last connection, which identifies its will.
+    /// The owner epoch of the current or last connection, which identifies that connection's will.
     pub(crate) connection_epoch: u32,
-    /// By which claim this node owns it; `None` while it needs none (`../store/owners.rs`).
+    /// The claim by which this node owns the session. `None` while no claim is needed
+    /// (`../store/owners.rs`).
     pub(crate) claim: Option<Claim>,
-    /// It had no claim, and the one that it has now is not known to be committed.
+    /// True if the session had no claim before, and the new claim is not known to be committed.
     pub(crate) is_claim_in_flight: bool,
-    /// The user that its claim names, which keeps other users from claiming it at other nodes.
+    /// The user that the claim names, which keeps other users from claiming the session at other
+    /// nodes.
     pub(crate) claimed_for: Option<Arc<User>>,
-    /// It is out of the table of sessions; whoever still holds the entry must look again.
+    /// True once the entry has left the table of sessions. A task that still holds the entry must
+    /// look the session up again.
     pub(crate) gone: bool,
-    /// Whether a connection has it.
+    /// True while the session has a connection.
     pub(crate) online: bool,
-    /// What operators see of that connection.
+    /// The details of the connection that operators see.
     pub(crate) link: Option<Box<OnlineConnection>>,
-    /// What presence has reported of that connection, until its end is enqueued.
+    /// The event that presence has reported for the connection. Kept until the end is enqueued.
     pub(crate) presence: Option<Box<Event>>,
-    /// Since when not, in milliseconds since the Unix epoch.
+    /// The time at which the session went offline, in milliseconds since the Unix epoch.
     pub(crate) offline_since_ms: i64,
-    /// Seconds that it outlives its connection.
+    /// The Session Expiry Interval. 0 for a session that ends with the connection.
     pub(crate) expiry_s: u32,
-    /// Records of it other than its claim may be in the log.
+    /// True if records of the session other than the claim may be in the log.
     pub(crate) durable: bool,
-    /// It has been persistent, so its subscriptions may have records.
+    /// True if the session has been persistent, so that the subscriptions may have records.
     pub(crate) was_persistent: bool,
-    /// Keys of an earlier session of its client whose tombstones may not be stored.
+    /// The keys of the client's earlier session whose tombstones may not be stored.
     pub(crate) undeleted: Vec<bytes::Bytes>,
-    /// The will of the present or the last connection, until it is published or dropped.
+    /// The will of the current or last connection, until the will is published or dropped.
     pub(crate) will: Option<Box<Will>>,
-    /// Who connected last.
+    /// The caller of the current or last connection.
     pub(crate) caller: Caller,
-    /// Whose it is; `None` if it is anonymous.
+    /// The session's user. `None` for an anonymous client.
     pub(crate) user: Option<Arc<User>>,
-    /// With security, while it is online: the rules of `caller`.
+    /// The compiled rights of `caller`. Set only with security, while the session is online.
     pub(crate) rights: Option<Box<SessionRights>>,
-    /// By filter, `$share/{group}/` included.
+    /// The subscriptions by filter, including any `$share/{group}/` prefix.
     pub(crate) subscriptions: BTreeMap<Arc<str>, Arc<Subscription>>,
-    /// Raised when the subscriptions change.
+    /// A counter that rises when the subscriptions change.
     pub(crate) subscriptions_version: u64,
     pub(crate) notes: SubscriptionNotes,
     /// QoS 2 publishes that are not released, by packet id.
     pub(crate) inbound: HashMap<u16, Inbound>,
-    /// QoS 2 publishes of this owner epoch.
+    /// The number of QoS 2 publishes in this owner epoch.
     pub(crate) publishes: u32,
-    /// Outbound.
+    /// The messages that are queued for the client or in flight.
     pub(crate) inbox: LazyInbox,
     pub(crate) order: PublishOrder,
-    /// Where the present connection is in a takeover.
+    /// The stage of the current connection in a takeover.
     pub(crate) handover: Handover,
-    /// Another node has asked for it, and may have claimed it since.
+    /// True if another node has asked for the session, and may have claimed it since.
     pub(crate) is_released: bool,
-    /// Waits for its checkpoint.
+    /// True while the session waits for a checkpoint.
     pub(crate) is_dirty: bool,
-    /// Its record from the end of its last connection is durable.
+    /// True if the record written at the end of the last connection is durable.
     pub(crate) is_offline_stored: bool,
-    /// Running timers.
+    /// The keys of the running timers.
     pub(crate) timers: Vec<TimerKey>,
 }
 
-/// The publishes and wills of a client that are on their way to the log (I-MQTT-5).
+/// The publishes and wills of a client that are in flight to the log (I-MQTT-5).
 #[derive(Default)]
 pub(crate) struct PublishOrder {
     /// The publishes of the present connection.
     pub(crate) appends: Option<Arc<Appends>>,
-    /// What earlier connections have left.
+    /// The publishes and wills that earlier connections have left in flight.
     pub(crate) pending: Option<Pending>,
     /// The wills that are being published, oldest first.
     pub(crate) due_wills: Vec<Arc<DueWill>>,
 }
 
-/// Facts about a session's subscriptions that save time or memory. They are never stored.
+/// Cached facts about a session's subscriptions, which save time or memory and are never stored.
 #[derive(Default)]
 pub(crate) struct SubscriptionNotes {
     /// The latest changes of the subscriptions.
     pub(crate) changes: Changes,
-    /// The estimated memory of the subscriptions, and the version of which that is true.
+    /// The estimated memory of the subscriptions, and the version that the estimate is for.
     pub(crate) subscription_bytes: Option<(usize, u64)>,
     /// The starts of the last new subscription.
     pub(crate) last_starts: Option<Weak<[(PartitionId, Offset)]>>,
@@ -166,7 +171,8 @@ impl SessionEntry {
         }
     }
 
-    /// Waits until the state is as wanted, which [`SessionEntry::handover`] announces.
+    /// Waits until the state satisfies `is_reached`. The state is checked whenever
+    /// [`SessionEntry::handover`] is notified.
     pub(crate) async fn until(&self, is_reached: impl Fn(&SessionState) -> bool) {
         loop {
             let changed = self.handover.notified();
@@ -230,17 +236,17 @@ impl SessionState {
         }
     }
 
-    /// Whether it outlives its connection, and so must outlive the process.
+    /// Whether the session outlives its connection, and so must outlive the process.
     pub(crate) fn is_persistent(&self) -> bool {
         self.expiry_s > 0
     }
 
-    /// Whether any record of it may be in the log, its claim included.
+    /// Whether any record of the session may be in the log, including the claim.
     pub(crate) fn is_stored(&self) -> bool {
         self.durable || self.claim.is_some()
     }
 
-    /// Fences the connection that has it. The epoch orders QoS 2 sequences, so it never wraps.
+    /// Fences the session's connection. The epoch orders QoS 2 sequences, so the epoch never wraps.
     pub(crate) fn raise_epoch(&mut self) {
         self.epoch = self.epoch.saturating_add(1);
     }
@@ -261,7 +267,7 @@ impl SessionState {
         }
     }
 
-    /// Positions and flights as they are now.
+    /// Builds the outbound record from the current positions and messages in flight.
     pub(crate) fn outbound_record(&self) -> OutboundRecord {
         let inflight = self
             .inbox
@@ -283,12 +289,12 @@ impl SessionState {
         self.link.as_ref().is_some_and(|link| link.is_kicked)
     }
 
-    /// Whether it has ended, and only waits for its will to be stored.
+    /// Whether the session has ended, and at most waits for the will to be stored.
     pub(crate) fn is_over(&self) -> bool {
         self.gone || (!self.online && !self.is_persistent())
     }
 
-    /// What earlier connections have left that is not stored yet.
+    /// Returns the publishes and wills of earlier connections that are not stored yet.
     pub(crate) fn pending(&mut self) -> Option<Pending> {
         self.order
             .pending

@@ -4,13 +4,16 @@
 //! publishes of a connection ──> its will ──> publishes of the next connection
 //! ```
 //!
-//! Within a connection, a publish holds a [`Turn`] until it is enqueued on its partition. When the
-//! connection ends, a task waits for these, and then publishes the will. Such tasks of one client
-//! run one after the other, and [`SessionState::pending`] completes with the last of them; the next
-//! connection publishes nothing before that, unless a will is overdue: then only what goes to the will's
-//! partition waits. The entry of a session stays for as long, so the next
-//! connection finds it, and a node that it moves to finds the claim (`../lifecycle/release.rs`). What a node
-//! that does not answer still holds is rejected by the partition's leader (`../store/fence.rs`).
+//! Within a connection, a publish holds a [`Turn`] until the publish is enqueued on its partition.
+//! When the connection ends, a task waits for those turns, and then publishes the will. The tasks
+//! of one client run one after another, and [`SessionState::pending`] completes with the last task.
+//! The next connection publishes nothing before that. If a will is overdue, only the publishes to
+//! the will's partition wait.
+//!
+//! The session's entry stays for that time, so the next connection finds the entry, and a node that
+//! the session moves to finds the claim (`../lifecycle/release.rs`). If the former node does not
+//! answer, the partition's leader rejects the appends that the node still holds
+//! (`../store/fence.rs`).
 
 use std::{
     collections::BTreeMap,
@@ -33,32 +36,34 @@ use tokio_util::sync::CancellationToken;
 use super::ticket::Ticket;
 use crate::metrics::MqttMetrics;
 
-/// The publishes of one connection that are on their way to the log.
+/// The publishes of one connection that are in flight to the log.
 #[derive(Debug, Default)]
 pub(crate) struct Appends {
     turns: Arc<RwLock<()>>,
-    /// Created by the first that is acknowledged.
+    /// The chain of acknowledged publishes, created by the first publish of QoS 1 or 2.
     chain: Mutex<Option<AppendChain>>,
-    /// No publish of the chain that is in flight was routed by an earlier version of the metadata.
+    /// The oldest metadata version by which a publish of the chain that is in flight was routed.
     routed_since: AtomicU64,
-    /// The last forwarded one that nobody waits for, by partition and QoS. Another node could
-    /// overtake it.
+    /// The last forwarded publish that nobody waits for, by partition and QoS. Another node could
+    /// overtake such a publish.
     unconfirmed: Mutex<BTreeMap<(PartitionId, QoS), Parked>>,
 }
 
-/// A ticket, and how many publishes it stands for.
+/// A ticket, and the number of publishes that the ticket stands for.
 pub(crate) type Parked = (Ticket, usize);
 
-/// Held until a publish is enqueued.
+/// A guard that is held until a publish is enqueued.
 #[derive(Debug)]
 pub(crate) enum Turn {
-    /// Of QoS 2, which waits for its intent in the QoS 2 queue; the QoS 2 queue keeps the order.
+    /// The turn of a QoS 2 publish, which waits for its intent in the QoS 2 queue. That queue keeps
+    /// the order.
     Shared { _guard: OwnedRwLockReadGuard<()> },
-    /// Of QoS 0 and 1, which must not overtake the QoS 2 queue.
+    /// The turn of a QoS 0 or 1 publish, which must not overtake the QoS 2 queue.
     Exclusive { _guard: OwnedRwLockWriteGuard<()> },
 }
 
-/// Completes when all that earlier connections of a client have left is stored or given up.
+/// A signal that completes when every publish and will of a client's earlier connections is stored
+/// or dropped.
 #[derive(Debug, Clone)]
 pub(crate) struct Pending {
     pub(crate) done: CancellationToken,
@@ -67,7 +72,7 @@ pub(crate) struct Pending {
 
 /// Whether the connection has seen the outcome of every publish before the one that has just taken `chain`.
 pub(crate) fn is_alone(chain: &AppendChain) -> bool {
-    // The other handle is that of `Appends`.
+    // The other handle belongs to `Appends`.
     chain.handles() <= 2
 }
 
@@ -86,8 +91,9 @@ impl Appends {
         }
     }
 
-    /// The chain of a publish that is retried if it fails. After a failure all publishes fail, until the
-    /// connection has seen the outcome of each and so retries them in order.
+    /// Returns the chain of a publish that is retried on failure, or `None` for QoS 0. After a
+    /// failure, all publishes fail until the connection has seen every outcome, and so retries in
+    /// order.
     pub(crate) fn chain(&self, qos: QoS) -> Option<AppendChain> {
         (qos != QoS::AtMostOnce).then(|| {
             let mut chain = self.chain.lock();
@@ -97,8 +103,8 @@ impl Appends {
         })
     }
 
-    /// Fails a publish that could overtake one which a leader rejects for its route. The connection then
-    /// waits for all that are in flight, and retries in order.
+    /// Fails a publish that could overtake one which a leader rejects for its route. The connection
+    /// then waits for all publishes in flight, and retries in order.
     pub(crate) fn check_routes(&self, is_alone: bool, stamp: &Stamp) -> Result<(), PublishError> {
         if is_alone {
             let version = stamp.routed.as_ref().map_or(0, |routed| routed.version);
@@ -110,7 +116,8 @@ impl Appends {
         Ok(())
     }
 
-    /// Keeps the ticket of a forwarded publish that nobody waits for; returns the one before it.
+    /// Keeps the ticket of a forwarded publish that nobody waits for, and returns the ticket that
+    /// was kept before.
     pub(crate) fn park(&self, queue: (PartitionId, QoS), ticket: Parked) -> Option<Parked> {
         self.unconfirmed.lock().insert(queue, ticket)
     }
@@ -124,7 +131,8 @@ impl Appends {
         drop(self.turns.write().await);
         let unconfirmed = std::mem::take(&mut *self.unconfirmed.lock());
         for ((_, qos), (ticket, count)) in unconfirmed {
-            // The client sends QoS 1 and 2 again; they only must not be stored later.
+            // The client resends QoS 1 and 2, so only a loss of QoS 0 is reported. The wait just
+            // ensures that no publish is stored later.
             if let (Err(error), QoS::AtMostOnce) = (ticket.await, qos) {
                 metrics.report_shed(client_id, count, &error);
             }

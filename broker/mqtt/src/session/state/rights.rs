@@ -33,18 +33,19 @@ fn offer(rules: &Rules, rights: &mut SessionRights, delivery: &Delivery) -> Offe
 // === impl Rules ===
 
 impl Rules {
-    /// A session's present rights, compiled again if the rules have changed.
+    /// Returns a session's current rights, which are compiled again if the rules have changed.
     pub(crate) fn of_session<'s>(&self, state: &'s mut SessionState) -> &'s mut SessionRights {
         self.refresh(&mut state.rights, &state.caller)
     }
 
-    /// The read check of one delivery.
+    /// Runs the read check on one delivery.
     pub(crate) fn offer(&self, state: &mut SessionState, delivery: &Delivery) -> Offer {
         offer(self, self.of_session(state), delivery)
     }
 
-    /// Removes what fails the read check from `taken`, which has just left the session's queue.
-    /// Returns what of that is for other members of share groups, to be given back without the lock.
+    /// Removes the deliveries that fail the read check from `taken`, which has just left the
+    /// session's queue. Returns the removed records of share groups, which the caller gives back
+    /// after releasing the lock.
     pub(crate) fn withhold(&self, state: &mut SessionState, taken: &mut Vec<Delivery>) -> Returned {
         let mut returned = Returned::new();
         let rights = self.of_session(state);

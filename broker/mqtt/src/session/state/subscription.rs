@@ -1,4 +1,4 @@
-//! One subscription of a session, and the records that belong to it.
+//! One subscription of a session, and the rules for which records belong to the subscription.
 
 use std::sync::Arc;
 
@@ -19,38 +19,41 @@ use crate::{
 /// One subscription.
 #[derive(Debug, Clone)]
 pub(crate) struct Subscription {
-    /// As the client names it.
+    /// The filter as the client wrote it.
     pub(crate) full: Arc<str>,
     /// The filter without `$share/{group}/` or `$replay/{from}/`.
     pub(crate) filter: Arc<str>,
-    /// What the rules grant of it, if that is not the whole; see [`Subscription::filters`].
+    /// The part of the filter that the rules grant. `None` if the whole filter is granted. See
+    /// [`Subscription::filters`].
     pub(crate) narrowed: Option<Arc<Narrowed>>,
-    /// The group, if it is shared.
+    /// The share group, if the subscription is shared.
     pub(crate) group: Option<Arc<ShareGroup>>,
-    /// Where its history begins, if it is a replay.
+    /// The start of the history, if the subscription is a replay.
     pub(crate) replay: Option<Arc<ReplayStart>>,
-    /// What the client asked for.
+    /// The options that the client asked for.
     pub(crate) options: Options,
-    /// Sorted by partition: nothing below belongs to this subscription.
+    /// The start offsets, sorted by partition. No earlier record belongs to this subscription.
     pub(crate) starts: Arc<[(PartitionId, Offset)]>,
-    /// The transactions for whose sake it starts earlier.
+    /// The open transactions for which the subscription starts earlier.
     pub(crate) in_progress: InProgress,
-    /// True if its stored record has starts that it has dropped since.
+    /// True if the stored record has starts that were dropped from memory since.
     pub(crate) has_stale_record: bool,
 }
 
 impl Subscription {
-    /// Whether it is neither shared nor a replay: the session's own stream serves it.
+    /// Whether the subscription is neither shared nor a replay, and so is served by the session's
+    /// own stream.
     pub(crate) fn is_plain(&self) -> bool {
         self.group.is_none() && self.replay.is_none()
     }
 
-    /// The number of its replay, if it is one.
+    /// Returns the replay's number, if the subscription is a replay.
     pub(crate) fn replay_number(&self) -> Option<u64> {
         self.replay.as_ref().map(|start| start.number)
     }
 
-    /// Where it begins in a partition, if the partition was there when it was made.
+    /// Returns the start offset in a partition, if the partition existed when the subscription was
+    /// made.
     pub(crate) fn start(&self, partition: PartitionId) -> Option<Offset> {
         let at = self
             .starts
@@ -59,12 +62,12 @@ impl Subscription {
         Some(self.starts[at].1)
     }
 
-    /// Whether a record outside any transaction is part of it by its place.
+    /// Whether the offset of a non-transactional record lies within the subscription.
     pub(crate) fn covers(&self, partition: PartitionId, offset: Offset) -> bool {
         self.covers_record(partition, offset, None)
     }
 
-    /// The same for a record that may belong to a producer's `transaction`.
+    /// Like [`Subscription::covers`], for a record that may belong to a producer's `transaction`.
     pub(crate) fn covers_record(
         &self,
         partition: PartitionId,
@@ -75,8 +78,8 @@ impl Subscription {
             && !self.in_progress.excludes(partition, offset, transaction)
     }
 
-    /// Whether a record that its filter matches is for its session: by the record's place, or for a replay by
-    /// its time.
+    /// Whether a record that matches the filter is delivered, judged by the record's offset or, for
+    /// a replay, by the timestamp.
     #[inline]
     pub(crate) fn includes(
         &self,
@@ -90,7 +93,7 @@ impl Subscription {
         !is_own && (is_replayed || self.covers_record(partition, record.offset, record.transaction))
     }
 
-    /// The delivery of a record of the log, unless the subscription is shared.
+    /// Builds the delivery of a log record. Not for shared subscriptions.
     #[inline]
     pub(crate) fn delivery(
         &self,
@@ -108,20 +111,21 @@ impl Subscription {
         Delivery::new(message, &self.options, token)
     }
 
-    /// Another subscription of the same session has matched first. The client gets one copy, with the higher
-    /// QoS (MQTT 5.0 section 3.3.4).
+    /// Merges this subscription into a delivery for which another subscription of the same session
+    /// matched first. The client gets one copy, with the higher QoS (MQTT 5.0 section 3.3.4).
     pub(crate) fn merge_into(&self, delivery: &mut Delivery) {
         let (options, message) = (&self.options, &delivery.message);
         delivery.qos = delivery.qos.max(options.qos.min(message.qos));
         delivery.retain |= options.retain_as_published && message.retain;
-        // Several of the filters that are granted of one subscription may match.
+        // Several granted filters of one subscription may match.
         let ids = &mut delivery.subscription_ids;
         let is_repeat = |id: &u32| self.filters().len() > 1 && ids.as_slice().contains(id);
         ids.add(options.subscription_id.filter(|id| !is_repeat(id)));
     }
 
-    /// Raises the starts that `follower` has passed. Those records count as published before the subscription,
-    /// and may come as retained messages. A later connection that reads them must not deliver them again.
+    /// Raises the starts that `follower` has passed. The passed records count as published before
+    /// the subscription, and may arrive as retained messages. A later connection that reads those
+    /// records must not deliver them again.
     pub(crate) fn exclude_passed(&mut self, follower: &LogFollower) {
         let raised = self.starts.iter().map(|(id, start)| {
             let position = follower.position(*id);
@@ -135,8 +139,8 @@ impl Subscription {
         }
     }
 
-    /// The same subscription without the starts that `positions` have reached, below which nothing is
-    /// delivered anyway. `None` if there are no such starts.
+    /// Returns the subscription without the starts that `positions` have reached, because nothing
+    /// below a position is delivered anyway. Returns `None` if there are no such starts.
     pub(crate) fn without_passed_starts(
         &self,
         positions: &[(PartitionId, Offset)],
@@ -160,19 +164,20 @@ impl Subscription {
     }
 }
 
-/// What is granted of a subscription, if that is not just its filter.
+/// The granted part of a subscription whose filter is not granted as a whole.
 #[derive(Debug)]
 pub(crate) struct Narrowed {
-    /// Names it in the trie, where another subscription of its session may have the same filter.
+    /// The subscription's id in the trie, where another subscription of the session may have the
+    /// same granted filter.
     pub(crate) number: u64,
-    /// They may overlap. None: nothing is granted.
+    /// The granted filters, which may overlap. Empty if nothing is granted.
     pub(crate) filters: Box<[Arc<str>]>,
 }
 
 // === impl Subscription ===
 
 impl Subscription {
-    /// The filters that deliver for it.
+    /// Returns the granted filters, which are the ones that deliver messages.
     pub(crate) fn filters(&self) -> &[Arc<str>] {
         match &self.narrowed {
             Some(narrowed) => &narrowed.filters,
@@ -180,7 +185,7 @@ impl Subscription {
         }
     }
 
-    /// Whether the rules grant any of it.
+    /// Whether the rules grant any part of the subscription.
     pub(crate) fn is_granted(&self) -> bool {
         !self.filters().is_empty()
     }

@@ -1,4 +1,4 @@
-//! What becomes of a PUBLISH that has taken its place.
+//! The ticket that reports the outcome of an enqueued PUBLISH.
 
 use std::{
     future::Future,
@@ -21,34 +21,36 @@ use super::{
 };
 use crate::publish::Enqueued;
 
-/// Completes when the PUBLISH may be acknowledged. Dropping it does not take the publish back.
+/// A future that completes when the PUBLISH may be acknowledged. Dropping the ticket does not
+/// cancel the publish.
 #[derive(Debug)]
 #[must_use = "a publish may fail, and only its ticket reports the failure"]
 pub struct PublishTicket {
     ticket: Ticket,
     count: usize,
-    /// The publishes that `ticket` reports on.
+    /// The number of publishes that `ticket` reports on.
     reported_count: usize,
-    /// Of a forwarded publish: who waits for it if this is dropped, and its queue.
+    /// For a forwarded publish: the `Appends` that wait for the ticket if this value is dropped,
+    /// and the queue's key.
     forwarded: Option<(Arc<Appends>, (PartitionId, QoS))>,
-    /// Held until the outcome is seen: see [`Appends::chain`].
+    /// Held until the outcome is seen. See [`Appends::chain`].
     chain: Option<AppendChain>,
 }
 
-/// What a [`PublishTicket`] waits for.
+/// The operation that a [`PublishTicket`] waits for.
 #[derive(Debug)]
 pub(crate) enum Ticket {
     /// There is nothing to wait for.
     Done,
     /// Nothing was appended, and there is nothing to wait for.
     Nothing,
-    /// Appended; acknowledged when durable.
+    /// An append that is acknowledged when durable.
     Append(AccessTicket, Option<Stored>),
-    /// Appended; nobody is acknowledged.
+    /// A QoS 0 append, which is not acknowledged.
     Unacked(AccessTicket),
-    /// A task sees to it.
+    /// An append whose outcome a separate task reports.
     Task(oneshot::Receiver<Result<(), PublishError>>, Option<Stored>),
-    /// Waits for its turn in the QoS 2 queue.
+    /// A publish that waits in the QoS 2 queue.
     Queued(
         oneshot::Receiver<Result<Enqueued, PublishError>>,
         Option<Stored>,
@@ -69,7 +71,7 @@ impl Enqueued {
 // === impl PublishTicket ===
 
 impl PublishTicket {
-    /// `forwarded`: the partition, if the publish waits in its forwarding queue.
+    /// Creates a ticket. `forwarded` is the partition, if the publish waits in a forwarding queue.
     pub(crate) fn new(
         ticket: Ticket,
         count: usize,
@@ -84,8 +86,9 @@ impl PublishTicket {
             forwarded: forwarded.map(|id| (appends.clone(), (id, qos))),
             chain: None,
         };
-        // The last one of a queue is parked, and its place is taken by the one that was: so the loss
-        // of each is reported, by the connection or when it is wound up.
+        // The newest ticket of a queue is parked, and the previously parked ticket takes its place
+        // here. So every loss is reported, either by the connection or when the connection is wound
+        // up.
         if qos == QoS::AtMostOnce
             && new.forwarded.is_some()
             && let Some(displaced) = new.abandon()
@@ -100,24 +103,25 @@ impl PublishTicket {
         self
     }
 
-    /// Whether there is a record for it, if it does not fail: there is none for QoS 0 that was shed,
-    /// and none for a repeat of what was stored before.
+    /// Whether a successful publish adds a record. False for QoS 0 that was shed, and for a repeat
+    /// of a stored publish.
     pub fn is_appended(&self) -> bool {
         !matches!(self.ticket, Ticket::Nothing)
     }
 
-    /// How many publishes it stands for: one, and the followers that were taken with it.
+    /// Returns the number of publishes that the ticket stands for: the first one plus the followers
+    /// that were taken.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// How many QoS 0 publishes are lost if it fails. If they are forwarded, it reports on the append before
-    /// its own.
+    /// Returns the number of QoS 0 publishes that are lost if the ticket fails. For forwarded
+    /// publishes, the ticket reports on the previous append.
     pub fn reported_count(&self) -> usize {
         self.reported_count
     }
 
-    /// Returns the ticket that it displaces, if it is parked.
+    /// Parks the ticket of a forwarded publish, and returns the ticket that was parked before.
     fn abandon(&mut self) -> Option<Parked> {
         if matches!(self.ticket, Ticket::Done | Ticket::Nothing) {
             return None;
@@ -162,7 +166,8 @@ impl Future for Ticket {
                     break result.map(|_| ()).map_err(|error| append_error(&error));
                 }
                 Self::Unacked(ticket) => match ready!(Pin::new(ticket).poll(context)) {
-                    // A forwarding queue hands it to its own log and does not wait for the outcome.
+                    // A forwarding queue hands the record to its own log and does not wait for the
+                    // outcome.
                     Ok(_) | Err(AppendError::Closed) => break Ok(()),
                     Err(error) => break Err(append_error(&error)),
                 },
@@ -188,7 +193,7 @@ impl Future for Ticket {
     }
 }
 
-/// Whose record is stored.
+/// A reference to the unreleased QoS 2 publish that is updated once the record is stored.
 #[derive(Debug, Clone)]
 pub(crate) struct Stored {
     pub(crate) entry: Arc<SessionEntry>,

@@ -1,5 +1,5 @@
-//! What the leader of a partition of `__mqtt_sessions` admits to it: records of a session's present
-//! owner, that refer to no offset vector but those which the partition has.
+//! Admission to a partition of `__mqtt_sessions`. The leader admits only the records of a session's
+//! current owner, and only references to offset vectors that the partition has.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -25,22 +25,23 @@ use crate::{
     session::records::{Key, decode_claim, packed::reference, vector::VectorId},
 };
 
-/// Claims and vectors that a leader remembers beside what is applied.
+/// The number of claims and vectors that a leader remembers beyond the applied state.
 const RECENT_MAX: usize = 10_000;
-/// Vectors that are deleted in one batch.
+/// The number of vectors that are deleted in one batch.
 const COLLECTED_AT_ONCE: usize = 4096;
 
-/// What a leader has admitted since it last knew that everything is applied.
+/// The claims and vectors that a leader has admitted since it last knew that everything is applied.
 #[derive(Default)]
 pub(crate) struct Admitted {
-    /// The latest claims, with their users; no claim: the session has ended.
+    /// The latest claim and user of each client. A claim of `None` means that the session has
+    /// ended.
     claims: HashMap<String, (Option<Claim>, Option<Arc<User>>)>,
-    /// Whether a vector was last written or deleted.
+    /// For each vector, true if it was last written and false if it was last deleted.
     vectors: BTreeMap<VectorId, bool>,
 }
 
-/// The turn to admit records. Held while they are enqueued, so that the log's order is that of the
-/// decisions.
+/// The exclusive right to admit records. Held while the records are enqueued, so that the log's
+/// order is the order of the decisions.
 pub(crate) struct Admission<'a> {
     turn: tokio::sync::MutexGuard<'a, Option<LeaderEpoch>>,
     part: &'a SessionsPartition,
@@ -50,7 +51,7 @@ pub(crate) struct Admission<'a> {
 // === impl Admitted ===
 
 impl Admitted {
-    /// Whether a claim on a session, or its end, was admitted.
+    /// Whether a claim on a session, or the session's end, was admitted.
     pub(crate) fn has_claim(&self, client: &str) -> bool {
         self.claims.contains_key(client)
     }
@@ -63,8 +64,8 @@ impl Admitted {
 // === impl Sessions ===
 
 impl Sessions {
-    /// The turn to admit records to a partition that this node leads, once what other leaders have
-    /// admitted is applied.
+    /// Waits for the right to admit records to a partition that this node leads, and for the
+    /// records of earlier leaders to be applied.
     pub(crate) async fn admission(
         &self,
         index: PartitionIndex,
@@ -81,7 +82,7 @@ impl Sessions {
         };
         let epoch = partition.epoch();
         if is_full || *turn != Some(epoch) {
-            // What is written and not committed yet will be, and counts.
+            // Records that are written and not yet committed will be committed, so they count.
             self.owners
                 .applied_to(part, partition.ends().log_end)
                 .await?;
@@ -95,8 +96,8 @@ impl Sessions {
         })
     }
 
-    /// Deletes the offset vectors that were unused at two looks in a row: a node that has not seen the
-    /// last reference go yet may still write another one.
+    /// Deletes the offset vectors that were unused at two checks in a row. A node that has not yet
+    /// seen the last reference disappear may still write another reference.
     pub(crate) async fn collect_vectors(&self) {
         let parts = self.owners.parts();
         let mut earlier: Vec<BTreeSet<VectorId>> = vec![BTreeSet::new(); parts.len()];
@@ -117,8 +118,8 @@ impl Sessions {
         }
     }
 
-    /// Deletes those of the `unused` vectors that still are, from a partition that this node leads.
-    /// Nothing else is admitted meanwhile, so no reference to one of them is in flight.
+    /// Deletes the `unused` vectors that are still unused, from a partition that this node leads.
+    /// Nothing else is admitted meanwhile, so no reference to a deleted vector is in flight.
     async fn delete_vectors(
         &self,
         part: &SessionsPartition,
@@ -145,7 +146,8 @@ impl Sessions {
         if tombstones.is_empty() {
             return Some(());
         }
-        // Straight to the log, and never retried: another leader may have admitted a reference.
+        // Append straight to the log and never retry, because another leader may have admitted a
+        // reference.
         let append = self
             .store
             .append_of(&tombstones, mainstem_log::Ack::Durable);
@@ -158,7 +160,8 @@ impl Sessions {
 // === impl Admission ===
 
 impl Admission<'_> {
-    /// Succeeds if `records` may be appended under `guard`; if so they are, next.
+    /// Succeeds if `records` may be appended under `guard`. On success, the caller must append the
+    /// records next.
     pub(crate) async fn admit(
         &mut self,
         rules: Option<&Rules>,
@@ -177,14 +180,14 @@ impl Admission<'_> {
         Ok(())
     }
 
-    /// Whether the claim on a session that was last admitted, or its end, differs from what is applied.
+    /// Whether the last admitted claim or end of a session differs from the applied state.
     fn has_unapplied_claim(&self, client: &str) -> bool {
         let known = self.part.known.lock();
         known.admitted.has_claim(client) && known.admitted.claim(client) != known.claim(client)
     }
 
-    /// Waits until every admitted append is applied or has failed, and forgets them. `None` after a
-    /// time-out or a change of the leader epoch.
+    /// Waits until every admitted append is applied or has failed, and clears the admitted state.
+    /// Returns `None` after a timeout or a change of the leader epoch.
     async fn catch_up(&self, partition: &Partition) -> Option<()> {
         let sessions = self.sessions;
         let flushed = sessions.core.env.timeout(APPLY_WAIT, partition.flush());
@@ -216,7 +219,8 @@ impl Admission<'_> {
                 let claimant = claimant(records);
                 let is_foreign =
                     || Standing::of(rules, user.as_deref(), claimant.as_ref()) == Standing::Foreign;
-                // The owner itself knows best whose session it is.
+                // The owner's own claim is always admitted, because the owner knows best who the
+                // session's user is.
                 let is_admitted = present == Some(new)
                     || (present.is_none_or(|old| new.term > old.term) && !is_foreign());
                 is_admitted.then(|| (Some(new), claimant.map(Arc::new)))
@@ -233,8 +237,8 @@ impl Admission<'_> {
     }
 }
 
-/// Whether this node has a session without a claim. It then writes one, so that the node which wants
-/// the session learns whom to ask for it.
+/// Whether this node holds the session without a claim. If so, the node writes a claim, so that the
+/// node which wants the session learns whom to ask.
 fn is_contested(sessions: &Sessions, client: &str) -> bool {
     let entry = sessions.entries.get(client);
     let entry = entry.filter(|entry| entry.state.lock().claim.is_none());
@@ -243,7 +247,7 @@ fn is_contested(sessions: &Sessions, client: &str) -> bool {
         .is_some()
 }
 
-/// Whether every vector that `records` refer to is before them in the log.
+/// Whether every vector that `records` refer to precedes the reference in the log.
 fn admit_vectors(known: &mut SessionIndex, records: &Payload) -> bool {
     let mut written = Vec::new();
     for (key, value) in key_values(records) {
@@ -266,7 +270,7 @@ fn claimant(records: &Payload) -> Option<User> {
     decode_claim(key_values(records).next()?.1)?.1
 }
 
-/// The keys and values of the records that are no tombstones.
+/// Returns the keys and values of the records, skipping tombstones.
 fn key_values(records: &Payload) -> impl Iterator<Item = (&[u8], &[u8])> {
     fn key_value(record: &EncodedRecord) -> Option<(&[u8], &[u8])> {
         let mut input: &[u8] = record.bytes();

@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 
 use crate::mqtt_api::{Counters, LastDisconnect};
 
-/// The disconnects in one of the two generations, of which the older one is dropped as a whole.
+/// The number of disconnects in each of the two generations. The older generation is dropped as a
+/// whole.
 const GENERATION_MAX: usize = 25_000;
 
 #[derive(Clone, Copy)]
@@ -19,10 +20,11 @@ pub(crate) struct Departure {
     pub(crate) counters: Counters,
 }
 
-/// What this node keeps for operators who look at a device.
+/// The state that this node keeps for operators who inspect a device.
 #[derive(Default)]
 pub(crate) struct Devices {
-    /// The newer generation first. By the hash of the client id, which may be 64 KiB long.
+    /// The two generations, newer first. The key is a hash of the client id, which may be 64 KiB
+    /// long.
     departures: Mutex<[HashMap<u64, Departure>; 2]>,
     /// Held while a backlog is counted, so that operators take one thread at most.
     pub(crate) counting: tokio::sync::Mutex<()>,
@@ -47,10 +49,14 @@ impl Devices {
         newer.insert(key, departure);
     }
 
-    /// How the client's last connection to this `node` ended, if that is still known.
+    /// Returns the end of the client's last connection to this `node`, if that is still remembered.
     pub(crate) fn last_disconnect(&self, client_id: &str, node: i32) -> Option<LastDisconnect> {
         let key = key(client_id);
-        let found = *self.departures.lock().iter().find_map(|it| it.get(&key))?;
+        let found = *self
+            .departures
+            .lock()
+            .iter()
+            .find_map(|generation| generation.get(&key))?;
         Some(LastDisconnect {
             at_ms: found.at_ms,
             node,

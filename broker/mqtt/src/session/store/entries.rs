@@ -13,7 +13,7 @@ use parking_lot::RwLock;
 
 use crate::session::state::SessionEntry;
 
-/// Locks over which the entries are spread.
+/// The number of locks over which the entries are spread.
 const SHARDS: usize = 16;
 
 type Shard = RwLock<BTreeMap<Arc<str>, Arc<SessionEntry>>>;
@@ -39,7 +39,7 @@ impl Entries {
         self.len.load(Ordering::Relaxed)
     }
 
-    /// The caller holds the turn to acquire the session, which has no entry.
+    /// Adds the entry of a session that has none. The caller holds the session's `acquiring` lock.
     pub(crate) fn insert(&self, entry: Arc<SessionEntry>) {
         let client = entry.client_id.clone();
         if self.shard(&client).write().insert(client, entry).is_none() {
@@ -47,7 +47,7 @@ impl Entries {
         }
     }
 
-    /// Removes `entry`, and not a later one of its client.
+    /// Removes `entry`, but not a later entry of the same client.
     pub(crate) fn remove(&self, entry: &SessionEntry) {
         let mut shard = self.shard(&entry.client_id).write();
         let listed = shard.get(&entry.client_id);
@@ -57,7 +57,7 @@ impl Entries {
         }
     }
 
-    /// Those that `is_wanted`, the oldest first.
+    /// Returns the entries that pass `is_wanted`, oldest first.
     pub(crate) fn find(&self, is_wanted: impl Fn(&SessionEntry) -> bool) -> Vec<Arc<SessionEntry>> {
         let mut all = Vec::new();
         for shard in &self.shards {
@@ -68,7 +68,7 @@ impl Entries {
         all
     }
 
-    /// Of each shard, the first `count` client ids from `from` on.
+    /// Returns the first `count` client ids from `from` on, for each shard.
     pub(crate) fn client_ids(&self, from: Bound<&str>, count: usize) -> Vec<Vec<Arc<str>>> {
         let first = |shard: &Shard| {
             let shard = shard.read();

@@ -1,20 +1,23 @@
 //! The leader of a partition rejects the publishes and wills of a session's former owner (I-MQTT-5).
 //!
-//! Each of them carries the claim under which its node took it. Every node applies all claims, and a
-//! leader admits only the claim that is the present one in its own table. So once it has admitted a
-//! publish of a new owner, it admits none of an earlier one, also after the session has ended. The table
-//! may be behind, so the leader brings it up to date:
+//! Each publish and will carries the claim under which the sending node accepted it. Every node
+//! applies all claims, and a leader admits only the claim that is current in the leader's own
+//! table. So after admitting a publish of a new owner, the leader admits none of an earlier owner,
+//! even after the session has ended. The table may be behind, so the leader brings the table up to
+//! date:
 //!
-//! - before it rejects an append, whose claim may be newer than the table;
-//! - when it has taken over from another leader, whose table may have been ahead.
+//! - before rejecting an append, whose claim may be newer than the table;
+//! - after taking over from another leader, whose table may have been ahead.
 //!
-//! If the client's partition of `__mqtt_sessions` is offline then, the append is not admitted. Its sender
-//! fails it, so that it does not hold up those of other clients ([`Sessions::is_offline`]).
+//! If the client's partition of `__mqtt_sessions` is offline then, the append is not admitted. The
+//! sender fails the append, so that the appends of other clients are not held up
+//! ([`Sessions::is_offline`]).
 //!
 //! Otherwise an append costs one lookup, and nothing is remembered of a client.
 //!
-//! The appends of a link carry the leader epoch of its checkpoint's partition in place of a claim. The metadata
-//! is their table, and is brought up to date on the same two occasions.
+//! The appends of a link carry the leader epoch of the link's checkpoint partition in place of a
+//! claim. For links the metadata serves as the table, and is brought up to date on the same two
+//! occasions.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -35,23 +38,25 @@ use crate::{
     session::state::SessionEntry,
 };
 
-/// What a node keeps to fence former owners.
+/// The state that a node keeps to fence former owners.
 #[derive(Default)]
 pub(crate) struct Fences {
-    /// Of the partitions that this node has led.
+    /// The gates of the partitions that this node has led.
     gates: DashMap<PartitionId, Arc<tokio::sync::Mutex<Gate>>>,
-    /// By client, the term of a claim that this node has lost while its appends may be in flight.
+    /// The term of each claim that this node has lost while appends under the claim may be in
+    /// flight, by client id.
     lost: Mutex<HashMap<Arc<str>, u32>>,
 }
 
-/// Locked from the check of an append until it is enqueued, so that the log's order is that of the checks.
+/// The fencing state of one partition. Locked from the check of an append until the append is
+/// enqueued, so that the log's order is the order of the checks.
 #[derive(Default)]
 struct Gate {
     /// The leader epoch of the last check.
     epoch: Option<LeaderEpoch>,
     /// The partitions of `__mqtt_sessions` of which an earlier leader may have applied more.
     behind: Vec<PartitionIndex>,
-    /// Whether this node's metadata is known to be as new as that of every earlier leader.
+    /// True if this node's metadata is known to be as new as that of every earlier leader.
     has_current_image: bool,
 }
 
@@ -64,8 +69,8 @@ pub(crate) struct Fence<'a> {
     complete: Vec<PartitionIndex>,
 }
 
-/// Whether a session's `present` claim is the one that an append `carried`. A session that needed no
-/// claim gets term 1 from the same owner.
+/// Whether a session's `present` claim is the one that an append `carried`. A session that needed
+/// no claim gets term 1 from the same owner, so no claim matches term 1.
 fn is_present(carried: Option<Claim>, present: Option<Claim>) -> bool {
     match carried {
         Some(_) => carried == present,
@@ -76,7 +81,7 @@ fn is_present(carried: Option<Claim>, present: Option<Claim>) -> bool {
 // === impl SessionEntry ===
 
 impl SessionEntry {
-    /// The condition on which a leader admits its publishes and its will.
+    /// Returns the condition on which a leader admits the session's publishes and will.
     pub(crate) fn guard(&self) -> Guard {
         let state = self.state.lock();
         Guard {
@@ -119,8 +124,8 @@ impl<'a> Fence<'a> {
     /// Succeeds if an append under `guard` may be enqueued next.
     ///
     /// # Errors
-    /// [`AppendError::InvalidProducerEpoch`] if its claim is overtaken, and [`AppendError::NotLeader`] if
-    /// this node cannot tell yet.
+    /// [`AppendError::InvalidProducerEpoch`] if the claim is superseded, and
+    /// [`AppendError::NotLeader`] if this node cannot tell yet.
     pub(crate) async fn check(&mut self, guard: &Guard) -> Result<(), AppendError> {
         let (sessions, partition) = (self.sessions, self.partition);
         let mut gate = match self.gate.take() {
@@ -142,7 +147,8 @@ impl<'a> Fence<'a> {
         if !gate.behind.contains(&part.index) && is_present(guard.claim, present()) {
             return Ok(());
         }
-        // The second round asks for the newest metadata too: a former leader of `part` knows too little.
+        // The second round also fetches the newest metadata, because a former leader of `part`
+        // knows too little.
         for with_metadata in [false, true] {
             if self.complete.contains(&part.index) {
                 break;
@@ -154,7 +160,7 @@ impl<'a> Fence<'a> {
                 if present().is_some_and(|claim| claim.term > term) {
                     return Err(AppendError::InvalidProducerEpoch);
                 }
-                // If its only copy is unreadable, there is nothing to wait for.
+                // If the partition's only copy is unreadable, there is nothing to wait for.
                 return match sessions.store.serves(guard.client.as_bytes()) {
                     true => Err(AppendError::NotLeader),
                     false => Ok(()),
@@ -215,7 +221,9 @@ impl Sessions {
             .store
             .partition_id(self.store.partition_of(link.as_bytes()));
         let mut image = self.core.image();
-        let is_behind = image.partition(id).is_none_or(|it| it.epoch() < since);
+        let is_behind = image
+            .partition(id)
+            .is_none_or(|partition| partition.epoch() < since);
         if is_behind || !gate.has_current_image {
             let newest = self.core.env.timeout(APPLY_WAIT, self.core.newest_image());
             let newest = newest.await.ok().and_then(Result::ok);
@@ -231,7 +239,8 @@ impl Sessions {
         Ok(())
     }
 
-    /// Applies all that is committed in `part`, which has `client`. `false` if it is offline.
+    /// Applies all committed records of `part`, which is the partition of `client`. Returns `false`
+    /// if the partition is offline.
     async fn catch_up(&self, part: &SessionsPartition, client: &str, with_metadata: bool) -> bool {
         while self.store.serves(client.as_bytes()) && self.has_live_replica(part) {
             if (!with_metadata || self.core.newest_image().await.is_ok())
@@ -255,20 +264,20 @@ impl Sessions {
         let record = image.partition(self.store.partition_id(part.index));
         let last = record.and_then(|record| record.segments.last());
         last.is_some_and(|last| {
-            let eligible = last.isr.iter().chain(&last.elr).map(|it| it.broker);
+            let eligible = last.isr.iter().chain(&last.elr).map(|member| member.broker);
             let mut brokers = eligible.chain([last.leader]);
-            brokers.any(|id| image.brokers.get(&id).is_some_and(|it| !it.fenced))
+            brokers.any(|id| image.brokers.get(&id).is_some_and(|broker| !broker.fenced))
         })
     }
 
-    /// The lowest term for a new claim of this node. Terms begin anew with each session, and a claim that
-    /// equals a lost one would let the appends of that one pass.
+    /// Returns the lowest term for a new claim of this node. Terms restart with each session, and a
+    /// claim equal to a lost one would let the lost claim's appends pass.
     pub(crate) fn lowest_term(&self, client: &str) -> u32 {
         let lost = self.fences.lost.lock();
         lost.get(client).map_or(1, |term| term.saturating_add(1))
     }
 
-    /// Keeps new claims above `term` for as long as appends under it may be in flight.
+    /// Keeps new claims above `term` for as long as appends under that term may be in flight.
     pub(crate) fn remember_lost(self: &Arc<Self>, client: &Arc<str>, term: u32) {
         self.fences.lost.lock().insert(client.clone(), term);
         let (sessions, client) = (self.clone(), client.clone());

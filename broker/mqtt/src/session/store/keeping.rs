@@ -13,21 +13,21 @@ use super::{
 };
 use crate::session::state::SessionEntry;
 
-/// Sessions that are looked at under one lock of a table.
+/// The number of sessions that are examined while a table's lock is held.
 pub(crate) const SCAN_STEP: usize = 1024;
 
-/// What decides who keeps sessions: the brokers and whether they are fenced, the partitions that this
-/// node leads, and how many of them are private.
+/// The inputs that decide which node keeps a session: the brokers and whether each is fenced, the
+/// partitions that this node leads, and the number of private partitions.
 type ClusterView = (Vec<(Member, bool)>, Vec<PartitionIndex>, usize);
 
-/// Tells which sessions of one partition this node keeps.
+/// The rule that tells which sessions of one partition this node keeps.
 pub(crate) struct KeeperRule {
     image: Arc<Image>,
     me: Member,
     pub(crate) leads: bool,
 }
 
-/// Whether the owner of a session is there to care for it.
+/// Whether a session's owner is the current incarnation of a broker that is not fenced.
 pub(crate) fn is_cared_for(image: &Image, owner: Member) -> bool {
     let broker = image.brokers.get(&owner.broker);
     image.is_current(owner) && broker.is_some_and(|broker| !broker.fenced)
@@ -62,7 +62,8 @@ impl Sessions {
     pub(crate) fn situation(&self) -> ClusterView {
         let image = self.core.image();
         let brokers = image.brokers.values();
-        let brokers = brokers.map(|it| (Member::new(it.id, it.incarnation), it.fenced));
+        let brokers =
+            brokers.map(|broker| (Member::new(broker.id, broker.incarnation), broker.fenced));
         let parts = self.owners.parts();
         let led = parts.iter().map(|part| part.index);
         let led = led.filter(|index| self.core.leads(self.store.partition_id(*index)));
@@ -94,7 +95,7 @@ impl Sessions {
         self.owners.parts().iter().map(count).sum()
     }
 
-    /// The records of a session that this node keeps, if they are those of a parked one.
+    /// Returns the records of a parked session that this node keeps.
     pub(crate) fn parked(&self, client: &str) -> Option<ReplayedSession> {
         let part = self.owners.part_of(client);
         let keeping = KeeperRule::of(self, part);
@@ -103,8 +104,8 @@ impl Sessions {
         is_parked.then(|| self.owners.session(client))?
     }
 
-    /// Of each partition in which this node keeps offline sessions, the first `count` client ids from
-    /// `from` on, whichever node has them.
+    /// Returns the first `count` client ids from `from` on, for each partition in which this node
+    /// keeps offline sessions. The ids may belong to any node's sessions.
     pub(crate) fn stored_ids(&self, from: Bound<&str>, count: usize) -> Vec<Vec<Arc<str>>> {
         let mut runs = Vec::new();
         for part in self.owners.parts() {
@@ -118,7 +119,8 @@ impl Sessions {
         runs
     }
 
-    /// The offline sessions that this node keeps and that `is_wanted`, with an entry or not.
+    /// Returns the offline sessions that this node keeps and that pass `is_wanted`, with or without
+    /// an entry.
     pub(crate) async fn find_offline(&self, is_wanted: impl Fn(&Stored) -> bool) -> Vec<Arc<str>> {
         let mut found = Vec::new();
         for part in self.owners.parts() {

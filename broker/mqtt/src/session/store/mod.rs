@@ -1,4 +1,5 @@
-//! All sessions of the node.
+//! The node's store of sessions. [`Sessions`] holds the entries of the sessions that this node has
+//! loaded, and the applied records of all sessions in the cluster.
 
 pub(crate) mod admission;
 pub(crate) mod devices;
@@ -46,18 +47,18 @@ pub const SESSIONS_TOPIC: &str = "__mqtt_sessions";
 pub(crate) struct Sessions {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
-    /// `None` without security.
+    /// The access rules. `None` without security.
     pub(crate) rules: Option<Arc<Rules>>,
     numbers: AtomicU64,
-    /// `__mqtt_sessions`.
+    /// The topic `__mqtt_sessions`.
     pub(crate) store: InternalTopic,
-    /// What all nodes write to it.
+    /// The applied records that all nodes have written to `store`.
     pub(crate) owners: Owners,
-    /// Those that are not parked.
+    /// The sessions that are not parked.
     pub(crate) entries: Entries,
-    /// Those with a connection, by number.
+    /// The sessions with a connection, by number.
     pub(crate) online: DashMap<u64, Arc<SessionEntry>>,
-    /// Those whose positions are to be checkpointed.
+    /// The sessions whose positions are to be checkpointed.
     dirty: Mutex<Vec<Arc<SessionEntry>>>,
     pub(crate) timers: Timers,
     pub(crate) devices: Devices,
@@ -71,7 +72,7 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    /// Opens their topic; the keeper loads its records later.
+    /// Opens `__mqtt_sessions`. The keeper loads the records later.
     pub(crate) async fn open(
         core: &Arc<Core>,
         metrics: &Arc<MqttMetrics>,
@@ -100,13 +101,13 @@ impl Sessions {
         })
     }
 
-    /// Waits until everything that was appended to their topic is durable.
+    /// Waits until every append to `__mqtt_sessions` is durable.
     pub(crate) async fn flush(&self) {
         let mut is_flushed = true;
         for part in self.owners.parts() {
             is_flushed &= match self.core.partition(self.store.partition_id(part.index)) {
                 Ok(partition) => partition.flush().await.is_ok(),
-                // What other nodes lead they have made durable before they answered.
+                // Other leaders have made the appends durable before answering.
                 Err(_) => self.core.access().is_some(),
             };
         }
@@ -119,7 +120,7 @@ impl Sessions {
         self.is_closing.load(Ordering::SeqCst)
     }
 
-    /// Those that are online, by number.
+    /// Returns the online sessions, ordered by number.
     pub(crate) fn all_online(&self) -> Vec<Arc<SessionEntry>> {
         let online = self.online.iter();
         let mut all: Vec<_> = online.map(|entry| entry.value().clone()).collect();
@@ -127,7 +128,7 @@ impl Sessions {
         all
     }
 
-    /// A session's positions have changed; they are written with the next checkpoint.
+    /// Notes that a session's positions have changed, so that the next checkpoint writes them.
     pub(crate) fn mark_dirty(&self, entry: &Arc<SessionEntry>) {
         {
             let mut state = entry.state.lock();
@@ -139,7 +140,7 @@ impl Sessions {
         self.dirty.lock().push(entry.clone());
     }
 
-    /// The sessions that are online and wait for their checkpoint.
+    /// Takes the online sessions that wait for a checkpoint.
     pub(crate) fn take_dirty(&self) -> Vec<Arc<SessionEntry>> {
         let mut dirty = std::mem::take(&mut *self.dirty.lock());
         dirty.retain(|entry| {
@@ -150,8 +151,9 @@ impl Sessions {
         dirty
     }
 
-    /// Starts what follows the end of a connection. A stopping node waits for it: a will that is stored
-    /// but still in its session's record would be published again by the next owner.
+    /// Spawns work that follows the end of a connection. A stopping node waits for such work,
+    /// because a will that is stored but still in the session's record would be published again by
+    /// the next owner.
     pub(crate) fn spawn_ending(
         &self,
         name: &'static str,
@@ -160,7 +162,7 @@ impl Sessions {
         self.core.spawn(name, self.endings.track_future(future));
     }
 
-    /// Identifies the last stall after which claims must be confirmed.
+    /// Returns an id of the node's last stall, after which claims must be confirmed.
     pub(crate) fn last_stall(&self) -> u64 {
         self.stalls.last(self.core.env.now())
     }
@@ -174,11 +176,12 @@ impl Sessions {
         metrics.offset_vectors.set(vectors as i64);
     }
 
-    /// Tells every connection that the node is ending.
+    /// Tells every connection that the node is stopping.
     pub(crate) async fn close(&self) {
-        // First, while this node still takes the appends that others forward to it.
+        // Wait for the endings first, while this node still accepts the appends that other nodes
+        // forward.
         self.endings.close();
-        // What is left stays in the sessions' records, for their next owners.
+        // After the timeout, unfinished work stays in the sessions' records for the next owners.
         let ended = self.endings.wait();
         let _ = self.core.env.timeout(ENDINGS_WAIT, ended).await;
         self.is_closing.store(true, Ordering::SeqCst);
@@ -187,7 +190,7 @@ impl Sessions {
         }
     }
 
-    /// Unique at this node, never 0.
+    /// Returns a number that is unique at this node and never 0.
     pub(crate) fn next_number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::Relaxed)
     }
@@ -205,7 +208,8 @@ impl Sessions {
         self.core.image().feature_level >= FeatureLevel::V2
     }
 
-    /// The most unreleased QoS 2 publishes of a session that can be kept exactly once.
+    /// Returns the maximum number of unreleased QoS 2 publishes of a session that can be stored
+    /// exactly once.
     pub(crate) fn unreleased_max(&self) -> u16 {
         match self.has_intent_marks() {
             true => u16::MAX,

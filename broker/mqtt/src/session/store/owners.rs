@@ -1,22 +1,23 @@
-//! Who owns which session.
+//! Session ownership, and this node's applied copy of `__mqtt_sessions`.
 //!
-//! Every session has one owner: the node that its client is connected to, or was last. An owner
-//! keeps the [`super::SessionEntry`], runs its timers and is the only one to write its records. It
-//! becomes the owner by a *claim*, a record with a term that is higher than any before; the leader
-//! of the session's partition in `__mqtt_sessions` admits records by the present claim only
-//! (`admission.rs`), in the order of its log, so that a former owner writes nothing behind the claim
-//! of its successor, and what the log says last of a key is what the owner said last.
+//! Every session has one owner: the node that the client is or was last connected to. The owner
+//! keeps the [`super::SessionEntry`], runs the timers, and is the only writer of the session's
+//! records. A node becomes the owner by a *claim*, a record whose term is higher than any before.
+//! The leader of the session's partition in `__mqtt_sessions` admits only records under the current
+//! claim (`admission.rs`), in log order. So a former owner writes nothing after the successor's
+//! claim, and the last record of a key is the owner's last write.
 //!
-//! A session without a claim belongs to that leader. While the leader is the partition's only replica,
-//! no other node can admit a claim, so it writes its own only when another node asks for the session.
-//! That is why a clean session of a single node costs no record. In a cluster, one without a will costs
-//! its claim and that claim's tombstone.
+//! A session without a claim belongs to that leader. While the leader is the partition's only
+//! replica, no other node can admit a claim, so the leader writes a claim only when another node
+//! asks for the session. That is why a clean session on a single node costs no record. In a
+//! cluster, a clean session without a will costs a claim and the claim's tombstone.
 //!
-//! With security a claim also names the session's user, and the leader admits no claim of another node
-//! for another user. So of two users that race for a client id at two nodes, one gets it, and keeps it.
+//! With security, a claim also names the session's user, and the leader admits no claim of another
+//! node for another user. So if two users race for a client id at two nodes, one user gets the id
+//! and keeps it.
 //!
-//! Every node applies the committed records of all partitions as they come ([`Owners`]), so that a
-//! claim is followed by a look at the state that it found.
+//! Every node continuously applies the committed records of all partitions ([`Owners`]), so that
+//! after a claim the new owner can read the state that precedes the claim.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -48,17 +49,18 @@ use crate::{
     session::records::{Key, claim_of, packed::Packer},
 };
 
-/// Locks over which clients are spread while they are acquired.
+/// The number of locks over which clients are spread while their sessions are acquired.
 const ACQUIRING_STRIPES: usize = 1024;
-/// Applied records of a partition that stay in the tail cache, for other nodes that read them.
+/// The number of applied records of a partition that stay in the tail cache, for other nodes to
+/// read.
 const CACHED_RECORDS: i64 = 1024;
 
-/// What the log says of all sessions.
+/// The applied records of all sessions in the cluster.
 pub(crate) struct Owners {
     store: InternalTopic,
     parts: Vec<SessionsPartition>,
     acquiring: Vec<tokio::sync::Mutex<()>>,
-    /// Turns to ask another node for a session.
+    /// Bounds the release requests to other nodes that are in flight.
     pub(crate) releases: tokio::sync::Semaphore,
     /// Sessions of this node without a claim that other nodes have asked for.
     contested: Mutex<BTreeSet<Arc<str>>>,
@@ -68,24 +70,27 @@ pub(crate) struct Owners {
 /// One partition of `__mqtt_sessions`.
 pub(crate) struct SessionsPartition {
     pub(crate) index: PartitionIndex,
-    /// Taken before the table of entries and the `state` of a session.
+    /// The applied state. This lock is taken before the table of entries and the `state` of a
+    /// session.
     pub(crate) known: Mutex<SessionIndex>,
-    /// All committed records below it are applied.
+    /// The offset below which all committed records are applied.
     reached: watch::Sender<Offset>,
-    /// The turn to admit records, and the leader epoch of which everything before is applied.
+    /// The lock for admitting records. The value is the leader epoch before which everything is
+    /// applied.
     pub(crate) admitting: tokio::sync::Mutex<Option<LeaderEpoch>>,
     packer: Mutex<Packer>,
-    /// This node has been its only replica since it started.
+    /// True if this node has been the partition's only replica since the node started.
     is_private: AtomicBool,
 }
 
-/// What is known of the sessions of one partition.
+/// This node's knowledge of the sessions of one partition.
 #[derive(Default)]
 pub(crate) struct SessionIndex {
     pub(crate) table: Table,
-    /// What this node has admitted as the leader, which may not be applied yet.
+    /// The records that this node has admitted as the leader, which may not be applied yet.
     pub(crate) admitted: Admitted,
-    /// Sessions without a claim whose tombstones are not applied yet, with their entry's number.
+    /// The unclaimed sessions whose tombstones are not applied yet, each with the number of the
+    /// ended entry.
     pub(crate) ended: HashMap<Arc<str>, u64>,
 }
 
@@ -112,7 +117,7 @@ impl Owners {
         }
     }
 
-    /// Held while a client's session is acquired.
+    /// Returns the lock that is held while a client's session is acquired.
     pub(crate) fn acquiring(&self, client: &str) -> &tokio::sync::Mutex<()> {
         let hash = mainstem_record::murmur2(client.as_bytes()).unsigned_abs() as usize;
         &self.acquiring[hash % ACQUIRING_STRIPES]
@@ -132,7 +137,7 @@ impl Owners {
         &self.parts[index.0.unsigned_abs() as usize]
     }
 
-    /// Whether no other node can admit a claim to a partition, nor could since this one started.
+    /// Whether no other node can admit a claim to a partition, nor could since this node started.
     pub(crate) fn is_private(&self, part: &SessionsPartition) -> bool {
         if part.is_private.load(Ordering::SeqCst) && !self.store.is_only_here(part.index) {
             part.is_private.store(false, Ordering::SeqCst);
@@ -154,7 +159,7 @@ impl Owners {
         self.part_of(client).known.lock().session(client).is_some()
     }
 
-    /// Whether a session is stored as one without a connection, as far as that is applied.
+    /// Whether the applied records say that a session has no connection.
     pub(crate) fn is_offline(&self, client: &str) -> bool {
         let known = self.part_of(client).known.lock();
         known.session(client).is_some_and(Stored::is_offline)
@@ -166,18 +171,18 @@ impl Owners {
         known.session(client).is_some_and(Stored::is_only_claim)
     }
 
-    /// The present claim on a session, as far as it is applied.
+    /// Returns the latest applied claim on a session.
     pub(crate) fn claim(&self, client: &str) -> Option<Claim> {
         self.part_of(client).known.lock().claim(client)
     }
 
-    /// Whose a session is, as far as that is applied.
+    /// Returns a session's user according to the applied records.
     pub(crate) fn user(&self, client: &str) -> Option<Arc<User>> {
         let known = self.part_of(client).known.lock();
         known.session(client)?.user().map(Arc::new)
     }
 
-    /// What is applied of a session.
+    /// Decodes the applied records of a session.
     pub(crate) fn session(&self, client: &str) -> Option<ReplayedSession> {
         let known = self.part_of(client).known.lock();
         known.session(client)?;
@@ -216,7 +221,7 @@ impl Owners {
         self.parts.iter().map(count).sum()
     }
 
-    /// Another node wants a session that this one owns without a claim.
+    /// Notes that another node wants a session that this node owns without a claim.
     pub(crate) fn contest(&self, client: Arc<str>) {
         self.contested.lock().insert(client);
         self.contest.notify_one();
@@ -228,8 +233,9 @@ impl Owners {
         std::mem::take(&mut *self.contested.lock())
     }
 
-    /// Applies one partition until the node ends, and tells `learned` of each claim and `others` of each
-    /// record. `loading` is dropped when it is read to its end, or at once if that depends on other nodes.
+    /// Applies one partition until the node stops. `learned` gets each claim, and `others` gets
+    /// each record. `loading` is dropped when the partition is read to the end, or at once if
+    /// reading depends on other nodes.
     pub(crate) async fn apply(
         &self,
         part: &SessionsPartition,
@@ -252,7 +258,8 @@ impl Owners {
         let id = self.store.partition_id(part.index);
         let reached = |at: Offset| {
             part.reached.send_replace(at);
-            // The table has them: in the tail cache they would double what a session costs.
+            // The table has the applied records, and keeping them in the tail cache too would
+            // double a session's memory.
             if let Some(replica) = self.store.core.log.partition(id) {
                 replica.uncache(Offset(at.0.saturating_sub(CACHED_RECORDS)));
             }
@@ -273,7 +280,7 @@ impl Owners {
             .await;
     }
 
-    /// Waits until everything below `end` is applied; not for ever.
+    /// Waits until every record below `end` is applied, or fails after a timeout.
     pub(crate) async fn applied_to(
         &self,
         part: &SessionsPartition,
@@ -303,7 +310,8 @@ impl Owners {
         result
     }
 
-    /// Waits until all is applied that the leader of a partition has committed; not for ever.
+    /// Waits until every record that the partition's leader has committed is applied, or fails
+    /// after a timeout.
     pub(crate) async fn apply_committed(&self, part: &SessionsPartition) -> Result<(), ErrorCode> {
         let id = self.store.partition_id(part.index);
         let end = self.store.core.leader_end(id).await?;
@@ -324,7 +332,7 @@ impl SessionsPartition {
 // === impl SessionIndex ===
 
 impl SessionIndex {
-    /// The records of a session, unless it has ended here.
+    /// Returns the records of a session, unless the session has ended at this node.
     pub(crate) fn session(&self, client: &str) -> Option<&Stored> {
         let stored = self.table.get(client);
         stored.filter(|stored| !self.ended.contains_key(client) || stored.claim().is_some())

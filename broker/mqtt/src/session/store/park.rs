@@ -1,7 +1,9 @@
-//! An offline session gives up its entry, and is only its applied records until it is needed.
+//! Parking: an offline session gives up its entry, and exists only as applied records until it is
+//! needed.
 //!
-//! The entry goes when its last records are applied here, so the table is exact for every session
-//! that has none. What records do not hold keeps the entry: see [`SessionState::is_parkable`].
+//! The entry is removed once the session's last records are applied here, so the table is exact for
+//! every session without an entry. A session with state that records do not hold keeps the entry:
+//! see [`SessionState::is_parkable`].
 
 use std::sync::Arc;
 
@@ -19,14 +21,14 @@ use crate::{
     },
 };
 
-/// Subscriptions whose starts are dropped at the end of one connection.
+/// The number of subscriptions whose starts are dropped at the end of one connection.
 const RETIRED_AT_ONCE: usize = 1024;
 
 // === impl SessionState ===
 
 impl SessionState {
-    /// Whether its records say all of it, and only its expiry is to come. A will has a timer,
-    /// and of QoS 2 and of retained messages more is known than is written.
+    /// Whether the records hold the whole session, and only the expiry is still to come. A will has
+    /// a timer, and QoS 2 publishes and retained phases have more state in memory than is written.
     fn is_parkable(&self) -> bool {
         !self.online
             && !self.gone
@@ -41,7 +43,8 @@ impl SessionState {
             && !self.inbox.has_deliverable(1)
     }
 
-    /// The write of its record after the connection with owner epoch `epoch` is over.
+    /// Notes the outcome of the write that follows the end of the connection with owner epoch
+    /// `epoch`.
     pub(crate) fn note_stored(&mut self, epoch: u32, is_durable: bool) {
         self.is_offline_stored |= is_durable && self.epoch == epoch && !self.online;
     }
@@ -91,8 +94,9 @@ impl SessionState {
 // === impl SessionWriter ===
 
 impl SessionWriter {
-    /// Writes the state of an offline session, and parks it when that is applied, if it can be. The token
-    /// is cancelled when the write is over; there is none if the session is online again.
+    /// Writes the state of an offline session, and parks the session once the write is applied, if
+    /// possible. The returned token is cancelled when the write is over. Returns `None` if the
+    /// session is online again.
     pub(crate) async fn store_offline(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -105,7 +109,8 @@ impl SessionWriter {
                 return Vec::new();
             }
             is_parkable = state.is_parkable();
-            // One batch: a subscription loses its starts only together with cursors that replace them.
+            // Use one batch, so that a subscription loses its starts only together with the cursors
+            // that replace them.
             let mut records = state.retire_starts(client);
             if self.sessions.has_intent_marks() {
                 records.extend(entry.due_marks(state));
@@ -124,7 +129,7 @@ impl SessionWriter {
                 let appended = ticket.await;
                 entry.state.lock().note_stored(epoch, appended.is_ok());
                 drop(storing);
-                // If it is not stored, only the entry knows the session's state.
+                // If the write has failed, only the entry knows the session's state.
                 if let Some(appended) = appended.ok().filter(|_| is_parkable) {
                     writer.park(&entry, epoch, appended.last_offset).await;
                 }

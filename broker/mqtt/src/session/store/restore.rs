@@ -1,4 +1,4 @@
-//! A session's state, rebuilt from its applied records.
+//! Rebuilds a session's state from the applied records.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -29,7 +29,7 @@ use crate::{
     share::name::ShareGroup,
 };
 
-/// What the records say of one session.
+/// The decoded records of one session.
 #[derive(Default)]
 pub(crate) struct ReplayedSession {
     pub(crate) claim: Option<Claim>,
@@ -38,14 +38,14 @@ pub(crate) struct ReplayedSession {
     subscriptions: BTreeMap<String, SubscriptionRecord>,
     intents: HashMap<u16, Intent>,
     outbound: OutboundRecord,
-    /// By the owner epoch of their connections.
+    /// The due wills, by the owner epoch of each will's connection.
     due_wills: BTreeMap<u32, SessionRecord>,
 }
 
 // === impl ReplayedSession ===
 
 impl ReplayedSession {
-    /// Takes one of its records; `None` if that is corrupt.
+    /// Adds one of the session's records. Returns `None` if the record is corrupt.
     pub(crate) fn apply(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         match Key::decode(key)? {
             Key::Session { .. } => self.record = Some(SessionRecord::decode(value)?),
@@ -69,7 +69,8 @@ impl ReplayedSession {
         Some(())
     }
 
-    /// Moves its positions to the progress record that it refers to, if `find` has that generation.
+    /// Advances the positions to the progress record that the session refers to, if `find` has that
+    /// generation.
     pub(crate) fn advance<'a>(&mut self, find: impl FnOnce(u64) -> Option<&'a ProgressRecord>) {
         if let Some(reference) = self.outbound.progress.take()
             && let Some(progress) = find(reference.generation)
@@ -78,7 +79,7 @@ impl ReplayedSession {
         }
     }
 
-    /// Whether it has no record but a claim.
+    /// Whether the session has no record other than a claim.
     pub(crate) fn is_fresh(&self) -> bool {
         self.record.is_none()
             && self.subscriptions.is_empty()
@@ -88,7 +89,7 @@ impl ReplayedSession {
     }
 }
 
-/// Who connected, and its user.
+/// Rebuilds the caller and the user of the last connection from a session's record.
 fn caller_of(client: &str, record: Option<&SessionRecord>) -> (Caller, Option<Arc<User>>) {
     let unknown = SocketAddr::new(IpAddr::from([0; 4]), 0);
     let mut caller = Caller::anonymous(mainstem_broker_core::Protocol::Mqtt, unknown, client);
@@ -106,8 +107,8 @@ fn caller_of(client: &str, record: Option<&SessionRecord>) -> (Caller, Option<Ar
 // === impl Sessions ===
 
 impl Sessions {
-    /// The state that a session's records describe. If they say that it is online, its connection
-    /// counts as lost now.
+    /// Builds the state that a session's records describe. If the records say that the session is
+    /// online, the connection counts as lost now.
     pub(crate) fn rebuild(&self, client: &str, session: ReplayedSession) -> SessionState {
         let (caller, mut user) = caller_of(client, session.record.as_ref());
         if session.record.is_none() {
@@ -127,7 +128,8 @@ impl Sessions {
             state.will = record.will.map(Box::new);
         }
         for record in session.due_wills.into_values() {
-            // The session's record has the same will until the next connection's replaces it.
+            // The session's record holds the same will until the next connection's record replaces
+            // it.
             if record.epoch == state.connection_epoch {
                 state.will = None;
             }
@@ -150,13 +152,14 @@ impl Sessions {
         let mut starts: Arc<[(PartitionId, Offset)]> = Arc::default();
         for (filter, mut record) in session.subscriptions {
             record.starts.sort_unstable();
-            // Filters that were subscribed to together share their starts.
+            // Filters that were subscribed to together share one list of starts.
             if *starts != *record.starts {
                 starts = record.starts.into();
             }
             let restored =
                 self.restore_subscription(&filter, record.options, &starts, record.in_progress);
-            let restored = restored.map(|it| (it.full.clone(), Arc::new(it)));
+            let restored =
+                restored.map(|subscription| (subscription.full.clone(), Arc::new(subscription)));
             state.subscriptions.extend(restored);
         }
         restore_replays(self, &mut state, &session.outbound.replays);
@@ -191,8 +194,9 @@ impl Sessions {
     }
 }
 
-/// Turns the restored subscriptions that `records` name into replays. One without a record stays a
-/// plain filter that matches nothing: the first release accepted those.
+/// Turns the restored subscriptions that `records` name into replays. A `$replay` filter without a
+/// record stays a plain filter that matches nothing, because the first release accepted such
+/// filters.
 fn restore_replays(sessions: &Sessions, state: &mut SessionState, records: &[ReplayRecord]) {
     for record in records {
         let parsed = replay::parse_subscription(&record.filter);

@@ -1,4 +1,5 @@
-//! Decides whose a session is, and whether a removal or a ban has revoked the session or its will.
+//! Decides which user a session belongs to, and whether a removal or a ban has revoked the session
+//! or the will.
 
 use mainstem_broker_core::Caller;
 use mainstem_broker_mapping::User;
@@ -19,7 +20,8 @@ impl Sessions {
         known.is_some_and(|(rules, user)| rules.is_removed(user))
     }
 
-    /// As [`Standing::of`], for a session of this node: one that has ended is nobody's.
+    /// Like [`Standing::of`], for a session of this node. A session that has ended belongs to no
+    /// user.
     pub(crate) fn standing(&self, state: &SessionState, claimant: Option<&User>) -> Standing {
         match Standing::of(self.rules.as_deref(), state.user.as_deref(), claimant) {
             Standing::Foreign if !state.online && !state.is_persistent() => Standing::Over,
@@ -27,7 +29,7 @@ impl Sessions {
         }
     }
 
-    /// Audits a CONNECT to another user's session, and returns its error.
+    /// Audits a CONNECT to another user's session, and returns the error for the client.
     pub(crate) fn reject_foreign(&self, caller: &Caller) -> ConnectError {
         if let Some(rules) = &self.rules {
             let session = format_args!("mqtt-session:{}", caller.client_id);
@@ -36,14 +38,15 @@ impl Sessions {
         ConnectError::NotAuthorized
     }
 
-    /// Whether a client's will is to be dropped, because its user is removed or it is banned.
+    /// Whether a client's will must be dropped, because the user is removed or the client is
+    /// banned.
     pub(crate) fn is_will_revoked(&self, caller: &Caller, user: Option<&User>) -> bool {
         let rules = self.rules.as_ref();
         rules.is_some_and(|rules| rules.is_revoked(caller, user))
     }
 
-    /// Drops the will of an offline session if it is revoked, and takes the expiry interval from the
-    /// session of a removed user. Whether it did either.
+    /// Drops the revoked will of an offline session, and sets the expiry interval of a removed
+    /// user's session to 0. Returns whether either happened.
     pub(crate) fn revoke(&self, state: &mut SessionState) -> bool {
         if self.rules.is_none() || state.online || state.gone {
             return false;

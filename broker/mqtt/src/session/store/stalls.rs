@@ -1,8 +1,8 @@
-//! Notices that this node has stood still, as in a paused VM.
+//! Detects that this node has been paused, as in a paused VM.
 //!
-//! Its clients may have moved to other nodes meanwhile, while their last packets still wait in its
-//! sockets. Stored now, those would follow newer ones. So after a stall each connection confirms its
-//! claim before it publishes again.
+//! The node's clients may have moved to other nodes meanwhile, while their last packets still wait
+//! in this node's sockets. If stored now, those packets would follow newer ones. So after a pause,
+//! each connection confirms its claim before publishing again.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -11,24 +11,26 @@ use std::{
 
 use mainstem_broker_core::Core;
 
-/// How often the node shows that it runs.
+/// The interval at which the node records that it is running.
 const TICK: Duration = Duration::from_millis(250);
-/// A longer gap between two ticks is a stall. No other node claims a session that soon without asking.
+/// The gap between two ticks beyond which the node counts as stalled. No other node claims a
+/// session that soon without asking.
 const STALL_MIN: Duration = Duration::from_secs(1);
 
 /// The stalls of this node.
 #[derive(Debug, Default)]
 pub(crate) struct Stalls {
-    /// When the node was last seen to run, in milliseconds.
+    /// The monotonic time at which the node was last seen running, in milliseconds.
     tick_ms: AtomicU64,
-    /// When the last stall ended, in milliseconds; 0 if there was none.
+    /// The monotonic time at which the last stall ended, in milliseconds. 0 if there was none.
     ended_ms: AtomicU64,
 }
 
 // === impl Stalls ===
 
 impl Stalls {
-    /// When the last stall ended. It may end with this very call, before the next tick.
+    /// Returns the time at which the last stall ended. This call may itself detect the end of a
+    /// stall, before the next tick does.
     pub(crate) fn last(&self, now: Duration) -> u64 {
         let tick = Duration::from_millis(self.tick_ms.load(Ordering::SeqCst));
         if now.saturating_sub(tick) > STALL_MIN {
@@ -38,7 +40,7 @@ impl Stalls {
         self.ended_ms.load(Ordering::SeqCst)
     }
 
-    /// Runs until the node ends.
+    /// Ticks until the node stops.
     pub(crate) async fn watch(&self, core: &Core) {
         let ticking = async {
             loop {

@@ -1,7 +1,7 @@
-//! The applied records of one partition of `__mqtt_sessions`. Pure.
+//! The applied records of one partition of `__mqtt_sessions`.
 //!
-//! A session is kept as the bytes of its records, without their client id. For a parked session
-//! (`park.rs`) that is all that any node has of it. The table also knows when each needs a node's
+//! A session is kept as the bytes of its records, without the client id. For a parked session
+//! (`park.rs`), no node has more than that. The table also tracks when each session needs a node's
 //! attention, and how many records refer to each offset vector.
 
 use std::{
@@ -28,14 +28,15 @@ use crate::session::records::{
     vector::VectorId,
 };
 
-/// When a session is due that must have an entry all the time.
+/// The due time of a session that must always have an entry.
 pub(crate) const ALWAYS: i64 = i64::MIN;
-/// With more records than this, a session's are kept in a tree.
+/// The number of records beyond which a session's records are kept in a tree.
 const FEW_MAX: usize = 32;
 /// The bytes before the key of a [`Record`].
 const KEY_LENGTH_BYTES: usize = size_of::<u32>();
 
-/// When a session needs an entry, in milliseconds since the Unix epoch, and its client id.
+/// The time at which a session needs an entry, in milliseconds since the Unix epoch, and the client
+/// id.
 pub(crate) type Due = (i64, Arc<str>);
 
 /// The applied records of one partition.
@@ -43,14 +44,14 @@ pub(crate) type Due = (i64, Arc<str>);
 pub(crate) struct Table {
     sessions: BTreeMap<Arc<str>, Stored>,
     due: BTreeSet<Due>,
-    /// The number of offline sessions, by the owner that their claim names.
+    /// The number of offline sessions, by the owner that the claim names.
     offline: BTreeMap<Option<Member>, usize>,
     vectors: BTreeMap<VectorId, Vector>,
-    /// Each with its key. There are at most two for each node.
+    /// The progress records with their keys. There are at most two per node.
     progress: Vec<(Box<[u8]>, ProgressRecord)>,
 }
 
-/// An offset vector. After compaction, references to it may come before it.
+/// An offset vector. After compaction, references may precede the vector in the log.
 #[derive(Default)]
 struct Vector {
     encoded: Option<Box<[u8]>>,
@@ -63,10 +64,11 @@ pub(crate) enum Stored {
     Many(BTreeSet<Record>),
 }
 
-/// The length of the key, the key without the client id, and the value. Compared by its key.
+/// One record, packed as the key's length, the key without the client id, and the value. Records
+/// are compared by key.
 pub(crate) struct Record(Box<[u8]>);
 
-/// What the indexes have of a session.
+/// The attributes of a session that the table indexes.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct Indexed {
     due: Option<i64>,
@@ -77,7 +79,8 @@ struct Indexed {
 // === impl Table ===
 
 impl Table {
-    /// Applies a record; `None` if its key is corrupt. Kinds that are not sessions' are ignored.
+    /// Applies a record. Returns `None` if the key is corrupt. Kinds that do not belong to sessions
+    /// are ignored.
     pub(crate) fn apply(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<()> {
         let mut reader = Reader::new(key);
         match reader.u8()? {
@@ -87,7 +90,8 @@ impl Table {
             }
             PROGRESS => {
                 self.progress.retain(|(known, _)| **known != *key);
-                // Without a record that is corrupt, sessions go on at their own positions.
+                // A corrupt progress record is skipped, and sessions then resume at their own
+                // positions.
                 let record = value.and_then(ProgressRecord::decode);
                 self.progress
                     .extend(record.map(|record| (key.into(), record)));
@@ -171,8 +175,9 @@ impl Table {
         self.offline.iter().map(|(owner, count)| (*owner, *count))
     }
 
-    /// Gives the key and the value in format 1 of each record of a session to `each`, which says
-    /// whether it could read them. Returns the number of records that were not read whole.
+    /// Passes the key and the format 1 value of each record of a session to `each`, which returns
+    /// whether it could decode the record. Returns the number of records that were not fully
+    /// decoded.
     pub(crate) fn read(&self, client: &str, mut each: impl FnMut(&[u8], &[u8]) -> bool) -> usize {
         let mut damaged = 0;
         for record in self.get(client).into_iter().flat_map(Stored::iter) {
@@ -202,7 +207,7 @@ impl Table {
         self.vectors.get(&id)?.encoded.as_deref()
     }
 
-    /// Whether a vector is stored and some record refers to it.
+    /// Whether a vector is stored and referenced by some record.
     pub(crate) fn is_in_use(&self, id: VectorId) -> bool {
         let vector = self.vectors.get(&id);
         vector.is_some_and(|vector| vector.encoded.is_some() && vector.references > 0)
@@ -214,7 +219,10 @@ impl Table {
 
     /// The vectors that no record refers to.
     pub(crate) fn unused_vectors(&self) -> impl Iterator<Item = VectorId> {
-        let unused = self.vectors.iter().filter(|(_, it)| it.references == 0);
+        let unused = self
+            .vectors
+            .iter()
+            .filter(|(_, vector)| vector.references == 0);
         unused.map(|(id, _)| *id)
     }
 }
@@ -230,19 +238,21 @@ impl Stored {
         matches!(self, Self::Few(few) if few.len() == 1) && self.value(CLAIM).is_some()
     }
 
-    /// Whose it is. A clean session may have no record but its claim, and any session no claim.
+    /// Returns the session's user, from the claim or else the session's record. A clean session may
+    /// have only a claim, and any session may lack a claim.
     pub(crate) fn user(&self) -> Option<User> {
         let claimed = || decode_claim(self.value(CLAIM)?)?.1;
         let recorded = || Some(SessionRecord::decode(self.value(SESSION)?)?.user?.0);
         claimed().or_else(recorded)
     }
 
-    /// Whether its last connection is recorded as ended.
+    /// Whether the session's last connection is recorded as ended.
     pub(crate) fn is_offline(&self) -> bool {
         self.indexed().is_offline
     }
 
-    /// When it needs an entry: when it expires, or [`ALWAYS`]. `None`: not before its client connects.
+    /// Returns the time at which the session needs an entry: the expiry, or [`ALWAYS`]. Returns
+    /// `None` if no entry is needed before the client connects.
     pub(crate) fn due(&self) -> Option<i64> {
         self.indexed().due
     }
@@ -304,7 +314,7 @@ impl Stored {
         }
     }
 
-    /// Sets or removes a record; returns the former one.
+    /// Sets or removes a record, and returns the former record.
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Option<Record> {
         let record = value.map(|value| Record::new(key, value));
         let few = match (&mut *self, record.is_some()) {

@@ -1,5 +1,5 @@
-//! Will delays and session expiry. One task sleeps until the earliest of all timers; a session that
-//! comes back takes its own out, so there are never more than two for each.
+//! The timers for will delays and session expiry. One task sleeps until the earliest timer. A
+//! session that reconnects cancels its timers, so there are never more than two per session.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -9,15 +9,15 @@ use tokio::sync::Notify;
 
 use crate::session::state::{SessionEntry, TimerKey};
 
-/// The longest sleep: a timer that is further away is looked at again.
+/// The longest sleep. A timer that is further away is checked again afterwards.
 const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
-/// What runs out.
+/// The interval that a timer measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TimerKind {
-    /// The will's delay.
+    /// The Will Delay Interval.
     Will,
-    /// The session.
+    /// The Session Expiry Interval.
     Expiry,
 }
 
@@ -45,7 +45,7 @@ impl Timers {
         }
     }
 
-    /// Starts a timer for a session and the owner epoch that it is valid for.
+    /// Starts a timer for a session. The timer is valid only for the given owner epoch.
     pub(crate) fn start(
         &self,
         after: Duration,
@@ -62,7 +62,7 @@ impl Timers {
         key
     }
 
-    /// Takes timers out.
+    /// Cancels the timers in `keys`, and empties `keys`.
     pub(crate) fn cancel(&self, keys: &mut Vec<TimerKey>) {
         let mut running = self.running.lock();
         for key in std::mem::take(keys) {

@@ -23,7 +23,7 @@ use crate::{
 /// Bytes of keys and values that are appended at once when a session is deleted.
 const DELETE_BYTES: usize = 256 << 10;
 
-/// Appends the records of the sessions that this node owns, each under its claim.
+/// Appends the records of the sessions that this node owns, each under the session's claim.
 pub(crate) struct SessionWriter {
     pub(crate) core: Arc<Core>,
     pub(crate) leader: Arc<LeaderAppends>,
@@ -31,9 +31,9 @@ pub(crate) struct SessionWriter {
 }
 
 impl SessionWriter {
-    /// Builds records under the session's lock and takes their place in the log, so that the log's
-    /// order is that of the changes. Refused if `epoch` is not the session's any more. No records,
-    /// no ticket.
+    /// Builds records under the session's lock and enqueues them, so that the log's order is the
+    /// order of the changes. Fails as fenced if `epoch` is no longer the session's. Returns no
+    /// ticket if `build` returns no records.
     pub(crate) async fn write(
         &self,
         entry: &SessionEntry,
@@ -67,7 +67,7 @@ impl SessionWriter {
         ticket.map(Some).map_err(|error| append_error(&error))
     }
 
-    /// As [`SessionWriter::write`], and waits until it is durable.
+    /// Like [`SessionWriter::write`], and waits until the records are durable.
     pub(crate) async fn write_durable(
         &self,
         entry: &SessionEntry,
@@ -83,7 +83,7 @@ impl SessionWriter {
         }
     }
 
-    /// Positions and flights, durable when it returns.
+    /// Writes the positions and the messages in flight, and waits until the record is durable.
     pub(crate) async fn write_outbound(
         &self,
         entry: &SessionEntry,
@@ -94,8 +94,9 @@ impl SessionWriter {
             .await
     }
 
-    /// Enqueues tombstones for the records of a session, and returns the ticket of the last. The caller
-    /// holds `control`. With `is_last` the session ends for good, and its claim with the last record.
+    /// Enqueues tombstones for the records of a session, and returns the ticket of the last batch.
+    /// The caller holds `control`. With `is_last`, the session ends for good, and the claim ends
+    /// with the last batch.
     pub(crate) async fn delete_records(
         &self,
         entry: &SessionEntry,
@@ -129,7 +130,7 @@ impl SessionWriter {
         ticket
     }
 
-    /// Appends records of a session under the claim of its owner.
+    /// Appends records of a session under the owner's claim.
     pub(crate) async fn append_owned(
         &self,
         guard: Guard,

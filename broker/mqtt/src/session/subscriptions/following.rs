@@ -1,4 +1,5 @@
-//! Which topics a session follows, and where it begins in their partitions.
+//! Decides which topics a session follows, and the offset at which the session begins in each
+//! partition.
 
 use std::sync::Arc;
 
@@ -18,8 +19,8 @@ use crate::{
 };
 
 impl Subscriptions {
-    /// Lists the stored subscriptions of a session that has got a connection. Each partition goes on where
-    /// it was left.
+    /// Activates the stored subscriptions of a session that has got a connection. Each partition
+    /// resumes at the stored position.
     pub(crate) fn resume_subscriptions(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
         if subscriptions.is_empty() {
@@ -41,7 +42,8 @@ impl Subscriptions {
         entry.notify.notify_one();
     }
 
-    /// Follows the topics that `subscriptions` want. They are in the trie already, see `TailPosition::begin`.
+    /// Follows the topics that `subscriptions` want. The subscriptions must already be in the trie;
+    /// see `TailPosition::begin`.
     pub(crate) fn follow_subscribed<'a>(
         &self,
         entry: &SessionEntry,
@@ -57,13 +59,14 @@ impl Subscriptions {
         }
     }
 
-    /// Gives the leaders of deferred partitions a moment to report their ends. QoS 0 is delivered from
-    /// there, so the client would miss what is published between its CONNACK and the answer.
+    /// Waits briefly for the leaders of deferred partitions to report the ends, and then follows
+    /// those partitions. QoS 0 is delivered from the ends, so the client would otherwise miss
+    /// publishes between the CONNACK and the leader's answer.
     pub(crate) async fn follow_deferred(&self, entry: &SessionEntry, deferred: Vec<PartitionId>) {
         let opening = async {
             for id in &deferred {
                 if matches!(self.core.leader(*id), Leader::At(_)) {
-                    // A partition that is still not open is followed when it is.
+                    // A partition that is still not open is followed once it opens.
                     let _ = self.core.reader_when_open(*id).await;
                 }
             }
@@ -77,7 +80,7 @@ impl Subscriptions {
         }
     }
 
-    /// Makes the streams of a session that want a topic follow all of its partitions.
+    /// Makes each stream of a session that wants a topic follow all partitions of the topic.
     pub(crate) fn follow_topic(
         &self,
         entry: &SessionEntry,
@@ -117,7 +120,7 @@ impl Subscriptions {
         entry.notify.notify_one();
     }
 
-    /// The streams that want a topic and do not follow all of its partitions.
+    /// Returns the streams that want a topic and do not yet follow all partitions.
     fn streams_lacking(
         &self,
         state: &mut SessionState,
@@ -146,8 +149,8 @@ impl Subscriptions {
         streams
     }
 
-    /// The lowest offset of a partition that belongs to one of `subscriptions`. `None` if there is no
-    /// subscription, or if the start of one is not known yet.
+    /// Returns the lowest offset of a partition that belongs to one of `subscriptions`. Returns
+    /// `None` if there is no subscription, or if some start is not known yet.
     pub(crate) fn first_wanted<'a>(
         &self,
         image: &Image,
@@ -157,7 +160,8 @@ impl Subscriptions {
         start: StartAt,
     ) -> Option<Offset> {
         let starts = subscriptions.map(|one| {
-            // A partition that was not there when the subscription was made belongs to it from its beginning.
+            // A partition that was created after the subscription belongs to the subscription from
+            // the beginning.
             let first = || {
                 self.delivery
                     .first_offset(image, &one.filter, topic, partition, start)
@@ -168,7 +172,8 @@ impl Subscriptions {
     }
 }
 
-/// A replay begins with the oldest record, and also gets the QoS 0 of the time without a connection.
+/// Returns the start of a replay in a partition. A replay begins with the oldest record, and also
+/// gets QoS 0 from the time without a connection.
 fn replay_begin(open: &OpenTopic<'_>, id: PartitionId, parked: Option<Offset>) -> Option<Begin> {
     let ends = open.ends(id)?;
     Some(Begin {

@@ -1,12 +1,13 @@
-//! What the rules grant of a session's subscriptions.
+//! Narrows a session's subscriptions to the part that the rules grant.
 //!
-//! A subscription is stored as the client asked for it. The trie and the follower get its intersection
-//! with the Allows, which is computed at SUBSCRIBE, at CONNECT and whenever the rules change. A
-//! shared subscription is granted whole or not at all; without the right, its session is to the
-//! group what a member without a connection is.
+//! A subscription is stored as the client asked for it. The trie and the follower get the
+//! intersection with the Allows, which is computed at SUBSCRIBE, at CONNECT and whenever the rules
+//! change. A shared subscription is granted whole or not at all. Without the right, the group
+//! treats the session like a member without a connection.
 //!
-//! A partition that is asked for and not granted is not followed, but has a position that is moved to its end
-//! when the connection ends: a later grant delivers what was published since, not all its history.
+//! A partition that is requested and not granted is not followed, but has a position, which moves
+//! to the partition's end when the connection ends. A later grant then delivers the messages
+//! published since, and not the whole history.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -29,7 +30,8 @@ use crate::session::{
     },
 };
 
-/// The ends of topics, asked for once for all sessions that a change of rules concerns.
+/// A cache of the ends of topics, so that one change of rules fetches each topic's ends once for
+/// all sessions.
 #[derive(Default)]
 pub(crate) struct PresentEnds(HashMap<TopicId, Vec<(PartitionId, Offset)>>);
 
@@ -42,7 +44,7 @@ struct Change {
 // === impl Subscriptions ===
 
 impl Subscriptions {
-    /// `asked` as `rights` grant it, if that is other than it is granted so far.
+    /// Returns `asked` as `rights` grant it, or `None` if the grant is unchanged.
     pub(crate) fn grant(&self, rights: &MqttRights, asked: &Subscription) -> Option<Subscription> {
         let group = asked.group.as_ref().map(|group| group.group_name());
         let filters = rights.grant(&asked.filter, group, asked.options.qos);
@@ -53,7 +55,8 @@ impl Subscriptions {
         })
     }
 
-    /// What is kept of the `granted` filters of a subscription to `filter`.
+    /// Returns the stored form of the `granted` filters of a subscription to `filter`, or `None` if
+    /// the whole filter is granted.
     pub(crate) fn narrowed(&self, filter: &str, granted: Vec<String>) -> Option<Arc<Narrowed>> {
         (granted != [filter]).then(|| {
             Arc::new(Narrowed {
@@ -69,7 +72,7 @@ impl Subscriptions {
         filters.any(|filter| self.router.is_relevant(image, filter, topic))
     }
 
-    /// Takes `removed` out of the trie and puts `added` in, in one step. Neither is shared.
+    /// Replaces `removed` by `added` in the trie, in one step. Neither subscription may be shared.
     pub(crate) fn relist(
         &self,
         entry: &Arc<SessionEntry>,
@@ -118,7 +121,7 @@ impl Subscriptions {
                 }
                 continue;
             }
-            // It may be waiting for a disk, and the others must not.
+            // This session may be waiting for a disk, and the other sessions must not wait with it.
             let subscriptions = self.clone();
             self.core.spawn("mqtt grants", async move {
                 let _control = entry.control.lock().await;
@@ -129,8 +132,8 @@ impl Subscriptions {
         }
     }
 
-    /// Makes a session's subscriptions follow the present rules, and returns those; `None` without
-    /// security. The caller holds `control`. Cancelling it changes nothing.
+    /// Makes a session's subscriptions follow the current rules, and returns the session's rights,
+    /// or `None` without security. The caller holds `control`. The call is cancel safe.
     pub(crate) async fn regrant(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -164,7 +167,7 @@ impl Subscriptions {
             let returned = state
                 .inbox
                 .used()
-                .map(|it| it.withdraw_shared(|group| !group.admits(&rights)));
+                .map(|inbox| inbox.withdraw_shared(|group| !group.admits(&rights)));
             rules.of_session(&mut state).set_granted(&rights);
             returned.unwrap_or_default()
         };
@@ -176,8 +179,8 @@ impl Subscriptions {
         Some(rights)
     }
 
-    /// The ends of the partitions that `changes` grant and none of `former` did: what is below was
-    /// published while the session could not read it.
+    /// Returns the ends of the partitions that `changes` grant and that none of `former` granted.
+    /// Earlier records were published while the session could not read them.
     async fn opened_by(
         &self,
         changes: &[Change],
@@ -199,7 +202,7 @@ impl Subscriptions {
             }
             let known = match ends.0.remove(&topic.id) {
                 Some(known) => known,
-                // Without a leader the session goes on at its cursor, and misses nothing.
+                // Without a leader, the session resumes at its cursor and misses nothing.
                 None => self
                     .starts
                     .ends_of(topic, &mut true)
@@ -242,7 +245,8 @@ impl Subscriptions {
         self.sessions.mark_dirty(entry);
     }
 
-    /// Leaves the topics that are asked for and not granted, with positions at their ends.
+    /// Stops following the topics that are requested and not granted, and parks the positions at
+    /// the ends.
     pub(crate) fn skip_ungranted(&self, entry: &SessionEntry) {
         if self.rules.is_none() {
             return;

@@ -1,5 +1,5 @@
-//! The subscriptions of connected sessions: what the rules grant of them, their places in the trie and in share
-//! groups, and the partitions that they follow.
+//! The subscriptions of connected sessions: the grants by the rules, the entries in the trie and in
+//! share groups, and the followed partitions.
 
 mod following;
 pub(crate) mod grants;
@@ -32,7 +32,7 @@ use crate::{
 pub(crate) struct Subscriptions {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
-    /// `None` without security.
+    /// The access rules. `None` without security.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) router: Arc<Router>,
     pub(crate) retained: Arc<Retained>,
@@ -50,8 +50,8 @@ pub(crate) struct Subscriptions {
 // === impl Subscriptions ===
 
 impl Subscriptions {
-    /// Takes the session out of the live path: trie, groups, followers. What it has to go on from is
-    /// kept in its state.
+    /// Takes the session out of the live path: the trie, the share groups and the followers. The
+    /// positions to resume from stay in the session's state.
     pub(crate) fn detach(self: &Arc<Self>, entry: &Arc<SessionEntry>) {
         self.sessions.online.remove(&entry.number);
         let subscriptions: Vec<_> = entry.state.lock().subscriptions.values().cloned().collect();
@@ -68,8 +68,9 @@ impl Subscriptions {
             state.note_end("connection_lost", || now_ms);
             (state.inbox.detach(), state.is_persistent(), in_flight)
         };
-        // I-MQTT-1: only after the positions are taken. That of a follower at the tail moves with it,
-        // also past records that were not pushed because the session was not in the trie.
+        // I-MQTT-1: leave the trie only after the positions are taken. The position of a follower
+        // at the tail moves with the tail, even past records that were not pushed because the
+        // session was not in the trie.
         for subscription in subscriptions.iter().filter(|sub| sub.group.is_none()) {
             self.relist(entry, Some(subscription), None);
         }
@@ -78,7 +79,8 @@ impl Subscriptions {
         if is_persistent {
             self.skip_ungranted(entry);
         }
-        // Out of the groups first, so that what it gives back does not come back to it.
+        // Leave the groups first, so that the returned records are not assigned to this session
+        // again.
         for group in subscriptions
             .iter()
             .filter_map(|subscription| subscription.group.as_ref())

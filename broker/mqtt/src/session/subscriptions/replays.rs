@@ -1,5 +1,5 @@
-//! A session's `$replay` subscriptions: their admission. What
-//! waits for them is in the inbox.
+//! The admission of a session's `$replay` subscriptions. The inbox holds the streams of the
+//! replays.
 
 use std::sync::Arc;
 
@@ -16,8 +16,9 @@ use crate::session::{
 /// The SUBACK reason code for a valid filter that the server does not accept.
 const IMPLEMENTATION_SPECIFIC_ERROR: u8 = 0x83;
 
-/// The start of a subscription with a FROM of `since`, and a slot if it is a new replay; or the
-/// SUBACK reason code why it is rejected. One that replaces `former` goes on where that is.
+/// Returns the start of a subscription with a FROM of `since`, and a slot if the replay is new. A
+/// subscription that replaces `former` keeps the former position. The error is the SUBACK reason
+/// code.
 pub(crate) fn admit(
     sessions: &Sessions,
     entry: &SessionEntry,
@@ -27,7 +28,7 @@ pub(crate) fn admit(
     let (Some(since), None) = (since, former) else {
         return Ok((former.and_then(|former| former.replay.clone()), None));
     };
-    // A node of the first release would take it for a plain filter, and drop its positions.
+    // A node of the first release would take the filter for a plain one, and drop the positions.
     if sessions.core.image().feature_level < FeatureLevel::V2 {
         return Err(IMPLEMENTATION_SPECIFIC_ERROR);
     }

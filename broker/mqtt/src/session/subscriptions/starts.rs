@@ -1,4 +1,5 @@
-//! The filters of one SUBSCRIBE, and consecutive subscriptions, share their starts.
+//! Shares start offsets among the filters of one SUBSCRIBE, and among consecutive subscriptions, to
+//! save lookups and memory.
 
 use std::{
     collections::HashMap,
@@ -16,13 +17,15 @@ use crate::{
     starts::Starts,
 };
 
-/// Where the filters of one SUBSCRIBE begin, by their first level, which alone decides the partitions.
+/// The starts of the filters of one SUBSCRIBE, by first level. The first level alone decides the
+/// partitions.
 pub(crate) type KnownStarts = HashMap<String, Starts>;
 
 // === impl SessionState ===
 
 impl SessionState {
-    /// `starts`, or those of the last new subscription if no partition has moved since.
+    /// Returns the starts of the last new subscription if they equal `starts`, and otherwise
+    /// `starts`.
     fn share_starts(
         &mut self,
         starts: Arc<[(PartitionId, Offset)]>,
@@ -37,7 +40,7 @@ impl SessionState {
 // === impl Starts ===
 
 impl Starts {
-    /// Those of a subscription that is there.
+    /// Returns the starts of an existing subscription.
     pub(crate) fn of(subscription: &Subscription) -> Self {
         Self {
             offsets: subscription.starts.clone(),
@@ -58,13 +61,13 @@ impl Subscriptions {
         known: &KnownStarts,
     ) -> Result<Starts, PublishError> {
         let (level, _) = split_first_level(filter);
-        let is_enough = |it: &Starts| {
-            let mut unanswered = it.unanswered.iter();
+        let is_enough = |starts: &Starts| {
+            let mut unanswered = starts.unanswered.iter();
             !unanswered.any(|id| self.starts.depends_on(image, filter, *id))
         };
         let asked = match known.get(level) {
             Some(starts) if is_enough(starts) => return Ok(starts.clone()),
-            // For the whole level, so that it is asked for twice at most.
+            // Ask for the whole level, so that a level is looked up at most twice.
             Some(_) => format!("{level}/#"),
             None => filter.to_owned(),
         };

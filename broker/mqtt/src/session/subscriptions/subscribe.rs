@@ -1,4 +1,5 @@
-//! SUBSCRIBE and UNSUBSCRIBE.
+//! Handles SUBSCRIBE and UNSUBSCRIBE: checks each filter against the limits and the rules, updates
+//! the session and the trie, and stores the change.
 
 use std::{
     ops::Bound::{Excluded, Unbounded},
@@ -38,10 +39,11 @@ const NOT_AUTHORIZED: u8 = 0x87;
 const TOPIC_FILTER_INVALID: u8 = 0x8f;
 pub(crate) const QUOTA_EXCEEDED: u8 = 0x97;
 
-/// A subscription with more starts than this drops them as soon as its session has passed them.
+/// The number of starts beyond which a subscription drops its starts as soon as the session has
+/// passed them.
 const STARTS_KEPT: usize = 4;
 
-/// The estimated bytes that a subscription takes, in memory and in its session's records.
+/// Returns the estimated bytes that a subscription takes, in memory and in the session's records.
 fn cost(client_id: &str, subscription: &Subscription) -> usize {
     let of_filter =
         |filter: &str| 3 * filter.len() + topic::level_count(filter) * FILTER_LEVEL_BYTES;
@@ -72,7 +74,7 @@ fn total_cost(client_id: &str, state: &mut SessionState) -> usize {
     bytes
 }
 
-/// Takes a subscription out of the state, and its cost out of the total.
+/// Removes a subscription from the state, and subtracts the subscription's cost from the total.
 fn remove(client_id: &str, state: &mut SessionState, filter: &str) -> Option<Arc<Subscription>> {
     let total = total_cost(client_id, state);
     let removed = state.set_subscription(filter, None)?;
@@ -85,7 +87,8 @@ fn remove(client_id: &str, state: &mut SessionState, filter: &str) -> Option<Arc
     Some(removed)
 }
 
-/// The FROM, the filter and the share group that `full` names; `None` if it is not acceptable.
+/// Splits `full` into the FROM, the filter and the share group. Returns `None` if `full` is invalid
+/// or has too many levels.
 fn parse(full: &str, levels_max: usize) -> Option<(Option<Since>, &str, Option<&str>)> {
     let (since, plain, group) = match replay::parse_subscription(full)? {
         (since, ParsedFilter::Plain(filter)) => (since, filter, None),
@@ -112,7 +115,8 @@ impl SessionState {
 }
 
 impl Subscriptions {
-    /// Drops the starts that a session has passed, so that it holds no memory for each of its partitions.
+    /// Drops the starts that a session has passed, so that the session holds no memory per
+    /// partition.
     pub(crate) fn drop_passed_starts(&self, entry: &Arc<SessionEntry>) {
         let Ok(_control) = entry.control.try_lock() else {
             return;
@@ -122,7 +126,7 @@ impl Subscriptions {
         if !state.online || !state.may_drop_starts() {
             return;
         }
-        // Even a weak reference keeps their memory.
+        // Even a weak reference keeps the memory of the starts allocated.
         state.notes.last_starts = None;
         let positions = state.inbox.positions();
         let mut smaller = Vec::new();
@@ -146,7 +150,8 @@ impl Subscriptions {
         }
     }
 
-    /// Adds subscriptions; durable, if the session is, when it returns.
+    /// Adds subscriptions, and returns the granted QoS or the reason code for each filter. For a
+    /// persistent session, the subscriptions are durable on return.
     pub(crate) async fn subscribe(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -203,7 +208,7 @@ impl Subscriptions {
             self.go_live(entry, subscription);
         }
         if rights.is_some_and(|rights| rights.depends_on_qos()) {
-            // A subscription that was replaced has kept what was granted at its former QoS.
+            // A replaced subscription has kept the grant of its former QoS, so grant again.
             entry.state.lock().rights = None;
             Box::pin(self.regrant(entry, &mut PresentEnds::default())).await;
         }
@@ -212,8 +217,8 @@ impl Subscriptions {
             self.write_subscriptions(entry, epoch, &added).await
         };
         let stored = stored.await;
-        // The follower begins at the subscriptions' starts, so it misses nothing by beginning late. It then
-        // holds no cursor for each partition during the write.
+        // The follower begins at the subscriptions' starts, and so misses nothing by beginning
+        // late. Beginning late avoids holding a cursor for each partition during the write.
         self.follow_subscribed(entry, &added, StartAt::Left);
         stored?;
         Box::pin(subscribing.join(&self.joins, is_loaded)).await;
@@ -234,8 +239,8 @@ impl Subscriptions {
         self.write_in_batches(entry, epoch, records, last).await
     }
 
-    /// Writes the records of a session that has been persistent durably, in batches of a bounded size. The last
-    /// batch also has the record of `last`.
+    /// Durably writes `records` in batches of a bounded size, if the session has been persistent.
+    /// The last batch also has the record that `last` returns.
     async fn write_in_batches(
         &self,
         entry: &SessionEntry,
@@ -265,8 +270,8 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Puts a subscription into the session's state; a filter that is there is replaced without an
-    /// interruption of its flow.
+    /// Puts a subscription into the session's state. An existing subscription to the same filter is
+    /// replaced without interrupting delivery.
     async fn add_subscription(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -297,7 +302,8 @@ impl Subscriptions {
             Err(reason) => return Ok(Err(reason)),
         };
         let (starts, narrowed) = match &former {
-            // It is granted by the same rights, and keeps its places in the trie.
+            // The replacement is granted by the same rights, and keeps the former entries in the
+            // trie.
             Some(former) => (Starts::of(former), former.narrowed.clone()),
             None => (
                 self.starts_of(entry, (image, plain), known_starts).await?,
@@ -333,8 +339,8 @@ impl Subscriptions {
         Ok(Ok((subscription, former.is_none())))
     }
 
-    /// Adds or replaces a subscription, after which all of them cost `bytes`. A new replay comes with
-    /// its `slot`.
+    /// Adds or replaces a subscription. `bytes` is the new total cost of the session's
+    /// subscriptions, and `slot` is set for a new replay.
     fn insert_subscription(
         &self,
         entry: &Arc<SessionEntry>,
@@ -345,8 +351,8 @@ impl Subscriptions {
         let (full, is_new_replay) = (subscription.full.clone(), slot.is_some());
         let mut state = entry.state.lock();
         if subscription.is_plain() && !state.subscriptions.contains_key(&full) {
-            // The follower stands still until it follows the new topics too, so it passes no change of
-            // the routes without them (I-MQTT-9).
+            // The follower pauses until it follows the new topics too, so that it passes no change
+            // of the routes without those topics (I-MQTT-9).
             state.inbox.follower_mut().fall_behind_everywhere();
             if subscription.options.qos == QoS::ExactlyOnce {
                 subscription.exclude_passed(state.inbox.follower());
@@ -359,7 +365,8 @@ impl Subscriptions {
         }
         state.notes.subscription_bytes = Some((bytes, state.subscriptions_version));
         let has_many = subscription.is_plain() && subscription.starts.len() > STARTS_KEPT;
-        // The list may still have filters that were unsubscribed, and must not grow with those.
+        // The list may still have filters that were unsubscribed, and must not grow because of such
+        // filters.
         let has_room = state.notes.with_starts.len() < state.subscriptions.len();
         if replaced.is_none() && has_many && has_room {
             state.notes.with_starts.push(subscription.full.clone());
@@ -373,8 +380,8 @@ impl Subscriptions {
         subscription
     }
 
-    /// What `rights` grant of a subscription, whose filter is `plain`, perhaps in a share group. A denial
-    /// is audited.
+    /// Returns the part of a subscription that `rights` grant, or `None` for the whole. `plain` is
+    /// the filter without a prefix, and `group` the share group. A denial is audited.
     fn authorize_filter(
         &self,
         entry: &SessionEntry,
@@ -401,7 +408,7 @@ impl Subscriptions {
         self.relist(entry, None, Some(subscription));
     }
 
-    /// Removes subscriptions; whether each was there.
+    /// Removes subscriptions, and returns whether each existed.
     pub(crate) async fn unsubscribe(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -413,7 +420,8 @@ impl Subscriptions {
             return Err(PublishError::Fenced);
         }
         for filter in &mut filters {
-            // One from the time before `mqtt.emqx.topics` is stored as it was written.
+            // A subscription from before `mqtt.emqx.topics` was turned on is stored as the client
+            // wrote it.
             if let Some(shared) = self.publisher.delayed.topics.shared(filter)
                 && !entry
                     .state
@@ -424,7 +432,8 @@ impl Subscriptions {
                 *filter = shared;
             }
         }
-        // The tombstones first: a subscription that is only in the log would return without its cursors.
+        // Write the tombstones first, because a subscription that remains only in the log would
+        // return without cursors.
         let client = &entry.client_id;
         let known: Vec<&String> = {
             let state = entry.state.lock();
@@ -466,7 +475,8 @@ impl Subscriptions {
             let wants = |sub: &Arc<Subscription>| {
                 sub.is_plain() && self.router.is_relevant(&image, &sub.filter, topic)
             };
-            // Filters of one topic are mostly neighbours, so the search starts at the one that is gone.
+            // Filters of one topic mostly sort next to each other, so the search starts at the
+            // removed filter.
             let Some(gone) = removed.iter().find(|sub| wants(sub)) else {
                 return true;
             };

@@ -1,8 +1,9 @@
-//! A QoS 2 will is stored once, whichever owners of its session try it.
+//! Stores a QoS 2 will exactly once, however many owners of the session attempt it.
 //!
-//! Every owner derives the same identity for it. Before the first append, the will's own record durably names
-//! the partition and the time. Later attempts go to that partition, even if routes or partitions have
-//! changed. Where it may not recognise the will, they search its log first.
+//! Every owner derives the same identity for the will. Before the first append, the will's separate
+//! record durably names the partition and the time. Later attempts go to that partition, even if
+//! routes or partitions have changed. If the partition may not recognise the will, a later attempt
+//! searches the partition's log first.
 
 use std::{
     ops::Range,
@@ -33,7 +34,7 @@ use crate::{
 // === impl Wills ===
 
 impl Wills {
-    /// One attempt to store a will as `publish`.
+    /// Makes one attempt to store a will as `publish`.
     pub(crate) async fn store_will(
         &self,
         entry: &Arc<SessionEntry>,
@@ -57,10 +58,11 @@ impl Wills {
         enqueued.await?.stored().await
     }
 
-    /// Where an earlier attempt may have stored a will in `partition`. `None` below feature level 3.
+    /// Returns the range of `partition` in which an earlier attempt may have stored a will. Returns
+    /// `None` below feature level 3.
     fn doubt_of_will(&self, due: &DueWill, partition: PartitionId) -> Option<Doubt> {
         let known = *due.attempts.lock();
-        let attempts = known.filter(|it| it.intent.partition == partition)?;
+        let attempts = known.filter(|attempts| attempts.intent.partition == partition)?;
         let doubt = Doubt {
             since: TimestampMs(attempts.intent.since_ms),
             searched_to: attempts.searched_to,
@@ -68,7 +70,7 @@ impl Wills {
         (self.core.image().feature_level >= FeatureLevel::V3).then_some(doubt)
     }
 
-    /// Where a QoS 2 will goes; `None` if the log has it.
+    /// Returns the destination of a QoS 2 will, or `None` if the log already has the will.
     async fn will_destination(
         &self,
         due: &DueWill,
@@ -112,8 +114,9 @@ impl Wills {
         Ok(Some(destination))
     }
 
-    /// The offsets that may have a will whose next append would not be recognised. `is_moved`: that
-    /// goes to another partition. `None` if the leader does not answer.
+    /// Returns the offsets that may hold a will whose next append would not be recognised as a
+    /// repeat. `is_moved` is true if that append goes to another partition. Returns `None` if the
+    /// leader does not answer.
     async fn offsets_of_will(&self, intent: WillIntent, is_moved: bool) -> Option<Range<Offset>> {
         let (core, id) = (&self.core, intent.partition);
         let image = core.image();
@@ -122,7 +125,7 @@ impl Wills {
         }
         drop(image);
         let since = TimestampMs(intent.since_ms.saturating_sub(CLOCK_SKEW_MS_MAX));
-        // A partition keeps its state of a clean session only for so long.
+        // A partition keeps the producer state of a clean session only for a limited time.
         let age_ms = core.env.wall_ms().saturating_sub(since.0);
         if is_moved || age_ms > core.config.kafka.producer_id_expiration_ms / 2 {
             let start = core.leader_offset_at(id, since).await?;
@@ -131,7 +134,8 @@ impl Wills {
         core.evicted_qos2(id, since).await
     }
 
-    /// Notes that a will is about to be appended to `partition`; durably from feature level 3.
+    /// Notes that a will is about to be appended to `partition`. From feature level 3, the note is
+    /// durable.
     async fn intend_will(
         &self,
         entry: &SessionEntry,
@@ -139,7 +143,7 @@ impl Wills {
         partition: PartitionId,
     ) -> Result<(), PublishError> {
         let known = *due.attempts.lock();
-        let known = known.filter(|it| it.intent.partition == partition);
+        let known = known.filter(|attempts| attempts.intent.partition == partition);
         let mut attempts = known.unwrap_or_else(|| {
             let since_ms = self.core.env.wall_ms();
             Attempts::new(
@@ -155,7 +159,7 @@ impl Wills {
             let epoch = entry.state.lock().epoch;
             let build = |_: &mut SessionState| Vec::from_iter(due.record(&entry.client_id));
             let written = self.writer.write_durable(entry, epoch, build).await;
-            // The client may have connected again meanwhile, which does not end its will.
+            // The client may have reconnected meanwhile, which does not cancel the due will.
             if written == Err(PublishError::Fenced) && entry.state.lock().epoch != epoch {
                 continue;
             }
@@ -166,8 +170,9 @@ impl Wills {
         Ok(())
     }
 
-    /// Stores the records of the due wills, before a new connection replaces the session's record. Each is
-    /// retried until it or its will is stored. `false` if this node stops first. The caller holds `control`.
+    /// Stores the records of the due wills, before a new connection replaces the session's record.
+    /// Each write is retried until the record or the will is stored. Returns `false` if this node
+    /// stops first. The caller holds `control`.
     pub(crate) async fn record_due_wills(&self, entry: &SessionEntry) -> bool {
         if self.core.image().feature_level < FeatureLevel::V3 {
             return true;
@@ -176,7 +181,7 @@ impl Wills {
             let state = entry.state.lock();
             (state.epoch, state.order.due_wills.clone())
         };
-        // One batch for each, because a will can be large.
+        // Write one batch per will, because a will can be large.
         for due in due_wills {
             loop {
                 let build = |_: &mut SessionState| Vec::from_iter(due.record(&entry.client_id));
@@ -196,8 +201,9 @@ impl Wills {
         true
     }
 
-    /// A will is stored or rejected. If it has a record of its own, returns when no later owner would
-    /// publish it, or when this node is stopping or has lost the session.
+    /// Deletes the separate record of a will that is stored or rejected, if there is such a record.
+    /// Returns when no later owner would publish the will, or when this node is stopping or has
+    /// lost the session.
     pub(crate) async fn delete_due_will(&self, entry: &SessionEntry, due: &DueWill) {
         if due.flags.fetch_or(OVER, Ordering::SeqCst) & RECORDED == 0 {
             return;
@@ -210,8 +216,9 @@ impl Wills {
             let build = |state: &mut SessionState| {
                 let (key, value) = (due.key(&entry.client_id), None);
                 let mut records = vec![KeyValue { key, value }];
-                // One batch, or the session's record could keep the will without its intent. A later
-                // connection that has ended has replaced that record, which may have its due will.
+                // Use one batch, or the session's record could keep the will without the intent. If
+                // a later connection has ended, it has replaced the session's record, which may
+                // then hold that connection's due will and is left alone.
                 if state.online || state.connection_epoch == due.epoch {
                     records.push(encode::session(&entry.client_id, state));
                 }

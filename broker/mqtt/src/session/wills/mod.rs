@@ -1,4 +1,5 @@
-//! The publication of wills.
+//! Checks and publishes wills. A will must follow the other publishes of its connection, and is
+//! retried until it is stored or left to the session's next owner.
 
 mod intents;
 mod order;
@@ -29,11 +30,12 @@ use crate::{
     types::{ConnectError, Will},
 };
 
-/// Checks wills at CONNECT, and publishes them after the other publishes of their connections.
+/// The service that checks wills at CONNECT, and publishes each will after the other publishes of
+/// the connection.
 pub(crate) struct Wills {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
-    /// `None` without security.
+    /// The access rules. `None` without security.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) router: Arc<Router>,
     pub(crate) publisher: Arc<Publisher>,
@@ -41,17 +43,19 @@ pub(crate) struct Wills {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) writer: Arc<SessionWriter>,
     pub(crate) claims: Arc<Claims>,
-    /// The wills that are due. A CONNECT waits for them, since it may be the same device under a new client id.
+    /// The wills that are due. A CONNECT waits for these wills, since the client may be the same
+    /// device under a new client id.
     pub(crate) unpublished: Unfinished,
     pub(crate) will_turns: Semaphore,
-    /// Apart, so that the wills of a partition that is down do not keep others waiting.
+    /// Separate turns for overdue wills, so that the wills of a partition that is down do not keep
+    /// other wills waiting.
     pub(crate) overdue_will_turns: Semaphore,
 }
 
 impl Wills {
-    /// Publishes a will that was due at `due_at`. Transient failures are retried until the will is stored, and
-    /// wills that are due at once take turns. Returns `false` if the will is left to the next owner of the session, because this node is
-    /// stopping or has lost the session.
+    /// Publishes a will that was due at `due_at`. Transient failures are retried until the will is
+    /// stored, and wills that are due at the same time take turns. Returns `false` if the will is
+    /// left to the session's next owner, because this node is stopping or has lost the session.
     pub(crate) async fn publish_will(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -94,7 +98,8 @@ impl Wills {
                 return true;
             }
             let attempt = async {
-                // The client may be back at another node, which has published the will before its "online".
+                // The client may have reconnected at another node, which has published the will
+                // before the client's "online" message.
                 self.claims.confirm_claim(entry).await?;
                 self.store_will(entry, due, sender, &publish).await
             };
@@ -138,8 +143,9 @@ impl Wills {
         true
     }
 
-    /// A will needs Write at CONNECT. With `mqtt.allow.denied.will`, one that is denied is taken out of
-    /// `will` instead, so that not even the session stores it.
+    /// Checks at CONNECT that the caller may write the will's topic. With `mqtt.allow.denied.will`,
+    /// a denied will is removed from `will` instead of failing the CONNECT, so that not even the
+    /// session stores the will.
     pub(crate) fn authorize_will(
         &self,
         caller: &Caller,

@@ -1,4 +1,5 @@
-//! Ends a connection's effects in order: its publishes, then its will (I-MQTT-5, `../state/order.rs`).
+//! Completes the effects of an ended connection in order: first the publishes, then the will
+//! (I-MQTT-5, `../state/order.rs`).
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::{
 
 impl Wills {
     /// Completes the publishes of the connection that has ended, and then publishes `will`, in the
-    /// background. Returns what has to be waited for, if anything.
+    /// background. Returns the signal to wait for, or `None` if nothing is pending.
     pub(crate) fn wind_up(
         self: &Arc<Self>,
         entry: &Arc<SessionEntry>,
@@ -59,7 +60,8 @@ impl Wills {
                 earlier.wait().await;
             }
             if let Some(appends) = appends {
-                // What waits longer waits for replicas, and has its place in the log.
+                // An append that takes longer is waiting for replicas, and already has its position
+                // in the log.
                 let settled = appends.settle(&wills.metrics, &entry.client_id);
                 let _ = wills.core.env.timeout(WILL_RETRY_FOR, settled).await;
             }
@@ -76,7 +78,7 @@ impl Wills {
                 .retain(|other| !Arc::ptr_eq(other, &due));
             if !is_over && due.needs_session_record(&state) && state.epoch == epoch && !state.online
             {
-                // Its session's record stays, so the next owner of the session publishes it.
+                // The session's record stays, so the next owner of the session publishes the will.
                 state.will = Some(due.will.clone());
             }
         });
