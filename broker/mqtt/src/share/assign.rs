@@ -1,4 +1,5 @@
-//! Which member of a group gets a record: the strategies, and each member's credit.
+//! Chooses the member of a group that gets each record, by the group's strategy and within each
+//! member's credit.
 
 use std::sync::Arc;
 
@@ -14,18 +15,18 @@ use super::{
     protocol::{Amount, Assigned, Event, JoinId},
 };
 
-/// A record for one member.
+/// A record that is to be assigned to one member.
 #[derive(Clone)]
 pub(crate) struct Candidate {
     pub(super) offset: Offset,
     pub(super) message: Arc<Message>,
-    /// The producer of its transaction, if it has one.
+    /// The producer of the record's transaction. `None` if the record is not transactional.
     pub(super) transaction: Option<ProducerId>,
     /// The hash by which the hash strategies choose.
     key: u32,
 }
 
-/// A member, as its coordinator knows it.
+/// The coordinator's view of a member.
 pub(super) struct Consumer {
     pub(super) id: MemberId,
     pub(super) peer: Arc<Peer>,
@@ -33,39 +34,41 @@ pub(super) struct Consumer {
     pub(super) client_id: Arc<str>,
     /// The hash of `client_id`, so that a member keeps its keys when it reconnects.
     hash: u32,
-    /// All that is assigned to it, and how far its credit reaches.
+    /// The total that is assigned to the member. `limit` is the total that the member's credit
+    /// allows.
     sent: Amount,
     limit: Amount,
-    /// The messages that it had received when it gave that credit.
+    /// The number of messages that the member had received when it gave the last credit.
     credited_at: u64,
-    /// The last of `sent`, which are not in the outbox yet.
+    /// The newest records of `sent`, which are not in the outbox yet.
     batch: Vec<Assigned>,
 }
 
 /// The members of a group that take records.
 pub(super) struct Assignor {
     strategy: ShareStrategy,
-    /// Sorted by id, which is the order in which they joined.
+    /// The members, sorted by id, which is the order of joining.
     members: Vec<Consumer>,
-    /// Where round robin continues.
+    /// The index at which round robin continues.
     turn: usize,
-    /// The members with a batch, by position.
+    /// The indexes of the members that have a batch.
     batched: Vec<usize>,
 }
 
-/// What became of a record.
+/// The outcome of assigning a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Assignment {
-    /// A member has it, or had it before.
+    /// A member holds the record, or held it before.
     Done,
-    /// No member may read it.
+    /// No member may read the record.
     Denied,
-    /// It has to wait for credit.
+    /// The record has to wait for credit.
     Blocked,
 }
 
-/// Rendezvous hashing: the member with the highest weight gets a key, so a change of members moves only
-/// the keys of the member that came or went. The mixing is SplitMix64's.
+/// Returns a member's weight for rendezvous hashing. The member with the highest weight gets a key,
+/// so a change of members moves only the keys of the member that joined or left. The mixing is
+/// SplitMix64's.
 fn weight(key: u32, member: u32) -> u64 {
     let mut mixed = u64::from(key) << 32 | u64::from(member);
     mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -134,13 +137,13 @@ impl Consumer {
         self.limit += room;
     }
 
-    /// It has discarded all after `received`, and has no room.
+    /// Notes that the member has discarded every record after `received`, and has no room.
     pub(super) fn rewind(&mut self, received: Amount) {
         self.sent = received;
         self.set_credit(received, Amount::default());
     }
 
-    /// The first message of a credit fits, however large it is.
+    /// Whether the member can take a message of `bytes`. The first message of a credit always fits.
     fn has_room_for(&self, bytes: u64) -> bool {
         let is_first = self.sent.messages == self.credited_at;
         self.sent.messages < self.limit.messages
@@ -196,8 +199,8 @@ impl Assignor {
         self.members.iter().any(|member| member.has_room_for(0))
     }
 
-    /// Acquires a record for a member, if it is available. The caller must call [`Assignor::flush`]
-    /// before it changes the members.
+    /// Acquires a record for a member, if the record is available. The caller must call
+    /// [`Assignor::flush`] before changing the members.
     pub(super) fn assign(
         &mut self,
         ledger: &mut Ledger,
@@ -239,7 +242,8 @@ impl Assignor {
         Assignment::Done
     }
 
-    /// Only round robin passes over a member without credit: the others keep the order.
+    /// Returns the index of the member that gets a record. Only round robin skips a member without
+    /// credit, because the other strategies preserve order.
     fn choose(&self, key: u32, bytes: u64, declined_by: &[MemberId]) -> Option<usize> {
         let count = self.members.len();
         let is_eligible = |at: &usize| !declined_by.contains(&self.members[*at].id);
@@ -257,7 +261,7 @@ impl Assignor {
         chosen.filter(has_room)
     }
 
-    /// Sends what was assigned, in one event for each member.
+    /// Sends the assigned records, in one event per member.
     pub(super) fn flush(&mut self) {
         for at in self.batched.drain(..) {
             let member = &mut self.members[at];

@@ -1,4 +1,5 @@
-//! The groups that this node coordinates, and the nodes whose members are in them.
+//! The coordinator's side of shared subscriptions: the groups that this node coordinates, and the
+//! nodes that have members in those groups.
 
 use std::{
     collections::BTreeMap,
@@ -43,33 +44,33 @@ pub(crate) struct Coordinator {
     pub(super) sessions: Arc<Sessions>,
     pub(super) delivery: Arc<Deliverer>,
     pub(super) starts: Arc<StartFinder>,
-    /// `None` without security.
+    /// The access rules. `None` without security.
     pub(super) rules: Option<Arc<Rules>>,
     /// The filters of the groups that follow the log.
     pub(super) trie: Arc<GroupTrie>,
-    /// What `__mqtt_sessions` says of all groups.
+    /// The stored state of all groups, from `__mqtt_sessions`.
     pub(super) registry: Registry,
     pub(super) metrics: ShareMetrics,
-    /// Those that are loaded, by name. None of them has ended.
+    /// The loaded groups, by name. No listed group has ended.
     pub(super) groups: Mutex<BTreeMap<Arc<str>, Arc<Group>>>,
-    /// This node's own members.
+    /// The peer for this node's own members.
     pub(super) local: Arc<Peer>,
 }
 
-/// By what right this node coordinates a group.
+/// The authority by which this node coordinates a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Term {
-    /// Below feature level 2: for its own members.
+    /// Below feature level 2, each node coordinates its own members.
     Node,
-    /// It has led this partition of `__mqtt_sessions` since this epoch.
+    /// This node has led this partition of `__mqtt_sessions` since this epoch.
     Leader(PartitionIndex, LeaderEpoch),
 }
 
-/// A node with members, for as long as its link lasts.
+/// A node with members. A peer lasts as long as the node's link.
 pub(super) struct Peer {
     pub(super) node: Node,
     pub(super) outbox: Outbox<Event>,
-    /// The bytes of the records that are assigned to its members and not yet sent.
+    /// The bytes of the records that are assigned to the node's members and not yet sent.
     queued_bytes: AtomicUsize,
     members: Mutex<BTreeMap<JoinId, (Arc<Group>, MemberId)>>,
 }
@@ -105,14 +106,14 @@ impl Coordinator {
         self.groups.lock().values().cloned().collect()
     }
 
-    /// The records of a group have changed.
+    /// Wakes a group whose stored records have changed.
     pub(super) fn wake(&self, name: &str) {
         if let Some(group) = self.groups.lock().get(name) {
             group.changed.notify_one();
         }
     }
 
-    /// Makes the groups follow those of `topics` that they want and do not follow yet.
+    /// Makes each group follow the wanted `topics` that the group does not follow yet.
     pub(crate) fn follow_topics(&self, image: &Image, topics: &[(Arc<Topic>, StartAt)]) {
         for group in self.all() {
             for (topic, start) in topics {
@@ -180,7 +181,7 @@ impl Coordinator {
         }
     }
 
-    /// Adds a member to its group, if this node is the one to coordinate it.
+    /// Adds a member to the group `name`, if this node is the group's coordinator.
     fn join(self: &Arc<Self>, name: &Arc<str>, consumer: Consumer) -> Option<Arc<Group>> {
         let term = Term::of(self, name)?;
         let is_local = Arc::ptr_eq(&consumer.peer, &self.local);
@@ -190,14 +191,14 @@ impl Coordinator {
         let mut groups = self.groups.lock();
         let start = || Group::start(self, name.clone(), term);
         let group = groups.entry(name.clone()).or_insert_with(start);
-        // One of an earlier term is about to end.
+        // A group of an earlier term is about to end, and takes no member.
         group.term.holds(self).then(|| {
             group.add_member(consumer);
             group.clone()
         })
     }
 
-    /// Passes a take to its group, if this node is the one to coordinate it.
+    /// Passes a take to the group `name`, if this node is the group's coordinator.
     fn ask(self: &Arc<Self>, name: &Arc<str>, question: Question) {
         let Some(term @ Term::Leader(..)) = Term::of(self, name) else {
             return;
@@ -211,8 +212,8 @@ impl Coordinator {
         }
     }
 
-    /// Ends groups with their terms, removes those without members, and updates the metrics. Never
-    /// returns. `joining` counts the members of this node that no coordinator has admitted.
+    /// Ends groups whose terms are over, removes groups without members, and updates the metrics.
+    /// Never returns. `joining` counts this node's members that no coordinator has admitted.
     pub(super) async fn run(self: &Arc<Self>, joining: impl Fn() -> usize) {
         let sweeping = async {
             loop {
@@ -240,7 +241,8 @@ impl Coordinator {
         }
     }
 
-    /// Loads the stored groups that have no persistent member; each ends unless it has other members.
+    /// Loads the stored groups that have no persistent member. Each such group then ends, unless it
+    /// has connected members.
     fn load_abandoned(self: &Arc<Self>) {
         for name in self.registry.without_subscribers() {
             let is_loaded = self.groups.lock().contains_key(&name);
@@ -274,7 +276,8 @@ impl Coordinator {
         }
     }
 
-    /// Whether a client may subscribe to a group: it exists, or there is room for another.
+    /// Whether a client may subscribe to a group, because the group exists or there is room for
+    /// another.
     pub(crate) fn has_room_for(&self, group: &ShareGroup) -> bool {
         self.registry.len().max(self.len()) < SHARE_GROUPS_MAX
             || self.registry.contains(&group.name)
@@ -284,7 +287,8 @@ impl Coordinator {
 // === impl Term ===
 
 impl Term {
-    /// The term in which this node would coordinate a group from here on.
+    /// Returns the term in which this node would coordinate a group from now on, or `None` if
+    /// another node is the coordinator.
     fn of(coordinator: &Coordinator, name: &str) -> Option<Self> {
         if !is_cluster_wide(&coordinator.core) {
             return Some(Self::Node);
@@ -319,7 +323,7 @@ impl Peer {
         }
     }
 
-    /// Whether more records may be assigned to its members.
+    /// Whether more records may be assigned to the node's members.
     pub(super) fn has_room(&self) -> bool {
         self.queued_bytes.load(Ordering::SeqCst) < SHARE_PEER_BYTES_MAX
     }
@@ -329,7 +333,8 @@ impl Peer {
         self.queued_bytes.fetch_add(bytes, Ordering::SeqCst);
     }
 
-    /// Records of so many bytes have left the outbox.
+    /// Notes that records of `bytes` have left the outbox, and resumes the groups if the peer was
+    /// full.
     pub(super) fn sent(&self, bytes: usize) {
         if self.queued_bytes.fetch_sub(bytes, Ordering::SeqCst) >= SHARE_PEER_BYTES_MAX {
             let members: Vec<_> = self.members.lock().values().cloned().collect();
@@ -339,7 +344,7 @@ impl Peer {
         }
     }
 
-    /// Its link has ended.
+    /// Closes all memberships of a peer whose link has ended.
     pub(super) fn lose(&self, coordinator: &Coordinator) {
         let members = std::mem::take(&mut *self.members.lock());
         for (group, member) in members.into_values() {

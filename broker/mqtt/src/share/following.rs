@@ -1,7 +1,7 @@
-//! How a group follows the log.
+//! Follows the log for a share group.
 //!
-//! Its follower stays behind while no member has credit. The ledger knows which records are still to be
-//! handed out, so a record that is released moves the follower back to it.
+//! The group's follower stays behind while no member has credit. The ledger knows which records are
+//! still to be handed out, so releasing a record moves the follower back to that record.
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -26,18 +26,18 @@ use crate::{
     trie::Trie,
 };
 
-/// The groups that follow the log at this node, by their filters.
+/// The groups that follow the log at this node, by filter.
 pub(crate) type GroupTrie = RwLock<Trie<Arc<Group>>>;
 
 /// The records of one round of a dispatcher, by group.
 #[derive(Default)]
 pub(crate) struct GroupPlan {
-    /// The place in `groups`, by the number of a group.
+    /// The index in `groups`, by the number of a group.
     places: FxHashMap<u64, usize>,
     groups: Vec<(Arc<Group>, Vec<Candidate>)>,
 }
 
-/// Where the records come from that a group is offered.
+/// The source of the records that a group is offered.
 enum Source<'a> {
     Tail(&'a TailPosition),
     Read(PartitionId, std::ops::Range<Offset>),
@@ -46,7 +46,7 @@ enum Source<'a> {
 // === impl GroupPlan ===
 
 impl GroupPlan {
-    /// The filter of `group` matches `record`.
+    /// Plans to offer `record` to `group`, whose filter matches.
     pub(crate) fn add(&mut self, group: &Arc<Group>, record: &mut MatchedRecord<'_>) {
         let place = *self.places.entry(group.number).or_insert_with(|| {
             self.groups.push((group.clone(), Vec::new()));
@@ -57,7 +57,7 @@ impl GroupPlan {
         self.groups[place].1.push(candidate);
     }
 
-    /// Offers each group its records.
+    /// Offers the planned records to each group.
     pub(crate) fn hand_over(&mut self, image: &Image, tail: &TailPosition) {
         self.places.clear();
         for (group, candidates) in self.groups.drain(..) {
@@ -74,7 +74,7 @@ impl GroupPlan {
 // === impl Group ===
 
 impl Group {
-    /// Begins to follow the log, unless it does.
+    /// Starts following the log, unless the group already follows.
     pub(super) fn follow(self: &Arc<Self>, trie: &GroupTrie) {
         let start = match &*self.state.lock() {
             state if state.is_following => return,
@@ -92,7 +92,7 @@ impl Group {
         }
     }
 
-    /// Stops following the log, if it does.
+    /// Stops following the log, if the group follows.
     pub(super) fn unfollow(&self, trie: &GroupTrie) {
         {
             let state = &mut *self.state.lock();
@@ -105,7 +105,7 @@ impl Group {
         trie.write().remove(filter_of(&self.name), self.number);
     }
 
-    /// Follows the partitions of a topic that it wants and does not follow yet.
+    /// Follows the partitions of a topic, if the group wants the topic and does not follow it yet.
     pub(super) fn follow_topic(&self, image: &Image, topic: &Topic, start: StartAt) {
         let (deliverer, filter) = (&self.deliverer, filter_of(&self.name));
         let is_wanted = !topic.internal
@@ -140,7 +140,8 @@ impl Group {
         self.resume(state);
     }
 
-    /// Stops following the topics that `keep` rejects, and forgets the deleted ones among them.
+    /// Stops following the topics that `keep` rejects, and forgets the partitions of deleted
+    /// topics.
     pub(super) fn retain_topics(&self, image: &Image, keep: impl Fn(TopicId) -> bool) {
         let state = &mut *self.state.lock();
         state.retain_topics(&keep);
@@ -149,7 +150,7 @@ impl Group {
         self.resume(state);
     }
 
-    /// Reads the log while its follower is behind. Never returns.
+    /// Reads the log whenever the follower is behind. Never returns.
     pub(super) async fn catch_up(&self) {
         let env = &self.deliverer.core.env;
         let filters = ReadFilters::new([filter_of(&self.name)].into_iter());
@@ -165,13 +166,14 @@ impl Group {
         }
     }
 
-    /// Assigns what is prefetched. Returns the read that is to follow, if a member has credit left.
+    /// Assigns the prefetched records. Returns the next read, if a member has credit left.
     fn next_read(&self) -> NextRead {
         let core = &self.deliverer.core;
         let image = core.image();
         let state = &mut *self.state.lock();
         state.rewind_follower();
-        // Another partition's read would replace what is prefetched.
+        // Prefer the prefetched partition, because a read of another partition would replace the
+        // prefetched records.
         if let Some(prefetched) = &state.prefetched {
             state.follower.prefer(prefetched.partition);
         }
@@ -219,7 +221,8 @@ impl Group {
         }
     }
 
-    /// The records of `chunk` that its filter matches. `None` if the topic is deleted.
+    /// Returns the records of `chunk` that match the group's filter, or `None` if the topic is
+    /// deleted.
     fn candidates(
         &self,
         request: &ReadRequest,
@@ -243,7 +246,8 @@ impl Group {
         Some(found)
     }
 
-    /// Offers the records of a read from `from` on, and keeps those for which no member has credit.
+    /// Offers the records of a read that began at `from`, and keeps the records for which no member
+    /// has credit.
     fn offer_read(
         &self,
         state: &mut GroupState,
@@ -258,7 +262,8 @@ impl Group {
         Some(advance)
     }
 
-    /// Assigns records to members, as far as they have credit. `None` if the follower is elsewhere.
+    /// Assigns records to members, as far as the credit reaches. Returns `None` if the follower is
+    /// at another position.
     fn offer<'c>(
         &self,
         state: &mut GroupState,
@@ -312,7 +317,8 @@ impl Group {
         ledger.skip_to(id, advance.reached);
         members.flush();
         if follower.is_behind(id) {
-            // Behind the released records, the ledger may be further on.
+            // Once the released records are assigned again, the ledger may be further ahead than
+            // the follower.
             follower.seek(id, ledger.fetch_offset(id).unwrap_or(advance.reached));
             if advance.is_blocked {
                 follower.pause(id, Duration::MAX);
@@ -330,14 +336,15 @@ impl Group {
     }
 }
 
-/// No member may read a record.
+/// Handles a record that no connected member may read.
 fn deny(
     deliverer: &Deliverer,
     ledger: &mut mainstem_broker_core::share::Ledger,
     id: PartitionId,
     candidate: &Candidate,
 ) {
-    // Only with this key do the rights of members differ, so that an absent one may read it.
+    // The rights of members differ only with this config key, and only then may an absent member be
+    // allowed to read the record.
     let may_differ = deliverer
         .core
         .config
@@ -354,21 +361,21 @@ fn deny(
 // === impl GroupState ===
 
 impl GroupState {
-    /// The member in whose name drops are logged.
+    /// Returns the client id under which drops are logged.
     fn client_id(&self) -> Arc<str> {
         let first = self.members.iter().next();
         first.map_or_else(Arc::default, |member| member.client_id.clone())
     }
 
-    /// Marks as done what the dispatchers have passed without a match.
+    /// Marks as done the records that the dispatchers have passed without a match.
     pub(super) fn skip_passed(&mut self) {
         for (partition, next) in self.follower.at_tail() {
             self.ledger.skip_to(partition, next);
         }
     }
 
-    /// Leaves the tail of a partition. Must come before a record that the follower has passed becomes
-    /// available again.
+    /// Leaves the tail of a partition. Call this before a record that the follower has passed
+    /// becomes available again.
     pub(super) fn fall_behind(&mut self, partition: PartitionId) {
         if let Some(next) = self.follower.fall_behind(partition) {
             self.ledger.skip_to(partition, next);
@@ -400,7 +407,7 @@ impl GroupState {
         self.follower.forget(keep);
     }
 
-    /// The records that it has yet to read.
+    /// Returns the number of records that the group has yet to read.
     pub(super) fn lag(&self) -> i64 {
         let lags = self.follower.behind().filter_map(|(tail, _)| {
             let from = self.ledger.fetch_offset(tail.partition())?;

@@ -1,4 +1,5 @@
-//! One group at its coordinator: its state, and what its members' requests do to it.
+//! One share group at the coordinator: the group's state, and the handling of the members'
+//! requests.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,9 +30,9 @@ use crate::{
 
 /// One group, for one term.
 pub(crate) struct Group {
-    /// Names it in the trie.
+    /// The group's id in the trie.
     pub(crate) number: u64,
-    /// `{group}/{filter}`.
+    /// The group's name, as `{group}/{filter}`.
     pub(crate) name: Arc<str>,
     pub(crate) strategy: ShareStrategy,
     pub(super) term: Term,
@@ -43,39 +44,41 @@ pub(crate) struct Group {
     pub(super) readable: Notify,
     /// Held while a checkpoint is built and enqueued.
     pub(super) writing: tokio::sync::Mutex<()>,
-    /// Cancelled when it ends.
+    /// Cancelled when the group ends.
     pub(super) ended: CancellationToken,
 }
 
 pub(super) struct GroupState {
     pub(super) ledger: Ledger,
-    /// The transactions for whose sake the ledger has started earlier.
+    /// The open transactions for which the ledger has started earlier.
     pub(super) in_progress: InProgress,
-    /// Whether the ledger is that of a group: it has been loaded or created, and not removed.
+    /// True if the group has been loaded or created, and not removed.
     pub(super) exists: bool,
-    /// It has had a connected member ever since it was created, so no QoS 0 is skipped.
+    /// True if the group has had a connected member ever since creation, so that no QoS 0 is
+    /// skipped.
     pub(super) is_new: bool,
     /// The members that wait to be admitted.
     pub(super) joining: Vec<Consumer>,
     pub(super) members: Assignor,
     pub(super) takes: Takes,
-    /// Nodes whose members may join again, and until when they keep the group alive.
+    /// The nodes whose members may join again, each with the time until which the node keeps the
+    /// group alive.
     pub(super) expected: BTreeMap<Node, Duration>,
-    /// Whether it is in the trie and follows the log.
+    /// True if the group is in the trie and follows the log.
     pub(super) is_following: bool,
     pub(super) follower: LogFollower,
     /// The partitions in which the follower has yet to move back to records that are available again.
     pub(super) rewound: BTreeSet<PartitionId>,
-    /// What the last read has left for lack of credit.
+    /// The records that the last read has left for lack of credit.
     pub(super) prefetched: Option<Prefetched>,
-    /// It has changed since its last checkpoint.
+    /// True if the group has changed since the last checkpoint.
     pub(super) is_dirty: bool,
 }
 
 // === impl Group ===
 
 impl Group {
-    /// Creates it and starts its task, which loads it.
+    /// Creates a group, and starts the task that loads and runs the group.
     pub(super) fn start(coordinator: &Arc<Coordinator>, name: Arc<str>, term: Term) -> Arc<Self> {
         let strategy = coordinator.core.config.mqtt.share_strategy;
         let group = Arc::new(Self {
@@ -138,7 +141,8 @@ impl Group {
             Request::Close => {
                 let held = state.ledger.held_by(member, 0);
                 self.settle(coordinator, state, (member, Outcome::Released), &held);
-                // One that has not left is still connected at its node, and looks for the group again.
+                // A member that has not left is still connected at its node, and looks for the
+                // group again.
                 if let Some(lost) = self.remove_member(state, member) {
                     state.expect(coordinator, lost.peer.node);
                 }
@@ -147,7 +151,7 @@ impl Group {
         self.resume(state);
     }
 
-    /// Returns it, if it was taking records.
+    /// Removes a member. Returns the member if it was admitted and taking records.
     fn remove_member(&self, state: &mut GroupState, member: MemberId) -> Option<Consumer> {
         state.joining.retain(|joining| joining.id != member);
         state.is_dirty = true;
@@ -182,7 +186,7 @@ impl Group {
         }
     }
 
-    /// Credit or members have changed: a follower that is behind may get further.
+    /// Resumes a follower that is behind, after a change of credit or members.
     pub(super) fn resume(&self, state: &mut GroupState) {
         state.follower.resume();
         if !state.follower.is_caught_up() {
@@ -190,8 +194,8 @@ impl Group {
         }
     }
 
-    /// Skips the records that every connected member has declined, unless another member may come back.
-    /// Only the task that admits members may call it.
+    /// Skips the records that every connected member has declined, unless another member may come
+    /// back. Only the task that admits members may call this.
     pub(super) async fn skip_unwanted(&self, coordinator: &Coordinator) {
         let registry = &coordinator.registry;
         let (count, present): (usize, BTreeSet<Arc<str>>) = {
@@ -199,7 +203,7 @@ impl Group {
             if state.ledger.keeping().is_empty() {
                 return;
             }
-            let ids = state.members.iter().map(|it| it.client_id.clone());
+            let ids = state.members.iter().map(|member| member.client_id.clone());
             (state.members.len(), ids.collect())
         };
         let is_awaited = || registry.has_subscriber_beyond(&self.name, &present);
@@ -214,7 +218,7 @@ impl Group {
             return;
         }
         let state = &mut *self.state.lock();
-        // A member that has left meanwhile has not seen what was kept after that.
+        // A member that has left meanwhile has not seen the records that were kept afterwards.
         if state.members.len() < count || !state.joining.is_empty() || !state.expected.is_empty() {
             return;
         }
@@ -226,7 +230,7 @@ impl Group {
         self.resume(state);
     }
 
-    /// Ends it if its term is over. A node's own group hands its position over first.
+    /// Ends the group if the term is over. A node's own group first hands its position over.
     pub(super) fn check_term(&self, coordinator: &Coordinator) {
         match self.term {
             term if term.holds(coordinator) => {}
@@ -235,7 +239,8 @@ impl Group {
         }
     }
 
-    /// Ends it, if `is_due` says so, and tells its members to join again. Returns whether it has ended.
+    /// Ends the group if `is_due` says so, and tells the members to join again. Returns whether the
+    /// group has ended.
     pub(super) fn end_if(
         &self,
         coordinator: &Coordinator,
@@ -269,7 +274,7 @@ impl std::fmt::Debug for Group {
 // === impl GroupState ===
 
 impl GroupState {
-    /// Keeps the group for the members that a node may have.
+    /// Keeps the group alive for the members that `node` may have.
     pub(super) fn expect(&mut self, coordinator: &Coordinator, node: Node) {
         let deadline = coordinator.core.env.now() + SHARE_REJOIN_WAIT;
         self.expected.insert(node, deadline);

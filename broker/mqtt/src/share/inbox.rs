@@ -1,4 +1,5 @@
-//! A member's side of its session's inbox: records are queued there, and credit follows the room that is left.
+//! Connects a member to the session's inbox. Assigned records are queued in the inbox, and the
+//! member's credit follows the room that is left.
 
 use std::sync::Arc;
 
@@ -20,8 +21,8 @@ use crate::{
     },
 };
 
-/// Gives new credit to the members of a session that have used some. The inbox has room, and the
-/// connection has `free` places in its window.
+/// Renews the credit of a session's members that have used some. The inbox must have room, and
+/// `free` is the number of free slots in the connection's window.
 pub(crate) fn renew_credit(inbox: &mut Inbox, free: usize) {
     if inbox.uncredited.is_empty() {
         return;
@@ -65,7 +66,8 @@ impl MemberSession for SessionEntry {
                 true => rules.map_or(Offer::Allowed, |rules| rules.offer(&mut session, &delivery)),
                 false => Offer::NotMember,
             };
-            // A session that has lost its right is woken when its subscriptions follow the rules.
+            // A session that has lost its right is woken later, when the subscriptions follow the
+            // rules.
             wakes |= offer != Offer::NotMember;
             if offer == Offer::Denied {
                 route.link.settle(id, Outcome::Declined, place);

@@ -1,9 +1,9 @@
-//! The lifecycle of a group at its coordinator: it is loaded or created, admits members, writes checkpoints,
-//! and is removed when it has no member, connected or not.
+//! The lifecycle of a group at the coordinator. The group is loaded or created, admits members,
+//! writes checkpoints, and is removed when it has no member, connected or not.
 //!
-//! I-SHARE-2: a member is admitted only once a checkpoint that names its node is durable. So the next
-//! coordinator finds the group, starts at or below every record that is not acknowledged, and keeps it
-//! until that node's members have joined again.
+//! I-SHARE-2: a member is admitted only once a checkpoint that names the member's node is durable.
+//! So the next coordinator finds the group, starts at or below every unacknowledged record, and
+//! keeps the group until that node's members have joined again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,23 +30,23 @@ use super::{
 };
 use crate::limits::{RETRY_PAUSE, SHARE_OPEN_WAIT, SHARE_OUTSTANDING_MAX, SHARE_SWEEP_INTERVAL};
 
-/// The loop of one group, and what it knows of the group's records.
+/// The loop of one group, with the loop's knowledge of the group's stored records.
 struct Lifecycle<'a> {
     coordinator: &'a Arc<Coordinator>,
     group: &'a Arc<Group>,
     registry: &'a Registry,
     is_loaded: bool,
-    /// The records that may be in the log.
+    /// The kinds of records that may be in the log.
     stored: BTreeSet<Kind>,
-    /// The nodes that every checkpoint names that may be the last one in the log.
+    /// The nodes that are named by every checkpoint that may be the last one in the log.
     stored_nodes: BTreeSet<Node>,
-    /// The records below this offset are part of the ledger.
+    /// The offset below which the stored records are merged into the ledger.
     merged_to: Offset,
-    /// When the changes since the last checkpoint are written.
+    /// The time at which the changes since the last checkpoint are written.
     checkpoint_at: Option<Duration>,
 }
 
-/// Runs a group until it ends.
+/// Runs a group until the group ends.
 pub(super) async fn run(coordinator: Arc<Coordinator>, group: Arc<Group>) {
     let lifecycle = Lifecycle {
         coordinator: &coordinator,
@@ -89,7 +89,8 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Does what is due. Continues with how long it may wait for a change.
+    /// Does the work that is due. `Continue` carries the longest time that the loop may wait for a
+    /// change.
     async fn step(&mut self) -> Result<ControlFlow<(), Option<Duration>>, ErrorCode> {
         let (coordinator, group) = (self.coordinator, self.group);
         if !group.term.holds(coordinator) {
@@ -134,7 +135,7 @@ impl Lifecycle<'_> {
         let (registry, name) = (self.registry, &self.group.name);
         let mut is_complete = false;
         if let Term::Leader(index, _) = self.group.term {
-            // What earlier leaders have written and is not committed yet will be, and counts.
+            // Uncommitted records of earlier leaders will be committed, so they count.
             let partition = self
                 .coordinator
                 .core
@@ -151,7 +152,8 @@ impl Lifecycle<'_> {
             // A partition without a leader must not keep all groups from starting.
             let _ = registry.catch_up(&self.coordinator.sessions.owners).await;
         }
-        // This node may not know yet that the level has risen, and must not replace the coordinator's.
+        // This node may not know yet that the feature level has risen, and must not replace the
+        // coordinator's checkpoint.
         let is_own = |kind, _| self.group.term != Term::Node || kind == Kind::Positions;
         self.merge(registry.records(name, is_own));
         let state = &mut *self.group.state.lock();
@@ -203,7 +205,10 @@ impl Lifecycle<'_> {
                 state.in_progress = value.in_progress;
                 continue;
             }
-            let starts = value.partitions.iter().map(|it| (it.partition, it.start()));
+            let starts = value
+                .partitions
+                .iter()
+                .map(|progress| (progress.partition, progress.start()));
             let starts: BTreeMap<_, _> = starts.collect();
             for partition in state.ledger.partitions().collect::<Vec<_>>() {
                 state.fall_behind(partition);
@@ -216,15 +221,15 @@ impl Lifecycle<'_> {
         }
     }
 
-    /// Answers the takes that wait, all with one write. That also proves that no other node coordinates the
-    /// group by now.
+    /// Answers all waiting takes with one write. The write also proves that no other node
+    /// coordinates the group by now.
     async fn answer_takes(&mut self) -> Result<(), ErrorCode> {
         let (group, registry, now) = (self.group, self.registry, self.coordinator.core.env.now());
         if group.state.lock().takes.asked.is_empty() {
             return Ok(());
         }
         let (decided, exists) = {
-            // A checkpoint and the takes that go with it must be of one moment.
+            // A checkpoint and the takes that go with it must describe the same moment.
             let _order = group.writing.lock().await;
             let state = &mut *group.state.lock();
             let is_subscriber = |client: &str| registry.has_subscriber(&group.name, client);
@@ -246,7 +251,8 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
-    /// Stops waiting for nodes that have restarted or stayed away. Returns whether none is left.
+    /// Stops waiting for nodes that have restarted or stayed away. Returns whether no expected node
+    /// is left.
     fn forget_gone_nodes(&self) -> bool {
         let (image, now) = (
             self.coordinator.core.image(),
@@ -263,8 +269,8 @@ impl Lifecycle<'_> {
         state.expected.is_empty()
     }
 
-    /// Forgets the position of a group without connected members, if it has no others either. Returns
-    /// `false` if that cannot be known at the moment.
+    /// Forgets the position of a group that has neither connected nor persistent members. Returns
+    /// `false` if that cannot be decided now.
     async fn remove_if_vacant(&self) -> bool {
         let (registry, name) = (self.registry, &self.group.name);
         let (may_be_vacant, has_joining) = {
@@ -325,7 +331,7 @@ impl Lifecycle<'_> {
             .lock()
             .joining
             .iter()
-            .all(|it| is_named(&it.peer.node));
+            .all(|member| is_named(&member.peer.node));
         if !is_stored {
             self.checkpoint().await?;
         }
@@ -345,8 +351,8 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
-    /// Gives partitions without a replica here a moment to open, so that the QoS 0 messages that are
-    /// published after the member has joined are above their known ends.
+    /// Waits briefly for partitions without a local replica to open, so that QoS 0 messages
+    /// published after the member has joined lie above the known ends.
     async fn open_partitions(&self) {
         let partitions: Vec<_> = match &*self.group.state.lock() {
             state if state.is_following => return,
@@ -361,7 +367,8 @@ impl Lifecycle<'_> {
         let _ = core.env.timeout(SHARE_OPEN_WAIT, opening).await;
     }
 
-    /// Returns the time until the next checkpoint, if there are changes.
+    /// Writes a checkpoint if one is due. Returns the time until the next checkpoint, if there are
+    /// unwritten changes.
     async fn checkpoint_when_due(&mut self) -> Result<Option<Duration>, ErrorCode> {
         let is_due = |group: &Group| {
             let state = group.state.lock();
@@ -380,7 +387,8 @@ impl Lifecycle<'_> {
         self.checkpoint().await.map(|()| None)
     }
 
-    /// Writes a checkpoint, which replaces the group's other records, and waits until it is durable.
+    /// Writes a checkpoint, which replaces the group's other records, and waits until the
+    /// checkpoint is durable.
     async fn checkpoint(&mut self) -> Result<(), ErrorCode> {
         let (coordinator, group) = (self.coordinator, self.group);
         let order = group.writing.lock().await;
@@ -390,7 +398,8 @@ impl Lifecycle<'_> {
             return Ok(());
         };
         self.stored.insert(kind);
-        self.stored_nodes.retain(|it| checkpoint.nodes.contains(it));
+        self.stored_nodes
+            .retain(|node| checkpoint.nodes.contains(node));
         let value = |of: Kind| (of == kind).then(|| checkpoint.encode(kind));
         let records = self.stored.iter().map(|of| group.record(*of, value(*of)));
         let records = records.chain(group.state.lock().takes.record(&group.name));
@@ -411,7 +420,7 @@ impl Lifecycle<'_> {
         let mut records: Vec<_> = self
             .stored
             .iter()
-            .map(|it| group.record(*it, None))
+            .map(|kind| group.record(*kind, None))
             .collect();
         if !records.is_empty() {
             let may_have_takes = group.state.lock().takes.record(&group.name).is_some();
@@ -425,7 +434,8 @@ impl Lifecycle<'_> {
         Ok(())
     }
 
-    /// The feature level has risen: stores this node's own position for the group's coordinator.
+    /// Stores this node's own position for the group's coordinator, after the feature level has
+    /// risen.
     async fn hand_over(&self) -> Result<(), ErrorCode> {
         let group = self.group;
         if group.term != Term::Node || !group.state.lock().exists {
@@ -441,7 +451,7 @@ impl Lifecycle<'_> {
 // === impl Group ===
 
 impl Group {
-    /// What a checkpoint has to say at this moment.
+    /// Builds the checkpoint of the group's current state.
     fn snapshot(&self) -> Checkpoint {
         let state = &mut *self.state.lock();
         state.skip_passed();
@@ -451,7 +461,7 @@ impl Group {
         let nodes: BTreeSet<_> = nodes.chain(state.expected.keys().copied()).collect();
         let partitions = state.ledger.progress();
         state.in_progress = state.in_progress.unpassed(|id| {
-            let at = partitions.binary_search_by_key(&id, |it| it.partition);
+            let at = partitions.binary_search_by_key(&id, |progress| progress.partition);
             Some(at.map_or(Offset(i64::MAX), |at| partitions[at].start()))
         });
         Checkpoint {
@@ -461,7 +471,8 @@ impl Group {
         }
     }
 
-    /// `None`: a node's own group without persistent members does not outlive the node.
+    /// Returns the kind of record for a checkpoint. Returns `None` for a node's own group without
+    /// persistent members, which does not outlive the node.
     fn checkpoint_kind(&self, coordinator: &Coordinator) -> Option<Kind> {
         let has_subscribers = || coordinator.registry.has_subscribers(&self.name);
         match self.term {
@@ -475,8 +486,8 @@ impl Group {
         KeyValue { key, value }
     }
 
-    /// Enqueues records of the group, as its leader only within its term. The returned future waits until
-    /// they are durable.
+    /// Enqueues records of the group. A leader appends only within its term. The returned future
+    /// waits until the records are durable.
     async fn append(
         &self,
         coordinator: &Coordinator,
@@ -496,7 +507,7 @@ impl Group {
         Ok(Box::pin(async { enqueued.await.map(drop) }))
     }
 
-    /// Enqueues a last checkpoint. Without it the next coordinator repeats more.
+    /// Enqueues a last checkpoint, without which the next coordinator would repeat more messages.
     pub(super) async fn checkpoint_at_close(&self, coordinator: &Coordinator) {
         let _order = self.writing.lock().await;
         let has_changed = {

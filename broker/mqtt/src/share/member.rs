@@ -1,4 +1,4 @@
-//! One connected session in one group, at the session's node.
+//! A member: one connected session in one share group, as seen at the session's node.
 
 use std::{
     collections::BTreeMap,
@@ -20,10 +20,11 @@ use super::{
 };
 use crate::{rules::Rules, session::records::Options};
 
-/// The session of a member. The session's queue refers to its members, so they know it only by this trait.
+/// The session of a member. The session's queue refers to members, so members know the session only
+/// through this trait.
 pub(super) trait MemberSession: Send + Sync {
-    /// Queues the records that the session may read, as far as they fit. `place` is the member's route, and the
-    /// number of the records that it has received before.
+    /// Queues the records that the session may read, as far as they fit. `place` is the id of the
+    /// member's route, and the number of records that were sent on that route before.
     fn receive(
         &self,
         member: &Arc<Member>,
@@ -32,24 +33,26 @@ pub(super) trait MemberSession: Send + Sync {
         records: Vec<Assigned>,
     );
 
-    /// Does [`Member::close_route`] under the session's lock.
+    /// Runs [`Member::close_route`] under the session's lock.
     fn close_route(&self, member: &Member, id: JoinId) -> bool;
 }
 
-/// A membership. Its queued and in-flight deliveries keep it alive after it has left; when it is
-/// dropped, the coordinator releases whatever it still holds.
+/// A session's membership in a group. Queued and in-flight deliveries keep the member alive after
+/// it has left. When the member is dropped, the coordinator releases every record that the member
+/// still holds.
 pub(crate) struct Member {
-    /// Unique in this process.
+    /// A number that is unique in this process.
     pub(crate) number: u64,
     pub(super) group: Arc<ShareGroup>,
     pub(super) session: Weak<dyn MemberSession>,
     client_id: Arc<str>,
-    /// The largest credit that its session's queue allows.
+    /// The largest credit that the session's queue allows.
     queue: Amount,
-    /// The window of its connection, if the strategy can give a record to another member instead.
+    /// The connection's window. `None` unless the strategy can give a record to another member
+    /// instead.
     window: Option<u64>,
     pub(super) state: Mutex<MemberState>,
-    /// Whether a coordinator has confirmed its present route.
+    /// True once a coordinator has confirmed the current route.
     pub(super) is_joined: watch::Sender<bool>,
 }
 
@@ -59,14 +62,14 @@ pub(super) struct MemberState {
     pub(super) route: Option<Route>,
 }
 
-/// The way to its coordinator.
+/// A member's path to the coordinator, for one attempt to join.
 pub(super) struct Route {
     pub(super) link: Arc<Link>,
     pub(super) id: JoinId,
     pub(super) received: Amount,
-    /// It is listed in its session's `Inbox::uncredited`.
+    /// True if the member is listed in the session's `Inbox::uncredited`.
     pub(super) is_uncredited: bool,
-    /// The messages of the credit that it has given since it last received any.
+    /// The credit, in messages, that the member has given since it last received any.
     pub(super) credit: u64,
 }
 
@@ -91,7 +94,7 @@ impl Member {
             window: (config.share_strategy == ShareStrategy::RoundRobin).then_some(window as u64),
             queue: Amount {
                 messages: config.queue_messages_max.max(1) as u64,
-                // An inbox has room when half of it is free.
+                // An inbox has room only when half of the queue is free.
                 bytes: config.queue_bytes_max as u64 / 2,
             },
             state: Mutex::new(MemberState {
@@ -103,13 +106,13 @@ impl Member {
         }
     }
 
-    /// The window that bounds its credit. A subscription of QoS 0 has none.
+    /// Returns the window that bounds the credit. A subscription of QoS 0 has no window.
     fn window(&self, options: Options) -> Option<u64> {
         self.window.filter(|_| options.qos > QoS::AtMostOnce)
     }
 
-    /// Gives credit for `room` messages, within the `free` part of its window. Returns whether it has to
-    /// give more when the window opens further.
+    /// Gives credit for `room` messages, within the `free` part of the window. Returns whether more
+    /// credit is due when the window opens further.
     pub(super) fn renew(&self, room: u64, free: u64) -> bool {
         let mut state = self.state.lock();
         let window = self.window(state.options);
@@ -130,22 +133,23 @@ impl Member {
         route.is_uncredited
     }
 
-    /// Whether a session with these rights may be in its group.
+    /// Whether a session with these rights may be in the member's group.
     pub(crate) fn admits(&self, rights: &MqttRights) -> bool {
         self.group.admits(rights)
     }
 
-    /// The group is done with a record.
+    /// Tells the group that a record is done.
     pub(crate) fn acknowledge(&self, partition: PartitionId, offset: Offset) {
         self.settle(Outcome::Acknowledged, (partition, offset));
     }
 
-    /// The session will not deliver a record, so the group assigns it again.
+    /// Releases a record that the session will not deliver, so that the group assigns the record
+    /// again.
     pub(crate) fn give_back(&self, partition: PartitionId, offset: Offset) {
         self.settle(Outcome::Released, (partition, offset));
     }
 
-    /// Without a route the record is released already.
+    /// Reports the outcome of a record. Without a route, the record is released already.
     fn settle(&self, outcome: Outcome, record: (PartitionId, Offset)) {
         if let Some(route) = &self.state.lock().route {
             route.link.settle(route.id, outcome, record);
@@ -156,7 +160,7 @@ impl Member {
         self.state.lock().options = options;
     }
 
-    /// Asks the node of `link` to admit it, unless it has left or has a route.
+    /// Asks the node of `link` to admit the member, unless the member has left or has a route.
     pub(super) fn join(self: &Arc<Self>, link: Arc<Link>, id: JoinId) {
         let mut state = self.state.lock();
         if state.has_left || state.route.is_some() {
@@ -182,7 +186,7 @@ impl Member {
         });
     }
 
-    /// The coordinator has admitted it under `id`.
+    /// Notes that the coordinator has admitted the member under `id`.
     pub(super) fn confirm(&self, id: JoinId) {
         let state = self.state.lock();
         if state.route.as_ref().is_some_and(|route| route.id == id) {
@@ -190,21 +194,21 @@ impl Member {
         }
     }
 
-    /// The node that it has asked to coordinate it.
+    /// Returns the node that the member has asked to join, and the join id.
     pub(super) fn coordinator(&self) -> Option<(BrokerId, JoinId)> {
         let state = self.state.lock();
         let route = state.route.as_ref()?;
         Some((route.link.node, route.id))
     }
 
-    /// Its link to the coordinator, and its id there.
+    /// Returns the link to the coordinator, and the member's join id there.
     pub(super) fn link(&self) -> Option<(Arc<Link>, JoinId)> {
         let state = self.state.lock();
         let route = state.route.as_ref()?;
         Some((route.link.clone(), route.id))
     }
 
-    /// `{group}/{filter}`.
+    /// Returns the group's name, as `{group}/{filter}`.
     pub(crate) fn group_name(&self) -> &Arc<str> {
         &self.group.name
     }
@@ -217,8 +221,8 @@ impl Member {
         }
     }
 
-    /// Gives up the route `id` and what is queued from it, which the group assigns again. Returns
-    /// whether the member has to join again.
+    /// Closes the route `id` and discards the records queued from that route, which the group
+    /// assigns again. Returns whether the member has to join again.
     pub(super) fn close_route(&self, id: JoinId) -> bool {
         match self.session.upgrade() {
             Some(session) => session.close_route(self, id),
@@ -259,12 +263,12 @@ impl Drop for Route {
     }
 }
 
-/// The way to the groups that one node coordinates.
+/// The channel to the groups that one node coordinates.
 pub(super) struct Link {
     pub(super) node: BrokerId,
     pub(super) outbox: Outbox<Request>,
     pub(super) members: Mutex<BTreeMap<JoinId, Weak<Member>>>,
-    /// The takes that wait for their answers.
+    /// The takes that wait for answers.
     pub(super) takes: Mutex<BTreeMap<JoinId, oneshot::Sender<bool>>>,
 }
 
@@ -280,7 +284,8 @@ impl Link {
         }
     }
 
-    /// Reports on a record, in the same request as the report before it if that still waits.
+    /// Reports the outcome of a record. The report joins the previous request if that request still
+    /// waits and is of the same kind.
     pub(super) fn settle(&self, id: JoinId, outcome: Outcome, record: (PartitionId, Offset)) {
         if let Some((last, Request::Settle(same, records))) = self.outbox.waiting.lock().last_mut()
             && (*last, *same) == (id, outcome)

@@ -1,4 +1,5 @@
-//! The members at this node, and their links to the coordinators.
+//! The members' side of shared subscriptions: this node's members, and the links to the
+//! coordinators.
 
 use std::{
     collections::BTreeMap,
@@ -42,9 +43,9 @@ pub(crate) struct Members {
 
 #[derive(Default)]
 struct Table {
-    /// Those that have not left, by the number of their session and the name of their group.
+    /// The members that have not left, by session number and group name.
     active: BTreeMap<(u64, Arc<str>), Arc<Member>>,
-    /// Those that have to join again, by number.
+    /// The members that have to join again, by member number.
     waiting: BTreeMap<u64, Weak<Member>>,
     /// The links to other nodes.
     links: BTreeMap<BrokerId, Arc<Link>>,
@@ -66,7 +67,7 @@ async fn all_joined(core: &Core, members: Vec<watch::Receiver<bool>>, limit: Dur
     }
     let waiting = async {
         for mut is_joined in members {
-            // It fails only if the member is gone, and then there is nothing to wait for.
+            // The wait fails only if the member is gone, and then there is nothing to wait for.
             let _ = is_joined.wait_for(|is_joined| *is_joined).await;
         }
     };
@@ -87,7 +88,8 @@ impl Members {
         }
     }
 
-    /// Adds a connected session to the group of a subscription, or updates its options there.
+    /// Adds a connected session to the group of a subscription, or updates the options of an
+    /// existing member.
     pub(crate) fn join(self: &Arc<Self>, entry: &Arc<SessionEntry>, asked: &Subscription) {
         let Some(group) = &asked.group else { return };
         let key = (entry.number, group.name.clone());
@@ -127,8 +129,8 @@ impl Members {
         is_joined.then_some(()).ok_or_else(unavailable)
     }
 
-    /// Gives a session that reconnects a moment to join its groups, so that it gets the QoS 0 messages
-    /// that follow its CONNACK.
+    /// Waits briefly for a reconnecting session to join its groups, so that the session gets the
+    /// QoS 0 messages that follow the CONNACK.
     pub(crate) async fn resumed(&self, entry: &SessionEntry) {
         let watches = {
             let table = self.table.lock();
@@ -140,7 +142,8 @@ impl Members {
         all_joined(&self.core, watches, SHARE_RESUME_WAIT).await;
     }
 
-    /// A session gets no new records of a group. It still settles those that it has.
+    /// Stops new records of a group from going to a session. The session still settles the records
+    /// that it holds.
     pub(crate) fn leave(&self, entry: &SessionEntry, group: &ShareGroup) {
         let key = (entry.number, group.name.clone());
         let mut table = self.table.lock();
@@ -164,7 +167,7 @@ impl Members {
             let Some(member) = member else {
                 let asker = link.takes.lock().remove(&id);
                 if let (Some(asker), Event::Taken(is_taken)) = (asker, event) {
-                    // Its connection may have ended.
+                    // The asking connection may have ended.
                     let _ = asker.send(is_taken);
                 }
                 continue;
@@ -180,14 +183,15 @@ impl Members {
                         (id, sequence),
                         records,
                     ),
-                    // A delivery may outlive the session, and the group must not wait until that is dropped.
+                    // A delivery may outlive the session, and the group must not wait until the
+                    // delivery is dropped.
                     None => _ = member.close_route(id),
                 },
             }
         }
     }
 
-    /// Gives up the route `id` of a member, which joins again after a pause.
+    /// Closes the route `id` of a member, which joins again after a pause.
     fn rejoin(&self, member: &Arc<Member>, id: JoinId) {
         if member.close_route(id) {
             let mut table = self.table.lock();
@@ -204,7 +208,7 @@ impl Members {
         member.join(link, JoinId(self.sessions.next_number()));
     }
 
-    /// The link to the coordinator of a group, if it has one.
+    /// Returns the link to a group's coordinator, or `None` if the group has no coordinator.
     fn link_for(self: &Arc<Self>, table: &mut Table, name: &str) -> Option<Arc<Link>> {
         Some(match coordinator_of(&self.sessions, name)? {
             node if node == self.local.node => self.local.clone(),
@@ -215,8 +219,8 @@ impl Members {
         })
     }
 
-    /// Takes `records` from the group of `member` for its session (`takes.rs`). Returns whether they are
-    /// the session's, or `None` if no coordinator says.
+    /// Takes `records` from the group of `member` for the member's session (`takes.rs`). Returns
+    /// whether the session got the records, or `None` if no coordinator answers.
     pub(crate) async fn take(
         self: &Arc<Self>,
         (take, client_id): (&Take, &Arc<str>),
@@ -230,14 +234,14 @@ impl Members {
             None => self.resolve((take, client_id)).await?,
         };
         if !is_taken {
-            // The group assigns all that the member holds again, in order.
+            // After a rejoin, the group assigns all records that the member held again, in order.
             self.rejoin(member, id);
         }
         Some(is_taken)
     }
 
-    /// Whether a take has succeeded whose answer has not come; if not, it never will. `None` if no
-    /// coordinator says.
+    /// Asks for the outcome of a take whose answer has not arrived. A take that has not succeeded
+    /// by then never will. Returns `None` if no coordinator answers.
     pub(crate) async fn resolve(self: &Arc<Self>, take: (&Take, &Arc<str>)) -> Option<bool> {
         let env = &self.core.env;
         let deadline = env.now() + SHARE_JOIN_WAIT;
@@ -270,7 +274,7 @@ impl Members {
         tokio::join!(retrying, self.follow_coordinators());
     }
 
-    /// Moves members away from a node that was replaced as their coordinator and may not know it.
+    /// Moves members away from a node that was replaced as coordinator and may not know that yet.
     async fn follow_coordinators(&self) {
         let store = &self.sessions.store;
         let mut changes = self.core.metadata.changes();
@@ -284,7 +288,7 @@ impl Members {
             seen = leaders;
             let members: Vec<_> = self.table.lock().active.values().cloned().collect();
             for member in members {
-                // This node's own groups end their memberships themselves, after any handover.
+                // This node's own groups end the memberships themselves, after any handover.
                 if let Some((node, id)) = member.coordinator()
                     && node != self.local.node
                     && coordinator_of(&self.sessions, &member.group.name)
@@ -311,7 +315,7 @@ impl Members {
 // === impl Link ===
 
 impl Link {
-    /// A link to another node. Requests wait in it until its stream is open.
+    /// Opens a link to another node. Requests wait in the outbox until the stream is open.
     fn open(members: &Arc<Members>, node: BrokerId) -> Arc<Self> {
         let link = Arc::new(Self::new(node));
         let (owner, running) = (members.clone(), link.clone());
@@ -327,7 +331,7 @@ impl Link {
         link
     }
 
-    /// Sends one [`Request::Take`]. `None` if it gets no answer.
+    /// Sends one [`Request::Take`], and returns the answer, or `None` if none arrives.
     async fn ask(
         &self,
         members: &Members,

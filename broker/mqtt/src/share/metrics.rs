@@ -2,7 +2,7 @@
 
 use prometheus::{IntCounter, IntGauge, Registry};
 
-/// Handles on them. All but `joining` are of the groups that this node coordinates.
+/// The metric handles. All but `joining` describe the groups that this node coordinates.
 pub(super) struct ShareMetrics {
     pub(super) groups: IntGauge,
     pub(super) members: IntGauge,

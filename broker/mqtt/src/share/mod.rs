@@ -1,9 +1,10 @@
 //! Shared subscriptions, `$share/{group}/{filter}`: each message goes to one member in the cluster.
 //!
-//! A group has one coordinator, the leader of the `__mqtt_sessions` partition of its name. It follows
-//! the log as a session does, assigns records to members with credit, and checkpoints what is not
-//! acknowledged ([`mainstem_broker_core::share`]). A member's node joins it, queues what it is sent, and reports.
-//! Below feature level 2 each node coordinates its own members.
+//! A group has one coordinator, the leader of the `__mqtt_sessions` partition that the group's name
+//! hashes to. The coordinator follows the log as a session does, assigns records to members with
+//! credit, and checkpoints the unacknowledged records ([`mainstem_broker_core::share`]). A member's
+//! node joins the group, queues the assigned records, and reports the outcomes. Below feature level
+//! 2, each node coordinates its own members.
 //!
 //! ```text
 //!   a member's node          between them           the coordinator's node
@@ -16,9 +17,10 @@
 //!   records.rs, registry.rs  what is stored         lifecycle.rs    loading, checkpoints, removal
 //! ```
 //!
-//! Locks: the two sides meet only in outboxes, so no lock of one is taken inside a lock of the other.
-//! A session's `state` and the table of members come before a member's state; the table of groups
-//! comes before a group's state. Outboxes and the maps of links and peers come last.
+//! The two sides meet only in outboxes, so no lock of one side is taken inside a lock of the other.
+//! A session's `state` and the table of members are locked before a member's state. The table of
+//! groups is locked before a group's state. Outboxes and the maps of links and peers are locked
+//! last.
 
 mod assign;
 pub(crate) mod coordinator;
@@ -49,7 +51,7 @@ pub(crate) struct Shares {
     pub(crate) members: Arc<Members>,
     /// The groups that this node coordinates.
     pub(crate) coordinator: Arc<Coordinator>,
-    /// While a test holds it, nothing passes between this node's members and its groups.
+    /// A lock that a test holds to stop all messages between this node's members and groups.
     #[cfg(test)]
     pub(crate) transit: tokio::sync::Mutex<()>,
 }
@@ -70,7 +72,7 @@ impl Shares {
         })
     }
 
-    /// Whether an event is on its way to a member at this node.
+    /// Whether an event is in flight to a member at this node.
     #[cfg(test)]
     pub(crate) fn has_event_in_transit(&self) -> bool {
         !self.coordinator.local.outbox.waiting.lock().is_empty()
@@ -92,7 +94,7 @@ impl Shares {
         });
     }
 
-    /// Applies what the members of this node have reported, and enqueues the last checkpoints.
+    /// Applies the reports of this node's members, and enqueues the last checkpoints.
     pub(crate) async fn close(&self) {
         self.flush_local();
         for group in self.coordinator.all() {

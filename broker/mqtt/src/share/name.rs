@@ -5,10 +5,10 @@ use std::sync::Arc;
 use mainstem_broker_mapping::topic;
 use mainstem_broker_security::MqttRights;
 
-/// The identity of a group: its name and its filter.
+/// The identity of a group, which consists of the group name and the filter.
 #[derive(Debug)]
 pub(crate) struct ShareGroup {
-    /// `{group}/{filter}`.
+    /// The identity as `{group}/{filter}`.
     pub(super) name: Arc<str>,
 }
 
@@ -20,7 +20,7 @@ impl ShareGroup {
         Arc::new(Self { name })
     }
 
-    /// Its name without the filter.
+    /// Returns the group name without the filter.
     pub(crate) fn group_name(&self) -> &str {
         topic::split_first_level(&self.name).0
     }

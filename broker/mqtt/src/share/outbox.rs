@@ -5,7 +5,7 @@ use tokio::sync::Notify;
 
 use super::protocol::JoinId;
 
-/// Messages that wait to be sent. Credit and [`SHARE_PEER_BYTES_MAX`] bound them.
+/// A queue of messages that wait to be sent. Credit and [`SHARE_PEER_BYTES_MAX`] bound the queue.
 pub(super) struct Outbox<T> {
     pub(super) waiting: Mutex<Vec<(JoinId, T)>>,
     pub(super) filled: Notify,

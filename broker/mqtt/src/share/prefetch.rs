@@ -1,5 +1,6 @@
-//! The records of one read for a group. A member may have credit for only one record at a time, and a read
-//! for each would cost far more than the record. So the group keeps the rest of a read.
+//! The unassigned rest of a group's last read. A member may have credit for only one record at a
+//! time, and one read per record would cost far more than the record. So the group keeps the rest
+//! of a read.
 
 use std::{collections::VecDeque, ops::ControlFlow};
 
@@ -8,8 +9,8 @@ use mainstem_record::{Offset, PartitionId};
 use super::assign::Candidate;
 use crate::limits::SHARE_PREFETCH_BYTES;
 
-/// All records of a partition that match, from the first of them up to `end`. Those that members hold are
-/// among them, because they may be released.
+/// All matching records of a partition, from the first candidate up to `end`. Records that members
+/// hold are included, because those records may be released.
 pub(super) struct Prefetched {
     pub(super) partition: PartitionId,
     pub(super) candidates: VecDeque<Candidate>,
@@ -18,7 +19,7 @@ pub(super) struct Prefetched {
 }
 
 impl Prefetched {
-    /// A read that goes up to `end`.
+    /// Creates an empty read that extends to `end`.
     pub(super) fn new(partition: PartitionId, end: Offset) -> Self {
         Self {
             partition,
@@ -28,7 +29,8 @@ impl Prefetched {
         }
     }
 
-    /// Adds the next record of the read. Breaks, and ends before that record, if it is full.
+    /// Adds the next record of the read. If the buffer is full, breaks and ends the read before
+    /// that record.
     pub(super) fn push(&mut self, candidate: Candidate) -> ControlFlow<()> {
         self.bytes += candidate.message.queued_bytes();
         if self.bytes > SHARE_PREFETCH_BYTES && !self.candidates.is_empty() {
@@ -45,7 +47,7 @@ impl Prefetched {
         self.candidates.drain(..passed);
     }
 
-    /// Whether it has what a read from `from` on would find first.
+    /// Whether the first candidate is the record at `from` in `partition`.
     pub(super) fn starts_at(&self, partition: PartitionId, from: Offset) -> bool {
         let first = self.candidates.front();
         self.partition == partition && first.is_some_and(|first| first.offset == from)

@@ -1,11 +1,13 @@
-//! The messages between a member's node and a coordinator's. Pure.
+//! The messages between a member's node and a coordinator's node.
 //!
-//! A body is a version and then messages, each a join id, a kind and the fields of its variant. The
-//! messages of one direction arrive in order, or the link ends with all its memberships.
+//! A body is a version followed by messages. Each message is a join id, a kind and the fields of
+//! the variant. The messages of one direction arrive in order, or else the link ends with all its
+//! memberships.
 //!
 //! Flow control is go-back-N. Deliveries to a member are numbered, and the coordinator stays within
-//! the member's last [`Request::Credit`]. If its queue is full even so, because the session has other
-//! subscriptions, the member sends [`Request::Rewind`] and discards what is still in transit.
+//! the member's last [`Request::Credit`]. If the member's queue is full even so, because the
+//! session has other subscriptions, the member sends [`Request::Rewind`] and discards the
+//! deliveries that are still in flight.
 
 use std::{ops::AddAssign, sync::Arc};
 
@@ -24,38 +26,38 @@ use crate::session::records::Take;
 /// The version of all bodies.
 pub(super) const VERSION: u8 = 1;
 
-/// Names one attempt of a member to join; unique at the member's node.
+/// The id of one attempt of a member to join, unique at the member's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct JoinId(pub(super) u64);
 
-/// A number of messages, and their bytes in a queue.
+/// A number of messages, and the bytes that the messages take in a queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Amount {
     pub(super) messages: u64,
     pub(super) bytes: u64,
 }
 
-/// From a member to the coordinator.
+/// A message from a member to the coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Request {
-    /// Adds a member, with its first credit.
+    /// Adds a member, with the first credit.
     Join {
         group: Arc<str>,
         client_id: Arc<str>,
         room: Amount,
     },
-    /// The member has `room` after all that it has `received` since it joined.
+    /// The member has `room` in addition to the total `received` since joining.
     Credit { received: Amount, room: Amount },
-    /// The member has no room and discards all after what it has `received`.
+    /// The member has no room, and discards every record after `received`.
     Rewind { received: Amount },
     /// Reports on records that the member holds.
     Settle(Outcome, Vec<(PartitionId, Offset)>),
-    /// The member takes no new records. It keeps those that it holds.
+    /// The member takes no new records, and keeps the records that it holds.
     Leave,
-    /// The last request of a join id: releases all that the member still holds.
+    /// Releases every record that the member still holds. This is the last request of a join id.
     Close,
-    /// From feature level 3, as the only request of its id: whether a take has succeeded (`takes.rs`). With
-    /// `held`, the records of that membership are to be taken first.
+    /// Asks whether a take has succeeded (`takes.rs`). With `held`, the records of that membership
+    /// are taken first. This is the only request of its id. From feature level 3.
     Take {
         take: Take,
         client_id: Arc<str>,
@@ -63,16 +65,18 @@ pub(super) enum Request {
     },
 }
 
-/// From the coordinator to a member.
+/// A message from the coordinator to a member.
 #[derive(Debug)]
 pub(super) enum Event {
     /// Every record that is committed from here on goes to the group.
     Joined,
     /// The node does not coordinate the group. The member has to join again.
     Ended,
-    /// The durable answer to [`Request::Take`]. [`Event::Ended`] in its place says nothing.
+    /// The durable answer to [`Request::Take`]. An [`Event::Ended`] in place of the answer leaves
+    /// the outcome unknown.
     Taken(bool),
-    /// Records for the member, after the first `sequence` that it was sent.
+    /// Records for the member. `sequence` is the number of records that were sent to the member
+    /// before.
     Deliver {
         sequence: u64,
         records: Vec<Assigned>,
@@ -87,13 +91,13 @@ pub(super) struct Assigned {
     pub(super) message: Arc<Message>,
 }
 
-/// What can be sent over a stream.
+/// A message that can be sent over a stream.
 pub(super) trait Wire: Sized + Send {
     fn write(&self, writer: &mut Writer);
     fn read(reader: &mut Reader<'_>) -> Option<Self>;
 }
 
-/// The messages of a body; `None` if it is malformed.
+/// Decodes the messages of a body, or returns `None` if the body is malformed.
 pub(super) fn decode<T: Wire>(body: &[u8]) -> Option<Vec<(JoinId, T)>> {
     let mut reader = Reader::versioned(body, VERSION)?;
     let mut messages = Vec::new();
@@ -103,7 +107,8 @@ pub(super) fn decode<T: Wire>(body: &[u8]) -> Option<Vec<(JoinId, T)>> {
     Some(messages)
 }
 
-/// One body of the next `messages`, up to the one with which it reaches `bytes`.
+/// Encodes the next `messages` as one body, up to and including the message with which the body
+/// reaches `bytes`.
 pub(super) fn encode<'a, T: Wire + 'a>(
     messages: &mut impl Iterator<Item = &'a (JoinId, T)>,
     bytes: usize,
@@ -225,7 +230,7 @@ fn write_records(writer: &mut Writer, records: &[(PartitionId, Offset)]) {
 // === impl Event ===
 
 impl Event {
-    /// What its messages take in a queue.
+    /// Returns the bytes that the event's messages take in a queue.
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Joined | Self::Ended | Self::Taken(_) => 0,
@@ -281,7 +286,7 @@ impl Assigned {
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let (partition, offset) = (reader.partition()?, reader.offset()?);
         let topic = reader.text()?.to_owned();
-        // A copy, so that a queued message does not keep the whole body in memory.
+        // Copy the payload, so that a queued message does not keep the whole body in memory.
         let payload = Bytes::copy_from_slice(reader.bytes()?);
         let flags = (QoS::read(reader)?, reader.bool()?);
         let message = Message::new(

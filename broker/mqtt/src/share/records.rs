@@ -1,4 +1,5 @@
-//! The records of share groups in `__mqtt_sessions`, hashed by `{group}/{filter}`. Pure.
+//! The record formats of share groups in `__mqtt_sessions`. The records are hashed by
+//! `{group}/{filter}`.
 //!
 //! ```text
 //! 4 name        -> below feature level 2: per partition the start offset. Any node writes it
@@ -20,7 +21,7 @@ use crate::delivery::InProgress;
 /// The format of all values.
 const FORMAT: u8 = 1;
 
-/// Which of a group's records.
+/// The kind of a group's record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Checkpoint,
@@ -53,7 +54,7 @@ impl Kind {
         writer.finish()
     }
 
-    /// The kind and the group's name, if `key` is that of a group.
+    /// Returns the kind and the group's name, if `key` belongs to a group.
     pub(super) fn of(key: &[u8]) -> Option<(Self, &str)> {
         let mut reader = Reader::new(key);
         let kind = reader.u8().filter(|kind| matches!(kind, 4 | 8 | 9))?;

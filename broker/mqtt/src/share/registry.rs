@@ -1,6 +1,7 @@
-//! What the committed records of `__mqtt_sessions` say of share groups: their checkpoints, and the
-//! persistent sessions that subscribe to them. Every node keeps it, so any node can take a group over,
-//! and a session without a connection is a member for exactly as long as its subscription is stored.
+//! The stored state of share groups, from the committed records of `__mqtt_sessions`: the
+//! checkpoints, and the persistent sessions that subscribe. Every node keeps the registry, so any
+//! node can take a group over. A session without a connection is a member for exactly as long as
+//! its subscription is stored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,20 +35,20 @@ pub(super) struct Registry {
     groups: Mutex<BTreeMap<Arc<str>, Stored>>,
     /// The number of catch-ups that have begun.
     rounds: AtomicU64,
-    /// The last one that has ended, and its result.
+    /// The number and the result of the last catch-up that has ended.
     last_round: tokio::sync::Mutex<(u64, Result<(), ErrorCode>)>,
     has_caught_up: AtomicBool,
 }
 
 #[derive(Default)]
 struct Stored {
-    /// The values, with the offsets of their records.
+    /// The offset and the value of each record, by kind.
     records: BTreeMap<Kind, (Offset, Bytes)>,
-    /// The value of its record of takes.
+    /// The value of the group's record of takes.
     takes: Option<Bytes>,
-    /// By client id.
+    /// The client ids of the persistent subscribers.
     subscribers: BTreeSet<String>,
-    /// Without a checkpoint: where the oldest subscription began.
+    /// The starts of the oldest subscription. Kept only while the group has no checkpoint.
     starts: Option<BTreeMap<PartitionId, Offset>>,
 }
 
@@ -71,7 +72,8 @@ impl Registry {
         }
     }
 
-    /// Returns the name of the group if its coordinator has to act on the record.
+    /// Applies a committed record. Returns the group's name if the coordinator has to act on the
+    /// record.
     pub(super) fn apply<'a>(&self, record: &ReplayRecord<'a>) -> Option<&'a str> {
         if let Some((kind, name)) = Kind::of(record.key) {
             self.update(name, |stored| stored.set_record(kind, record));
@@ -99,8 +101,8 @@ impl Registry {
         }
     }
 
-    /// Waits until all is applied that was committed before the call. Concurrent callers share the
-    /// requests to the leaders.
+    /// Waits until every record that was committed before the call is applied. Concurrent callers
+    /// share the requests to the leaders.
     pub(super) async fn catch_up(&self, owners: &Owners) -> Result<(), ErrorCode> {
         let begun = self.rounds.load(Ordering::SeqCst);
         let mut last = self.last_round.lock().await;
@@ -115,7 +117,7 @@ impl Registry {
         result
     }
 
-    /// Whether all that was stored before this node started is known to be applied.
+    /// Whether every record that was stored before this node started is known to be applied.
     pub(super) fn has_caught_up(&self) -> bool {
         self.has_caught_up.load(Ordering::SeqCst)
     }
@@ -133,28 +135,33 @@ impl Registry {
         let groups = self.groups.lock();
         groups
             .get(name)
-            .is_some_and(|it| !it.subscribers.is_empty())
+            .is_some_and(|group| !group.subscribers.is_empty())
     }
 
-    /// Whether this client's persistent session does.
+    /// Whether the persistent session of `client` subscribes to a group.
     pub(super) fn has_subscriber(&self, name: &str, client: &str) -> bool {
         let groups = self.groups.lock();
         groups
             .get(name)
-            .is_some_and(|it| it.subscribers.contains(client))
+            .is_some_and(|group| group.subscribers.contains(client))
     }
 
-    /// Whether one does that is not among the client ids `present`.
+    /// Whether a group has a persistent subscriber that is not among the client ids `present`.
     pub(super) fn has_subscriber_beyond(&self, name: &str, present: &BTreeSet<Arc<str>>) -> bool {
         let groups = self.groups.lock();
-        let mut all = groups.get(name).into_iter().flat_map(|it| &it.subscribers);
+        let mut all = groups
+            .get(name)
+            .into_iter()
+            .flat_map(|group| &group.subscribers);
         all.any(|client| !present.contains(client.as_str()))
     }
 
     /// The groups that have records and no persistent member.
     pub(super) fn without_subscribers(&self) -> Vec<Arc<str>> {
         let groups = self.groups.lock();
-        let found = groups.iter().filter(|(_, it)| it.subscribers.is_empty());
+        let found = groups
+            .iter()
+            .filter(|(_, group)| group.subscribers.is_empty());
         found.map(|(name, _)| name.clone()).collect()
     }
 
@@ -165,7 +172,10 @@ impl Registry {
         is_wanted: impl Fn(Kind, Offset) -> bool,
     ) -> Vec<Record> {
         let groups = self.groups.lock();
-        let all = groups.get(name).into_iter().flat_map(|it| &it.records);
+        let all = groups
+            .get(name)
+            .into_iter()
+            .flat_map(|group| &group.records);
         let wanted = all.filter(|(kind, (offset, _))| is_wanted(**kind, *offset));
         let decoded = wanted.map(|(kind, (offset, bytes))| Record {
             kind: *kind,
@@ -186,8 +196,8 @@ impl Registry {
         self.groups.lock().get(name)?.takes.clone()
     }
 
-    /// Where a group with subscribers and without records begins. Below feature level 2 a subscription
-    /// is stored before its group is.
+    /// Returns the starts of a group that has subscribers and no records. Below feature level 2, a
+    /// subscription is stored before the group is.
     pub(super) fn starts(&self, name: &str) -> Option<Vec<Progress>> {
         let groups = self.groups.lock();
         let starts = groups.get(name)?.starts.as_ref()?.iter();
@@ -220,7 +230,8 @@ impl Stored {
         {
             let mut starts: BTreeMap<_, _> = record.starts.into_iter().collect();
             if let Some(known) = &self.starts {
-                // A partition that one of them lacks was created later, and belongs to it whole.
+                // A partition that one subscription lacks was created later, and belongs to that
+                // subscription from the beginning.
                 starts.retain(|id, at| known.get(id).map(|old| *at = (*at).min(*old)).is_some());
             }
             self.starts = Some(starts);

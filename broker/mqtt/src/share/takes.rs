@@ -1,14 +1,16 @@
-//! How a QoS 2 message becomes one session's, at the coordinator (MQTT 5.0 section 4.8.2).
+//! The coordinator's side of a take, by which a QoS 2 message becomes the property of one session
+//! (MQTT 5.0 section 4.8.2).
 //!
 //! ```text
 //! the session stores its flights, with a token ──> Take ──> a checkpoint with the records done, and
 //! the token ──> Taken ──> the PUBLISHes are sent
 //! ```
 //!
-//! I-SHARE-3: a QoS 2 message is sent only after a checkpoint without it is durable, so no coordinator
-//! assigns it again. A take succeeds only if the member still holds all its records. A session that has
-//! missed the answer asks again by the token, also from another node, and gets the same answer from
-//! any coordinator. It stores each answer before its next take, so the last token of each client is enough.
+//! I-SHARE-3: a QoS 2 message is sent only after a checkpoint without the message is durable, so no
+//! coordinator assigns the message again. A take succeeds only if the member still holds all the
+//! take's records. A session that has missed the answer asks again by the token, even from another
+//! node, and gets the same answer from any coordinator. The session stores each answer before the
+//! next take, so the last token of each client is enough.
 //!
 //! The tokens are a record of `__mqtt_sessions`, which is written in one batch with each checkpoint:
 //!
@@ -32,29 +34,33 @@ use super::{
 };
 use crate::limits::SHARE_TAKE_KEPT_FOR;
 
-/// The kind of the record's key, and the format of its value.
+/// The kind byte of the record's key. `FORMAT` is the format of the value.
 const KIND: u8 = 11;
 const FORMAT: u8 = 1;
 
 /// The takes of one group.
 #[derive(Default)]
 pub(super) struct Takes {
-    /// Those that are not decided yet, in order.
+    /// The takes that are not decided yet, in order.
     pub(super) asked: Vec<Question>,
-    /// By client id, the token of the last one that has succeeded, and when that was learned.
+    /// The token of each client's last successful take, and the time at which the token was
+    /// learned.
     granted: BTreeMap<Arc<str>, (u64, Duration)>,
-    /// The tokens that were asked for and not known, and when. Their takes may still be on their way.
+    /// The unknown tokens that were asked about, with the time. The takes of these tokens may still
+    /// be in flight, and must then fail.
     rejected: BTreeMap<u64, Duration>,
-    /// The ledger with which the group was removed. Members that have unsubscribed still get what they hold.
+    /// The ledger at the time the group was removed. Members that have unsubscribed still get the
+    /// records that they hold.
     pub(super) removed: Option<Ledger>,
 }
 
-/// A take that waits for its answer. Dropped without one, it has its session ask again.
+/// A take that waits for an answer. If the question is dropped unanswered, the session is told to
+/// ask again.
 pub(super) struct Question {
     pub(super) asker: (Arc<Peer>, JoinId),
     pub(super) client_id: Arc<str>,
     pub(super) token: u64,
-    /// What is to be taken; `None` if only the outcome is asked for.
+    /// The member and the records to take. `None` if only the outcome is asked for.
     pub(super) held: Option<(MemberId, Vec<(PartitionId, Offset)>)>,
     pub(super) answer: Option<bool>,
 }
@@ -66,7 +72,7 @@ pub(super) fn key(name: &str) -> Bytes {
     writer.finish()
 }
 
-/// The group's name, if `key` is that of such a record.
+/// Returns the group's name, if `key` belongs to a record of takes.
 pub(super) fn name_of(key: &[u8]) -> Option<&str> {
     Reader::versioned(key, KIND)?.text()
 }
@@ -74,7 +80,7 @@ pub(super) fn name_of(key: &[u8]) -> Option<&str> {
 // === impl Takes ===
 
 impl Takes {
-    /// Decides what was asked. Each answer may be given once the next checkpoint is durable.
+    /// Decides the waiting takes. Each answer may be given once the next checkpoint is durable.
     pub(super) fn decide(&mut self, ledger: &mut Ledger, now: Duration) -> Vec<(Question, bool)> {
         let asked = std::mem::take(&mut self.asked).into_iter();
         let decide = |question: Question| {
@@ -108,13 +114,16 @@ impl Takes {
         true
     }
 
-    /// Whether a member held `records` when the group was removed, so that nobody else can get them.
+    /// Whether a member held `records` when the group was removed, so that no other member can get
+    /// the records.
     pub(super) fn are_left_to(&self, member: MemberId, records: &[(PartitionId, Offset)]) -> bool {
-        let holds_all = |ledger: &Ledger| records.iter().all(|it| ledger.holds(member, *it));
+        let holds_all =
+            |ledger: &Ledger| records.iter().all(|record| ledger.holds(member, *record));
         self.removed.as_ref().is_some_and(holds_all)
     }
 
-    /// Continues from the value of the group's record; `None` if that is corrupt.
+    /// Restores the tokens from the value of the group's record. Returns `None` if the value is
+    /// corrupt.
     pub(super) fn restore(&mut self, value: &[u8], now: Duration) -> Option<()> {
         let mut reader = Reader::versioned(value, FORMAT)?;
         let granted = reader.list(|r| Some((Arc::from(r.text()?), (r.u64()?, now))))?;
@@ -122,7 +131,8 @@ impl Takes {
         Some(())
     }
 
-    /// Forgets what no session can ask for any more: only a persistent subscriber comes back late.
+    /// Forgets the tokens that no session can ask about any more. Only a persistent subscriber
+    /// comes back late.
     pub(super) fn expire(&mut self, now: Duration, is_subscriber: impl Fn(&str) -> bool) {
         let is_recent = |at: Duration| now < at + SHARE_TAKE_KEPT_FOR;
         self.rejected.retain(|_, at| is_recent(*at));
@@ -130,7 +140,8 @@ impl Takes {
             .retain(|client_id, (_, at)| is_recent(*at) || is_subscriber(client_id));
     }
 
-    /// The record that goes with a checkpoint of the group `name`, if it needs one.
+    /// Returns the record that goes with a checkpoint of the group `name`, or `None` if there is no
+    /// token to store.
     pub(super) fn record(&self, name: &str) -> Option<KeyValue> {
         if self.granted.is_empty() {
             return None;

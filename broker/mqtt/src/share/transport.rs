@@ -1,5 +1,6 @@
-//! How requests and events travel: over one stream from each node to each coordinator's node, or from
-//! outbox to handler within a node. Whatever waits in an outbox is sent together.
+//! The transport of requests and events. Each node has one stream to each coordinator's node, and
+//! within a node the messages go directly from the outbox to the handler. All messages that wait in
+//! an outbox are sent together.
 //!
 //! ```text
 //! MQTT_SHARES stream   hello: version, the members' node and its incarnation
@@ -25,7 +26,7 @@ use super::{
 };
 use crate::limits::{SHARE_FRAME_BYTES, SHARE_PEER_BYTES_MAX};
 
-/// Carries the messages of a link to another node until its stream fails.
+/// Carries the messages of a link to another node until the stream fails.
 pub(super) async fn run_link(members: &Members, link: &Arc<Link>) -> Option<()> {
     let mut hello = Writer::new(VERSION);
     write_node(&mut hello, members.core.me());
@@ -45,7 +46,7 @@ pub(super) async fn run_link(members: &Members, link: &Arc<Link>) -> Option<()> 
     }
 }
 
-/// Serves the members of other nodes from here on.
+/// Starts serving the members of other nodes.
 pub(super) fn serve(coordinator: &Arc<Coordinator>) {
     Endpoint::no_calls("this service supports only streams")
         .streams(Arc::downgrade(coordinator), accept)
@@ -87,7 +88,8 @@ async fn run_peer(
     }
 }
 
-/// A body is cut into frames, because a decompressed record may be larger than a frame can be.
+/// Sends messages. A body is split into frames, because a decompressed record may exceed the
+/// maximum frame size.
 async fn send<T: Wire + Sync>(sender: &StreamSender, messages: &[(JoinId, T)]) -> Option<()> {
     let mut messages = messages.iter();
     while messages.len() > 0 {
@@ -107,7 +109,7 @@ async fn receive<T: Wire>(
     mut receiver: StreamReceiver,
     handle: impl Fn(Vec<(JoinId, T)>),
 ) -> Option<()> {
-    // A delivery exceeds the budget of its peer by at most one record.
+    // A delivery exceeds the peer's budget by at most one record.
     let bytes_max = 2 * SHARE_PEER_BYTES_MAX + core.config.storage.decompressed_batch_bytes_max;
     let mut begun = Vec::new();
     loop {
