@@ -1,4 +1,6 @@
-//! What a backup keeps of sessions, retained and delayed messages, and how a restore adapts them.
+//! The MQTT part of backup and restore. A backup is restored into another cluster, where node ids,
+//! connections and user ids differ. These functions select the portable records of sessions,
+//! retained messages and delayed messages, and adapt the records for a restore.
 
 use std::collections::BTreeSet;
 
@@ -18,22 +20,23 @@ pub use mainstem_broker_mqtt_retained::RETAINED_TOPIC;
 
 pub use crate::session::store::SESSIONS_TOPIC;
 
-/// Whether a key of `__mqtt_sessions` means anything in another cluster: a claim names a node, and
-/// a will or a presence event tells of a connection to this one.
+/// Whether a key of `__mqtt_sessions` has a meaning in another cluster. A claim names a node, and a
+/// will or a presence event describes a connection to this cluster.
 pub fn is_portable(key: &[u8]) -> bool {
     key != EVENT
         && key != POSITION
         && !matches!(Key::decode(key), Some(Key::Claim { .. } | Key::Will { .. }))
 }
 
-/// Whether a value of `__mqtt_retained` is derived from `mqtt.presence`. A restore derives those again, because
-/// one that has no record in the backup would show its client as connected for ever.
+/// Whether a value of `__mqtt_retained` is derived from `mqtt.presence`. A restore derives such
+/// entries again, because an entry without a record in the backup would show the client as
+/// connected for ever.
 pub fn is_presence_entry(image: &Image, value: &[u8]) -> bool {
     let topic = image.presence_topic();
     topic.is_some_and(|topic| kafka_topic_of(value) == Some(topic.id))
 }
 
-/// Whether it is the key of a session's own record.
+/// Whether `key` is the key of a session's own record.
 pub fn is_session(key: &[u8]) -> bool {
     matches!(Key::decode(key), Some(Key::Session { .. }))
 }
@@ -51,7 +54,8 @@ pub fn user_of_retained(value: &[u8]) -> Option<User> {
     found
 }
 
-/// The keys of one partition that outlast a connection, each after those that it refers to.
+/// Returns the keys of one partition that outlast a connection. Each key comes after the keys that
+/// it refers to.
 pub fn persistent<'a>(records: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clone) -> Vec<Vec<u8>> {
     let sessions = records
         .clone()
@@ -76,8 +80,9 @@ pub fn persistent<'a>(records: impl Iterator<Item = (&'a [u8], &'a [u8])> + Clon
     kept
 }
 
-/// A value of `__mqtt_sessions`; `None` if it is corrupt. A session is offline from `now_ms` on, and has
-/// no will: its client may never have lost a connection to this cluster.
+/// Adapts a value of `__mqtt_sessions` for a restore, or returns `None` if the value is corrupt. A
+/// session is offline from `now_ms` on. The will is removed, because the client may never have lost
+/// a connection to this cluster.
 pub fn restored_session(
     key: &[u8],
     value: Vec<u8>,
@@ -95,17 +100,18 @@ pub fn restored_session(
     Some(session.encode())
 }
 
-/// A value of `__mqtt_retained`; `None` if it is corrupt.
+/// Adapts a value of `__mqtt_retained` for a restore, or returns `None` if the value is corrupt.
 pub fn restored_retained(value: &[u8], users: Option<&Users>) -> Option<Bytes> {
     with_user(value, |user| renumber(user, users))
 }
 
-/// Whether a key of `__mqtt_delayed` is that of a message. The others tell of appends to this cluster.
+/// Whether a key of `__mqtt_delayed` belongs to a message. The other keys describe appends to this
+/// cluster.
 pub fn is_delayed_message(key: &[u8]) -> bool {
     Id::parse(key).is_some()
 }
 
-/// A value of `__mqtt_delayed`; `None` if it is corrupt.
+/// Adapts a value of `__mqtt_delayed` for a restore, or returns `None` if the value is corrupt.
 pub fn restored_delayed(value: Vec<u8>, users: Option<&Users>) -> Option<Bytes> {
     let mut envelope = Envelope::decode(&value.into())?;
     if let Some(user) = &mut envelope.user {
@@ -114,8 +120,9 @@ pub fn restored_delayed(value: Vec<u8>, users: Option<&Users>) -> Option<Bytes> 
     Some(envelope.encode())
 }
 
-/// What a backup holds in place of a value of `topic` that names a removed user; `None` for any other value.
-/// A restore finds users by name, and would give the record to a later user of that name.
+/// Returns the value that a backup stores in place of a value of `topic` that names a removed user.
+/// Returns `None` for any other value. A restore finds users by name, and would otherwise give the
+/// record to a later user of that name.
 pub fn of_removed_user(
     topic: &str,
     key: &[u8],
@@ -145,7 +152,8 @@ pub fn of_removed_user(
     }
 }
 
-/// A restored user has a new id. One that the backup lacks was removed, and stays so.
+/// Gives `user` the id that the restore assigned. A user that the backup lacks was removed, and
+/// stays removed.
 fn renumber(user: &mut User, users: Option<&Users>) {
     if let (Some(id), Some(users)) = (&mut user.id, users)
         && ![UserId::OF_SERVICE, UserId::REMOVED].contains(id)

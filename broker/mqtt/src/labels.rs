@@ -1,5 +1,5 @@
-//! The labels of records are their MQTT topics, so that a narrow filter over a large partition need
-//! not read all of it: the log indexes them, in memory and beside each sealed segment.
+//! Labels each record with its MQTT topic. The log indexes the labels, in memory and beside each
+//! sealed segment, so that a narrow filter need not read all of a large partition.
 
 use std::{
     ops::Range,
@@ -34,7 +34,7 @@ impl TopicLabels {
         }
     }
 
-    /// `None` if MQTT clients cannot read the partition.
+    /// Returns the labeller of a partition, or `None` if MQTT clients cannot read the partition.
     fn of_topic(&self, partition: PartitionId) -> Option<OfTopic> {
         let core = self.core.upgrade()?;
         let image = core.image();
@@ -66,7 +66,8 @@ impl std::fmt::Debug for TopicLabels {
 impl Labels for TopicLabels {
     fn labeller(&self, partition: PartitionId) -> Option<Box<dyn Labeller>> {
         let of_topic = self.of_topic(partition)?;
-        // Releases that read this format look up the `$SYS` alias of presence in it, too.
+        // Presence gets no labeller, because releases that read this format would also look up the
+        // `$SYS` alias in it.
         let is_presence = of_topic.image.topic_by_id(partition.topic)?.is_presence();
         (!is_presence).then(|| Box::new(of_topic) as Box<dyn Labeller>)
     }

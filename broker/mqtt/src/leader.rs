@@ -1,5 +1,6 @@
-//! The MQTT side of an append to a partition that this node leads, whichever node it came from:
-//! session ownership and the route are checked before it, and a retained message is recorded after it.
+//! The MQTT side of an append to a partition that this node leads, whichever node sent the append.
+//! Session ownership and the route are checked before the append, and a retained message is
+//! recorded afterwards.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ use crate::{
     session::store::{Sessions, admission::Admission, fence::Fence},
 };
 
-/// Takes the appends of the forwarding queues, and this node's own records of sessions.
+/// Handles the appends from the forwarding queues, and this node's own session records.
 pub(crate) struct LeaderAppends {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
@@ -40,8 +41,8 @@ pub(crate) struct LeaderAppends {
 // === impl LeaderAppends ===
 
 impl LeaderAppends {
-    /// Enqueues `items`, in order. After the first transient failure none is enqueued, so that none
-    /// overtakes its retry.
+    /// Enqueues `items` in order. Nothing is enqueued after the first transient failure, so that no
+    /// item overtakes the retry.
     pub(super) async fn enqueue_items(
         &self,
         id: PartitionId,
@@ -69,7 +70,8 @@ impl LeaderAppends {
         appends
     }
 
-    /// The partition if this node leads it, with the turn to admit records if it holds sessions.
+    /// Returns the partition if this node leads it. For a partition of `__mqtt_sessions`, also
+    /// waits for the right to admit records.
     async fn lead(&self, id: PartitionId) -> Option<(Partition, Option<Admission<'_>>)> {
         let Leader::Here(partition) = self.core.leader(id) else {
             return None;
@@ -187,7 +189,7 @@ impl Appender for LeaderAppends {
     }
 }
 
-/// A retained publish is answered when its entry is durable.
+/// Returns the follow-up that delays the answer to a retained publish until the entry is durable.
 fn store_entry(pending: Pending) -> FollowUp {
     Box::new(|appended| {
         Box::pin(async move {

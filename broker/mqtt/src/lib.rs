@@ -1,18 +1,19 @@
 //! The MQTT side of the broker: sessions, delivery, retained messages, wills and shared
 //! subscriptions, over the log.
 //!
-//! `wiring.rs` builds the parts, and each holds only the parts that it calls. From the top:
+//! `wiring.rs` builds the parts, and each part holds only the parts that it calls. From the top:
 //!
-//! - [`operator`]: what operators see and do. [`topic_changes`] and [`fanout`] connect sessions and share groups
-//!   to the metadata and to delivery.
-//! - [`session`]: what is known of a client, in services of its own. Its durable part is the records of
-//!   `__mqtt_sessions`. An offline session is only those records, with positions in shared offset vectors.
+//! - [`operator`]: the operator's views and commands. [`topic_changes`] and [`fanout`] connect
+//!   sessions and share groups to the metadata and to delivery.
+//! - [`session`]: the state of a client, split into services. The durable part is the records of
+//!   `__mqtt_sessions`. An offline session is only those records, with positions in shared offset
+//!   vectors.
 //! - [`share`], [`presence`] and [`links`] use the session store. A session's subscriptions use [`share`].
-//! - [`leader`]: what the leader of a partition does around an append, local or forwarded.
-//! - [`starts`]: where a new subscription or share group begins.
+//! - [`leader`]: the leader's work around a local or forwarded append.
+//! - [`starts`]: the start offsets of a new subscription or share group.
 //! - [`publish`]: the checks of a publish, and its append.
-//! - [`delivery`]: reads the log for subscribers. A session is subscriptions and a cursor per partition, so
-//!   nothing is copied for clients that are away.
+//! - [`delivery`]: reads the log for subscribers. A session is subscriptions and a cursor per
+//!   partition, so nothing is copied for offline clients.
 //! - [`rules`]: with security, the checks of sessions, publishes and deliveries.
 //! - [`trie`] (pure): subscriptions and their matching.
 //!
@@ -20,8 +21,8 @@
 //! [`mainstem_broker_mqtt_retained`], [`mainstem_broker_mqtt_delayed`], and [`mainstem_broker_mqtt_base`] with
 //! the types that all parts share and the decoding of records.
 //!
-//! What may not live here: packets, sockets, keep alive, topic aliases, packet ids of outgoing
-//! messages: the protocol crate's affair. It calls [`Mqtt::connect`] and then the [`Session`].
+//! Packets, sockets, keep alive, topic aliases and the packet ids of outgoing messages belong to
+//! the protocol crate, which calls [`Mqtt::connect`] and then the [`Session`].
 //!
 //! `docs/internals/mqtt.md` has the path of a message, the states of a session, and the invariants I-MQTT-1 to
 //! I-MQTT-13 with the code that upholds each.
@@ -122,14 +123,14 @@ impl Mqtt {
         })
     }
 
-    /// What operators see and do.
+    /// Returns the operator's interface.
     #[inline]
     pub fn admin(&self) -> &MqttAdmin {
         &self.admin
     }
 
-    /// Tells every connection [`SessionEvent::Shutdown`] and makes the positions of persistent
-    /// sessions durable. New connections are refused.
+    /// Sends [`SessionEvent::Shutdown`] to every connection, and makes the positions of persistent
+    /// sessions durable. New connections are rejected.
     pub fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let sessions = &self.connections.sessions;
@@ -141,8 +142,8 @@ impl Mqtt {
         })
     }
 
-    /// A CONNECT that the codec has accepted. A connection that has the session now gets
-    /// [`SessionEvent::TakenOver`], and its handle is fenced.
+    /// Handles a CONNECT that the codec has accepted. A connection that currently has the session
+    /// gets [`SessionEvent::TakenOver`], and its handle is fenced.
     ///
     /// # Errors
     /// See [`ConnectError`]; each has its v5 reason code.
@@ -168,18 +169,19 @@ impl Mqtt {
         Box::pin(self.connections.connect(caller, user_id, request))
     }
 
-    /// Gives a message that is not in the log (`$SYS` topics) to the present subscribers, with
-    /// QoS 0, and keeps it for new subscriptions. It is dropped for clients that have stopped reading.
+    /// Sends a message that is not in the log (`$SYS` topics) to the current subscribers with QoS
+    /// 0, and keeps the message for new subscriptions. Clients that have stopped reading do not get
+    /// the message.
     pub fn broadcast(&self, topic: &str, payload: Bytes) {
         self.broadcasts.publish(topic, payload);
     }
 
-    /// Appends messages without a session.
+    /// Returns the publisher, which appends messages without a session.
     pub fn publisher(&self) -> &Publisher {
         &self.connections.publisher
     }
 
-    /// Where links keep their positions.
+    /// Returns the store for the checkpoints of links.
     pub fn link_store(&self) -> LinkStore {
         LinkStore(Arc::new(LinkStoreParts {
             core: self.connections.core.clone(),
@@ -188,7 +190,7 @@ impl Mqtt {
         }))
     }
 
-    /// What a link reads by `filters`, with the rights of `caller`.
+    /// Returns a link's view of the log, limited to `filters` and the rights of `caller`.
     pub fn link_view(&self, caller: Caller, filters: Vec<Arc<str>>) -> LinkView {
         let publisher = self.publisher();
         LinkView::new(
@@ -208,7 +210,8 @@ impl Mqtt {
             .admin(self.connections.retained.clone())
     }
 
-    /// The Receive Maximum to announce now: the configured one, but less during an upgrade.
+    /// Returns the Receive Maximum to advertise. This is the configured value, but may be less
+    /// during an upgrade.
     pub fn receive_maximum(&self) -> u16 {
         let configured = self.connections.core.config.mqtt.receive_maximum;
         configured.clamp(1, self.connections.sessions.unreleased_max())
@@ -221,17 +224,17 @@ impl Mqtt {
             .report_shed(client_id, count, error);
     }
 
-    /// How many clients have a session on this node now.
+    /// Returns the number of clients that are connected to this node.
     pub fn connected_clients(&self) -> usize {
         self.connections.sessions.online.len()
     }
 
-    /// The present totals. This visits every partition that the node leads.
+    /// Returns the current totals. The call visits every partition that the node leads.
     pub fn totals(&self) -> MqttTotals {
         MqttTotals::of(&self.connections.core, &self.connections.metrics)
     }
 
-    /// Present numbers.
+    /// Returns the current counts of sessions, subscriptions and retained messages.
     pub fn stats(&self) -> MqttStats {
         let (sessions, metrics) = (&self.connections.sessions, &self.connections.metrics);
         MqttStats {

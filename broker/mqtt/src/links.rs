@@ -1,5 +1,5 @@
-//! What a link to another broker needs of the MQTT side: a place for its positions, and a subscriber's
-//! view of the log.
+//! The engine's services for links to other brokers: a store for each link's checkpoint, and a
+//! subscriber's view of the log.
 //!
 //! ```text
 //! 20 name   -> the checkpoint of a link, in `__mqtt_sessions` and hashed by the name; from feature level 3
@@ -30,12 +30,12 @@ use crate::{
     session::store::Sessions,
 };
 
-/// What the client id of a link's inbound messages begins with. No client may have such an id.
+/// The prefix of the client id of a link's inbound messages. No client may have such an id.
 pub const LINK_CLIENT_PREFIX: &str = "$link/";
 
 /// The internal topic of the messages that links have set aside. From feature level 4.
 pub const SET_ASIDE_TOPIC: &str = "__link_set_aside";
-/// The partitions of [`SET_ASIDE_TOPIC`]. A link's name decides which one it uses.
+/// The partition count of [`SET_ASIDE_TOPIC`]. A link's name decides the partition.
 pub const SET_ASIDE_PARTITIONS: i32 = 4;
 
 /// The kind of a checkpoint's key.
@@ -58,33 +58,30 @@ pub(crate) struct LinkStoreParts {
     pub(crate) checkpoints: Arc<LinkCheckpoints>,
 }
 
-/// What some filters of a link may read.
+/// A link's view of the log and of the retained messages, limited to some filters.
 pub struct LinkView {
     core: Arc<Core>,
     router: Arc<Router>,
     retained: Arc<Retained>,
-    /// `None` without security.
+    /// The access rules. `None` without security.
     rules: Option<Arc<Rules>>,
     filters: Vec<Arc<str>>,
     read_filters: ReadFilters,
     caller: Caller,
-    /// Rights that allow something of each filter.
+    /// The cached rights, which allow reading at least a part of each filter.
     rights: Mutex<Option<MqttRights>>,
 }
 
-/// A retained message, with the place of its record.
+/// A retained message, with the position of the message's record.
 pub struct RetainedRecord {
-    /// The message.
     pub message: Arc<Message>,
-    /// The partition of its record.
     pub partition: PartitionId,
-    /// The offset of its record.
     pub offset: Offset,
 }
 
-/// Some retained messages in the order of topics.
+/// A page of retained messages, ordered by topic.
 pub struct RetainedPage {
-    /// It may be empty although more follow.
+    /// The messages. The list may be empty although more messages follow.
     pub records: Vec<RetainedRecord>,
     /// The topic after which to continue; `None` on the last page.
     pub next: Option<Arc<str>>,
@@ -116,7 +113,8 @@ impl LinkStore {
         store.partition_id(store.partition_of(name.as_bytes()))
     }
 
-    /// The present leader epoch, if this node has led that partition without a break `since` then.
+    /// Returns the current leader epoch of a link's partition, if this node has led the partition
+    /// without a break since the epoch `since`. `None` for `since` means the current epoch.
     pub fn term(&self, name: &str, since: Option<LeaderEpoch>) -> Option<LeaderEpoch> {
         let image = self.0.core.image();
         let record = image.partition(self.partition(name))?;
@@ -129,7 +127,7 @@ impl LinkStore {
         self.0.checkpoints.0.lock().keys().cloned().collect()
     }
 
-    /// The last checkpoint of a link whose partition this node leads.
+    /// Returns the last checkpoint of a link. Fails unless this node leads the link's partition.
     pub fn load<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Option<Bytes>, ErrorCode>> {
         Box::pin(async move {
             let id = self.partition(name);
@@ -139,7 +137,7 @@ impl LinkStore {
         })
     }
 
-    /// Stores or deletes that checkpoint, durably.
+    /// Durably stores a link's checkpoint, or deletes the checkpoint if `value` is `None`.
     pub fn save<'a>(
         &'a self,
         name: &'a str,
@@ -180,12 +178,13 @@ impl LinkView {
         }
     }
 
-    /// The filters.
+    /// Returns the filters that the view is limited to.
     pub fn filters(&self) -> &[Arc<str>] {
         &self.filters
     }
 
-    /// Where the filters begin to match in a partition of `topic`; `None` if they match nothing there.
+    /// Returns the offset at which the filters begin to match in a partition of `topic`, or `None`
+    /// if no filter can match there.
     pub fn first_offset(&self, image: &Image, topic: &Topic, id: PartitionId) -> Option<Offset> {
         let filters = self.filters.iter();
         let relevant = filters.filter(|filter| self.router.is_relevant(image, filter, topic));
@@ -205,14 +204,14 @@ impl LinkView {
         self.read_filters.labels(topic)
     }
 
-    /// Whether the metadata of version `known` has every change of the routes that precedes what was
+    /// Whether the metadata of version `known` has every route change that precedes the records
     /// just read from a partition.
     pub fn knows_routes(&self, id: PartitionId, known: u64) -> BoxFuture<'_, bool> {
         Box::pin(self.router.knows_changes(id, known))
     }
 
-    /// Whether this node knows the retained messages among what `partitions` have committed. It waits
-    /// for that, within limits.
+    /// Waits until this node knows the retained messages among the committed records of
+    /// `partitions`. Returns `false` if the wait fails or times out.
     pub fn knows_retained(&self, partitions: Vec<PartitionId>) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             let filters: Vec<&str> = self.filters.iter().map(|filter| &**filter).collect();
@@ -227,7 +226,8 @@ impl LinkView {
         self.retained.retains_last_values(topic)
     }
 
-    /// The place of the record of one MQTT topic's retained message, unless a link of this name has stored it.
+    /// Returns the partition and offset of an MQTT topic's retained message, unless a link of this
+    /// name stored the message.
     ///
     /// # Errors
     /// The message cannot be read now.
@@ -242,8 +242,8 @@ impl LinkView {
         Ok(found.map(|entry| (entry.partition, entry.offset)))
     }
 
-    /// The retained messages after the topic `after`, without those that a link of this name has stored;
-    /// `None` if they cannot be read now.
+    /// Returns a page of the retained messages after the topic `after`, except messages that a link
+    /// of this name stored. Returns `None` if the messages cannot be read now.
     pub fn retained(&self, after: Option<Arc<str>>) -> BoxFuture<'_, Option<RetainedPage>> {
         Box::pin(async move {
             let retained = &self.retained;
@@ -271,7 +271,8 @@ impl LinkView {
     /// Whether the link's user may read a message, which is stored in the given topic.
     ///
     /// # Errors
-    /// Why the link has to wait: the user may read nothing of a filter, or its roles are not known.
+    /// The reason why the link has to wait: the user may read nothing of a filter, or the user's
+    /// roles are not known.
     pub fn may_read(&self, message: Option<(&Message, TopicId)>) -> Result<bool, String> {
         let Some(rules) = &self.rules else {
             return Ok(true);

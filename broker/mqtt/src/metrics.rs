@@ -13,7 +13,7 @@ pub(crate) struct MqttMetrics {
     pub(crate) sessions_online: IntGauge,
     pub(crate) sessions_offline: IntGauge,
     pub(crate) sessions_expired: IntCounter,
-    /// Sessions that are not parked.
+    /// The sessions that are not parked.
     pub(crate) sessions_loaded: IntGauge,
     pub(crate) offset_vectors: IntGauge,
     pub(crate) subscriptions: IntGauge,
@@ -22,11 +22,11 @@ pub(crate) struct MqttMetrics {
     pub(crate) held_back: IntGauge,
     /// Replays that have not caught up.
     pub(crate) replays: IntGauge,
-    /// Records that followers which are behind have examined.
+    /// The records that lagging followers have examined.
     pub(crate) catch_up_scanned: IntCounter,
-    /// Messages that such followers have found and queued.
+    /// The messages that lagging followers have found and queued.
     pub(crate) catch_up_delivered: IntCounter,
-    /// Reads of such followers that wait for a turn.
+    /// The reads of lagging followers that wait for a turn.
     pub(crate) catch_up_waiting: IntGauge,
     pub(crate) progress_records: IntCounter,
     pub(crate) received: [IntCounter; 3],

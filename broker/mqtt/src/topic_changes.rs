@@ -1,5 +1,5 @@
-//! Has subscribers follow the topics that come, and leave those that go, as the metadata changes. A change of a
-//! topic's exposure and a new route do the same.
+//! Keeps subscribers in step with the metadata. Subscribers follow new topics and leave deleted
+//! ones. A change of a topic's `mqtt.access`, and a new route, have the same effects.
 
 use std::{
     collections::BTreeMap,
@@ -22,15 +22,15 @@ use crate::{
     share::coordinator::Coordinator,
 };
 
-/// What is seen of a topic.
+/// The properties of a topic that matter to subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct TopicState {
     partitions: usize,
     is_readable: bool,
-    /// Whether the publishes of its level go to the overflow topic.
+    /// True if the publishes of the topic's first level go to the overflow topic.
     is_closed: bool,
     isolation: Isolation,
-    /// The version at which the last route into it was added.
+    /// The metadata version at which the last route into the topic was added.
     last_route: Option<u64>,
 }
 
@@ -80,8 +80,9 @@ impl TopicChanges {
         seen.collect()
     }
 
-    /// Follows the metadata until the node ends. What is there already is looked at now, not when
-    /// the future first runs: a session may connect before that.
+    /// Returns a future that follows the metadata until the node stops. The existing topics are
+    /// noted during this call, and not when the future first runs, because a session may connect
+    /// before that.
     pub(crate) fn follow_metadata(
         self: &Arc<Self>,
     ) -> impl Future<Output = ()> + Send + 'static + use<> {
@@ -100,12 +101,13 @@ impl TopicChanges {
                     changed = changes.changed() => if changed.is_err() { return },
                     _ = opened.changed() => is_again = true,
                 }
-                // Marks the value as seen before the image is taken: a later one wakes again.
+                // Mark the value as seen before taking the image, so that a later change wakes this
+                // task again.
                 changes.borrow_and_update();
-                // A new topic is in the metadata before its partitions are open. While this lock is
-                // held, every topic of the image has its partitions open.
+                // A new topic is in the metadata before the partitions are open. While this lock is
+                // held, the partitions of every topic in the image are open.
                 let topics_stand_still = watcher.core.topics_change.lock().await;
-                // Before the image is taken, which then has them all.
+                // Take the awaited topics before the image, so that the image has all of them.
                 let awaited = is_again.then(|| watcher.core.take_awaited_topics());
                 let image = watcher.core.image();
                 let ids = topics_to_look_at(&last, &image);
@@ -117,7 +119,7 @@ impl TopicChanges {
                     watcher.topics_changed(&image, &before, &now, &all);
                 }
                 if let Some(awaited) = awaited {
-                    // What could not be followed when it was wanted.
+                    // Follow the topics that could not be followed when they were first wanted.
                     let topics = awaited
                         .iter()
                         .filter_map(|id| image.topic_by_id(*id).cloned());
@@ -135,7 +137,8 @@ impl TopicChanges {
         }
     }
 
-    /// `before` and `now` have the topics that may have changed, and `all` has every present one.
+    /// Applies changes of topics. `before` and `now` have the topics that may have changed, and
+    /// `all` has every current topic.
     fn topics_changed(
         self: &Arc<Self>,
         image: &Image,
@@ -162,7 +165,7 @@ impl TopicChanges {
             let start = match before.get(id) {
                 None => StartAt::Left,
                 Some(old) if old.partitions < seen.partitions => StartAt::Left,
-                // What was written while it was closed belongs to no subscription.
+                // Records that were written while the topic was closed belong to no subscription.
                 Some(old) if !old.is_readable => StartAt::End,
                 Some(old) if old.last_route < seen.last_route => StartAt::Left,
                 Some(_) => continue,
@@ -182,8 +185,8 @@ impl TopicChanges {
         self.follow_topics(image, &opened);
     }
 
-    /// The publishes of a level go to the overflow topic while its own topic is closed. Has its subscribers
-    /// follow them there.
+    /// Makes the subscribers of a level follow the overflow topic, which takes the level's
+    /// publishes while the level's own topic is closed.
     fn follow_closed_levels(
         self: &Arc<Self>,
         image: &Image,
@@ -207,7 +210,8 @@ impl TopicChanges {
         self.delivery.note_reopened(&reopened);
     }
 
-    /// Has the connected subscribers of `levels`, which were just closed, follow the overflow topic.
+    /// Makes the connected subscribers of `levels`, which were just closed, follow the overflow
+    /// topic.
     fn follow_closed(self: &Arc<Self>, image: &Image, levels: &[String]) {
         let Some(overflow) = image.topic(OVERFLOW_TOPIC) else {
             return;
@@ -253,7 +257,7 @@ impl TopicChanges {
         }
     }
 
-    /// Has every subscriber that wants one of `topics` follow all of its partitions.
+    /// Makes every subscriber that wants one of `topics` follow all partitions of that topic.
     fn follow_topics(self: &Arc<Self>, image: &Image, topics: &[(Arc<Topic>, StartAt)]) {
         if topics.is_empty() {
             return;

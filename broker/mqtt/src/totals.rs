@@ -11,10 +11,10 @@ pub struct MqttTotals {
     pub sessions_expired: u64,
     /// Messages dropped since the start.
     pub messages_dropped: u64,
-    /// Offsets in the partitions that it leads, without internal topics. Compaction and transaction
-    /// markers make that more than the records that can be read.
+    /// The number of offsets in the partitions that the node leads, excluding internal topics.
+    /// Because of compaction and transaction markers, this exceeds the number of readable records.
     pub stored_records: u64,
-    /// The size of those partitions.
+    /// The total size of the partitions that `stored_records` covers.
     pub stored_bytes: u64,
 }
 

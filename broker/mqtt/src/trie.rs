@@ -1,7 +1,8 @@
-//! The subscription trie: topic filters to values, matched by topic name. Pure.
+//! The subscription trie, which maps topic filters to values and finds the values whose filters
+//! match a topic name.
 //!
 //! Nodes live in a slab, so that neither matching nor dropping recurses, however deep the filters
-//! are. A node that holds nothing and leads nowhere is freed at once: a client that subscribes and
+//! are. A node without values and children is freed at once, so a client that subscribes and
 //! unsubscribes for ever costs no memory.
 //!
 //! A match visits at most the nodes that exist: a topic of `n` levels against literals and `+`
@@ -12,19 +13,19 @@ use std::collections::HashMap;
 /// The node that the first level hangs from.
 const ROOT: usize = 0;
 
-/// Above this many values a node keeps an index of them, so that removal needs no search.
+/// The number of values above which a node indexes its values, so that removal needs no search.
 const INDEX_AT_VALUES: usize = 32;
 
-/// With fewer free nodes the slab is not worth shrinking.
+/// The number of free nodes below which the slab is not worth shrinking.
 const SHRINK_FREE_MIN: usize = 1024;
 
-/// Topic filters to values; each value has an id that is unique per filter.
+/// A map from topic filters to values. Each value has an id that is unique per filter.
 #[derive(Debug)]
 pub(crate) struct Trie<T> {
     nodes: Vec<Node<T>>,
     free: Vec<usize>,
     len: usize,
-    /// So many nodes must be free before the slab is looked at again.
+    /// The number of nodes that must be free before the slab is checked for shrinking again.
     shrink_at: usize,
 }
 
@@ -68,17 +69,15 @@ impl<T> Default for Trie<T> {
 }
 
 impl<T> Trie<T> {
-    /// The number of values.
     pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is no value.
     pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Sets the value of (`filter`, `id`); returns the former one. `filter` is legal.
+    /// Sets the value of (`filter`, `id`), and returns the former value. `filter` must be valid.
     pub(crate) fn insert(&mut self, filter: &str, id: u64, value: T) -> Option<T> {
         let mut node = ROOT;
         for level in filter.split('/') {
@@ -162,7 +161,7 @@ impl<T> Trie<T> {
         }
     }
 
-    /// What every topic that a filter matches begins with.
+    /// Returns a prefix that every matching topic begins with.
     pub(crate) fn common_prefix(&self) -> String {
         let (mut node, mut levels) = (&self.nodes[ROOT], Vec::new());
         while let Some((level, child)) = node.only_way().filter(|_| node.here.entries.is_empty()) {
@@ -224,8 +223,9 @@ impl<T> Trie<T> {
         self.shrink();
     }
 
-    /// Gives memory back once most of the slab is free. Only a free tail can be cut: indexes of
-    /// living nodes must stay. That walks the slab, so it waits until half of the rest is free too.
+    /// Frees memory once most of the slab is free. Only a free tail can be cut, because the indexes
+    /// of live nodes must not change. Shrinking walks the slab, so the next attempt waits until
+    /// half of the remaining nodes are free too.
     fn shrink(&mut self) {
         let free = self.free.len();
         let is_due = free >= self.shrink_at || self.is_empty();
@@ -267,7 +267,8 @@ impl<T> Node<T> {
         }
     }
 
-    /// The level and the child, if no other matches a topic that goes on below this node.
+    /// Returns the only level and child through which a longer topic can match below this node, if
+    /// there is exactly one.
     fn only_way(&self) -> Option<(&str, usize)> {
         if self.children.len() != 1 || self.plus.is_some() || !self.hash.entries.is_empty() {
             return None;

@@ -1,4 +1,4 @@
-//! Builds the parts of the engine, each from those below it, and starts them in order.
+//! Builds the parts of the engine, each from the parts below it, and starts the parts in order.
 
 use std::sync::Arc;
 

@@ -1,9 +1,12 @@
-//! First levels whose Kafka topic is closed to MQTT, so that their publishes go to the overflow topic.
+//! Tracks the first levels whose Kafka topic is closed to MQTT, and whose publishes therefore go to
+//! the overflow topic.
 //!
-//! A subscription from before the closure has no start there. Read from its beginning, that topic would give
-//! a connected subscriber the messages of earlier closures, and a lag for which it can be disconnected.
+//! A subscription from before the closure has no start offset in the overflow topic. Reading that
+//! topic from the beginning would give a connected subscriber the messages of earlier closures, and
+//! a lag for which the subscriber can be disconnected.
 //!
-//! From feature level 3, the first publish records the closure in the metadata, and its boundary is the start.
+//! From feature level 3, the first publish records the closure in the metadata, and the closure's
+//! boundary is the start offset.
 
 use std::{
     collections::BTreeMap,
@@ -21,10 +24,10 @@ use super::Deliverer;
 /// The closures that this node has seen.
 #[derive(Default)]
 pub(crate) struct ClosedLevels {
-    /// When a level was last opened again. No earlier closure has later messages.
+    /// The wall time at which a level was last reopened. No earlier closure has later messages.
     pub(crate) reopened_ms: AtomicI64,
-    /// For each partition of the overflow topic, where each level's closure began. `None` while that is
-    /// looked up.
+    /// The offset at which each level's closure began, by partition of the overflow topic. `None`
+    /// while the offset is being looked up.
     starts: Mutex<BTreeMap<PartitionId, BTreeMap<String, Option<Offset>>>>,
 }
 
@@ -40,8 +43,9 @@ impl ClosedLevels {
 // === impl Deliverer ===
 
 impl Deliverer {
-    /// Where a subscription begins in a partition in which it has no start. `None` if that is not known
-    /// yet; the subscriber follows the partition when it is.
+    /// Returns the first offset of a subscription in a partition for which the subscription has no
+    /// stored start. Returns `None` if the offset is not known yet; the subscriber then follows the
+    /// partition later.
     pub(crate) fn first_offset(
         &self,
         image: &Image,
@@ -62,7 +66,7 @@ impl Deliverer {
         }
     }
 
-    /// `levels` are open again.
+    /// Notes that `levels` are open again.
     pub(crate) fn note_reopened(&self, levels: &[String]) {
         if levels.is_empty() {
             return;

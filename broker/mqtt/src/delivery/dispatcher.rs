@@ -1,8 +1,8 @@
-//! Reads the tail of one partition once for all its followers.
+//! Reads the tail of one partition once for all followers.
 //!
-//! With many subscribers, the deliveries of one read would take far more memory than its records. So a
-//! read is handed over in rounds, and the dispatcher lets the connections that it has woken run before it
-//! gives them more. It never waits for a client.
+//! With many subscribers, the deliveries of one read would take far more memory than the records.
+//! So a read is handed over in rounds, and the dispatcher lets the woken connections run before the
+//! next round. The dispatcher never waits for a client.
 
 use std::{ops::ControlFlow, sync::Arc};
 
@@ -22,26 +22,28 @@ use tokio_util::sync::CancellationToken;
 use super::{Deliverer, horizon::Horizon};
 use crate::limits::{FOLLOW_READ_BYTES, RETRY_PAUSE, ROUND_DELIVERIES, WAKEUP_WAIT};
 
-/// The subscribers of a node, as its dispatchers see them.
+/// The subscribers of a node, as seen by the dispatchers.
 pub(crate) trait Fanout: Send + Sync {
-    /// The working memory of one dispatcher.
+    /// Creates the working memory of one dispatcher.
     fn new_round(&self) -> Box<dyn Round>;
 }
 
 /// The messages that a dispatcher hands over at once, by subscriber.
 pub(crate) trait Round: Send {
-    /// Matches the records of `chunk` from `from` on until the round is full. Returns where it has stopped.
+    /// Matches the records of `chunk` from `from` on until the round is full. Returns the offset at
+    /// which matching stopped.
     fn plan(&mut self, scan: &Scan<'_>, chunk: &Chunk, from: Offset) -> Offset;
 
-    /// Pushes the planned messages to their followers, and returns how many they were. A connection that is
-    /// woken for them holds a clone of `wakeup` until it runs.
+    /// Pushes the planned messages to the followers, and returns the number of messages. Each woken
+    /// connection holds a clone of `wakeup` until the connection runs.
     fn hand_over(&mut self, image: &Image, tail: &TailPosition, wakeup: &Wakeup) -> usize;
 }
 
-/// Held by a connection that a dispatcher has woken, until it runs.
+/// A token that a connection holds from being woken by a dispatcher until running.
 pub(crate) type Wakeup = mpsc::Sender<()>;
 
-/// A record that is being matched. Its message is created for the first subscriber, and shared by all.
+/// A record that is being matched. The message is created for the first subscriber, and shared by
+/// all.
 pub(crate) struct MatchedRecord<'a> {
     pub(crate) scanned: &'a Scanned<'a>,
     message: Option<Arc<Message>>,
@@ -52,7 +54,7 @@ pub(super) struct Dispatcher {
     deliverer: Arc<Deliverer>,
     topic_name: String,
     tail: Arc<TailPosition>,
-    /// Wakes it when the partition's ends or its isolation level change.
+    /// Wakes the dispatcher when the partition's ends or isolation level change.
     notify: Arc<Notify>,
     stop: CancellationToken,
     horizon: Horizon,
@@ -60,16 +62,16 @@ pub(super) struct Dispatcher {
     woken: Woken,
 }
 
-/// The connections that were woken since the dispatcher last waited for them.
+/// The connections that were woken since the dispatcher's last wait.
 struct Woken {
-    /// The messages that were handed over in that time.
+    /// The number of messages that were handed over since the last wait.
     deliveries: usize,
     wakeup: Wakeup,
     /// Nothing is sent: the channel closes when the last [`Wakeup`] is dropped.
     all_ran: mpsc::Receiver<()>,
 }
 
-/// Why a dispatcher stops using its reader.
+/// The reason why a dispatcher stops using a reader.
 enum End {
     /// The partition has no follower left, or is deleted.
     Over,
@@ -87,7 +89,8 @@ impl<'a> MatchedRecord<'a> {
         }
     }
 
-    /// The record's message. Headers that it cannot carry are counted in the name of the first `subscriber`.
+    /// Returns the record's message. Headers that MQTT cannot carry are counted as dropped for
+    /// `subscriber`, the first receiver.
     pub(crate) fn message(&mut self, subscriber: &str) -> Arc<Message> {
         let scanned = self.scanned;
         let create = || Arc::new(scanned.message(subscriber));
@@ -128,7 +131,7 @@ impl Dispatcher {
         }
     }
 
-    /// Follows the partition until it has no follower, it is deleted or the node ends.
+    /// Follows the partition until no follower is left, the partition is deleted or the node stops.
     pub(super) async fn run(mut self) {
         let core = self.deliverer.core.clone();
         while !self.stop.is_cancelled() {
@@ -149,9 +152,10 @@ impl Dispatcher {
     async fn follow(&mut self, reader: &Reader) -> End {
         let deliverer = self.deliverer.clone();
         let (core, id) = (&deliverer.core, self.tail.partition());
-        // Subscribed before the ends are looked at, so that no change is missed.
+        // Subscribe before reading the ends, so that no change is missed.
         let _subscription = reader.subscribe(&self.notify);
-        // With the version of the metadata: all partitions of a topic would take the lock of its config.
+        // Cache the isolation level by metadata version. Otherwise all partitions of a topic would
+        // take the lock of the topic's config.
         let mut known_isolation: Option<(u64, _)> = None;
         loop {
             let ends = reader.ends();
@@ -183,13 +187,13 @@ impl Dispatcher {
                     ControlFlow::Continue(true) => {}
                 }
                 if self.tail.done() > from {
-                    // At the end it waits anyway.
+                    // At the end of the log the dispatcher waits anyway, and need not yield.
                     if self.tail.done() < isolation.end_of(&reader.ends()) {
                         tokio::task::yield_now().await;
                     }
                     continue;
                 }
-                // The read went nowhere, which must not become a busy loop.
+                // The read made no progress, which must not become a busy loop.
                 self.tail.set_known_end(from);
             }
             match self
@@ -241,7 +245,7 @@ impl Dispatcher {
         ControlFlow::Continue(true)
     }
 
-    /// Goes on at `to` without looking at what lies between.
+    /// Skips to `to`, and counts the offsets in between as lost.
     fn pass(&self, to: Offset, why: Lost) {
         let gap = self.tail.done()..to;
         self.deliverer
@@ -253,7 +257,7 @@ impl Dispatcher {
     async fn dispatch(&mut self, chunk: &Chunk) {
         let (deliverer, tail) = (&*self.deliverer, &*self.tail);
         while tail.done() < chunk.next {
-            // I-MQTT-1: before the subscriptions are looked at.
+            // I-MQTT-1: the tail must announce the read before the subscriptions are matched.
             tail.begin(chunk.next);
             deliverer.until_granted().await;
             let reached = {
@@ -263,7 +267,7 @@ impl Dispatcher {
             };
             if self.woken.deliveries >= ROUND_DELIVERIES {
                 let mut all_ran = std::mem::take(&mut self.woken).all_ran;
-                // After the timeout the queues of those connections grow, within their limits.
+                // After the timeout, the queues of the woken connections grow, within their limits.
                 let waiting = deliverer.core.env.timeout(WAKEUP_WAIT, all_ran.recv());
                 let _ = waiting.await;
             }

@@ -1,4 +1,5 @@
-//! The Kafka topics that a filter can match, and what a read asks of the log's index.
+//! Finds the Kafka topics that a filter can match, and the labels that a read looks up in the log's
+//! index.
 
 use std::sync::Arc;
 
@@ -10,14 +11,15 @@ use mainstem_metadata::{Image, Topic};
 use super::Deliverer;
 use crate::limits::INDEXED_FILTERS_MAX;
 
-/// The filters of one follower, prepared for its reads.
+/// The filters of one follower, prepared for reads.
 #[derive(Debug, Default)]
 pub(crate) struct ReadFilters {
-    /// `None` if the filters match everything, or are too many to look up.
+    /// The labels to look up. `None` if the filters match everything, or are too many to look up.
     labels: Option<LabelFilters>,
-    /// The first levels that a filter matches with all that is below them.
+    /// The first levels that have a filter `LEVEL/#`.
     whole_levels: Vec<Box<str>>,
-    /// Whether a filter may match the second name of a presence record, which is not its label.
+    /// True if a filter may match the alias of a presence record. The alias is not the record's
+    /// label.
     may_match_alias: bool,
 }
 
@@ -57,8 +59,8 @@ impl Deliverer {
         mainstem_broker_mqtt_base::is_readable(&self.core, topic)
     }
 
-    /// The topics that are not internal and that one of `filters` [is relevant](Self::is_relevant) to, by id.
-    /// Other topics are visited only if a first level is a wildcard.
+    /// Returns the non-internal topics that one of `filters` may match, ordered by id. All topics
+    /// are visited only if a first level is a wildcard.
     pub(crate) fn relevant_topics<'i, 'f>(
         &self,
         image: &'i Image,

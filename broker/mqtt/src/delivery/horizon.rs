@@ -1,5 +1,5 @@
-//! How far a partition may be delivered: to the last stable offset, or with
-//! `mqtt.isolation=read_uncommitted` to the high watermark.
+//! The offset up to which a partition may be delivered: the last stable offset, or the high
+//! watermark with `mqtt.isolation=read_uncommitted`.
 
 use mainstem_broker_core::Isolation;
 use mainstem_broker_follower::TailPosition;
@@ -10,11 +10,12 @@ use prometheus::IntGauge;
 
 use super::Deliverer;
 
-/// What a dispatcher last saw of the end of its partition.
+/// The end of a partition as a dispatcher last saw it.
 pub(super) struct Horizon {
-    /// Delivery stops here.
+    /// The offset at which delivery stops.
     end: Offset,
-    /// The offsets between `end` and the high watermark; this partition's share of `gauge`.
+    /// The number of offsets between `end` and the high watermark, which is this partition's share
+    /// of `gauge`.
     held_back: i64,
     gauge: IntGauge,
     lag_max: i64,
@@ -42,7 +43,7 @@ impl Deliverer {
 // === impl Horizon ===
 
 impl Horizon {
-    /// For a dispatcher that starts at `end`.
+    /// Creates the horizon of a dispatcher that starts at `end`.
     pub(super) fn new(deliverer: &Deliverer, end: Offset) -> Self {
         Self {
             end,
@@ -52,7 +53,8 @@ impl Horizon {
         }
     }
 
-    /// Takes the partition's present ends and isolation level, and returns where delivery stops.
+    /// Takes the partition's current ends and isolation level, and returns the offset at which
+    /// delivery stops.
     pub(super) fn advance(
         &mut self,
         ends: &Ends,

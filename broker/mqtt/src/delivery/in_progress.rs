@@ -1,25 +1,27 @@
-//! The transactions that were open when a subscription or a share group began. Pure.
+//! The transactions that were open when a subscription or a share group began.
 //!
-//! I-MQTT-10: it gets each of them whole. So it starts at the first record of the earliest, and of
-//! all that lies between there and the partition's end at that time, it gets only their records.
-//! The others are earlier publishes, and the rest of transactions that had ended.
+//! I-MQTT-10: the subscriber gets each such transaction whole. So the subscriber starts at the
+//! first record of the earliest open transaction. Between that record and the partition's end at
+//! that time, the subscriber gets only the records of the open transactions. The other records
+//! there are earlier publishes, or belong to transactions that had ended.
 
 use std::sync::Arc;
 
 use mainstem_broker_core::codec::{Reader, Writer};
 use mainstem_record::{Offset, PartitionId, ProducerId};
 
-/// One such transaction in one partition.
+/// One open transaction in one partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct OpenTransaction {
     pub(crate) partition: PartitionId,
     pub(crate) producer: ProducerId,
     pub(crate) first: Offset,
-    /// Where the partition ended; the same for all of its transactions.
+    /// The partition's end when the subscription began. The same for all transactions of the
+    /// partition.
     pub(crate) end: Offset,
 }
 
-/// All of them, sorted. Cheap to clone.
+/// The open transactions of one subscription, sorted. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct InProgress(Arc<[OpenTransaction]>);
 
@@ -36,31 +38,36 @@ impl InProgress {
         size_of_val(&*self.0)
     }
 
-    /// Whether a record at or above the start is left out. `producer` is that of its transaction, if
-    /// it has one.
+    /// Whether a record at or above the start is withheld. `producer` is the producer of the
+    /// record's transaction, if there is one.
     pub(crate) fn excludes(
         &self,
         partition: PartitionId,
         offset: Offset,
         producer: Option<ProducerId>,
     ) -> bool {
-        let from = self.0.partition_point(|it| it.partition < partition);
+        let from = self.0.partition_point(|open| open.partition < partition);
         let rest = &self.0[from..];
-        let is_before = |it: &OpenTransaction| it.partition == partition && offset < it.end;
+        let is_before = |open: &OpenTransaction| open.partition == partition && offset < open.end;
         rest.first().is_some_and(is_before)
             && !producer.is_some_and(|producer| {
-                rest.binary_search_by_key(&(partition, producer), |it| (it.partition, it.producer))
-                    .is_ok_and(|at| rest[at].first <= offset)
+                rest.binary_search_by_key(&(partition, producer), |open| {
+                    (open.partition, open.producer)
+                })
+                .is_ok_and(|at| rest[at].first <= offset)
             })
     }
 
-    /// Without those that matter no more, because `position` has reached the end of their partition.
+    /// Returns the transactions that still matter, because `position` has not reached their
+    /// partition's `end`.
     pub(crate) fn unpassed(&self, position: impl Fn(PartitionId) -> Option<Offset>) -> Self {
-        let is_left = |it: &OpenTransaction| position(it.partition).is_none_or(|at| at < it.end);
+        let is_left =
+            |open: &OpenTransaction| position(open.partition).is_none_or(|at| at < open.end);
         Self::new(self.0.iter().copied().filter(is_left).collect())
     }
 
-    /// Ends a record. There are some only from feature level 3, and nothing is written without any.
+    /// Writes the transactions as the last part of a record. An empty set writes nothing, and the
+    /// set is always empty below feature level 3.
     pub(crate) fn write(&self, writer: &mut Writer) {
         if self.0.is_empty() {
             return;

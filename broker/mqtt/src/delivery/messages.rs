@@ -1,4 +1,5 @@
-//! Reads messages again by their offsets: those in flight at a reconnect, and evicted ones.
+//! Reads messages again by offset. This serves the messages that were in flight at a reconnect, and
+//! evicted messages.
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -9,17 +10,18 @@ use mainstem_record::{Offset, PartitionId};
 use super::{Deliverer, Reading};
 use crate::limits::CATCH_UP_READ_BYTES;
 
-/// How long a node may take to learn of a record that another node has delivered.
+/// The longest time that a node may take to learn of a record that another node has delivered.
 const KNOWN_AFTER: Duration = Duration::from_secs(3);
-/// The pause between two looks at what this node has learned.
+/// The pause between two checks for such a record.
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(25);
 
-/// The message of a record, or why the log no longer has it.
+/// The message of a record, or the reason why the log no longer has the record.
 pub(crate) type Reread = Result<Arc<Message>, Lost>;
 
 impl Deliverer {
-    /// The messages at the first one or more of `offsets`, which ascend and were chosen for a client by some
-    /// node. A record that is gone never resolves to another one. `None` if they cannot be read now.
+    /// Reads the messages at a non-empty prefix of `offsets`, which ascend and were chosen for a
+    /// client by some node. A record that is gone never resolves to another record. Returns `None`
+    /// if the log cannot be read now.
     pub(crate) async fn read_messages(
         &self,
         client_id: &str,
@@ -48,7 +50,7 @@ impl Deliverer {
                     }
                     Reading::Gap(end, why) => return Some(lost_below(end, why)),
                     Reading::Retry => return None,
-                    // This node may only not have learned of the record yet.
+                    // This node may just not have learned of the record yet.
                     Reading::Chunk(_) | Reading::Gone if self.is_lost(id, first).await? => {
                         return Some(lost_below(Offset(i64::MAX), Lost::Retention));
                     }
@@ -61,7 +63,7 @@ impl Deliverer {
         self.core.env.timeout(KNOWN_AFTER, reading).await.ok()?
     }
 
-    /// Puts each message of `chunk` that is at one of `offsets` into the same place of `found`.
+    /// Stores each message of `chunk` that lies at one of `offsets` at the same index of `found`.
     fn decode(
         &self,
         client_id: &str,
@@ -87,10 +89,10 @@ impl Deliverer {
         });
     }
 
-    /// Whether not even the leader has a record that was committed: the topic was deleted, or a power cut
-    /// has taken the record from all replicas. `None` if that cannot be told now.
+    /// Whether even the leader lacks a committed record, because the topic was deleted or a power
+    /// cut has taken the record from all replicas. Returns `None` if that cannot be decided now.
     async fn is_lost(&self, partition: PartitionId, offset: Offset) -> Option<bool> {
-        // A leader that was replaced would not know, either.
+        // A deposed leader would not know the record either, so refresh the metadata first.
         self.core.metadata.barrier().await.ok()?;
         if self.core.image().partition(partition).is_none() {
             return Some(true);

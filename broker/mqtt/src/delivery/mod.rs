@@ -1,9 +1,9 @@
 //! Reads the log for subscribers.
 //!
-//! While a topic has followers, one [`dispatcher`] for each partition reads every committed record once,
-//! decodes it once and gives it to the [`Fanout`], which shares it among the followers at the tail. A follower
-//! that is behind asks for the records that match its [`filters`] instead, and waits for its turn
-//! ([`read`]). Both stop at open transactions ([`horizon`]).
+//! While a topic has followers, one [`dispatcher`] per partition reads and decodes every committed
+//! record once. The [`Fanout`] then shares the record among the followers at the tail. A follower
+//! that is behind instead waits for a turn and reads the records that match its [`filters`]
+//! ([`read`]). Both paths stop at open transactions ([`horizon`]).
 
 pub(crate) mod closed;
 mod dispatcher;
@@ -34,7 +34,7 @@ use crate::{metrics::MqttMetrics, rules::Rules};
 pub(crate) struct Deliverer {
     pub(crate) core: Arc<Core>,
     pub(crate) metrics: Arc<MqttMetrics>,
-    /// `None` without security.
+    /// The access rules. `None` without security.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) dispatchers: Dispatchers,
     pub(crate) closed: ClosedLevels,
@@ -63,7 +63,7 @@ impl Deliverer {
         }
     }
 
-    /// Waits a moment for the subscriptions to follow the present rules, if there is security.
+    /// Waits briefly for the subscriptions to follow the current rules, if security is on.
     pub(crate) async fn until_granted(&self) {
         if let Some(rules) = &self.rules {
             rules.until_granted().await;

@@ -1,7 +1,7 @@
-//! Reads the log for a follower that is behind, and counts what it loses.
+//! Reads the log for a follower that is behind, and counts the records that the follower loses.
 //!
-//! A whole fleet may return at once. So reads wait for a turn, in the order in which they were asked for,
-//! and each has a bounded size. Connections and dispatchers take no turn, and run between them.
+//! A whole fleet may return at once. So reads wait for a turn in FIFO order, and each read has a
+//! bounded size. Connections and dispatchers need no turn, and run between the reads.
 
 use std::{ops::Range, time::Duration};
 
@@ -20,29 +20,30 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::{Deliverer, ReadFilters};
 use crate::limits::CATCH_UP_READ_BYTES;
 
-/// A reader that finds nothing keeps its turn for so long, and for so many reads.
+/// The time and the number of reads for which a reader that finds nothing keeps its turn.
 const TURN_TIME: Duration = Duration::from_millis(10);
 const TURN_READS_MAX: u32 = 64;
 
-/// Reads that are in flight of each kind, at this node's replicas and elsewhere; more wait. A local read needs
-/// only CPU, and the others mostly wait.
+/// The maximum local and remote reads in flight for each kind. Further reads wait. A local read
+/// needs only CPU, whereas a remote read mostly waits.
 const LOCAL_READS_AT_ONCE: usize = 8;
 const REMOTE_READS_AT_ONCE: usize = 32;
 
-/// What a read of the log gave.
+/// The result of a read of the log.
 pub(crate) enum Reading {
-    /// Records, to be gone on with at `Chunk::next`.
+    /// Records were read, and the next read begins at `Chunk::next`.
     Chunk(Chunk),
-    /// Nothing can be had below this offset.
+    /// No record is available below this offset.
     Gap(Offset, Lost),
-    /// The partition is not here.
+    /// The partition does not exist on this node.
     Gone,
     /// The read is to be repeated later.
     Retry,
 }
 
-/// Bounds the reads of followers that are behind. Each kind has turns of its own, so that a fleet's return,
-/// a subscriber that has fallen behind a burst and a replay of history do not wait for each other.
+/// Bounds the reads of followers that are behind. Each kind of read has separate turns, so that a
+/// fleet's return, a subscriber that has fallen behind a burst, and a replay of history do not wait
+/// for each other.
 #[derive(Debug, Default)]
 pub(super) struct CatchUpTurns {
     indexed: ReadTurns,
@@ -50,7 +51,8 @@ pub(super) struct CatchUpTurns {
     replays: ReadTurns,
 }
 
-/// The turns of one kind of read, by the place of its records. A slow peer or store holds up no local read.
+/// The turns of one kind of read, split by where the records are, so that a slow peer or store
+/// holds up no local read.
 #[derive(Debug)]
 struct ReadTurns {
     local: Semaphore,
@@ -58,16 +60,16 @@ struct ReadTurns {
     store: Semaphore,
 }
 
-/// The right to read, until it is dropped.
+/// A permit to read, which lasts until dropped.
 pub(crate) struct Turn<'a> {
     turns: &'a Semaphore,
     _permit: Option<SemaphorePermit<'a>>,
     reads: u32,
-    /// No further read begins in this turn after this time of the node's clock.
+    /// The node's monotonic time after which no further read begins in this turn.
     until: Duration,
 }
 
-/// Counts a read as waiting until it is dropped.
+/// A guard that counts a read as waiting.
 struct Waiting<'a>(&'a IntGauge);
 
 impl Default for ReadTurns {
@@ -89,8 +91,8 @@ impl Drop for Waiting<'_> {
 // === impl Deliverer ===
 
 impl Deliverer {
-    /// The offset below which `filters` match nothing of what `request` asks for, as far as the node knows that
-    /// without reading.
+    /// Returns the offset below which `filters` match nothing in the range of `request`, as far as
+    /// the node knows without reading.
     pub(crate) fn skip_unmatched(&self, request: &ReadRequest, filters: &ReadFilters) -> Offset {
         let (id, range) = (
             request.partition,
@@ -104,16 +106,17 @@ impl Deliverer {
             let reader = self.core.reader(id).ok()?;
             Some(reader.skip_unmatched(labels, range))
         });
-        // The index answers for the routes that this node knows. If it may lack a change, a read finds out.
+        // The index answers for the routes that this node knows. If the node may lack a route
+        // change, a real read must decide.
         let knows_routes = |_: &Offset| {
             !self.core.may_be_fenced() && self.core.image().mqtt_routes.version() <= image.version
         };
         skipped.filter(knows_routes).unwrap_or(request.from)
     }
 
-    /// Waits for a turn to read, which lasts until the result is dropped. A reader that has found nothing
-    /// may pass its `present` turn, and keeps that for a moment. A fleet would otherwise queue once for each
-    /// partition whose index is being built.
+    /// Waits for a turn to read, which lasts until the result is dropped. A reader that has found
+    /// nothing may pass in its `present` turn, and briefly keeps that turn. A fleet would otherwise
+    /// queue once for each partition whose index is being built.
     pub(crate) async fn turn<'a>(
         &'a self,
         present: Option<Turn<'a>>,
@@ -157,7 +160,8 @@ impl Deliverer {
         }
     }
 
-    /// Reads what subscribers may get of `request`. Records that `filters` do not match may be left out.
+    /// Reads the part of `request` that subscribers may get. Records that `filters` do not match
+    /// may be left out.
     pub(crate) async fn read_behind(
         &self,
         request: &ReadRequest,
@@ -181,7 +185,8 @@ impl Deliverer {
             None => reader.read_isolated(read, isolation).await,
         };
         match Reading::of(found, from) {
-            // The tail is ahead of what can be read after the replica or the isolation level has changed.
+            // The tail can be ahead of the readable end after the replica or the isolation level
+            // has changed.
             Reading::Chunk(chunk) if chunk.next <= from => Reading::Retry,
             Reading::Chunk(_) if !self.router.knows_changes(id, known).await => Reading::Retry,
             Reading::Chunk(chunk) => {
@@ -193,8 +198,8 @@ impl Deliverer {
         }
     }
 
-    /// Reads from `from` on up to the high watermark, whatever transactions are open or aborted: for
-    /// records that are known to be outside any transaction.
+    /// Reads from `from` up to the high watermark, ignoring open and aborted transactions. Use this
+    /// only for records that are known to be outside any transaction.
     pub(super) async fn read_log(
         &self,
         id: PartitionId,
@@ -227,7 +232,7 @@ impl Deliverer {
         filters.labels(self.core.image().topic_by_id(id.topic)?)
     }
 
-    /// How the records of a partition are decoded.
+    /// Returns the context for decoding the records of a partition.
     pub(crate) fn scan_of<'a>(
         &'a self,
         image: &'a Image,
@@ -279,14 +284,14 @@ fn record_count(chunk: &Chunk) -> u64 {
 // === impl Reading ===
 
 impl Reading {
-    /// What a read from `from` on gave.
+    /// Classifies the result of a read that began at `from`.
     pub(super) fn of(read: Result<Chunk, ReadError>, from: Offset) -> Self {
         match read {
             Ok(chunk) => Self::Chunk(chunk),
             Err(ReadError::OutOfRange { log_start, .. }) if log_start > from => {
                 Self::Gap(log_start, Lost::Retention)
             }
-            // A position above the end: unsynced records were lost with the machine's power.
+            // The position is above the log end, because a power cut has taken unsynced records.
             Err(ReadError::OutOfRange { log_end, .. }) if log_end < from => {
                 Self::Gap(log_end, Lost::Retention)
             }

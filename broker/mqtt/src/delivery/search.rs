@@ -1,4 +1,5 @@
-//! Reading the identities of QoS 2 records, for those who must not store one again.
+//! Reads the identities of QoS 2 records from the log, so that a resent publish is not stored
+//! again.
 
 use std::ops::ControlFlow;
 
@@ -10,8 +11,8 @@ use super::{Deliverer, Reading};
 use crate::limits::{CATCH_UP_READ_BYTES, SEARCH_PAUSE, SEARCH_WAIT};
 
 impl Deliverer {
-    /// The identities in one read from `from` on, which is below the leader's committed end, and the offset
-    /// after that read. `None` if it cannot be read now.
+    /// Reads once at `from`, which must be below the leader's high watermark. Returns the QoS 2
+    /// identities found and the offset after the read, or `None` if the log cannot be read now.
     pub(crate) async fn read_qos2(
         &self,
         id: PartitionId,

@@ -1,4 +1,5 @@
-//! Starts the dispatchers of a topic for its first follower, and stops them after its last.
+//! Starts the dispatchers of a topic for the first follower, and stops the dispatchers after the
+//! last follower has left.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -17,7 +18,7 @@ use tokio_util::sync::DropGuard;
 
 use super::{Deliverer, dispatcher::Dispatcher};
 
-/// The dispatchers that run.
+/// The running dispatchers of a node.
 #[derive(Default)]
 pub(crate) struct Dispatchers(Mutex<Registry>);
 
@@ -31,7 +32,7 @@ struct Registry {
 /// Keeps the dispatcher of a partition running.
 pub(crate) struct RunningDispatcher {
     pub(crate) tail: Arc<TailPosition>,
-    /// The offset at which it began.
+    /// The offset at which the dispatcher began.
     pub(crate) origin: Offset,
     notify: Arc<Notify>,
     _stop: DropGuard,
@@ -54,14 +55,14 @@ impl Dispatchers {
         }
     }
 
-    /// All that run, in the order of their partitions.
+    /// Returns all running dispatchers, ordered by partition.
     pub(crate) fn all(&self) -> Vec<Arc<RunningDispatcher>> {
         let registry = self.0.lock();
         let all = registry.partitions.values();
         all.filter_map(Weak::upgrade).collect()
     }
 
-    /// The dispatcher of a partition has ended. A successor stays listed.
+    /// Unregisters a dispatcher that has ended. A successor stays registered.
     fn forget(&self, partition: PartitionId) {
         let Registry { partitions, topics } = &mut *self.0.lock();
         if partitions.get(&partition).map(Weak::strong_count) == Some(0) {
@@ -76,7 +77,8 @@ impl Dispatchers {
 // === impl Deliverer ===
 
 impl Deliverer {
-    /// Has each partition of `topic` that can be read now dispatched, for as long as the tails are followed.
+    /// Ensures a dispatcher for each partition of `topic` that can be read now. The dispatchers run
+    /// as long as the tails are followed.
     pub(crate) fn open(self: &Arc<Self>, topic: &Topic) -> OpenTopic<'_> {
         let known = self
             .dispatchers
@@ -97,7 +99,7 @@ impl Deliverer {
         }
     }
 
-    /// The tails of a topic of which some partitions may have no dispatcher.
+    /// Returns the tails of a topic, starting the dispatchers that are missing.
     fn open_partitions(self: &Arc<Self>, topic: &Topic) -> Arc<TopicTails> {
         let readers = partitions_of(topic).map(|id| self.core.reader(id).ok());
         let ends: Vec<_> = readers.map(|reader| Some(reader?.ends())).collect();
@@ -115,7 +117,8 @@ impl Deliverer {
         })
     }
 
-    /// New tails of `count` partitions, with every dispatcher that runs and one for each partition that has `ends`.
+    /// Builds new tails for `count` partitions. Running dispatchers are reused, and one is started
+    /// for each other partition that has `ends`.
     fn start_dispatchers(
         self: &Arc<Self>,
         registry: &mut Registry,
@@ -138,7 +141,7 @@ impl Deliverer {
         tails
     }
 
-    /// Follows the tail of a partition from the end of what is deliverable.
+    /// Starts a dispatcher at the deliverable end of a partition.
     fn start_dispatcher(
         self: &Arc<Self>,
         topic: &Topic,
@@ -169,12 +172,12 @@ impl Deliverer {
 // === impl OpenTopic ===
 
 impl OpenTopic<'_> {
-    /// The ends of a partition, if it can be read.
+    /// Returns the ends of a partition, or `None` if the partition cannot be read.
     pub(crate) fn ends(&self, partition: PartitionId) -> Option<Ends> {
         Some(self.core.reader(partition).ok()?.ends())
     }
 
-    /// Where a subscriber goes on that left a partition with these ends at `left`.
+    /// Returns the offset at which a subscriber resumes after leaving a partition at `left`.
     pub(crate) fn resume_at(&self, left: Offset, ends: &Ends) -> Offset {
         // On a single node, a position is above the end only if a power cut has taken unsynced records. In a
         // cluster, the subscriber may come from a node that knew of more records, which must not come again.
@@ -185,8 +188,9 @@ impl OpenTopic<'_> {
         }
     }
 
-    /// Where live messages begin in a partition. `parked` is the position of an earlier connection, and `first`
-    /// gives the start of the subscriptions. The result is `None` if that is not known yet.
+    /// Returns the offset at which live messages begin in a partition, or `None` if that is not
+    /// known yet. `parked` is the position of an earlier connection, and `first` gives the start of
+    /// the subscriptions.
     pub(crate) fn begin(
         &self,
         partition: PartitionId,

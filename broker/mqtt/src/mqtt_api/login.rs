@@ -1,4 +1,4 @@
-//! The rights of a login, as an operator sees them.
+//! The rights of a login, in the form that operators see.
 
 use mainstem_broker_core::{LoginRights, LoginRule};
 use serde::{Deserialize, Serialize};
@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 /// The rights that have come with a login.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ShownRights {
-    /// Whether it has every MQTT topic that no stored Deny covers.
+    /// True if the login may use every MQTT topic that no stored Deny covers.
     pub is_superuser: bool,
-    /// The stored ACLs of these roles apply.
+    /// The roles whose stored ACLs apply.
     pub roles: Vec<String>,
-    /// The first that matches decides.
+    /// The login's own rules. The first matching rule decides.
     pub acl: Vec<ShownRule>,
-    /// Whether what no rule matches is denied.
+    /// True if a request that no rule matches is denied.
     pub denies_rest: bool,
 }
 
@@ -23,11 +23,11 @@ pub struct ShownRule {
     pub permission: String,
     /// `publish`, `subscribe` or `all`.
     pub action: String,
-    /// With its placeholders.
+    /// The topic filter, with placeholders unexpanded.
     pub topic: String,
-    /// The levels that it is about.
+    /// The QoS levels that the rule applies to.
     pub qos: Vec<u8>,
-    /// If set, it matches only publishes with this RETAIN flag.
+    /// The RETAIN flag that a publish must have to match. `None` matches both values.
     pub retain: Option<bool>,
 }
 

@@ -1,6 +1,6 @@
-//! What operators get and send. The same JSON passes between nodes, over admin HTTP and out of the
-//! command line. Every key of a response is always present, and `null` if it does not apply. Times
-//! are milliseconds since the Unix epoch.
+//! The requests and responses of the operator's MQTT API. The same JSON passes between nodes, over
+//! admin HTTP and out of the command line. Every key of a response is always present, and is `null`
+//! if the key does not apply. Times are milliseconds since the Unix epoch.
 
 mod login;
 
@@ -20,255 +20,232 @@ pub const TRACE_SECONDS_DEFAULT: u32 = 60;
 /// The maximum duration of a trace, in seconds.
 pub const TRACE_SECONDS_MAX: u32 = 3_600;
 
-/// Which clients or sessions are listed.
+/// The criteria that select the clients or sessions of a listing.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Selection {
-    /// What the client id starts with.
+    /// The prefix that the client id must have.
     pub prefix: String,
-    /// The user's name.
+    /// The user's name. `None` selects all users.
     pub user: Option<String>,
-    /// Whether it has a connection.
+    /// True selects online sessions, false offline sessions, and `None` both.
     #[serde(default)]
     pub online: Option<bool>,
 }
 
-/// A connection.
+/// The connection of a client.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Client {
-    /// The client identifier.
     pub client_id: String,
-    /// The node that it is connected to.
+    /// The node that the client is connected to.
     pub node: i32,
-    /// The client's address.
     pub address: SocketAddr,
-    /// `None` if it is anonymous.
+    /// The user's name. `None` for an anonymous client.
     pub user: Option<String>,
     /// `3.1`, `3.1.1` or `5`.
     pub protocol: String,
     /// `tcp`, `tls`, `ws` or `wss`.
     pub transport: String,
-    /// The keep alive in force; 0 is none.
+    /// The keep alive in force. 0 turns keep alive off.
     pub keep_alive_seconds: u16,
-    /// When it was accepted.
     pub connected_at_ms: i64,
-    /// Messages of QoS 1 and 2 that it has not acknowledged.
+    /// The number of QoS 1 and 2 messages that the client has not acknowledged.
     pub in_flight: usize,
-    /// Messages in its memory queue. What it has yet to read from the log is not counted.
+    /// The number of messages in the session's memory queue. Messages that are yet to be read from
+    /// the log are not counted.
     pub queued: usize,
 }
 
 /// A session, with or without a connection.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Session {
-    /// The client identifier.
     pub client_id: String,
-    /// The node that owns it.
+    /// The node that owns the session.
     pub node: i32,
-    /// `None` if it is anonymous.
+    /// The user's name. `None` for an anonymous client.
     pub user: Option<String>,
-    /// Whether a connection has it.
+    /// True if the session has a connection.
     pub online: bool,
-    /// How long it outlives its connection; `u32::MAX` is forever.
+    /// The Session Expiry Interval. `u32::MAX` means that the session never expires.
     pub expiry_seconds: u32,
-    /// `None` while it is online.
+    /// The time at which the connection ended. `None` while the session is online.
     pub offline_since_ms: Option<i64>,
-    /// `None` while it is online, and if it never expires.
+    /// The time at which the session expires. `None` while the session is online, or if it never
+    /// expires.
     pub expires_at_ms: Option<i64>,
-    /// The number of its subscriptions.
     pub subscriptions: usize,
-    /// Messages of QoS 1 and 2 that the client has not acknowledged.
+    /// The number of QoS 1 and 2 messages that the client has not acknowledged.
     pub in_flight: usize,
-    /// Publishes of QoS 2 that the client has not released.
+    /// The number of QoS 2 publishes that the client has not released.
     pub awaiting_release: usize,
-    /// Its will, until that is published or dropped.
+    /// The session's will, until the will is published or dropped.
     pub will: Option<Will>,
-    /// Its connection.
+    /// The connection. `None` while the session is offline.
     pub client: Option<Client>,
 }
 
-/// What is known of a client id. It has a session, a last disconnect or both.
+/// The cluster's knowledge of a client id: a session, a last disconnect, or both.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Device {
-    /// `None` if it has ended.
+    /// The session. `None` if the session has ended.
     pub session: Option<Session>,
-    /// Those of the present connection.
+    /// The traffic of the current connection.
     pub counters: Option<Counters>,
-    /// `None` if no node remembers one.
+    /// The end of the last connection. `None` if no node remembers one.
     pub last_disconnect: Option<LastDisconnect>,
-    /// `None` without a session.
+    /// The session's backlog. `None` without a session.
     pub backlog: Option<Backlog>,
-    /// Those of the session's last login; `None` if that brought none.
+    /// The rights that came with the session's last login. `None` if the login brought none.
     #[serde(default)]
     pub login_rights: Option<ShownRights>,
-    /// Whether the login service has admitted that login.
+    /// True if the login service admitted the session's last login.
     #[serde(default)]
     pub by_service: bool,
-    /// The nodes that may know more.
+    /// The nodes that did not answer, and may know more.
     pub unreachable: Vec<Unreachable>,
 }
 
 /// The traffic of one connection.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Counters {
-    /// The client's publishes that were accepted.
+    /// The number of accepted publishes from the client.
     pub messages_in: u64,
-    /// The size of their payloads.
+    /// The payload bytes of `messages_in`.
     pub bytes_in: u64,
-    /// The messages that were dispatched to the client.
+    /// The number of messages that were dispatched to the client.
     pub messages_out: u64,
-    /// The size of their payloads.
+    /// The payload bytes of `messages_out`.
     pub bytes_out: u64,
 }
 
 /// The end of a connection.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct LastDisconnect {
-    /// When it ended.
     pub at_ms: i64,
-    /// The node that had it.
+    /// The node that had the connection.
     pub node: i32,
-    /// The label `reason` of the metric of disconnects.
+    /// The `reason` label of `mainstem_mqtt_disconnects_total`.
     pub reason: String,
-    /// Its traffic.
+    /// The traffic of the connection.
     pub counters: Counters,
 }
 
-/// The messages of QoS 1 and 2 that a session has yet to be sent for subscriptions that are neither
-/// shared nor replays.
+/// The QoS 1 and 2 messages that are yet to be sent to a session. Shared subscriptions and replays
+/// are not counted.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Backlog {
-    /// Their number.
     pub messages: u64,
-    /// The size of their payloads.
     pub payload_bytes: u64,
-    /// Whether the log was read to its end. Otherwise more may wait.
+    /// True if the log was read to the end. Otherwise more messages may be waiting.
     pub complete: bool,
-    /// The first of them by timestamp, as far as the caller may read them.
+    /// The oldest messages by timestamp, limited to the messages that the caller may read.
     pub oldest: Vec<Waiting>,
 }
 
 /// A message of a [`Backlog`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Waiting {
-    /// The topic name.
+    /// The MQTT topic.
     pub topic: String,
-    /// The QoS with which it will be sent.
+    /// The QoS with which the message will be sent.
     pub qos: u8,
-    /// The timestamp of its record.
+    /// The timestamp of the message's record.
     pub timestamp_ms: i64,
-    /// The first 256 bytes of its payload.
+    /// The first 256 bytes of the payload.
     pub payload: Binary,
-    /// The size of the whole.
+    /// The size of the whole payload.
     pub payload_bytes: usize,
-    /// The Kafka topic of its record.
     pub kafka_topic: String,
-    /// The partition of its record.
     pub partition: i32,
-    /// The offset of its record.
     pub offset: i64,
 }
 
-/// A will, without its content.
+/// A will, without the payload.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Will {
-    /// The topic name.
     pub topic: String,
     /// 0, 1 or 2.
     pub qos: u8,
-    /// The RETAIN flag.
     pub retain: bool,
     /// The Will Delay Interval.
     pub delay_seconds: u32,
-    /// The size of its payload.
     pub payload_bytes: usize,
 }
 
 /// A subscription of a session.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Subscription {
-    /// The client identifier.
     pub client_id: String,
-    /// As the client wrote it, with a prefix such as `$share/GROUP/`.
+    /// The filter as the client wrote it, including a prefix such as `$share/GROUP/`.
     pub filter: String,
     /// The node that owns the session.
     pub node: i32,
-    /// Whether a connection has the session.
+    /// True if the session has a connection.
     pub online: bool,
     /// The maximum QoS.
     pub qos: u8,
-    /// The No Local option.
     pub no_local: bool,
-    /// The Retain As Published option.
     pub retain_as_published: bool,
-    /// The Subscription Identifier.
     pub subscription_id: Option<u32>,
 }
 
-/// A retained message, without its content.
+/// A retained message, without the payload.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Retained {
-    /// The topic name.
     pub topic: String,
     /// 0, 1 or 2.
     pub qos: u8,
-    /// The size of its payload.
     pub payload_bytes: usize,
-    /// When it was published.
     pub published_at_ms: i64,
-    /// `None` if it never expires.
+    /// The time at which the message expires. `None` if the message never expires.
     pub expires_at_ms: Option<i64>,
-    /// Whether no subscriber gets it, because its publisher is removed or lacks Write.
+    /// True if no subscriber gets the message, because the publisher is removed or lacks Write.
     #[serde(default)]
     pub withheld: bool,
 }
 
-/// What the removal of a user does to its retained messages.
+/// The effect of a user's removal on the user's retained messages.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct UserRemoved {
-    /// The user's name.
     pub name: String,
-    /// Those that no subscriber gets afterwards; `None` if they could not be counted.
+    /// The number of retained messages that no subscriber gets afterwards. `None` if the count
+    /// failed.
     pub retained_withheld: Option<usize>,
-    /// Those that subscribers go on getting.
+    /// The number of retained messages that subscribers still get.
     #[serde(default)]
     pub retained_kept: usize,
 }
 
-/// How a user is removed.
+/// The options for removing a user.
 #[derive(Debug, Clone, Copy)]
 pub struct Removal {
-    /// Whether subscribers go on getting the retained messages that the user may write now.
+    /// True if subscribers keep getting the retained messages that the user may currently write.
     pub keeps_retained: bool,
-    /// Whether only to count, and to change nothing.
+    /// True to only count the messages, and change nothing.
     pub is_dry_run: bool,
 }
 
-/// A topic that has a retained message, or has some below it.
+/// A topic that has a retained message, or has retained messages below it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Branch {
     /// The whole topic name.
     pub topic: String,
-    /// Whether there are retained messages below it.
+    /// True if there are retained messages below the topic.
     pub has_children: bool,
-    /// Its own.
+    /// The topic's own retained message.
     pub retained: Option<Retained>,
 }
 
-/// A message with its content: one to publish, or a retained one.
+/// A message with payload and properties, either to publish or retained.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Message {
-    /// The topic name.
     pub topic: String,
-    /// The payload.
     pub payload: Binary,
     /// 0, 1 or 2.
     #[serde(default)]
     pub qos: u8,
-    /// The RETAIN flag.
     #[serde(default)]
     pub retain: bool,
-    /// Its MQTT 5 properties.
     #[serde(default)]
     pub properties: Properties,
 }
@@ -277,15 +254,12 @@ pub struct Message {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Properties {
-    /// 1 says that the payload is UTF-8.
+    /// The Payload Format Indicator. 1 means that the payload is UTF-8.
     pub payload_format: Option<u8>,
-    /// The Message Expiry Interval; of a retained message, what remains of it.
+    /// The Message Expiry Interval. For a retained message, the remaining time.
     pub expiry_seconds: Option<u32>,
-    /// The Content Type.
     pub content_type: Option<String>,
-    /// The Response Topic.
     pub response_topic: Option<String>,
-    /// The Correlation Data.
     pub correlation_data: Option<Binary>,
     /// Names and values, in order.
     #[serde(deserialize_with = "list::<USER_PROPERTIES_MAX, _, _>")]
@@ -295,54 +269,50 @@ pub struct Properties {
 /// A message that is stored durably.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Published {
-    /// The topic name.
     pub topic: String,
-    /// The size of its payload.
     pub payload_bytes: usize,
 }
 
 /// A client that was disconnected, or a session that was deleted.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Ended {
-    /// The client identifier.
     pub client_id: String,
-    /// Where it was.
+    /// The node that had the connection or the session.
     pub node: i32,
 }
 
 /// A trace that has started.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Trace {
-    /// Names it at every node.
+    /// The id of the trace at every node.
     pub id: String,
-    /// The client identifier that it follows.
+    /// The client id that is traced.
     pub client_id: String,
-    /// How long it records.
+    /// The duration of the trace.
     pub seconds: u32,
-    /// The nodes that do not record yet. Each read asks them again.
+    /// The nodes that are not recording yet. Each read asks these nodes again.
     pub unreachable: Vec<Unreachable>,
 }
 
-/// What a trace has recorded since a cursor.
+/// The events that a trace has recorded since a cursor.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TracePage {
     /// The events. `next` is `None` when the trace is over.
     #[serde(flatten)]
     pub page: Page<Event>,
-    /// How many events since the cursor were overwritten before they were read.
+    /// The number of events since the cursor that were overwritten before being read.
     pub dropped: u64,
 }
 
 /// A packet of a traced client, or the end of its connection.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Event {
-    /// By the clock of its node.
+    /// The time of the event, by the clock of the connection's node.
     pub time_ms: i64,
     /// The node of the connection.
     pub node: i32,
     /// The client's address, which tells connections apart.
     pub address: SocketAddr,
-    /// What happened.
     pub kind: EventKind,
     /// The packet type, such as `PUBLISH`.
     pub packet: Option<String>,
@@ -352,7 +322,7 @@ pub struct Event {
     pub message: Option<TracedMessage>,
 }
 
-/// What an [`Event`] is about, as the broker sees it.
+/// The kind of an [`Event`], from the broker's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EventKind {
@@ -369,7 +339,8 @@ pub enum EventKind {
 /// The message of a traced PUBLISH.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct TracedMessage {
-    /// The topic name; empty if its alias is unknown, or the reader may not describe it.
+    /// The topic name. Empty if the topic alias is unknown, or if the reader may not describe the
+    /// topic.
     pub topic: String,
     /// The size of the whole payload.
     pub payload_bytes: usize,
@@ -392,16 +363,15 @@ impl From<MessageProperties> for Properties {
     }
 }
 
-/// What an MQTT subscriber gets besides the payload.
+/// The parts of a message, other than the payload, that an MQTT subscriber gets.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct MqttView {
-    /// The topic name.
     pub topic: String,
     /// 0, 1 or 2.
     pub qos: u8,
     /// The RETAIN flag, as published.
     pub retain: bool,
-    /// Its MQTT 5 properties, as published.
+    /// The MQTT 5 properties, as published.
     pub properties: Properties,
 }
 
@@ -411,27 +381,24 @@ pub struct MqttView {
 pub enum PresenceEvent {
     /// The client was sent a successful CONNACK.
     Connected,
-    /// That connection has ended.
+    /// The connection has ended.
     Disconnected,
 }
 
-/// The value of a record of `mqtt.presence`, with EMQX's names. It lacks the keys of the other event.
-/// Delivery relies on `event` and `node` being first.
+/// The value of a record of `mqtt.presence`, with EMQX's key names. A record omits the keys of the
+/// other kind of event. Delivery relies on `event` and `node` being first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Presence {
-    /// What has happened.
     pub event: PresenceEvent,
     /// The node that had the connection.
     pub node: i32,
-    /// Rises with each record of the client.
+    /// A sequence number that rises with each record of the client.
     pub seq: i64,
-    /// When it happened.
+    /// The time of the event.
     pub ts: i64,
-    /// The client id.
     pub clientid: String,
     /// The user; `None` if the client is anonymous.
     pub username: Option<String>,
-    /// The client's address.
     pub ipaddress: IpAddr,
     /// The protocol level: 3, 4 or 5.
     pub proto_ver: u8,
@@ -444,7 +411,7 @@ pub struct Presence {
     /// The protocol name in CONNECT: `MQTT`, or `MQIsdp` for level 3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proto_name: Option<String>,
-    /// When the connection began.
+    /// The time at which the connection began.
     pub connected_at: i64,
     /// The keep alive in force, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -452,13 +419,14 @@ pub struct Presence {
     /// Clean Start, or Clean Session of MQTT 3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clean_start: Option<bool>,
-    /// Seconds that the session outlives the connection.
+    /// The Session Expiry Interval, in seconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expiry_interval: Option<u32>,
     /// Session Present.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub session_present: Option<bool>,
-    /// When the connection ended, or when its node was found to be lost.
+    /// The time at which the connection ended, or at which the connection's node was found to be
+    /// lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub disconnected_at: Option<i64>,
     /// The label of `mainstem_mqtt_disconnects_total`, or `node_lost`.
@@ -466,32 +434,29 @@ pub struct Presence {
     pub reason: Option<String>,
 }
 
-/// A delayed message that waits, without its content.
+/// A waiting delayed message, without the payload.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Delayed {
-    /// Names it in a cancellation.
+    /// The id by which the message can be cancelled.
     pub id: String,
-    /// The topic that it is for.
+    /// The topic that the message will be published to.
     pub topic: String,
-    /// When it is published.
     pub due_at_ms: i64,
     /// 0, 1 or 2.
     pub qos: u8,
-    /// Whether it is to be retained.
     pub retain: bool,
-    /// The size of its payload.
     pub payload_bytes: usize,
-    /// Its publisher's; empty for an operator's.
+    /// The publisher's client id. Empty for an operator's publish.
     pub client_id: String,
 }
 
-/// What a cancellation has done.
+/// The outcome of a cancellation.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Cancelled {
-    /// How many messages will not be published.
+    /// The number of messages that will not be published.
     pub cancelled: usize,
-    /// How many were selected, and are published or being published.
+    /// The number of selected messages that are already published or being published.
     pub too_late: usize,
-    /// Whether it has stopped for lack of time, and is to be repeated.
+    /// True if the cancellation ran out of time, and must be repeated.
     pub more: bool,
 }

@@ -1,4 +1,5 @@
-//! What waits in the log for a session, as operators see it. Nothing here moves a cursor.
+//! Counts a session's backlog for operators by reading the log from the session's positions. The
+//! count moves no cursor.
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -25,22 +26,24 @@ use crate::{
     trie::Scratch,
 };
 
-/// The reads for one count: 32 MiB, unless single batches are larger than a read.
+/// The maximum number of reads for one count. That is 32 MiB, unless single batches are larger than
+/// a read.
 const READS_MAX: usize = 128;
-/// How long one count may take, with its wait for a turn. Another node waits twice as long.
+/// The longest time that one count may take, including the wait for a turn. A calling node waits
+/// twice as long.
 const COUNT_WAIT: Duration = Duration::from_secs(5);
-/// The messages that are listed.
+/// The number of messages that are listed.
 const LISTED_MAX: usize = 20;
 
 struct Count<'a> {
     admin: &'a SessionAdmin,
-    /// The session's; `None` without security.
+    /// The session's rights. `None` without security.
     rights: Option<MqttRights>,
     backlog: Backlog,
 }
 
 impl Count<'_> {
-    /// Whether it has read every partition to its end.
+    /// Counts the backlog. Returns whether every partition was read to the end.
     async fn run(&mut self, entry: &SessionEntry) -> bool {
         let admin = self.admin;
         let _turn = admin.sessions.devices.counting.lock().await;
@@ -81,7 +84,8 @@ impl Count<'_> {
         is_complete
     }
 
-    /// Counts one read. Returns where to go on and whether the read had records, unless it has failed.
+    /// Counts the messages of one read. Returns the next offset and whether the read had records,
+    /// or `None` if the read failed.
     async fn read(
         &mut self,
         entry: &SessionEntry,
@@ -118,7 +122,7 @@ impl Count<'_> {
         Some((chunk.next, chunk.bytes > 0))
     }
 
-    /// A subscription whose maximum is `qos` matches the record.
+    /// Counts a record that matches a subscription whose maximum QoS is `qos`.
     fn add(&mut self, topic: &Topic, id: PartitionId, record: &Scanned<'_>, qos: QoS) {
         let (core, name, batch) = (&self.admin.core, record.topic, &Bytes::new());
         let (message, _) = record.view.message(name, &Source { batch });
@@ -133,7 +137,7 @@ impl Count<'_> {
         self.backlog.messages += 1;
         self.backlog.payload_bytes += message.payload.len() as u64;
         let oldest = &mut self.backlog.oldest;
-        let place = oldest.partition_point(|it| it.timestamp_ms <= message.timestamp_ms);
+        let place = oldest.partition_point(|waiting| waiting.timestamp_ms <= message.timestamp_ms);
         if place < LISTED_MAX {
             oldest.truncate(LISTED_MAX - 1);
             let waiting = Waiting {
@@ -154,7 +158,8 @@ impl Count<'_> {
 // === impl SessionAdmin ===
 
 impl SessionAdmin {
-    /// Where the plain subscriptions of a session go on, in each partition that they may match.
+    /// Returns the next offset of a session's plain subscriptions in each partition that the
+    /// subscriptions may match.
     pub(crate) fn positions(&self, entry: &SessionEntry) -> Vec<(PartitionId, Offset)> {
         let (own, stored) = {
             let state = entry.state.lock();
@@ -184,7 +189,7 @@ impl SessionAdmin {
         found
     }
 
-    /// Counts the messages of QoS 1 and 2 that a session has yet to be sent.
+    /// Counts the QoS 1 and 2 messages that are yet to be sent to a session.
     pub(crate) async fn backlog(&self, entry: &SessionEntry) -> Backlog {
         let caller = entry.state.lock().caller.clone();
         let mut count = Count {

@@ -1,5 +1,5 @@
-//! The gauge of the session that is furthest behind. It compares offsets and reads no records: to count
-//! the matching messages of every session would read the log once for each.
+//! The gauge of the session that is furthest behind. The gauge compares offsets and reads no
+//! records, because counting the matching messages would read the log once per session.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use super::sessions::{Scope, SessionAdmin};
 const PASS_PAUSE: Duration = Duration::from_secs(10);
 /// A pass works for about this long at a time, and then pauses.
 const SLICE: Duration = Duration::from_millis(1);
-/// With that pause, a pass takes about 2% of a thread.
+/// The pause after each slice, which limits a pass to about 2% of a thread.
 const SLICE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Registers the gauge and starts refreshing it.
@@ -42,7 +42,8 @@ pub(crate) fn start(admin: &Arc<SessionAdmin>) -> Result<(), prometheus::Error> 
     Ok(())
 }
 
-/// Of the offline and of the online sessions. A partition without a leader does not count.
+/// Returns the longest backlog among offline sessions and among online sessions, in that order. A
+/// partition without a leader does not count.
 async fn longest(admin: &SessionAdmin) -> [i64; 2] {
     let (core, mut longest) = (&admin.core, [0; 2]);
     let mut known = BTreeMap::<PartitionId, Option<Ends>>::new();
@@ -70,7 +71,7 @@ async fn longest(admin: &SessionAdmin) -> [i64; 2] {
                     None => core.leader_ends(id).await.ok(),
                 };
                 known.insert(id, ends);
-                let unread = ends.map(|it| from.max(it.log_start)..it.committed_end);
+                let unread = ends.map(|ends| from.max(ends.log_start)..ends.committed_end);
                 let unread = unread.map_or(0, |range| core.image().count_offsets(id, range));
                 behind = behind.saturating_add(unread);
             }

@@ -1,4 +1,5 @@
-//! Delayed messages. Every node knows all that wait, and the leaders of their partitions cancel them.
+//! The operator's commands on delayed messages. Every node knows all waiting messages, and the
+//! leaders of the partitions of `__mqtt_delayed` cancel them.
 
 use mainstem_broker_core::{
     Caller,
@@ -20,14 +21,15 @@ use super::{
 };
 use crate::mqtt_api::{Cancelled, Delayed};
 
-/// How many messages are examined, or cancelled, at once.
+/// The number of messages that are examined or cancelled at once.
 const STEP: usize = 1_000;
 /// The time after which a cancellation by filter stops and reports that more is left.
 const CANCEL_FOR: std::time::Duration = std::time::Duration::from_secs(5);
 
 const INCOMPLETE: &str = "some delayed messages are not loaded";
 
-/// A filter with the prefix would match nothing, and look as if nothing waited.
+/// Also rejects a filter with the `$delayed/` prefix, which would match nothing and suggest that no
+/// message is waiting.
 fn check_filter(filter: &str) -> Result<(), Error> {
     if filter.starts_with("$delayed/") {
         let text = "give the filter without $delayed/SECONDS/";
@@ -64,8 +66,8 @@ fn parse_id(text: &str) -> Result<Id, Error> {
 }
 
 impl MqttAdmin {
-    /// The delayed messages that `caller` may describe, in the order in which they are due: all, or those
-    /// whose topics `filter` matches.
+    /// Lists the delayed messages that `caller` may describe, ordered by due time. With `filter`,
+    /// lists only the messages whose topics match.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad filter, limit or cursor.
@@ -86,8 +88,8 @@ impl MqttAdmin {
                 after = found.last().map(|(id, _)| *id);
                 let has_room = found.into_iter().all(|(id, envelope)| {
                     let name = &envelope.publish.topic;
-                    let is_listed =
-                        filter.is_none_or(|it| topic::matches(it, name)) && sight.shows(name);
+                    let is_listed = filter.is_none_or(|filter| topic::matches(filter, name))
+                        && sight.shows(name);
                     let item =
                         || is_listed.then(|| Delayed::of(id, envelope, &parts.core.env.timeline()));
                     collector.examine(&id.to_string(), item)
@@ -106,11 +108,11 @@ impl MqttAdmin {
         })
     }
 
-    /// Cancels one delayed message, if `caller` may write its topic.
+    /// Cancels one delayed message, if `caller` may write the message's topic.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::Denied`], or [`Error::Conflict`] if it is being published. After
-    /// [`Error::Unavailable`] it may be cancelled.
+    /// [`Error::NotFound`], [`Error::Denied`], or [`Error::Conflict`] if the message is being
+    /// published. After [`Error::Unavailable`], the message may have been cancelled.
     pub fn cancel_delayed<'a>(
         &'a self,
         caller: &'a Caller,
@@ -119,7 +121,10 @@ impl MqttAdmin {
         Box::pin(async move {
             let (parts, parsed) = (&self.0, parse_id(id)?);
             let is_complete = parts.delayed.catch_up().await;
-            let found = parts.delayed.get(parsed).map(|it| it.publish.topic);
+            let found = parts
+                .delayed
+                .get(parsed)
+                .map(|envelope| envelope.publish.topic);
             let Some(name) = found.filter(|name| self.sight(caller).shows(name)) else {
                 return Err(match is_complete {
                     true => Error::NotFound("no delayed message with this id waits".to_owned()),
@@ -146,7 +151,8 @@ impl MqttAdmin {
     /// Cancels the delayed messages whose topics `filter` matches and `caller` may write.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a bad filter. After [`Error::Unavailable`] some may be cancelled.
+    /// [`Error::Invalid`] for a bad filter. After [`Error::Unavailable`], some messages may have
+    /// been cancelled.
     pub fn cancel_delayed_matching<'a>(
         &'a self,
         caller: &'a Caller,
@@ -185,7 +191,7 @@ impl MqttAdmin {
         rights.is_none_or(|rights| rights.may_write(name, parts.router.planned_route(&image, name)))
     }
 
-    /// Has the leaders cancel `ids`, and adds the outcome to `done`.
+    /// Asks the leaders to cancel `ids`, and adds the outcome to `done`.
     async fn cancel_all(&self, ids: Vec<Id>, done: &mut Cancelled) -> Result<(), Error> {
         let request = Request::CancelDelayed(ids.iter().map(Id::to_string).collect());
         let answers = self.ask_all(request).await.of(|answer| match answer {
@@ -197,7 +203,8 @@ impl MqttAdmin {
             done.cancelled += cancelled;
             done.too_late += too_late;
         }
-        // No leader has reported on the rest: they are published by now, or their leader is missing.
+        // No leader has reported on the remaining messages, so they are published by now, or their
+        // leader is missing.
         let rest = ids
             .len()
             .saturating_sub(done.cancelled + done.too_late - before);
@@ -205,7 +212,7 @@ impl MqttAdmin {
         if rest > 0 {
             let is_complete = delayed.catch_up().await;
             let waiting = ids.iter().filter(|id| delayed.get(**id).is_some()).count();
-            let intended: usize = answers.answered.iter().map(|(_, it)| it.1).sum();
+            let intended: usize = answers.answered.iter().map(|(_, counts)| counts.1).sum();
             if !is_complete || waiting > intended || !answers.unreachable.is_empty() {
                 return Err(Error::Unavailable(format!(
                     "a leader of delayed messages has not answered, so more than {} may be cancelled; \
@@ -218,7 +225,7 @@ impl MqttAdmin {
         Ok(())
     }
 
-    /// This node's part of a cancellation.
+    /// Runs this node's part of a cancellation.
     pub(super) async fn cancel_here(&self, ids: &[String]) -> Result<Answer, Error> {
         let ids: Result<Vec<Id>, Error> = ids.iter().map(|id| parse_id(id)).collect();
         let outcome = self.0.delayed.cancel(&ids?).await;

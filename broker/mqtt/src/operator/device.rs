@@ -1,4 +1,4 @@
-//! One client id: its session, its last disconnect and what waits for it.
+//! The operator's view of one client id: the session, the last disconnect and the backlog.
 
 use mainstem_broker_core::{
     Caller,
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::mqtt_api::Device;
 
-/// This node's part; `None` if it knows nothing of the client.
+/// Returns this node's knowledge of a client, or `None` if the node knows nothing.
 pub(super) async fn here(sessions: &SessionAdmin, client_id: &str) -> Option<Device> {
     let mut device = Device::default();
     if let Some(view) = sessions.view(client_id, Scope::All) {
@@ -21,7 +21,7 @@ pub(super) async fn here(sessions: &SessionAdmin, client_id: &str) -> Option<Dev
         (device.session, device.counters) = (Some(view.session()), view.counters());
         let caller = view.entry.state.lock().caller.clone();
         let rights = caller.login_rights.as_deref();
-        device.login_rights = rights.filter(|it| it.has_any()).map(Into::into);
+        device.login_rights = rights.filter(|rights| rights.has_any()).map(Into::into);
         device.by_service = caller.is_of_service();
     }
     device.last_disconnect = sessions.last_disconnect(client_id);
@@ -29,10 +29,11 @@ pub(super) async fn here(sessions: &SessionAdmin, client_id: &str) -> Option<Dev
 }
 
 impl MqttAdmin {
-    /// What all nodes know of a client id.
+    /// Returns the combined knowledge of all nodes about a client id.
     ///
     /// # Errors
-    /// [`Error::NotFound`], or [`Error::Unavailable`] if a node that may know it does not answer.
+    /// [`Error::NotFound`], or [`Error::Unavailable`] if a node that may know the client does not
+    /// answer.
     pub fn device<'a>(
         &'a self,
         caller: &'a Caller,
@@ -47,9 +48,14 @@ impl MqttAdmin {
             });
             let parts = found.answered.iter_mut();
             let ends = parts.filter_map(|(_, part)| part.last_disconnect.take());
-            let last_disconnect = ends.max_by_key(|it| it.at_ms);
-            // While a session moves, two nodes have it.
-            let rank = |part: &Device| part.session.as_ref().map_or(2, |it| u8::from(!it.online));
+            let last_disconnect = ends.max_by_key(|disconnect| disconnect.at_ms);
+            // While a session moves, two nodes have it. Prefer the node at which the session is
+            // online.
+            let rank = |part: &Device| {
+                part.session
+                    .as_ref()
+                    .map_or(2, |session| u8::from(!session.online))
+            };
             found.answered.sort_by_key(|(_, part)| rank(part));
             let unreachable = found.unreachable.clone();
             let (_, mut device) =
@@ -60,7 +66,8 @@ impl MqttAdmin {
             }
             if let (Some(rules), Some(backlog)) = (&self.0.rules, &mut device.backlog) {
                 let (rights, oldest) = (rules.compile(caller), &mut backlog.oldest);
-                oldest.retain(|it| rights.may_read(&it.topic, Some(&it.kafka_topic)));
+                oldest
+                    .retain(|waiting| rights.may_read(&waiting.topic, Some(&waiting.kafka_topic)));
             }
             Ok(device)
         })

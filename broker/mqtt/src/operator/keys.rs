@@ -1,10 +1,11 @@
-//! The order of each listing.
+//! The sort key of each listing.
 
 use mainstem_broker_core::query::page::Item;
 
 use crate::mqtt_api::{Client, Retained, Session, Subscription};
 
-/// The key of a subscription. No client id has the separator, and nothing sorts before it.
+/// Returns the sort key of a subscription. No client id contains the separator, and no character
+/// sorts before the separator.
 pub(super) fn subscription_key(client_id: &str, filter: &str) -> String {
     format!("{client_id}\0{filter}")
 }

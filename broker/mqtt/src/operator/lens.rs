@@ -1,4 +1,4 @@
-//! Records of the log as a subscriber with an operator's rights would get them.
+//! Shows records of the log as a subscriber with an operator's rights would get them.
 
 use std::sync::Arc;
 
@@ -17,12 +17,13 @@ use crate::mqtt_api::MqttView;
 pub struct Lens {
     parts: Arc<Parts>,
     image: Arc<Image>,
-    /// `None` without security.
+    /// The caller's rights. `None` without security.
     rights: Option<MqttRights>,
 }
 
 impl MqttAdmin {
-    /// The records as a subscriber with the present rights of `caller` would see them.
+    /// Returns a view of the records as a subscriber with the current rights of `caller` would see
+    /// them.
     pub fn lens(&self, caller: &Caller) -> Lens {
         let parts = self.0.clone();
         Lens {
@@ -34,7 +35,8 @@ impl MqttAdmin {
 }
 
 impl Lens {
-    /// The Kafka topics that may hold what `caller` gets by `filter`, by name.
+    /// Returns the Kafka topics that may hold messages that the caller gets by `filter`, ordered by
+    /// name. Fails if the filter is invalid or denied.
     pub fn topics(&self, caller: &Caller, filter: &str) -> Result<Vec<Arc<Topic>>, Error> {
         check_filter(filter)?;
         if topic::is_reserved(filter) {
@@ -43,7 +45,8 @@ impl Lens {
             return Err(Error::Invalid(text.to_owned()));
         }
         let rights = self.rights.as_ref();
-        let allowed = rights.map_or_else(|| vec![filter.to_owned()], |it| it.narrow(filter));
+        let allowed =
+            rights.map_or_else(|| vec![filter.to_owned()], |rights| rights.narrow(filter));
         if let Some(rules) = self.parts.rules.as_ref().filter(|_| allowed.is_empty()) {
             rules.audit_denial(caller, "read", filter);
             let principal = &caller.principal;
@@ -58,7 +61,7 @@ impl Lens {
         let topics = topics.filter(|topic| {
             allowed
                 .iter()
-                .any(|it| parts.router.is_relevant(image, it, topic))
+                .any(|granted| parts.router.is_relevant(image, granted, topic))
                 && self.shows(topic)
         });
         Ok(topics.cloned().collect())
@@ -69,7 +72,8 @@ impl Lens {
         is_readable(&self.parts.core, topic)
     }
 
-    /// Writes the MQTT topic of a record to `name`; `false` if no subscriber gets it.
+    /// Writes the MQTT topic of a record to `name`. Returns `false` if no subscriber gets the
+    /// record.
     pub fn name(
         &self,
         topic: &Topic,
@@ -95,7 +99,7 @@ impl Lens {
         rights.is_none_or(|rights| rights.may_read(name, Some(&topic.name)))
     }
 
-    /// What a subscriber gets of a record whose MQTT topic is `name`.
+    /// Returns the subscriber's view of a record whose MQTT topic is `name`.
     pub fn view(record: &RecordView<'_>, is_mqtt: bool, name: &str) -> MqttView {
         let batch = &Bytes::new();
         let (message, _) = View::new(record, is_mqtt).message(name, &Source { batch });

@@ -44,7 +44,7 @@ impl<'a> ClientIds<'a> {
     }
 }
 
-/// What `item` makes of the selected sessions within `scope`.
+/// Lists the selected sessions within `scope`, each converted by `item`.
 pub(super) async fn sessions<T: Item>(
     sessions: &SessionAdmin,
     (of, scope): (&Selection, Scope),
@@ -75,7 +75,8 @@ pub(super) async fn sessions<T: Item>(
     collector.finish()
 }
 
-/// The subscriptions of one client or of all, that match `topic` if there is one.
+/// Lists the subscriptions of one client or of all clients. With `topic`, lists only the
+/// subscriptions that match that topic.
 pub(super) async fn subscriptions(
     sessions: &SessionAdmin,
     client_id: Option<&str>,
@@ -99,7 +100,8 @@ pub(super) async fn subscriptions(
     collector.finish()
 }
 
-/// Examines a session's subscriptions after the filter `after`. `false`: the page has ended.
+/// Examines a session's subscriptions after the filter `after`. Returns `false` if the page has
+/// ended.
 async fn subscriptions_of(
     sessions: &SessionAdmin,
     (id, after): (&str, &str),
@@ -111,7 +113,7 @@ async fn subscriptions_of(
         let read = view.as_ref().map(|view| view.subscriptions(&after, STEP));
         let read = read.unwrap_or_default();
         let Some((last, _)) = read.last() else {
-            // A session without subscriptions is work too.
+            // A session without subscriptions also counts as work.
             return collector.examine(&subscription_key(id, &after), || None);
         };
         after.clone_from(&last.filter);

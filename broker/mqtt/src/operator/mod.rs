@@ -1,9 +1,9 @@
-//! What operators see and do, from any node: listings, kicks, publishes and traces.
+//! The operator's views and commands, available at any node: listings, kicks, publishes and traces.
 //!
-//! A session is known in full only to its owner, so the node that is asked sends one [`Request`] to
-//! every broker ([`rpc`]) and merges the answers ([`page`]). It keeps nothing between two pages.
-//! Retained messages are known to every node. The caller's right to the cluster is checked by admin
-//! HTTP; its rights to topics are checked here.
+//! Only the owner knows a session in full, so the node that is asked sends one [`Request`] to every
+//! broker ([`rpc`]) and merges the answers ([`page`]). The node keeps no state between two pages.
+//! Retained messages are known to every node. Admin HTTP checks the caller's right to the cluster,
+//! and this module checks the rights to topics.
 
 mod backlog;
 pub(crate) mod backlog_gauge;
@@ -59,7 +59,7 @@ use crate::{
 /// The longest client identifier or string property: MQTT's strings carry a 16-bit length.
 const STRING_BYTES_MAX: usize = 65_535;
 
-/// The subscriptions that are asked for at once, at least, if some may be hidden from the caller.
+/// The minimum number of subscriptions to request at once when some may be hidden from the caller.
 const SIFTED_MIN: usize = 1_000;
 
 /// The operator's side of MQTT. Cheap to clone.
@@ -69,7 +69,7 @@ pub struct MqttAdmin(Arc<Parts>);
 /// The parts of the engine that operators see and change.
 pub(crate) struct Parts {
     pub(crate) core: Arc<Core>,
-    /// `None` without security.
+    /// The access rules. `None` without security.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) router: Arc<Router>,
     pub(crate) retained: Arc<Retained>,
@@ -112,7 +112,7 @@ fn check_filter(filter: &str) -> Result<(), Error> {
 // === impl Parts ===
 
 impl Parts {
-    /// See [`Rules::is_withheld`]. Without security no message is.
+    /// See [`Rules::is_withheld`]. Without security, no message is withheld.
     fn is_withheld(&self, entry: &RetainedEntry) -> bool {
         self.rules
             .as_ref()
@@ -123,14 +123,14 @@ impl Parts {
 // === impl MqttAdmin ===
 
 impl MqttAdmin {
-    /// Answers other nodes from now on.
+    /// Creates the operator's interface, and starts answering other nodes.
     pub(super) fn start(parts: Parts) -> Self {
         let admin = Self(Arc::new(parts));
         fanout::serve(&admin.0);
         admin
     }
 
-    /// What connections report their packets to.
+    /// Returns the tracer to which connections report packets.
     #[inline]
     pub fn tracer(&self) -> &Tracer {
         &self.0.tracer
@@ -170,7 +170,7 @@ impl MqttAdmin {
             let mut page = page::merge(answers.of(Answer::into_sessions), limit);
             // A node of release 0.2.0 does not select by state.
             page.items
-                .retain(|it| online.is_none_or(|online| online == it.online));
+                .retain(|session| online.is_none_or(|online| online == session.online));
             let sight = self.sight(caller);
             for session in &mut page.items {
                 sight.hide_will(session);
@@ -179,8 +179,8 @@ impl MqttAdmin {
         })
     }
 
-    /// The subscriptions by client id and filter: those of one client, those that match a topic, or
-    /// all, as far as `caller` may describe their filters.
+    /// Lists subscriptions, ordered by client id and filter. `client_id` selects one client, and
+    /// `topic` selects the matching filters. Only filters that `caller` may describe are listed.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad client id, topic, limit or cursor.
@@ -200,7 +200,8 @@ impl MqttAdmin {
                 range.limit = limit.max(SIFTED_MIN);
             }
             let mut examined = 0;
-            // A cursor holds a filter, so a page ends at one that is shown, if there is one in reach.
+            // A cursor contains a filter, so a page must end at a filter that the caller may see,
+            // if one is in reach.
             loop {
                 let request = Request::Subscriptions {
                     client_id: client_id.clone(),
@@ -212,7 +213,9 @@ impl MqttAdmin {
                 if sight.is_whole() {
                     return Ok(found);
                 }
-                found.items.retain(|it| sight.shows_filter(&it.filter));
+                found
+                    .items
+                    .retain(|subscription| sight.shows_filter(&subscription.filter));
                 let has_more = found.next.is_some() || found.items.len() > limit;
                 found.items.truncate(limit);
                 examined += range.limit;
@@ -228,10 +231,11 @@ impl MqttAdmin {
         })
     }
 
-    /// One session.
+    /// Returns one session.
     ///
     /// # Errors
-    /// [`Error::NotFound`], or [`Error::Unavailable`] if a node that may have it does not answer.
+    /// [`Error::NotFound`], or [`Error::Unavailable`] if a node that may have the session does not
+    /// answer.
     pub fn session<'a>(
         &'a self,
         caller: &'a Caller,
@@ -241,7 +245,8 @@ impl MqttAdmin {
             check_client_id(client_id)?;
             let answers = self.ask_all(Request::Session(client_id.to_owned())).await;
             let mut found = answers.of(Answer::into_session);
-            // While it moves, two nodes have it.
+            // While a session moves, two nodes have it. Prefer the node at which the session is
+            // online.
             found.answered.sort_by_key(|(_, session)| !session.online);
             let (_, mut session) = found.first("no session has this client id")?;
             self.sight(caller).hide_will(&mut session);
@@ -249,8 +254,8 @@ impl MqttAdmin {
         })
     }
 
-    /// Closes a client's connection with DISCONNECT 0x98. Its will is published as after any close by
-    /// the server.
+    /// Closes a client's connection with DISCONNECT 0x98. The client's will is published as after
+    /// any close by the server.
     ///
     /// # Errors
     /// As [`MqttAdmin::session`].
@@ -268,7 +273,7 @@ impl MqttAdmin {
         })
     }
 
-    /// Ends a session as its expiry would, and kicks its client first.
+    /// Kicks the client, and then ends the session as an expiry would.
     ///
     /// # Errors
     /// As [`MqttAdmin::session`].
@@ -301,7 +306,7 @@ impl MqttAdmin {
         }
     }
 
-    /// This node's part of a request.
+    /// Runs this node's part of a request.
     async fn answer(&self, request: Request) -> Result<Answer, Error> {
         let Parts {
             core,

@@ -1,4 +1,5 @@
-//! The last presence record of a client, which is its retained message.
+//! Looks up the last presence record of a client, which is the retained message of the client's
+//! presence topic.
 
 use std::time::Duration;
 
@@ -11,12 +12,13 @@ use crate::{limits::APPLY_WAIT, mqtt_api::Presence};
 
 const MISSING: &str = "this client id has no presence record";
 const BEHIND: &str = "mqtt.presence is behind or unavailable, so this client id may have a record";
-/// The first and the longest pause between two looks for a record that may be on its way.
+/// The first and the longest pause between two polls for a record that may be in flight.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 impl MqttAdmin {
-    /// The last record of a client in `mqtt.presence`, if `caller` may read it as a subscriber.
+    /// Returns the last record of a client in `mqtt.presence`, if `caller` may read the record as a
+    /// subscriber.
     ///
     /// # Errors
     /// As [`MqttAdmin::retained_message`]. [`Error::NotFound`] only if no stored event is left to be copied.
@@ -45,7 +47,8 @@ impl MqttAdmin {
         })
     }
 
-    /// Looks for a client's first record until the events that are stored by now are copied and retained.
+    /// Polls for a client's first record until the events that are stored so far are copied and
+    /// retained.
     async fn await_presence(
         &self,
         caller: &Caller,

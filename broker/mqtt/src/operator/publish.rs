@@ -1,4 +1,4 @@
-//! An operator's publish. It has the empty client id, which no client can have.
+//! An operator's publish, which uses the empty client id because no client can have that id.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ use crate::{
     publish::Sender,
 };
 
-/// How long a publish may take, with its retries.
+/// The longest time that a publish may take, including retries.
 const PUBLISH_WAIT: Duration = Duration::from_secs(30);
 
 fn invalid(text: &str) -> Error {
     Error::Invalid(text.to_owned())
 }
 
-/// Checks what the codec checks of a client's PUBLISH.
+/// Converts an operator's message, with the checks that the codec applies to a client's PUBLISH.
 fn publish_of(message: Message) -> Result<Publish, Error> {
     check_topic(&message.topic)?;
     let payload = message.payload.into_bytes();
@@ -76,7 +76,8 @@ fn strings(properties: &MessageProperties) -> impl Iterator<Item = &String> {
         .chain(&properties.response_topic)
 }
 
-/// The size of its PUBLISH in MQTT 5, with each length and each number at its largest.
+/// Returns an upper bound on the size of the MQTT 5 PUBLISH packet, with each length and number at
+/// its largest.
 fn packet_bytes(publish: &Publish) -> usize {
     const FIXED_BYTES: usize = 5 + 2 + 2 + 4 + 2 + 5 + 3;
     let properties = &publish.properties;
@@ -90,7 +91,8 @@ impl MqttAdmin {
     /// any QoS.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] says whether the message may be stored. After any other, it is not.
+    /// [`Error::Unavailable`] says whether the message may be stored. After any other error, the
+    /// message is not stored.
     pub fn publish<'a>(
         &'a self,
         caller: &'a Caller,
@@ -156,7 +158,7 @@ impl MqttAdmin {
                 }
             }
         };
-        // Another attempt could store it twice.
+        // Do not retry here, because another attempt could store the message twice.
         enqueued.stored().await.map_err(|error| match error {
             PublishError::Rejected(why) => self.rejected(caller, publish, why),
             error => unknown_outcome(&error),

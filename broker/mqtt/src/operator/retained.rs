@@ -1,4 +1,5 @@
-//! Retained messages. Every node has an index of all of them.
+//! The operator's commands on retained messages. Every node indexes all retained messages, so no
+//! other node is asked.
 
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ pub(super) fn unreadable(error: PublishError) -> Error {
     Error::Unavailable(format!("failed to read retained messages: {error}"))
 }
 
-/// Names this node unless it has loaded all retained messages.
+/// Reports this node as unreachable unless the node has loaded all retained messages.
 pub(super) fn incomplete(parts: &Parts, is_complete: bool) -> Vec<Unreachable> {
     let (node, error) = (parts.core.node_id().0, INCOMPLETE.to_owned());
     Vec::from_iter((!is_complete).then_some(Unreachable { node, error }))
@@ -69,20 +70,26 @@ impl MqttAdmin {
             let mut after: Option<Arc<str>> = range.after.map(Arc::from);
             let mut examined = 0;
             loop {
-                // One more than fits tells the collector that another page follows.
+                // Ask for one more entry than fits, so that the collector knows whether another
+                // page follows.
                 let found = parts
                     .retained
                     .page(filter, after.as_deref(), range.limit + 1);
                 let found = found.await.map_err(unreadable)?;
-                // A step that ends with a full selection has examined less than it may.
+                // A step that ends with a full selection has examined fewer topics than the
+                // maximum.
                 examined += match found.entries.len() > range.limit {
                     true => found.entries.len(),
                     false => RETAINED_SCAN_STEP,
                 };
                 let mut entries = found.entries.iter();
-                let has_room = entries.all(|it| {
-                    let item = || sight.shows(&it.topic).then(|| Retained::of(parts, it));
-                    collector.examine(&it.topic, item)
+                let has_room = entries.all(|entry| {
+                    let item = || {
+                        sight
+                            .shows(&entry.topic)
+                            .then(|| Retained::of(parts, entry))
+                    };
+                    collector.examine(&entry.topic, item)
                 });
                 let Some(next) = found.next.filter(|_| has_room) else {
                     break;
@@ -102,10 +109,11 @@ impl MqttAdmin {
         })
     }
 
-    /// The retained message of a topic, if `caller` may read it as a subscriber.
+    /// Returns the retained message of a topic, if `caller` may read the message as a subscriber.
     ///
     /// # Errors
-    /// [`Error::NotFound`], [`Error::Denied`], or [`Error::Unavailable`] while it may not be loaded.
+    /// [`Error::NotFound`], [`Error::Denied`], or [`Error::Unavailable`] while the message may not
+    /// be loaded.
     pub fn retained_message<'a>(
         &'a self,
         caller: &'a Caller,
@@ -123,8 +131,8 @@ impl MqttAdmin {
                     caller.principal
                 ))
             };
-            // The answer must not tell whether a hidden topic has a message. One that a removed route has
-            // stored is judged by its own Kafka topic, as it is for a subscriber.
+            // The answer must not reveal whether a hidden topic has a message. A message that a
+            // removed route stored is judged by its own Kafka topic, as for a subscriber.
             let entry = match self.retained_entry(name).await {
                 Err(_) if !self.sight(caller).shows(name) => return Err(denied()),
                 entry => entry?,
@@ -152,7 +160,7 @@ impl MqttAdmin {
     /// subscribers and Kafka consumers get.
     ///
     /// # Errors
-    /// [`Error::NotFound`], or those of [`MqttAdmin::publish`].
+    /// [`Error::NotFound`], or the errors of [`MqttAdmin::publish`].
     pub fn delete_retained<'a>(
         &'a self,
         caller: &'a Caller,
@@ -160,7 +168,7 @@ impl MqttAdmin {
     ) -> BoxFuture<'a, Result<Published, Error>> {
         Box::pin(async move {
             check_topic(name)?;
-            // The publish to a hidden topic is denied, whether or not that has a message.
+            // The publish to a hidden topic is denied, whether or not the topic has a message.
             if self.sight(caller).shows(name) {
                 self.retained_entry(name).await?;
             }
@@ -188,7 +196,8 @@ impl MqttAdmin {
         })
     }
 
-    /// Waits, as a new subscription does, for what was acknowledged before; whether all has come.
+    /// Waits for the retained messages that were acknowledged before, as a new subscription does.
+    /// Returns whether all have arrived.
     pub(super) async fn load_retained(&self, filter: &str) -> bool {
         let parts = &self.0;
         let retained = &parts.retained;

@@ -1,4 +1,5 @@
-//! What the node that an operator asks sends to every broker: the bodies of the service `MQTT_ADMIN`.
+//! The bodies of the service `MQTT_ADMIN`, by which the node that an operator asks queries every
+//! broker.
 
 use std::sync::Arc;
 
@@ -33,10 +34,10 @@ pub(crate) enum Request {
     Device(String),
     Kick(String),
     Delete(String),
-    /// Starts the trace unless it runs, and reads it.
+    /// Starts the trace unless it is running, and reads the events.
     Trace(Definition, Cursor),
     StopTrace(String),
-    /// By their ids. From feature level 3.
+    /// Cancels delayed messages by id. From feature level 3.
     CancelDelayed(Vec<String>),
 }
 
@@ -48,10 +49,10 @@ pub(crate) enum Answer {
     Session(Box<Session>),
     Device(Box<Device>),
     Events(Recorded),
-    /// How many delayed messages are cancelled, and how many are being published.
+    /// The number of delayed messages that are cancelled, and the number that are being published.
     Cancelled(usize, usize),
     Done,
-    /// The node does not have what the request names.
+    /// The node does not have the item that the request names.
     Absent,
 }
 

@@ -1,4 +1,5 @@
-//! What operators see of this node's sessions, and how they end a connection or a session.
+//! The operator's view of this node's sessions, and the commands that end a connection or a
+//! session.
 
 use std::{ops::Bound, sync::Arc, time::Duration};
 
@@ -21,31 +22,31 @@ use crate::{
     types::Disconnect,
 };
 
-/// How long a kicked connection may take to close before it is fenced.
+/// The time that a kicked connection has to close before it is fenced.
 const KICK_WAIT: Duration = Duration::from_secs(3);
 
-/// The client ids that are read from one shard or partition under its lock.
+/// The number of client ids that are read from one shard or partition while its lock is held.
 const RUN_MAX: usize = 32;
 
-/// Which sessions are looked for.
+/// The sessions that a lookup covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
-    /// Those with an entry, as every online one has.
+    /// The sessions that have an entry, which includes every online session.
     Unparked,
     All,
 }
 
-/// A session to be described: its entry, or of a parked one a copy that nothing else sees.
+/// A session to describe. `entry` is the live entry, or a private copy for a parked session.
 pub(crate) struct View {
     pub(crate) entry: Arc<SessionEntry>,
     node: i32,
     time: Timeline,
 }
 
-/// Describes this node's sessions to operators, and ends them on request.
+/// Describes this node's sessions to operators, and ends sessions on request.
 pub(crate) struct SessionAdmin {
     pub(crate) core: Arc<Core>,
-    /// `None` without security.
+    /// The access rules. `None` without security.
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) delivery: Arc<Deliverer>,
     pub(crate) sessions: Arc<Sessions>,
@@ -102,14 +103,14 @@ impl View {
         }
     }
 
-    /// Those of its connection.
+    /// Returns the traffic counters of the session's connection.
     pub(crate) fn counters(&self) -> Option<api::Counters> {
         let state = self.entry.state.lock();
         state.link.as_ref().map(|link| link.counters.read())
     }
 
-    /// The first `count` subscriptions whose filters come after `after`, in order. Each has the filter
-    /// that topics are matched with, which lacks a prefix such as `$share/GROUP/`.
+    /// Returns the first `count` subscriptions whose filters come after `after`, in order. Each
+    /// comes with the filter used for matching, which lacks a prefix such as `$share/GROUP/`.
     pub(crate) fn subscriptions(
         &self,
         after: &str,
@@ -139,7 +140,7 @@ impl View {
 // === impl SessionAdmin ===
 
 impl SessionAdmin {
-    /// A session that this node owns.
+    /// Returns a view of a session that this node owns.
     pub(crate) fn view(&self, client_id: &str, scope: Scope) -> Option<View> {
         let entry = self.sessions.entries.get(client_id).or_else(|| {
             let parked = (scope == Scope::All).then(|| self.sessions.parked(client_id))??;
@@ -154,15 +155,16 @@ impl SessionAdmin {
         })
     }
 
-    /// The next client ids from `from` on, in order; none at the end. No session of this node within `scope`
-    /// is skipped, but those of other nodes may be among them.
+    /// Returns the next client ids from `from` on, in order, or nothing at the end. No session of
+    /// this node within `scope` is skipped, but ids of other nodes' sessions may be included.
     pub(crate) fn client_ids(&self, from: Bound<&str>, scope: Scope) -> Vec<Arc<str>> {
-        // In this order, a session that is being parked is seen at least once.
+        // Read the entries before the stored ids, so that a session that is being parked is seen at
+        // least once.
         let mut runs = self.sessions.entries.client_ids(from, RUN_MAX);
         if scope == Scope::All {
             runs.extend(self.sessions.stored_ids(from, RUN_MAX));
         }
-        // Behind the end of a full run, its next ids are missing.
+        // A full run lacks the ids after its last one, so the result must stop there.
         let full = runs.iter().filter(|run| run.len() == RUN_MAX);
         let end = full.filter_map(|run| run.last()).min().cloned();
         let mut ids: Vec<_> = runs.into_iter().flatten().collect();
@@ -172,8 +174,8 @@ impl SessionAdmin {
         ids
     }
 
-    /// Closes a client's connection to this node; whether it had one. The session goes on as after any
-    /// lost connection.
+    /// Closes a client's connection to this node, and returns whether there was a connection. The
+    /// session continues as after any lost connection.
     pub(crate) async fn kick(&self, client_id: &str) -> bool {
         let Some(entry) = self.sessions.entries.get(client_id) else {
             return false;
@@ -199,7 +201,8 @@ impl SessionAdmin {
         true
     }
 
-    /// Ends a session of this node as its expiry would, after a [`Self::kick`]; whether there was one.
+    /// Kicks the client and ends this node's session as an expiry would. Returns whether there was
+    /// a session.
     ///
     /// # Errors
     /// The end is not durable: the session may come back after a restart, or is at another node.
@@ -215,7 +218,7 @@ impl SessionAdmin {
                 None => return Ok(was_connected),
             };
             let control = entry.control.lock().await;
-            // If it is gone, it may have been parked.
+            // An entry that is gone may have been parked, so try again.
             match &*entry.state.lock() {
                 state if state.gone => {}
                 state if state.is_over() => return Ok(was_connected),
@@ -243,7 +246,7 @@ impl SessionAdmin {
         written.map(|()| true)
     }
 
-    /// The end of a client's last connection to this node, if the node remembers it.
+    /// Returns the end of a client's last connection to this node, if the node remembers one.
     pub(crate) fn last_disconnect(&self, client_id: &str) -> Option<api::LastDisconnect> {
         let node = self.core.node_id().0;
         self.sessions.devices.last_disconnect(client_id, node)

@@ -1,4 +1,4 @@
-//! Which MQTT topics and filters an operator's listings may name.
+//! Hides the MQTT topics and filters that an operator may not describe from listings and traces.
 
 use std::sync::Arc;
 
@@ -10,14 +10,14 @@ use mainstem_metadata::Image;
 use super::{MqttAdmin, Parts};
 use crate::mqtt_api::{Event, Session};
 
-/// What a trace shows in place of a field.
+/// The text that a trace shows in place of a hidden field.
 const HIDDEN: &str = "(hidden)";
 
 /// A caller's rights and the routes at one moment.
 pub(super) struct VisibleTopics<'a> {
     parts: &'a Parts,
     image: Arc<Image>,
-    /// `None` if nothing is hidden.
+    /// The caller's rights. `None` if nothing is hidden.
     rights: Option<MqttRights>,
 }
 
@@ -50,7 +50,8 @@ impl VisibleTopics<'_> {
         })
     }
 
-    /// The same for the filter of a subscription, which may be shared or a replay.
+    /// Whether the caller may describe the filter of a subscription, which may be shared or a
+    /// replay.
     pub(super) fn shows_filter(&self, text: &str) -> bool {
         match replay::parse_subscription(text) {
             Some((_, ParsedFilter::Plain(filter) | ParsedFilter::Shared { filter, .. })) => {
@@ -76,7 +77,7 @@ impl VisibleTopics<'_> {
         if let Some(message) = event
             .message
             .as_mut()
-            .filter(|it| !self.shows_filter(&it.topic))
+            .filter(|message| !self.shows_filter(&message.topic))
         {
             message.topic.clear();
         }

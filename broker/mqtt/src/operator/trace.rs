@@ -1,6 +1,8 @@
-//! A trace over the cluster: every broker records it, and any of them can read it.
+//! A trace of one client across the cluster. Every broker records the trace, and any broker can
+//! read it.
 //!
-//! Each read names the trace in full, so a node that has restarted or was unreachable joins in.
+//! Each read carries the full definition of the trace, so a node that has restarted or was
+//! unreachable starts recording too.
 
 use std::time::Duration;
 
@@ -61,8 +63,8 @@ impl MqttAdmin {
         })
     }
 
-    /// The events since `cursor`, in the order of their nodes' clocks. Messages have their content only
-    /// if `caller` may read their topics now.
+    /// Returns the events since `cursor`, ordered by the clocks of the nodes. A message includes
+    /// its content only if `caller` may currently read the topic.
     ///
     /// # Errors
     /// [`Error::NotFound`], or [`Error::Invalid`] for a bad cursor.
@@ -103,7 +105,8 @@ impl MqttAdmin {
     /// Ends a trace and discards its events.
     ///
     /// # Errors
-    /// [`Error::NotFound`], or [`Error::Unavailable`] if a node that may have it does not answer.
+    /// [`Error::NotFound`], or [`Error::Unavailable`] if a node that may have the trace does not
+    /// answer.
     pub fn stop_trace<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<(), Error>> {
         Box::pin(async move {
             let answers = self.ask_all(Request::StopTrace(id.to_owned())).await;

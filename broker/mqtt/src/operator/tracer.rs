@@ -1,4 +1,5 @@
-//! The traces that this node records. Each is a ring of events, which reading does not empty.
+//! The traces that this node records. Each trace is a ring buffer of events, and a read does not
+//! remove events.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,7 +25,7 @@ use crate::mqtt_api::{Event, EventKind, TracedMessage};
 const TRACES_MAX: usize = 16;
 /// The events that a node keeps of one trace.
 const EVENTS_MAX: usize = 10_000;
-/// Their estimated memory.
+/// The limit on the estimated memory of one trace's events.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 /// The bytes that are kept of a payload or of a value.
 const VALUE_BYTES_MAX: usize = 256;
@@ -33,7 +34,8 @@ const FIELDS_MAX: usize = 64;
 /// A trace that is not read for this long is removed.
 const UNREAD_MAX: Duration = Duration::from_secs(30);
 
-/// Where connections report to. It costs them one relaxed load per packet while nothing is traced.
+/// The recorder to which connections report packets. While nothing is traced, the cost is one
+/// relaxed load per packet.
 pub struct Tracer {
     env: Env,
     node: i32,
@@ -42,7 +44,7 @@ pub struct Tracer {
     traces: Mutex<BTreeMap<String, Ring>>,
 }
 
-/// What a connection reports of one event. It cuts what is long.
+/// The details that a connection reports of one event. Long values are truncated.
 #[derive(Debug, Default)]
 pub struct Traced {
     packet: Option<&'static str>,
@@ -50,23 +52,24 @@ pub struct Traced {
     message: Option<TracedMessage>,
 }
 
-/// What a node needs to record a trace.
+/// The parameters that a node needs to record a trace.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Definition {
     pub(super) id: String,
     pub(super) client_id: String,
-    /// For how much longer.
+    /// The time left to record.
     pub(super) remaining: Duration,
 }
 
-/// How far the ring of each node has been read.
+/// The read position in the ring of each node.
 pub(super) type Cursor = BTreeMap<i32, Position>;
 
-/// The number of the next event, in the ring with this identity: a node may have restarted.
+/// The identity of a ring, and the number of the next event in that ring. The identity changes when
+/// a node restarts.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Position(u64, u64);
 
-/// What one node has recorded since a position.
+/// The events that one node has recorded since a position.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Recorded {
     pub(super) events: Vec<Event>,
@@ -89,7 +92,7 @@ fn bit(client_id: &str) -> u64 {
     1 << (mainstem_record::murmur2(client_id.as_bytes()) & 63)
 }
 
-/// The start of `bytes`, which ends with a whole character if it is text.
+/// Truncates `bytes` to at most [`VALUE_BYTES_MAX`]. Text is cut at a character boundary.
 pub(crate) fn cut(bytes: &[u8]) -> &[u8] {
     let Some(start) = bytes.get(..VALUE_BYTES_MAX).filter(|start| *start != bytes) else {
         return bytes;
@@ -123,7 +126,7 @@ fn memory_of(event: &Event) -> usize {
 // === impl Traced ===
 
 impl Traced {
-    /// A packet of this type.
+    /// Creates the report of a packet of type `name`.
     pub fn packet(name: &'static str) -> Self {
         Self {
             packet: Some(name),
@@ -131,7 +134,7 @@ impl Traced {
         }
     }
 
-    /// Adds what any reader of the trace may see.
+    /// Adds a field that any reader of the trace may see.
     pub fn field(&mut self, name: &str, value: impl ToString) -> &mut Self {
         push_field(&mut self.fields, name, &value.to_string());
         self
@@ -148,7 +151,7 @@ impl Traced {
         self
     }
 
-    /// Adds a property to the message, or as a field if the packet has none.
+    /// Adds a property to the message, or adds a field if the packet has no message.
     pub fn property(&mut self, name: &str, value: &str) {
         let of_message = self.message.as_mut().map(|message| &mut message.properties);
         push_field(of_message.unwrap_or(&mut self.fields), name, value);
@@ -198,7 +201,7 @@ impl Tracer {
         }
     }
 
-    /// Starts to record a trace, unless it is known.
+    /// Starts recording a trace, unless the trace is already known.
     pub(super) fn start(self: &Arc<Self>, core: &Core, trace: &Definition) -> Result<(), Error> {
         let (now, identity) = (self.env.now(), self.env.random_u64());
         let mut traces = self.traces.lock();
@@ -262,7 +265,7 @@ impl Tracer {
         })
     }
 
-    /// Removes a trace; whether it was there.
+    /// Removes a trace, and returns whether the trace existed.
     pub(super) fn stop(&self, id: &str) -> bool {
         let mut traces = self.traces.lock();
         let removed = traces.remove(id);

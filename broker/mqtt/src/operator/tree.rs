@@ -1,5 +1,5 @@
-//! Retained topics, one level at a time. Each child costs a few seeks in the index, however many
-//! topics lie below it.
+//! Lists retained topics one level at a time. Each child costs a few seeks in the index, however
+//! many topics lie below the child.
 
 use std::sync::Arc;
 
@@ -19,12 +19,13 @@ use super::{
 };
 use crate::mqtt_api::{Branch, Retained};
 
-/// The seeks of one page, at least: each examines a bounded number of expired or hidden topics.
+/// The minimum budget of seeks for one page. Each seek examines a bounded number of expired or
+/// hidden topics.
 const SEEKS_MIN: usize = 1_000;
 
 impl MqttAdmin {
-    /// The children of the topic `parent`, or the first levels, in the order of their first topics.
-    /// Only topics that `caller` may describe count.
+    /// Lists the children of the topic `parent`, or the first levels, ordered by each child's first
+    /// topic. Only topics that `caller` may describe count.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad parent, limit or cursor.
@@ -37,7 +38,7 @@ impl MqttAdmin {
         Box::pin(async move {
             let prefix = parent.map_or_else(String::new, |parent| format!("{parent}/"));
             parent
-                .filter(|it| !it.is_empty())
+                .filter(|parent| !parent.is_empty())
                 .map_or(Ok(()), check_topic)?;
             let (parts, range) = (&self.0, paging.range()?);
             let is_complete = self.load_retained(&format!("{prefix}#")).await;
@@ -48,7 +49,7 @@ impl MqttAdmin {
                 let (topic, stopped_at) =
                     parts
                         .retained
-                        .first_under(&prefix, after.as_deref(), |it| sight.shows(it));
+                        .first_under(&prefix, after.as_deref(), |topic| sight.shows(topic));
                 if topic.is_none() && stopped_at.is_none() {
                     break;
                 }
@@ -73,7 +74,8 @@ impl MqttAdmin {
         })
     }
 
-    /// The child that `topic` is or lies below, unless it is listed elsewhere, and where to go on.
+    /// Returns the child that is or contains `topic`, and the topic after which to continue. The
+    /// child is `None` if it is listed elsewhere.
     async fn branch(
         &self,
         sight: &VisibleTopics<'_>,
@@ -90,17 +92,22 @@ impl MqttAdmin {
         let branch = |has_children| Branch {
             topic: name.to_owned(),
             has_children,
-            retained: own.entries.first().map(|it| Retained::of(&self.0, it)),
+            retained: own
+                .entries
+                .first()
+                .map(|entry| Retained::of(&self.0, entry)),
         };
         if name.len() == topic.len() {
             // Siblings such as `a-b` sort between `a` and `a/b`.
-            let (child, stopped_at) = retained.first_under(&below, None, |it| sight.shows(it));
+            let (child, stopped_at) =
+                retained.first_under(&below, None, |topic| sight.shows(topic));
             let has_children = child.or(stopped_at).is_some();
             return Ok((Some(branch(has_children)), name.to_owned()));
         }
         // Only a level that begins with this character sorts after the skip.
         let skipped = format!("{below}{}", char::MAX);
-        let is_listed = !own.entries.is_empty() || after.is_some_and(|it| it.starts_with(&skipped));
+        let is_listed =
+            !own.entries.is_empty() || after.is_some_and(|after| after.starts_with(&skipped));
         let past = skipped.max(topic.to_string());
         Ok(((!is_listed).then(|| branch(true)), past))
     }

@@ -1,4 +1,5 @@
-//! The removal of a user, which withholds its retained messages unless they are kept.
+//! The removal of a user, which withholds the user's retained messages unless the operator keeps
+//! them.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -11,7 +12,7 @@ use mainstem_env::BoxFuture;
 use super::MqttAdmin;
 use crate::mqtt_api::{Removal, UserRemoved};
 
-/// How long the response to a removal waits for the count of what it has withheld.
+/// The longest time that the response to a removal waits for the count of withheld messages.
 const COUNT_WAIT: Duration = Duration::from_secs(5);
 
 /// The topics of a user's retained messages.
@@ -19,16 +20,17 @@ const COUNT_WAIT: Duration = Duration::from_secs(5);
 struct Topics {
     withheld: BTreeSet<Arc<str>>,
     kept: BTreeSet<Arc<str>>,
-    /// The user is gone. What was not withheld before, it has published since with its rights.
+    /// True once the user is removed. A message that was not withheld by then was published with
+    /// valid rights, and is kept.
     is_removed: bool,
 }
 
 impl MqttAdmin {
-    /// Removes a user from `users`, and says what that does to its retained messages.
+    /// Removes a user from `users`, and reports the effect on the user's retained messages.
     ///
     /// # Errors
-    /// Those of [`Users::remove`]. If retained messages are to be kept and are unavailable, the
-    /// user stays, and the call can be repeated.
+    /// The errors of [`Users::remove`]. If retained messages are to be kept but are unavailable,
+    /// the user stays, and the call can be repeated.
     pub fn remove_user<'a>(
         &'a self,
         users: &'a Users,
@@ -50,7 +52,7 @@ impl MqttAdmin {
                     users.remove(caller, name).await?;
                     topics.is_removed = true;
                 }
-                // Its clients may have published until their connections were closed.
+                // The user's clients may have published until their connections were closed.
                 let mut found = Ok(topics.is_removed);
                 while matches!(found, Ok(true)) {
                     found = self.visit_retained(name, id, how, &mut topics).await;
@@ -74,8 +76,8 @@ impl MqttAdmin {
         })
     }
 
-    /// Adds a user's retained messages to `topics`, and keeps those that `how` asks for. Returns whether it
-    /// has found any to keep.
+    /// Adds a user's retained messages to `topics`, and keeps the messages that `how` asks for.
+    /// Returns whether any message to keep was found.
     async fn visit_retained(
         &self,
         name: &str,

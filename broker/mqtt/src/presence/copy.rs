@@ -1,7 +1,9 @@
-//! From a partition of `__mqtt_sessions` to the partition of `mqtt.presence` with the same index.
+//! Copies presence events from a partition of `__mqtt_sessions` to the partition of `mqtt.presence`
+//! with the same index.
 //!
-//! The task runs on the leader of the latter and appends only to its own log, so a former leader stores
-//! nothing. It begins by reading that log, whose records also say where the copy continues.
+//! The task runs on the leader of the target partition and appends only to the local log, so a
+//! former leader stores nothing. The task begins by reading the target, whose records also say
+//! where the copy continues.
 
 use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
@@ -30,12 +32,12 @@ use crate::{
 const BATCH_BYTES: usize = 256 << 10;
 /// The pause after a read that has reached the end, in which the events of a busy node form one batch.
 const LINGER: Duration = Duration::from_millis(20);
-/// How often the position is recorded, and connections of lost nodes are looked for.
+/// The interval at which the position is recorded, and connections of lost nodes are looked for.
 const TICK: Duration = Duration::from_secs(1);
-/// How often expired clients are looked for, unless the retention is shorter.
+/// The interval between searches for expired clients, unless the retention is shorter.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why a term has ended.
+/// The reason why a term has ended.
 #[derive(Debug, thiserror::Error)]
 enum Interrupted {
     #[error("{0}")]
@@ -54,13 +56,13 @@ struct Term<'a> {
     ledger: Ledger,
     /// The next offset of the source.
     next: Offset,
-    /// The position that is worth recording: only records of positions follow it.
+    /// The source position that is worth recording. Only position records follow this offset.
     worth_recording: Offset,
     next_tick: Duration,
     next_expiry: Duration,
 }
 
-/// Copies to a partition whenever this node leads it, until it is deleted.
+/// Copies to a partition whenever this node leads the partition, until the partition is deleted.
 pub(super) async fn run(reporter: Arc<Reporter>, id: PartitionId) {
     let core = &reporter.core;
     let (mut metadata, mut led) = (core.metadata.changes(), core.led_changes());
@@ -87,8 +89,8 @@ pub(super) async fn run(reporter: Arc<Reporter>, id: PartitionId) {
     }
 }
 
-/// Gives the records of one read to `visit`, until it breaks. Returns where to continue, which is `from`
-/// if nothing can be read now.
+/// Passes the records of one read to `visit`, until `visit` breaks. Returns the offset at which to
+/// continue, which is `from` if nothing can be read now.
 async fn read(
     core: &Core,
     (reader, id): (&Reader, PartitionId),
@@ -119,7 +121,11 @@ async fn read(
         let Ok(opened) = records(&batch, limit).inspect_err(|error| skipped(error)) else {
             continue;
         };
-        for record in opened.iter().flatten().filter(|it| it.offset >= from) {
+        for record in opened
+            .iter()
+            .flatten()
+            .filter(|record| record.offset >= from)
+        {
             if visit(&record).is_break() {
                 return record.offset.next();
             }
@@ -186,7 +192,7 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Reads the target to its end, which includes what an earlier term has left in flight.
+    /// Reads the target to the end, including the appends that an earlier term has left in flight.
     async fn load(&mut self) -> Result<(), ErrorCode> {
         let (core, id) = (self.core, self.target.id());
         let flushed = self.target.flush().await;
@@ -220,8 +226,9 @@ impl<'a> Term<'a> {
         ControlFlow::Continue(())
     }
 
-    /// The recorded position is ahead of the target's if compaction has removed its last records. Either
-    /// is beyond the source's end if that has lost unsynced records with the machine's power.
+    /// Finds the source offset at which the copy continues. The recorded position is ahead of the
+    /// target's stamps if compaction has removed the target's last records. Either position can lie
+    /// beyond the source's end if a power cut has taken unsynced records.
     async fn find_position(&mut self) -> Result<(), ErrorCode> {
         let end = loop {
             if let Ok(end) = self.core.leader_end(self.source).await
@@ -248,7 +255,10 @@ impl<'a> Term<'a> {
     async fn copy(&mut self, reader: &Reader) -> Result<(), Interrupted> {
         let (core, source, from) = (self.core, self.source, self.next);
         let now_ms = core.env.wall_ms();
-        let next = read(core, (reader, source), from, |it| self.take(it, now_ms)).await;
+        let next = read(core, (reader, source), from, |record| {
+            self.take(record, now_ms)
+        })
+        .await;
         if next == from {
             return Ok(self.pause().await?);
         }
@@ -285,7 +295,7 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Stores what the ledger has produced, as one batch.
+    /// Appends the ledger's output as one batch.
     async fn append(&mut self) -> Result<(), Interrupted> {
         let outputs = self.ledger.take();
         if outputs.is_empty() {
@@ -350,7 +360,7 @@ impl<'a> Term<'a> {
         }
         self.append().await?;
         if self.reporter.position(target) < self.worth_recording {
-            // If it is not stored, the next tick writes another.
+            // If this record is not stored, the next tick writes another.
             let (store, record) = (
                 &self.reporter.sessions.store,
                 position(target.topic, self.next),
@@ -361,21 +371,27 @@ impl<'a> Term<'a> {
         Ok(())
     }
 
-    /// Ends the connections that no event or claim will end: those of an incarnation that is over, which may
-    /// have had no claims, and those of a fenced node whose sessions are stored as offline.
+    /// Ends the connections that no event or claim will end. These belong to an incarnation that is
+    /// over, which may have had no claims, or to a fenced node whose sessions are stored as
+    /// offline.
     async fn end_lost(&mut self, reader: &Reader) -> Result<(), Interrupted> {
         let (core, image) = (self.core, self.core.image());
-        if self.ledger.owners().all(|it| is_cared_for(&image, it)) {
+        if self
+            .ledger
+            .owners()
+            .all(|owner| is_cared_for(&image, owner))
+        {
             return Ok(());
         }
-        // First all that such a node has reported.
+        // First copy every event that such a node has reported.
         let Ok(end) = core.leader_end(self.source).await else {
             return Ok(());
         };
         while self.next < end.min(reader.ends().committed_end) {
             self.copy(reader).await?;
         }
-        // After the copy: a node whose events are newer than the image would seem to be gone.
+        // Fetch the image after the copy, because a node whose events are newer than the image
+        // would seem to be gone.
         let Ok(Ok(image)) = core.env.timeout(APPLY_WAIT, core.newest_image()).await else {
             return Ok(());
         };

@@ -1,7 +1,9 @@
-//! The last record of each client in one partition of `mqtt.presence`, and the records that may follow it. Pure.
+//! Tracks the last record of each client in one partition of `mqtt.presence`, and decides which
+//! records follow. The ledger does no I/O.
 //!
-//! Events may repeat or be missing, since their appends are retried and their nodes die. Records alternate
-//! all the same (I-MQTT-11): a repeat is skipped, and a connection without an end gets one before the next begins.
+//! Events may repeat or be missing, because appends are retried and nodes die. Records still
+//! alternate between connected and disconnected (I-MQTT-11): a repeat is skipped, and a connection
+//! without an end gets one before the next connection begins.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -10,10 +12,10 @@ use mainstem_record::Member;
 use super::records::{ConnectionId, Event};
 use crate::mqtt_api::{Presence, PresenceEvent};
 
-/// The reason of a connection whose node has not reported its end.
+/// The disconnect reason of a connection whose node has not reported the end.
 const NODE_LOST: &str = "node_lost";
 
-/// What an offline client counts beside its id, in bytes.
+/// The bytes that an offline client counts in addition to the client id.
 const CLIENT_OVERHEAD_BYTES: usize = 64;
 
 /// A record that is to be appended.
@@ -21,16 +23,16 @@ const CLIENT_OVERHEAD_BYTES: usize = 64;
 pub(super) struct Output {
     pub(super) client: String,
     pub(super) id: ConnectionId,
-    /// `None` for a tombstone.
+    /// The JSON value. `None` for a tombstone.
     pub(super) value: Option<Vec<u8>>,
 }
 
 /// The last record of a client.
 struct Last {
     id: ConnectionId,
-    /// When it was appended, in milliseconds since the Unix epoch.
+    /// The time of the append, in milliseconds since the Unix epoch.
     at_ms: i64,
-    /// The record, if it is `connected`.
+    /// The record, if the event is `connected`.
     open: Option<Box<Presence>>,
 }
 
@@ -39,7 +41,7 @@ pub(super) struct Ledger {
     clients: BTreeMap<String, Last>,
     /// The number of open connections at each node.
     open: BTreeMap<Member, usize>,
-    /// What the offline clients count against `mqtt.presence.max.bytes`.
+    /// The bytes that the offline clients count against `mqtt.presence.max.bytes`.
     offline_bytes: usize,
     /// The offset, and so the `seq`, of the next record.
     pub(super) next_seq: i64,
@@ -49,7 +51,8 @@ pub(super) struct Ledger {
     has_emqx_reasons: bool,
 }
 
-/// EMQX's word for the reason of a disconnect. `None` if it has the same word, or no such reason.
+/// Returns EMQX's word for a disconnect reason, or `None` if EMQX uses the same word or has no such
+/// reason.
 fn emqx_reason(reason: &str) -> Option<&'static str> {
     Some(match reason {
         "client" => "normal",
@@ -75,7 +78,7 @@ impl Ledger {
         }
     }
 
-    /// Takes a record that is in the partition already.
+    /// Loads a record that is already in the partition.
     pub(super) fn load(
         &mut self,
         client: &str,
@@ -92,7 +95,7 @@ impl Ledger {
         self.set(client, last);
     }
 
-    /// Takes the next event of `__mqtt_sessions`.
+    /// Applies the next event of `__mqtt_sessions`.
     pub(super) fn apply(&mut self, Event { id, record }: Event, now_ms: i64) {
         let last = self.clients.get(&record.clientid);
         let last = last.map(|last| (last.id, last.open.is_some()));
@@ -112,7 +115,8 @@ impl Ledger {
         }
     }
 
-    /// From `at_ms` on a client's session has this `owner`, or has ended. No other node can report anything of it.
+    /// Applies a claim: from `at_ms` on, the client's session has this `owner`, or has ended. No
+    /// other node can report on the client any more, so a connection at another node is closed.
     pub(super) fn claimed(&mut self, client: &str, owner: Option<Member>, at_ms: i64, now_ms: i64) {
         let last = self.clients.get(client);
         if last.is_some_and(|last| Some(last.id.owner) != owner) {
@@ -120,12 +124,12 @@ impl Ledger {
         }
     }
 
-    /// The node of a client will not report the end of its connection.
+    /// Ends the connection of a client whose node will not report the end.
     pub(super) fn lose(&mut self, client: &str, now_ms: i64) {
         self.close(client, NODE_LOST, now_ms, now_ms);
     }
 
-    /// Gives a client a tombstone.
+    /// Emits a tombstone for a client.
     pub(super) fn forget(&mut self, client: String) {
         if let Some(Last { id, .. }) = self.set(&client, None) {
             self.output(client, id, None);
@@ -150,8 +154,9 @@ impl Ledger {
         old.map(|(client, _)| client.clone()).collect()
     }
 
-    /// If the offline clients take more than `bytes_max`, the longest absent ones that make up the excess
-    /// and a tenth of the limit.
+    /// Returns the clients to evict if the offline clients take more than `bytes_max`. The clients
+    /// that have been offline longest are chosen, enough to cover the excess plus a tenth of the
+    /// limit.
     pub(super) fn offline_beyond(&self, bytes_max: usize) -> Vec<String> {
         if self.offline_bytes <= bytes_max {
             return Vec::new();
@@ -168,12 +173,13 @@ impl Ledger {
         oldest.map(|(_, client)| client.clone()).collect()
     }
 
-    /// The size of what [`Ledger::take`] would return.
+    /// The size of the records that [`Ledger::take`] would return.
     pub(super) fn output_bytes(&self) -> usize {
         self.output_bytes
     }
 
-    /// The records to append. If that fails, the ledger is ahead of the partition and must be loaded again.
+    /// Takes the records to append. If the append fails, the ledger is ahead of the partition and
+    /// must be loaded again.
     pub(super) fn take(&mut self) -> Vec<Output> {
         self.output_bytes = 0;
         std::mem::take(&mut self.outputs)
@@ -182,7 +188,7 @@ impl Ledger {
     /// Ends the open connection of a client, if it has one.
     fn close(&mut self, client: &str, reason: &str, at_ms: i64, now_ms: i64) {
         let last = self.clients.get(client);
-        if let Some((id, mut record)) = last.and_then(|it| Some((it.id, it.open.clone()?))) {
+        if let Some((id, mut record)) = last.and_then(|last| Some((last.id, last.open.clone()?))) {
             record.end(reason, at_ms);
             self.push(id, record.ending(), now_ms);
         }

@@ -5,8 +5,8 @@
 //! session/presence.rs      under its claim     copy.rs, ledger.rs
 //! ```
 //!
-//! A node reports its connections while `mqtt.presence.enable` is in force there. The copy runs for as long as
-//! the topic exists, so that every connection that was reported gets its end.
+//! A node reports its connections while `mqtt.presence.enable` is on there. The copy runs as long
+//! as the topic exists, so that every reported connection gets an end.
 
 mod copy;
 mod ledger;
@@ -36,10 +36,10 @@ use prometheus::IntGauge;
 use self::records::{EVENT, POSITION};
 use crate::session::{presence::ConnectionEvents, store::Sessions};
 
-/// How often the gauge is refreshed, and a failed creation of the topic is retried.
+/// The interval at which the gauge is refreshed, and a failed creation of the topic is retried.
 const REFRESH: Duration = Duration::from_secs(1);
 
-/// The configs of a new topic. A segment is compacted only once it is sealed.
+/// The configs of a new presence topic. A segment is compacted only once it is sealed.
 const CONFIGS: [(&str, &str); 5] = [
     ("cleanup.policy", "compact"),
     ("min.compaction.lag.ms", "86400000"),
@@ -53,17 +53,17 @@ pub(crate) struct Reporter {
     core: Arc<Core>,
     sessions: Arc<Sessions>,
     is_on: AtomicBool,
-    /// By partition of `__mqtt_sessions`.
+    /// The applied presence records, by partition of `__mqtt_sessions`.
     progress: Mutex<BTreeMap<PartitionIndex, Progress>>,
     lag: IntGauge,
 }
 
-/// What is applied of presence in a partition of `__mqtt_sessions`.
+/// The presence state that this node has applied from one partition of `__mqtt_sessions`.
 #[derive(Default, Clone, Copy)]
 struct Progress {
     /// The offset after the last event.
     events_end: Option<Offset>,
-    /// The recorded position, and the id of the topic that it is true of.
+    /// The recorded copy position, and the id of the presence topic that the position refers to.
     position: Option<(TopicId, Offset)>,
 }
 
@@ -86,7 +86,8 @@ impl Reporter {
         })
     }
 
-    /// Creates the topic if it is wanted, and follows the key and the topic from then on.
+    /// Creates the topic if presence is enabled, and then follows changes of the config key and the
+    /// topic.
     pub(crate) async fn start(
         self: &Arc<Self>,
         connections: Arc<ConnectionEvents>,
@@ -97,7 +98,8 @@ impl Reporter {
         }
         let reader = Arc::downgrade(self);
         core.hold_compaction_for(reader);
-        // Before the first client connects. The task retries.
+        // Create the topic before the first client connects. On failure, the background task
+        // retries.
         let _ = core.env.timeout(REFRESH, self.create_topic()).await;
         let is_on = core.wants_presence() && core.image().presence_topic().is_some();
         self.is_on.store(is_on, Ordering::SeqCst);
@@ -111,7 +113,7 @@ impl Reporter {
         self.is_on.load(Ordering::SeqCst)
     }
 
-    /// Takes each committed record of `__mqtt_sessions`.
+    /// Applies a committed record of `__mqtt_sessions`.
     #[inline]
     pub(crate) fn apply(&self, index: PartitionIndex, record: &ReplayRecord<'_>) {
         if record.key != EVENT && record.key != POSITION {
@@ -131,15 +133,16 @@ impl Reporter {
         known.unwrap_or_default()
     }
 
-    /// Below which offset of its source all is known to be copied to a partition of `mqtt.presence`.
+    /// Returns the source offset below which every event is known to be copied to a partition of
+    /// `mqtt.presence`.
     fn position(&self, target: PartitionId) -> Offset {
         let position = self.progress(target.index).position;
         let position = position.filter(|(topic, _)| *topic == target.topic);
         position.map_or(Offset::ZERO, |(_, offset)| offset)
     }
 
-    /// The partition of a client's events, and the offset after all that are stored there by now. `None` if
-    /// that partition is unavailable.
+    /// Returns the partition of a client's events, and the offset after all events that are stored
+    /// there so far. Returns `None` if the partition is unavailable.
     pub(crate) async fn events_end(&self, client_id: &str) -> Option<(PartitionIndex, Offset)> {
         let (store, owners) = (&self.sessions.store, &self.sessions.owners);
         let index = store.partition_of(client_id.as_bytes());
@@ -170,7 +173,7 @@ impl Reporter {
 
     async fn create_topic(&self) -> Result<(), TopicError> {
         let (core, image) = (&self.core, self.core.image());
-        // A gateway's configuration must not decide it, and a restore brings its own.
+        // A gateway's configuration must not decide this, and a restore brings its own topic.
         let may_create =
             image.feature_level >= FeatureLevel::V3 && !core.is_gateway() && !image.is_restoring();
         if !may_create || !core.wants_presence() || image.topic(PRESENCE_TOPIC).is_some() {
@@ -204,7 +207,7 @@ impl Reporter {
             let topic = image.presence_topic();
             let id = topic.map(|topic| topic.id);
             if std::mem::replace(&mut copied_to, id) != id {
-                for partition in topic.into_iter().flat_map(|it| partitions_of(it)) {
+                for partition in topic.into_iter().flat_map(|topic| partitions_of(topic)) {
                     self.spawn(copy::run(self.clone(), partition));
                 }
             }
@@ -232,13 +235,14 @@ impl Reporter {
             );
             (from < end && self.core.leads(source)).then(|| image.count_offsets(source, from..end))
         };
-        let targets = topic.into_iter().flat_map(|it| partitions_of(it));
+        let targets = topic.into_iter().flat_map(|topic| partitions_of(topic));
         targets.filter_map(lag).sum()
     }
 }
 
 impl LocalReader for Reporter {
-    /// Compaction would remove the events and claims that are not copied yet.
+    /// Holds compaction back at the copy position, because compaction would remove events and
+    /// claims that are not copied yet.
     fn needs_from(&self, id: PartitionId, _wanted: Offset) -> Option<Offset> {
         let topic = self.core.image().presence_topic()?.id;
         let is_source = id == self.sessions.store.partition_id(id.index);

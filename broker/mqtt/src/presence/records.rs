@@ -1,4 +1,4 @@
-//! The formats of presence, all from feature level 3. Pure.
+//! The record formats of presence, all from feature level 3.
 //!
 //! ```text
 //! __mqtt_sessions  12  -> an event: format, the connection's id, its JSON with `seq` 0
@@ -6,7 +6,7 @@
 //! mqtt.presence        client id -> JSON; the header `mqtt.presence` has a [`Stamp`]
 //! ```
 //!
-//! All events of a partition have the same key, so compaction removes those that are copied.
+//! All events of a partition have the same key, so compaction removes the events that are copied.
 
 use bytes::Bytes;
 use mainstem_broker_core::{
@@ -27,26 +27,28 @@ pub(super) const HEADER: &[u8] = b"mqtt.presence";
 
 const FORMAT: u8 = 1;
 
-/// Identifies a connection. Of one client at one node, a later connection has a higher number.
+/// The identifier of a connection. For one client at one node, a later connection has a higher
+/// number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ConnectionId {
     pub(crate) owner: Member,
     pub(crate) number: u64,
 }
 
-/// All that is known of a connection. Its end repeats its beginning, which may not have been stored.
+/// The full state of a connection. The end event repeats the beginning, which may not have been
+/// stored.
 #[derive(Debug, Clone)]
 pub(crate) struct Event {
     pub(crate) id: ConnectionId,
     pub(crate) record: Presence,
 }
 
-/// What the next leader of a partition of `mqtt.presence` needs to know of a record.
+/// The header that lets the next leader of a partition of `mqtt.presence` resume the copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stamp {
     /// The id of `__mqtt_sessions`, which differs after a restore.
     pub(super) source: TopicId,
-    /// Where the copy continues after this record's batch.
+    /// The source offset at which the copy continues after this record's batch.
     pub(super) next: Offset,
     pub(super) id: ConnectionId,
 }
@@ -72,7 +74,7 @@ pub(super) fn decode_position(value: &[u8]) -> Option<(TopicId, Offset)> {
 // === impl ConnectionId ===
 
 impl ConnectionId {
-    /// Stands for a connection to another cluster, and is no node's.
+    /// The id of a connection to another cluster, which belongs to no node.
     pub(super) const FOREIGN: Self = Self {
         owner: Member {
             broker: BrokerId(-1),
@@ -145,7 +147,7 @@ impl Stamp {
 
 impl Presence {
     pub(super) fn to_json(&self) -> Vec<u8> {
-        // Texts, numbers and booleans cannot fail.
+        // Serializing strings, numbers and booleans cannot fail.
         serde_json::to_vec(self).unwrap_or_default()
     }
 
@@ -173,7 +175,7 @@ impl Presence {
         }
     }
 
-    /// Without the fields that only `connected` has.
+    /// Returns the record without the fields that only `connected` has.
     pub(super) fn ending(self) -> Self {
         Self {
             keepalive: None,

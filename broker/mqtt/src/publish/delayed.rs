@@ -9,8 +9,8 @@ use mainstem_log::{Ack, Append, Qos2Id};
 use super::{Destination, Publisher};
 
 impl Publisher {
-    /// As [`Publisher::destination`], for `$delayed/SECONDS/TOPIC`: `rights` must allow TOPIC, whose Kafka
-    /// topic is decided now.
+    /// Like [`Publisher::destination`], for `$delayed/SECONDS/TOPIC`. `rights` must allow TOPIC,
+    /// whose Kafka topic is decided now.
     pub(crate) async fn delayed_destination(
         &self,
         caller: &Caller,
@@ -49,7 +49,7 @@ impl Publisher {
         self.delayed.accept(&envelope, due_ms, from)
     }
 
-    /// Rejects now what its topic would reject as too large when it is due.
+    /// Rejects a message now if the target topic would reject it as too large when due.
     fn check_fits(&self, envelope: &Envelope) -> Result<(), PublishError> {
         let (publish, author) = (&envelope.publish, envelope.author());
         let Some(destination) = self.known_destination(&publish.topic) else {

@@ -1,12 +1,13 @@
-//! Publishing the due messages of one lane, once (I-MQTT-12).
+//! Publishes the due messages of one lane exactly once (I-MQTT-12).
 //!
 //! ```text
 //! intent: their partitions ──> appends, each under a QoS 2 identity ──> tombstones
 //! ```
 //!
-//! Whatever ends in between, the next round, of this leader or another, repeats what is left of the intent
-//! and nothing else. A partition recognises each repeat. Where it may not, because it has evicted sessions or
-//! takes the topic no longer, its log is searched first.
+//! If a round is interrupted, the next round, under this leader or another, repeats the remainder
+//! of the intent and nothing else. A partition recognises each repeat. Where a partition may not,
+//! because it has evicted producer state or no longer takes the topic, the partition's log is
+//! searched first.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -41,13 +42,14 @@ struct Round<'a> {
     drops: &'a DropMetrics,
     term: &'a Term,
     lane: Lane,
-    /// By partition and by whether all of it had to be searched: the sequences found, and where the search ended.
+    /// The sequences found and the end of the search, keyed by partition and by whether the whole
+    /// range had to be searched.
     searched: BTreeMap<(PartitionId, bool), (BTreeSet<u64>, Offset)>,
     /// Whether this node has all ACLs and roles that the round's messages were accepted under.
     knows_rules: bool,
 }
 
-/// A due message, and where it goes.
+/// A due message and its destination.
 struct Planned {
     id: Id,
     envelope: Envelope,
@@ -55,7 +57,7 @@ struct Planned {
     doubt: Option<Doubt>,
 }
 
-/// A message that is done with. It has an error if it is dropped.
+/// A message that needs no further attempt. `error` is set if the message is dropped.
 struct Finished {
     id: Id,
     envelope: Envelope,
@@ -115,7 +117,7 @@ impl Round<'_> {
             .publisher
             .rules
             .as_ref()
-            .is_some_and(|it| !it.knows_users())
+            .is_some_and(|rules| !rules.knows_users())
         {
             return Err(PublishError::Transient(
                 "the users are not loaded".to_owned(),
@@ -143,7 +145,7 @@ impl Round<'_> {
                 Err(error) => return Err(error),
             }
         }
-        // Before the intent that names them is replaced.
+        // Delete the finished messages before the intent that names them is replaced.
         self.finish(finished).await?;
         let since_ms = earlier.map_or(now_ms, |earlier| earlier.since_ms.min(now_ms));
         self.intend(&mut planned, since_ms).await?;
@@ -151,7 +153,8 @@ impl Round<'_> {
         self.finish(finished).await.and(outcome)
     }
 
-    /// Where a message goes, and where an earlier attempt may have stored it. `None` if the log has it.
+    /// Returns a message's destination, and the range in which an earlier attempt may have stored
+    /// the message. Returns `None` if the log already has the message.
     async fn plan(
         &mut self,
         id: Id,
@@ -164,12 +167,13 @@ impl Round<'_> {
         if rules.is_some_and(|rules| rules.is_revoked(&caller, envelope.user.as_ref())) {
             return Err(Rejection::NotAuthorized.into());
         }
-        // Presence may have been switched on while it waited.
+        // Presence may have been switched on while the message waited.
         if is_reserved_for_presence(&publisher.core, topic) {
             return Err(Rejection::NotAuthorized.into());
         }
         let mut destination = self.authorize(&caller, envelope).await?;
-        let earlier = earlier.and_then(|it| Some((*it.partitions.get(&id)?, it.since_ms)));
+        let earlier =
+            earlier.and_then(|intent| Some((*intent.partitions.get(&id)?, intent.since_ms)));
         let Some((former, since_ms)) = earlier else {
             return Ok(Some((destination, None)));
         };
@@ -190,7 +194,8 @@ impl Round<'_> {
         Ok((!found.contains(&id.number)).then_some((destination, doubt)))
     }
 
-    /// Where a message goes, if its publisher may still write there, as for a will.
+    /// Returns a message's destination, if the publisher may still write there. The check is the
+    /// same as for a will.
     async fn authorize(
         &mut self,
         caller: &Caller,
@@ -210,7 +215,7 @@ impl Round<'_> {
                 rules.audit_denial(caller, "write", topic);
                 return Err(Rejection::NotAuthorized.into());
             }
-            // The node that accepted it may know of a grant that this one lacks.
+            // The node that accepted the message may know of a grant that this node lacks.
             if !rules.catch_up().await {
                 let reason = "the ACLs or the users may be out of date";
                 return Err(PublishError::Transient(reason.to_owned()));
@@ -219,8 +224,9 @@ impl Round<'_> {
         }
     }
 
-    /// The sequences of this lane that a partition has from `since_ms` on, and may not recognise: all of
-    /// them if their topics have moved.
+    /// Returns this lane's sequences that a partition has stored since `since_ms` and may not
+    /// recognise, and the end of the search. With `is_moved`, all sequences since then are
+    /// searched.
     async fn search(
         &self,
         partition: PartitionId,
@@ -249,21 +255,23 @@ impl Round<'_> {
         while from < offsets.end {
             let reading = self.reader.read_qos2(partition, from).await;
             let (identities, next) = reading.ok_or_else(unavailable)?;
-            let own = identities.iter().filter(|it| it.session == session);
-            found.extend(own.map(|it| it.sequence));
+            let own = identities
+                .iter()
+                .filter(|identity| identity.session == session);
+            found.extend(own.map(|identity| identity.sequence));
             from = next;
         }
         Ok((found, from))
     }
 
-    /// Stores the intent, and takes the messages that were cancelled before it out of `planned`.
+    /// Stores the intent, and removes from `planned` the messages that were cancelled first.
     async fn intend(&self, planned: &mut Vec<Planned>, since_ms: i64) -> Result<(), PublishError> {
         if planned.is_empty() {
             return Ok(());
         }
-        let partitions = planned.iter().map(|it| {
-            let topic = &it.envelope.publish.topic;
-            (it.id, it.destination.partition_id(topic))
+        let partitions = planned.iter().map(|message| {
+            let topic = &message.envelope.publish.topic;
+            (message.id, message.destination.partition_id(topic))
         });
         let intent = Intent {
             since_ms,
@@ -274,7 +282,8 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Appends in order, and none behind one that fails for the moment. Returns the first such failure too.
+    /// Appends the messages in order, and stops after a transient failure. Returns the finished
+    /// messages and the first such failure.
     async fn append_all(&self, planned: Vec<Planned>) -> (Vec<Finished>, Result<(), PublishError>) {
         let (chain, mut tickets) = (AppendChain::default(), Vec::new());
         for one in planned {
@@ -329,7 +338,7 @@ impl Round<'_> {
         ))
     }
 
-    /// Deletes messages, and counts them.
+    /// Deletes finished messages, and counts each as published or dropped.
     async fn finish(&self, finished: Vec<Finished>) -> Result<(), PublishError> {
         if finished.is_empty() {
             return Ok(());

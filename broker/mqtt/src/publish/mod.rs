@@ -1,7 +1,9 @@
-//! From a message to its append: checks, rights, route, record, and the way to the leader.
+//! Turns a message into an append: validation, rights, route, record encoding, and the path to the
+//! leader.
 //!
-//! [`Publisher::append`] takes all these steps. A session takes the same ones singly, because it
-//! remembers its route, and puts its order, its bursts and the intents of QoS 2 between them.
+//! [`Publisher::append`] takes all these steps. A session takes the same steps one at a time,
+//! because a session caches its route, and adds ordering, bursts and QoS 2 intents between the
+//! steps.
 
 mod delayed;
 mod due;
@@ -42,36 +44,39 @@ use crate::rules::Rules;
 /// The most bytes that a record takes besides its encoded part: length, attributes, deltas.
 const RECORD_FRAME_BYTES_MAX: usize = 21;
 
-/// Appends MQTT messages, wherever their partitions are led.
+/// Appends MQTT messages, locally or through the partition's leader.
 pub struct Publisher {
     pub(crate) core: Arc<Core>,
     pub(crate) router: Arc<Router>,
     pub(crate) rules: Option<Arc<Rules>>,
     pub(crate) retained: Arc<Retained>,
     pub(crate) delayed: Arc<Delayed>,
-    /// Set once the cluster has reached feature level 4, which saves each publish a look at the metadata.
+    /// True once the cluster has reached feature level 4. This saves each publish a metadata
+    /// lookup.
     pub(crate) writes_text_headers: AtomicBool,
 }
 
-/// In whose name a message is appended.
+/// The identity in whose name a message is appended.
 #[derive(Clone, Copy)]
 pub struct Sender<'a> {
-    /// Whose rights and client id count.
+    /// The caller whose rights and client id apply.
     pub caller: &'a Caller,
-    /// The caller's stored user, whose removal withholds its retained messages.
+    /// The id of the caller's stored user, whose removal withholds the user's retained messages.
     pub user_id: Option<UserId>,
     /// The quotas to charge. Wills and an operator's publishes have none.
     pub meter: Option<&'a Meter>,
-    /// Whether a message beyond the limit on retained ones is rejected. Otherwise it loses RETAIN.
+    /// True to reject a message beyond the limit on retained messages. Otherwise such a message
+    /// loses RETAIN.
     pub must_keep_retain: bool,
 }
 
-/// A message that has its place in its partition's order.
+/// The ticket of a message that is enqueued, and so has a fixed position in the partition's order.
 #[must_use = "only the ticket reports a failed append"]
 pub struct MessageTicket(pub(crate) Enqueued, pub(crate) PartitionId);
 
-/// Messages that are appended without waiting for each other, and of which none may overtake one that
-/// fails. After a failure, wait for all tickets and repeat the rest in a new one.
+/// A sequence of messages that are appended without waiting for each other, where no message may
+/// overtake a failed one. After a failure, wait for all tickets and repeat the rest in a new
+/// `AppendOrder`.
 #[derive(Debug, Default)]
 pub struct AppendOrder {
     chain: AppendChain,
@@ -85,7 +90,7 @@ pub(crate) trait SessionClaim: Sync {
     fn claim_guard(&self) -> Guard;
 }
 
-/// Where a message is stored.
+/// The partition and offset of a stored message.
 #[derive(Debug, Clone, Copy)]
 pub struct Location {
     pub(crate) partition: PartitionId,
@@ -103,7 +108,7 @@ pub(crate) struct Destination {
     pub(crate) stamp: Stamp,
 }
 
-/// Where the appends of a destination go, and what they carry.
+/// The access to a destination's partition, and the routing information that appends carry.
 pub(crate) struct RoutedAccess {
     pub(crate) access: PartitionAccess,
     routed: Option<Routed>,
@@ -112,15 +117,15 @@ pub(crate) struct RoutedAccess {
 /// An append that is enqueued on its partition.
 #[derive(Debug)]
 pub(crate) enum Enqueued {
-    /// To be acknowledged when it completes.
+    /// A plain append, which is acknowledged when the ticket completes.
     Append(AccessTicket),
-    /// A task waits for it, and for what depends on it.
+    /// A retained publish. A task waits for the append and for the retained entry.
     Task(oneshot::Receiver<Result<(), PublishError>>),
 }
 
-/// The largest batch that a publish may make. Kafka's default `max.message.bytes` lies below what
-/// CONNACK announces, so only a limit that somebody chose counts: the topic's own, or a lower one
-/// for all topics.
+/// Returns the size of the largest batch that a publish may create. Kafka's default
+/// `max.message.bytes` is below the size that CONNACK advertises, so only an explicit limit counts:
+/// the topic's own, or a lower one for all topics.
 fn batch_bytes_max(topic: &Topic, config: &TopicConfig) -> usize {
     static DEFAULT: LazyLock<TopicConfig> = LazyLock::new(TopicConfig::default);
     let is_chosen = topic.configs.contains_key("max.message.bytes")
@@ -142,10 +147,13 @@ fn key_of<'a>(via: &Via, mqtt_topic: &'a str) -> RecordKey<'a> {
 // === impl AppendOrder ===
 
 impl AppendOrder {
-    /// The chain of the next message, unless a leader may reject an earlier one for its route.
+    /// Returns the chain for the next message. Fails if a leader may reject an earlier message
+    /// because the routes have changed.
     fn admit(&mut self, stamp: &Stamp) -> Result<AppendChain, PublishError> {
         match self.routed_since {
-            None => self.routed_since = Some(stamp.routed.as_ref().map_or(0, |it| it.version)),
+            None => {
+                self.routed_since = Some(stamp.routed.as_ref().map_or(0, |routed| routed.version))
+            }
             Some(since) if stamp.changed_at > since => {
                 let reason = "messages from before a change of the routes are in flight";
                 return Err(PublishError::Transient(reason.to_owned()));
@@ -159,7 +167,7 @@ impl AppendOrder {
 // === impl Destination ===
 
 impl Destination {
-    /// A partition of `__mqtt_delayed`. No publish joins the burst of another there.
+    /// Returns a destination in `__mqtt_delayed`. Publishes are not joined into bursts there.
     fn delayed(topic: Arc<Topic>, index: PartitionIndex, stamp: Stamp) -> Self {
         Self {
             topic,
@@ -192,7 +200,7 @@ impl Destination {
         matches!(self.via, Via::Overflow)
     }
 
-    /// The partition of an MQTT topic: that of its key, as Kafka's partitioner would choose it.
+    /// Returns the partition of an MQTT topic, chosen from the key as Kafka's partitioner would.
     pub(crate) fn partition_index(&self, mqtt_topic: &str) -> PartitionIndex {
         let by_key = || self.key(mqtt_topic).partition(self.topic.partitions.len());
         self.index.unwrap_or_else(by_key)
@@ -205,12 +213,12 @@ impl Destination {
         }
     }
 
-    /// Whether its topic takes a record of this size.
+    /// Whether the Kafka topic accepts a record of this size.
     pub(crate) fn takes(&self, record_bytes: usize) -> bool {
         record_bytes + RECORD_FRAME_BYTES_MAX <= self.record_bytes_max
     }
 
-    /// Whether both are the same topic, and count alike as overflow.
+    /// Whether both destinations have the same Kafka topic, and both or neither count as overflow.
     pub(crate) fn is_like(&self, other: &Self) -> bool {
         self.topic.id == other.topic.id && self.is_overflow() == other.is_overflow()
     }
@@ -219,9 +227,9 @@ impl Destination {
 // === impl Publisher ===
 
 impl Publisher {
-    /// Waits for the sender's quotas, checks its rights, maps the message to a record, and enqueues the
-    /// record. The ticket completes when it is durable, at any QoS. QoS 2 is stored as such, without an
-    /// identity, so a repeat is stored again.
+    /// Waits for the sender's quotas, checks the sender's rights, maps the message to a record, and
+    /// enqueues the record. The ticket completes when the record is durable, at any QoS. A QoS 2
+    /// message is stored without an identity, so a repeat is stored again.
     ///
     /// # Errors
     /// Nothing is stored. A denied message counts against the quotas too.
@@ -243,8 +251,8 @@ impl Publisher {
         self.append_for(None, None, Some(order), sender, publish)
     }
 
-    /// As [`Publisher::append_in`]. With the `guard` of a link, the message is stored only while this node owns
-    /// that link.
+    /// Like [`Publisher::append_in`]. With the `guard` of a link, the message is stored only while
+    /// this node owns that link.
     pub fn append_guarded<'a>(
         &'a self,
         guard: Option<&'a Guard>,
@@ -256,8 +264,9 @@ impl Publisher {
         self.append_for(claim, None, Some(order), sender, publish)
     }
 
-    /// As [`Publisher::append`]. A message of a `session` is stored only while this node owns that,
-    /// and one with an identity only `once`, at the destination that its rights were checked for.
+    /// Like [`Publisher::append`]. A message of a `session` is stored only while this node owns the
+    /// session. With `once`, the message is deduplicated by identity, and goes to the destination
+    /// that the rights were checked for.
     pub(crate) fn append_for<'a>(
         &'a self,
         session: Option<&'a dyn SessionClaim>,
@@ -278,7 +287,10 @@ impl Publisher {
                 }
             }
             let kind = PublishKind::new(publish.qos, publish.retain);
-            let rights = self.rules.as_ref().map(|it| it.compile_for(caller, kind));
+            let rights = self
+                .rules
+                .as_ref()
+                .map(|rules| rules.compile_for(caller, kind));
             let (identity, doubt, destination) = match once {
                 Some((identity, doubt, destination)) => (Some(identity), doubt, destination),
                 None => {
@@ -309,7 +321,7 @@ impl Publisher {
                         .admit(&mut publish, client_id, sender.must_keep_retain);
                 let candidate = admitted.await?;
                 let rights = rights.filter(|_| publish.retain);
-                let note = rights.and_then(|it| it.retained_note(&publish.topic, kind));
+                let note = rights.and_then(|rights| rights.retained_note(&publish.topic, kind));
                 let author = (client_id, Some(&user), note.as_ref());
                 let append = self.append_of(&publish, &destination, author, identity, Ack::Durable);
                 (append?, candidate)
@@ -321,7 +333,7 @@ impl Publisher {
         })
     }
 
-    /// What is refused whatever the destination is.
+    /// Runs the checks that do not depend on the destination.
     pub(crate) fn check_publish(&self, publish: &Publish) -> Result<(), PublishError> {
         self.check_topic(&publish.topic)?;
         if !publish.properties.describe(&publish.payload) {
@@ -345,7 +357,8 @@ impl Publisher {
         Ok(())
     }
 
-    /// Where an MQTT topic goes; decides it if it is open. With security `rights` must allow it.
+    /// Returns the destination of an MQTT topic, deciding the Kafka topic if needed. With security,
+    /// `rights` must allow the publish.
     pub(crate) async fn destination(
         &self,
         caller: &Caller,
@@ -365,8 +378,8 @@ impl Publisher {
         Ok(self.destination_in((topic, via), None, stamp))
     }
 
-    /// The partition to which an MQTT topic went before a change of routes or partitions, if it may
-    /// still be stored there.
+    /// Returns the destination for the partition to which an MQTT topic went before a change of
+    /// routes or partitions, if the topic may still be stored there.
     pub(crate) fn former_destination(
         &self,
         id: PartitionId,
@@ -395,7 +408,8 @@ impl Publisher {
         }
     }
 
-    /// Where an MQTT topic goes now, if that is decided. It is not stamped, so nothing is appended to it.
+    /// Returns the current destination of an MQTT topic, if that is decided. The result has no
+    /// stamp, so it must not be used for an append.
     pub(crate) fn known_destination(&self, mqtt_topic: &str) -> Option<Destination> {
         let routed = self.router.known_route(&self.core.image(), mqtt_topic)?;
         Some(self.destination_in(routed, None, Stamp::default()))
@@ -410,7 +424,7 @@ impl Publisher {
         })
     }
 
-    /// Where the appends of an MQTT topic go.
+    /// Returns the access to the partition that takes the appends of an MQTT topic.
     pub(crate) fn partition(
         &self,
         destination: &Destination,
@@ -430,7 +444,7 @@ impl Publisher {
         PublishError::Transient(format!("partition {name}: {reason}"))
     }
 
-    /// Which headers of a new record are text.
+    /// Returns the header format of new records, which decides the headers that are text.
     pub(crate) fn header_format(&self) -> HeaderFormat {
         if self.writes_text_headers.load(Ordering::Relaxed) {
             return HeaderFormat::at_level_4(self.core.config.mqtt.header_format);
@@ -442,7 +456,7 @@ impl Publisher {
         format
     }
 
-    /// The append of a publish, if the topic takes a record of its size.
+    /// Encodes a publish as an append. Fails if the record is too large for the topic.
     pub(crate) fn append_of(
         &self,
         publish: &Publish,
@@ -478,7 +492,8 @@ impl Publisher {
         })
     }
 
-    /// Appends a publish, which is retained if there is a `candidate`, under the claim on its `session`.
+    /// Enqueues a publish under the claim on `session`. The publish is retained if there is a
+    /// `candidate`.
     pub(crate) async fn enqueue(
         &self,
         access: &RoutedAccess,
@@ -497,7 +512,7 @@ impl Publisher {
         }
     }
 
-    /// Hands an append to this node's log, or to the forwarding queue, whose leader checks it.
+    /// Hands an append to this node's log, or to the forwarding queue for the leader to check.
     async fn send(
         &self,
         to: &RoutedAccess,
@@ -519,8 +534,8 @@ impl Publisher {
         }
     }
 
-    /// A task waits for the entry of a retained publish, so that it keeps its place within the limits
-    /// even if the connection ends meanwhile.
+    /// Enqueues a retained publish. A task waits for the entry, so that the publish keeps its
+    /// reservation even if the connection ends meanwhile.
     async fn enqueue_retained(
         &self,
         access: &RoutedAccess,
@@ -532,8 +547,8 @@ impl Publisher {
         let room = self.retained.room_for(&candidate).await;
         let pending = match &access.access {
             PartitionAccess::Local(partition, _) => Some(self.retained.begin(partition).await?),
-            // The leader answers when the entry is durable. The first retained publish to a partition
-            // takes long, and others in the forwarding queue must not wait for it.
+            // The leader answers when the entry is durable. The first retained publish to a
+            // partition takes long, and other items in the forwarding queue must not wait for that.
             PartitionAccess::Remote(forwarder, _) => {
                 if let Leader::Here(partition) = self.core.leader(forwarder.id()) {
                     self.retained.begin(&partition).await?.cancel();
@@ -559,12 +574,14 @@ impl Publisher {
 // === impl MessageTicket ===
 
 impl MessageTicket {
-    /// Waits until it is durable. After a transient error it may still be stored.
+    /// Waits until the message is durable. After a transient error, the message may still be
+    /// stored.
     pub async fn stored(self) -> Result<(), PublishError> {
         self.located().await.map(drop)
     }
 
-    /// As [`MessageTicket::stored`], and tells where the message is, unless it is a retained one.
+    /// Like [`MessageTicket::stored`], and returns the message's location. Returns `None` for a
+    /// retained message.
     pub async fn located(self) -> Result<Option<Location>, PublishError> {
         let Self(enqueued, partition) = self;
         match enqueued {

@@ -1,7 +1,7 @@
-//! A retained message is withheld while its publisher lacks Write.
+//! Withholds a retained message while the publisher lacks Write.
 //!
-//! The verdict is kept with the message until the rules change, so all subscribers but the first
-//! pay one atomic load for it.
+//! The verdict is cached in the message until the rules change, so every subscriber after the first
+//! pays only one atomic load.
 
 use std::{
     collections::HashMap,
@@ -22,18 +22,19 @@ pub(super) struct AuthorRights(HashMap<(Principal, Arc<str>), Arc<MqttRights>>);
 // === impl Rules ===
 
 impl Rules {
-    /// Whether `author` may still write `topic`, which is the topic of its message.
+    /// Whether `author` may still write `topic`, the topic of the author's message.
     pub(super) fn may_retain(&self, author: &Author, topic: &str, stored_in: &str) -> bool {
         if !self.knows_users() {
             return false;
         }
-        // The version also moves when a user is removed. The 1 tells it from no verdict.
+        // The version also changes when a user is removed. Adding 1 distinguishes the stamp from an
+        // absent verdict.
         let stamp = self.version().wrapping_add(1) << 1;
         let known = author.verdict.load(Ordering::Relaxed);
         if known & !1 == stamp {
             return known & 1 == 1;
         }
-        // The removal is read last, because the rights are those of the name's present user.
+        // Check the removal last, because the rights belong to the current user of that name.
         let may_write = self.rights_of_author(author).may_write(topic, stored_in)
             && !self.is_removed(&author.user);
         let verdict = stamp | u64::from(may_write);
@@ -51,7 +52,7 @@ impl Rules {
                 user_id: None,
             }))
         };
-        // What a login has allowed holds for this one message.
+        // The rights from a login apply to this one message, so they are not cached.
         if author.login_rights.is_some() {
             return compile();
         }

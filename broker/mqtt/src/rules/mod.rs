@@ -1,15 +1,17 @@
 //! The ACLs, applied to MQTT. Without security there are no [`Rules`], and nothing here runs.
 //!
-//! The [`Authorizer`](mainstem_broker_security::Authorizer) decides; this module says when it is asked:
+//! The [`Authorizer`](mainstem_broker_security::Authorizer) decides, and this module says when the
+//! authorizer is asked:
 //!
-//! - [`user`]: whose a session is, and who may connect to it.
-//! - [`read`]: the check of every delivery; [`author`]: that of a retained message's publisher.
+//! - [`user`]: the user of a session, and who may connect to the session.
+//! - [`read`]: the check of every delivery; [`author`]: the check of a retained message's
+//!   publisher.
 //!
 //! When rules change, sessions grant their subscriptions again, and the sessions and wills of removed and banned
 //! users end (`session/keeper/rule_changes.rs`). Delivery waits for that in [`Rules::until_granted`].
 //!
 //! I-MQTT-6: a message leaves for a client only if the rules allow it at that moment. The trie and
-//! the followers apply the rules a little later; they only decide what is offered to that check.
+//! the followers apply the rules a little later, but only decide what is offered to that check.
 
 mod author;
 mod read;
@@ -33,18 +35,18 @@ pub(crate) use self::{
 };
 use crate::limits::{APPLY_WAIT, GRANT_WAIT};
 
-/// What the engine needs to enforce the ACLs.
+/// The state that the engine needs to enforce the ACLs.
 pub(crate) struct Rules {
     core: Arc<Core>,
     pub(crate) security: Security,
-    /// Whether a session passes to whichever user connects with its client id.
+    /// True if a session passes to whichever user connects with the session's client id.
     allows_user_change: bool,
-    /// The publisher of what a client without a name retains.
+    /// The author of the retained messages of anonymous clients.
     anonymous: Arc<User>,
     authors: Mutex<AuthorRights>,
     /// The version of the rules that the subscriptions of online sessions follow.
     granted: watch::Sender<u64>,
-    /// Granting has taken too long to be waited for; until it has caught up.
+    /// True from a timeout of the wait for grants until the subscriptions have caught up.
     is_late: AtomicBool,
 }
 
@@ -75,7 +77,8 @@ impl Rules {
         rights.version() == self.version()
     }
 
-    /// Waits until the ACLs and roles that hold on any node hold here; `false` if that is not confirmed in time.
+    /// Waits until this node has the ACLs and roles that any node has. Returns `false` if that is
+    /// not confirmed in time.
     pub(crate) async fn catch_up(&self) -> bool {
         let core = &self.core;
         let current = async {

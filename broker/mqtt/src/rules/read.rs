@@ -1,8 +1,8 @@
-//! The read check. Every delivery passes it as it leaves its queue or is sent again, whether it is
-//! live, read from the log, retained, shared or of `$SYS`.
+//! The read check. Every delivery passes the check when leaving the queue or being resent, whether
+//! the message is live, read from the log, retained, shared or from `$SYS`.
 //!
-//! It runs under the session's lock, which is held anyway, and takes no other and allocates nothing
-//! while the rules and the Kafka topic stay the same.
+//! The check runs under the session's lock, which is held anyway. While the rules and the Kafka
+//! topic stay the same, the check takes no other lock and allocates nothing.
 
 use std::sync::Arc;
 
@@ -17,34 +17,36 @@ use mainstem_record::TopicId;
 
 use super::Rules;
 
-/// The rules of an online session.
+/// The compiled rights of an online session.
 pub(crate) struct SessionRights {
     rights: Arc<MqttRights>,
-    /// Whether its subscriptions, and so its share groups, follow these rights.
+    /// True if the session's subscriptions, and so its share groups, follow these rights.
     is_granted: bool,
-    /// Where the last message was stored.
+    /// The Kafka topic of the last checked message.
     last: Option<(TopicId, Store)>,
 }
 
-/// What the read check says of a message for a session.
+/// The verdict of the read check on a message for a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Offer {
     Allowed,
-    /// The session may not read it.
+    /// The session may not read the message.
     Denied,
-    /// The session has lost the right to the share group that it comes from.
+    /// The session has lost the right to the share group that the message comes from.
     NotMember,
 }
 
-/// Where a message is stored.
+/// The Kafka topic in which a message is stored, as far as the read check is concerned.
 enum Store {
-    /// Not in the log: the node says it of itself.
+    /// The message is not in the log, because the node generated it.
     Nowhere,
     In(Arc<Topic>),
-    /// In a Kafka topic whose first level goes to the overflow topic. Unless a route led there, the rules
-    /// for writing its MQTT topic did not bind its producer, so nobody gets it.
+    /// The Kafka topic's first level goes to the overflow topic. Unless a route led to this Kafka
+    /// topic, the rules for writing the MQTT topic did not bind the producer, so no subscriber gets
+    /// the message.
     Misrouted(Arc<Topic>),
-    /// In a topic that is not known here: it is new, or was deleted while the message was queued.
+    /// The Kafka topic is unknown here, because it is new or was deleted while the message was
+    /// queued.
     Unknown,
 }
 
@@ -57,8 +59,8 @@ impl Store {
         }
         match image.topic_by_id(id) {
             None => Self::Unknown,
-            // Its name is the first level of all its MQTT topics. A name that can have no route, such
-            // as `_x`, is readable only because `mqtt.access` says so.
+            // The Kafka topic's name is the first level of all its MQTT topics. A name that can
+            // have no route, such as `_x`, is readable only because `mqtt.access` says so.
             Some(topic)
                 if mapping::may_have_own_topic(&topic.name)
                     && !topic.is_presence()
@@ -83,7 +85,8 @@ impl Store {
         }
     }
 
-    /// Whether nobody gets `message`, because the rules of its Kafka topic cannot be applied to it.
+    /// Whether no subscriber gets `message`, because the rules of the Kafka topic cannot be applied
+    /// to the message.
     fn withholds(&self, core: &Core, message: &Message) -> bool {
         let has_route_to = |kafka_topic: Option<&str>| {
             let leads_there =
@@ -101,9 +104,10 @@ impl Store {
         }
     }
 
-    /// The store of a topic; `last` spares the metadata while the topic stays the same.
+    /// Looks up a Kafka topic. `last` caches the result, which saves a metadata lookup while the
+    /// topic stays the same.
     fn cached<'a>(last: &'a mut Option<(TopicId, Self)>, core: &Core, id: TopicId) -> &'a Self {
-        // A topic that is unknown here may only be new.
+        // An unknown topic is not cached, because the topic may just be new.
         last.take_if(|(known, store)| *known != id || matches!(store, Self::Unknown));
         let look_up = || (id, Self::of(&core.image(), id));
         &last.get_or_insert_with(look_up).1
@@ -121,12 +125,14 @@ impl SessionRights {
         self.is_granted
     }
 
-    /// The session's subscriptions follow `rights`, which may have been replaced meanwhile.
+    /// Notes that the session's subscriptions follow `rights`. The session's own rights may have
+    /// been replaced meanwhile.
     pub(crate) fn set_granted(&mut self, rights: &MqttRights) {
         self.is_granted = self.rights.decides_like(rights);
     }
 
-    /// The read check of a message that is stored in the topic `id`, and is to be sent with `qos`.
+    /// Runs the read check on a message that is stored in the topic `id` and is to be sent with
+    /// `qos`.
     pub(crate) fn may_deliver(
         &mut self,
         rules: &Rules,
@@ -146,7 +152,7 @@ impl SessionRights {
 // === impl Rules ===
 
 impl Rules {
-    /// A session's present rights, compiled again if the rules have changed.
+    /// Returns a session's current rights, which are compiled again if the rules have changed.
     pub(crate) fn refresh<'s>(
         &self,
         rights: &'s mut Option<Box<SessionRights>>,
@@ -190,14 +196,15 @@ impl Rules {
             && rights.may_read(&message.topic, store.name(&self.core, message))
     }
 
-    /// Whether no subscriber gets a retained message, because its publisher is removed or lacks Write.
+    /// Whether no subscriber gets a retained message, because the publisher is removed or lacks
+    /// Write.
     pub(crate) fn is_withheld(&self, entry: &RetainedEntry) -> bool {
         let store = Store::of(&self.core.image(), entry.partition.topic);
         !self.is_authorized(&entry.message, store.name(&self.core, &entry.message))
     }
 
-    /// Whether the publisher of a retained message may still write it. Other messages, and those that
-    /// were retained without security, name no publisher.
+    /// Whether the publisher of a retained message may still write the topic. Other messages, and
+    /// messages that were retained without security, name no publisher and always pass.
     fn is_authorized(&self, message: &Message, stored_in: Option<&str>) -> bool {
         message.author.as_ref().is_none_or(|author| {
             stored_in.is_some_and(|stored_in| self.may_retain(author, &message.topic, stored_in))
@@ -205,8 +212,8 @@ impl Rules {
     }
 }
 
-/// Removes the retained messages that no subscriber may have: their publisher lacks Write, or
-/// `mqtt.access` closes their topic. This also compiles the publishers' rights, so that the read
+/// Removes the retained messages that no subscriber may get, because the publisher lacks Write or
+/// `mqtt.access` closes the topic. This also compiles the publishers' rights, so that the read
 /// check need not do that under a session's lock.
 pub(crate) fn withhold_retained(
     core: &Core,

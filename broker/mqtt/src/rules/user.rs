@@ -1,4 +1,4 @@
-//! Whose a session is, and who may connect to it.
+//! Decides which user a session belongs to, and who may connect to the session.
 
 use std::sync::Arc;
 
@@ -8,25 +8,28 @@ use mainstem_broker_mapping::{User, UserId};
 use super::Rules;
 use crate::types::ConnectError;
 
-/// What a session is to a client that connects with its id.
+/// The relation of an existing session to a client that connects with the same client id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// It is the client's user's, or nobody's, or may change its user: it may go on.
+    /// The session may be resumed: it belongs to the client's user or to no user, or may change its
+    /// user.
     Own,
-    /// It was another user's, and is over: the id is free, and nothing is inherited.
+    /// The session belonged to a user that is gone. The client id is free, and nothing is
+    /// inherited.
     Over,
-    /// It is another user's.
+    /// The session belongs to another user.
     Foreign,
 }
 
-/// What a session of `user` is to `claimant`, which is `None` if anonymous.
+/// Returns the relation of a session of `user` to `claimant`, which is `None` for an anonymous
+/// client.
 fn standing(user: &User, claimant: Option<&User>, is_removed: impl Fn() -> bool) -> Standing {
     let namesake = claimant.filter(|claimant| claimant.principal == user.principal);
     match namesake.map(|claimant| (user.id, claimant.id)) {
         Some((own, other)) if own == other => Standing::Own,
         // A device that moves from the login service to the stored users keeps its session.
         Some((Some(UserId::OF_SERVICE), _)) => Standing::Own,
-        // The name was given again, whether this node knows of that or not.
+        // The name was given to a new user, whether or not this node knows of that.
         Some((Some(own), Some(other))) if own.0 < other.0 => Standing::Over,
         _ if is_removed() => Standing::Over,
         // A user of a token or a certificate may be stored between two logins.
@@ -38,7 +41,8 @@ fn standing(user: &User, claimant: Option<&User>, is_removed: impl Fn() -> bool)
 // === impl Standing ===
 
 impl Standing {
-    /// What a session of `user` is to `claimant`. Without security every session is anybody's.
+    /// Returns the relation of a session of `user` to `claimant`. Without security, any client may
+    /// resume any session.
     pub(crate) fn of(
         rules: Option<&Rules>,
         user: Option<&User>,
@@ -59,7 +63,8 @@ impl Standing {
 // === impl Rules ===
 
 impl Rules {
-    /// The user of a caller that has logged in with `id`; `None` if it is anonymous.
+    /// Returns the user of a caller that has logged in with `id`, or `None` for an anonymous
+    /// caller. Fails if the user is removed.
     pub(crate) fn user_of(
         &self,
         caller: &Caller,
@@ -91,13 +96,13 @@ impl Rules {
         user.unwrap_or(&self.anonymous)
     }
 
-    /// Until the users are loaded, roles and removals are not known.
+    /// Whether the users are loaded. Until then, roles and removals are unknown.
     pub(crate) fn knows_users(&self) -> bool {
         self.security.users().is_loaded()
     }
 
-    /// Whether the will or delayed message of a client is to be dropped, because its user is removed or the
-    /// client is banned.
+    /// Whether the will or delayed message of a client must be dropped, because the user is removed
+    /// or the client is banned.
     pub(crate) fn is_revoked(&self, caller: &Caller, user: Option<&User>) -> bool {
         user.is_some_and(|user| self.is_removed(user)) || self.security.bans().is_banned(caller)
     }

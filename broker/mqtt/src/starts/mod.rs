@@ -1,4 +1,6 @@
-//! Where a new subscription begins in each partition.
+//! Finds the offset at which a new subscription begins in each partition. The start must lie above
+//! every acknowledged publish and below every later one, except that open transactions are
+//! delivered whole. The local replica answers where it can, and the leader is asked otherwise.
 
 mod retained;
 
@@ -24,17 +26,17 @@ use crate::{
     publish::Publisher,
 };
 
-/// Where a subscription begins that is made now.
+/// The start of a subscription that is made now.
 #[derive(Clone)]
 pub(crate) struct Starts {
-    /// Sorted by partition.
+    /// The start offsets, sorted by partition.
     pub(crate) offsets: Arc<[(PartitionId, Offset)]>,
     pub(crate) in_progress: InProgress,
     /// The partitions whose starts are only lower bounds.
     pub(crate) unanswered: Vec<PartitionId>,
 }
 
-/// Where it begins in one partition.
+/// The start of a subscription in one partition.
 struct Start {
     partition: PartitionId,
     offset: Offset,
@@ -46,12 +48,13 @@ pub(crate) fn may_be_routed(image: &Image, filter: &str) -> bool {
     filter.contains(['+', '#']) || image.mqtt_routes.first(filter, |_| true).is_some()
 }
 
-/// Whether a partition may hold publishes for `filter` from `start` on, from before a change of its route.
-/// A session that has had them must not get them again.
+/// Whether a partition may hold publishes for `filter` from `start` on that predate a change of the
+/// route. A session that has received such publishes must not get them again.
 fn has_moved_from(image: &Image, filter: &str, id: PartitionId, start: Offset) -> bool {
     image.mqtt_routes.with_closures().any(|route| {
         let mut boundaries = route.removed.iter().chain([&route.added]);
-        overlaps(route.pattern.plain(), filter) && boundaries.any(|it| it.offset(id) > start)
+        overlaps(route.pattern.plain(), filter)
+            && boundaries.any(|boundary| boundary.offset(id) > start)
     })
 }
 
@@ -70,14 +73,18 @@ impl Starts {
     fn new(mut all: Vec<Start>, unanswered: Vec<PartitionId>) -> Self {
         all.sort_unstable_by_key(|start| start.partition);
         let mut open = Vec::new();
-        // Without its transactions, a partition is delivered whole from its start.
+        // A partition whose transactions do not fit in the list is delivered whole from the start
+        // offset.
         for start in &mut all {
             if open.len() + start.open.len() <= OPEN_TRANSACTIONS_MAX {
                 open.append(&mut start.open);
             }
         }
         Self {
-            offsets: all.iter().map(|it| (it.partition, it.offset)).collect(),
+            offsets: all
+                .iter()
+                .map(|start| (start.partition, start.offset))
+                .collect(),
             in_progress: InProgress::new(open),
             unanswered,
         }
@@ -99,12 +106,14 @@ impl Start {
 // === impl StartFinder ===
 
 impl StartFinder {
-    /// Whether a subscription cannot begin without the end of a partition that it follows. In the others a lower
-    /// bound will do, which misses nothing even if `image` is outdated.
+    /// Whether a subscription cannot begin without the exact end of the partition `id`. In the
+    /// other partitions a lower bound will do, which misses nothing even if `image` is outdated.
     pub(crate) fn depends_on(&self, image: &Image, filter: &str, id: PartitionId) -> bool {
         // An outage of presence must not keep clients from the broker's statistics.
         if split_first_level(filter).0 == mainstem_broker_mapping::presence::ALIAS_LEVEL
-            && image.presence_topic().is_some_and(|it| it.id == id.topic)
+            && image
+                .presence_topic()
+                .is_some_and(|topic| topic.id == id.topic)
         {
             return false;
         }
@@ -122,7 +131,8 @@ impl StartFinder {
             return None;
         }
         self.publisher.known_partition(image, filter).or_else(|| {
-            // Nothing was published to its first level yet, or the topic takes no publishes.
+            // Nothing was published to the filter's first level yet, or the topic takes no
+            // publishes.
             let (level, key) = split_first_level(filter);
             let topic = image.topic(level)?;
             let index = RecordKey::plain(key).partition(topic.partitions.len());
@@ -131,8 +141,9 @@ impl StartFinder {
         })
     }
 
-    /// Where a subscription that is made now begins in the partitions that its filter may match, exposed or not.
-    /// Those that it does not depend on need starts too, because a Kafka producer may write a key to any partition.
+    /// Returns the starts of a subscription that is made now, in all partitions that the filter may
+    /// match, exposed or not. Partitions that the subscription does not depend on need starts too,
+    /// because a Kafka producer may write a key to any partition.
     pub(crate) async fn find(&self, image: &Image, filter: &str) -> Result<Starts, PublishError> {
         let (mut all, mut others, mut may_ask) = (Vec::new(), Vec::new(), true);
         for topic in self.delivery.relevant_topics(image, [filter]) {
@@ -167,8 +178,8 @@ impl StartFinder {
         Ok(Starts::new(all, unanswered))
     }
 
-    /// The start that [`StartFinder::start_in`] would find without waiting: the end of an in-sync replica here whose records
-    /// are all committed and decided.
+    /// Returns the start that [`StartFinder::start_in`] would find, if no wait is needed. That is
+    /// the end of a local in-sync replica whose records are all committed and decided.
     fn settled_end(&self, id: PartitionId) -> Option<Offset> {
         let reader = self.core.reader(id).ok()?;
         let ends = reader.ends();
@@ -179,7 +190,8 @@ impl StartFinder {
         is_settled.then_some(ends.log_end)
     }
 
-    /// [`StartFinder::start_in`] within a moment, or else the partition.
+    /// Like [`StartFinder::start_in`], with a short timeout. The error is the partition that did
+    /// not answer.
     async fn start_soon(
         &self,
         topic: &Topic,
@@ -195,24 +207,31 @@ impl StartFinder {
         found.ok().and_then(Result::ok).ok_or(id)
     }
 
-    /// A start that needs no leader: nothing that is written from now on lies below it.
+    /// Returns a start that needs no leader. No record that is written from now on lies below the
+    /// result.
     fn lowest_start(&self, image: &Image, id: PartitionId) -> Offset {
-        let reader = self.core.reader(id).ok().filter(|it| !it.is_catching_up());
-        let start = reader.map(|it| it.ends().stable_end).unwrap_or_else(|| {
-            tracing::warn!(
-                partition = %self.core.partition_name(id),
-                "partition is unavailable; a new subscription may get earlier messages from it"
-            );
-            let last = image
-                .partition(id)
-                .and_then(|record| record.segments.last());
-            last.map_or(Offset::ZERO, |last| last.end.unwrap_or(last.base))
-        });
+        let reader = self
+            .core
+            .reader(id)
+            .ok()
+            .filter(|reader| !reader.is_catching_up());
+        let start = reader
+            .map(|reader| reader.ends().stable_end)
+            .unwrap_or_else(|| {
+                tracing::warn!(
+                    partition = %self.core.partition_name(id),
+                    "partition is unavailable; a new subscription may get earlier messages from it"
+                );
+                let last = image
+                    .partition(id)
+                    .and_then(|record| record.segments.last());
+                last.map_or(Offset::ZERO, |last| last.end.unwrap_or(last.base))
+            });
         // No older value may follow a retained one.
         start.max(self.retained.passed(id))
     }
 
-    /// The present ends of a topic's partitions; see [`StartFinder::present_ends`].
+    /// Returns the current ends of a topic's partitions. See [`StartFinder::present_ends`].
     pub(crate) async fn ends_of(
         &self,
         topic: &Topic,
@@ -228,17 +247,18 @@ impl StartFinder {
         Ok(ends)
     }
 
-    /// `None` if the partition is gone.
+    /// Opens a reader, or returns `None` if the partition is gone.
     async fn open_reader(&self, id: PartitionId) -> Result<Option<Reader>, PublishError> {
         match self.core.reader_when_open(id).await {
-            // A partition whose end is not known would be taken for one that is made later,
-            // and be given from its beginning.
+            // A partition whose end is unknown would be mistaken for one that is created later, and
+            // be delivered from the beginning.
             Err(code @ ErrorCode::LeaderNotAvailable) => Err(self.publisher.unavailable(id, &code)),
             opened => Ok(opened.ok()),
         }
     }
 
-    /// At the present end, or before it for the transactions that are open there (I-MQTT-10).
+    /// Returns the start in one partition: the current end, or an earlier offset for the
+    /// transactions that are open there (I-MQTT-10).
     async fn start_in(
         &self,
         topic: &Topic,
@@ -260,7 +280,7 @@ impl StartFinder {
             true => Box::pin(reader.open_transactions(end)).await,
             false => None,
         };
-        // Earlier messages are the lesser evil than half a transaction.
+        // Delivering earlier messages is better than delivering half a transaction.
         let Some(OpenAtEnd { end, transactions }) = found else {
             return Ok(Some(Start::at(partition, stable)));
         };
@@ -281,10 +301,12 @@ impl StartFinder {
         }))
     }
 
-    /// An end above all that was acknowledged before, and the last stable offset. An in-sync
-    /// replica has all of that, so the leader is asked only if it has records that it does not know to
-    /// be committed, or if there is no such replica here.
-    /// Once a leader has not answered, none is asked any more: a client waits for this.
+    /// Returns an end above every record that was acknowledged before, and the last stable offset.
+    ///
+    /// An in-sync replica has all acknowledged records. So the leader is asked only if there is no
+    /// local in-sync replica, or if that replica has records that are not known to be committed.
+    /// Once a leader has not answered, `may_ask` is cleared and no leader is asked any more,
+    /// because a client is waiting.
     async fn present_ends(
         &self,
         id: PartitionId,
@@ -292,11 +314,12 @@ impl StartFinder {
         may_ask: &mut bool,
     ) -> (Offset, Offset) {
         let ends = reader.ends();
-        // What is retained is known here earlier; or the log has lost its end since.
+        // The retained index may know a record before the local log does, or the log may have lost
+        // its end since.
         let passed = self.retained.passed(id);
         let is_in_sync = reader.local().is_some() && !reader.is_catching_up();
         let may_lag = !is_in_sync || (ends.log_end > ends.committed_end && !self.core.leads(id));
-        // What is retained and not known here must not be skipped, too.
+        // Retained messages that are not known here must not be skipped in the log too.
         let may_lag = may_lag && !self.retained.is_any_silent();
         if passed <= ends.committed_end && !may_lag {
             return (ends.committed_end, ends.stable_end);

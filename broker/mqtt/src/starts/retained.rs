@@ -24,7 +24,11 @@ impl StartFinder {
             partitions.extend(ruled_out);
         }
         let is_joined = Box::pin(self.retained.join(filters, partitions)).await;
-        let is_asked = |topic: &Topic| filters.iter().any(|it| self.may_retain(&image, it, topic));
+        let is_asked = |topic: &Topic| {
+            filters
+                .iter()
+                .any(|filter| self.may_retain(&image, filter, topic))
+        };
         self.retained.join_last_values(filters, is_asked).await && is_joined
     }
 
@@ -34,9 +38,10 @@ impl StartFinder {
             && (!topic.is_presence() || mainstem_broker_mapping::presence::is_name(filter))
     }
 
-    /// The partitions that may have publishes for `filters`. A filter without wildcards needs only that of its
-    /// topic. The second set has those of the overflow topic that are needed only if `image` lacks something
-    /// that was decided before the subscription went live.
+    /// Returns the partitions that may have publishes for `filters`. A filter without wildcards
+    /// needs only the partition of its topic. The second set has the partitions of the overflow
+    /// topic, which are needed only if `image` lacks a decision from before the subscription went
+    /// live.
     fn partitions_to_join(
         &self,
         image: &Image,
@@ -61,7 +66,8 @@ impl StartFinder {
             } else if may_be_routed(image, filter) {
                 levels.insert(level);
             } else {
-                // Its level is undecided or takes no publishes: the key's partition in either Kafka topic.
+                // The level is undecided or takes no publishes, so take the key's partition in both
+                // Kafka topics.
                 for (name, key) in [(level, key), (OVERFLOW_TOPIC, Some(filter))] {
                     if let Some(topic) = image.topic(name)
                         && !topic.internal
