@@ -1,4 +1,4 @@
-//! Who asks.
+//! The identity of the client that sends a request.
 
 use std::{fmt, net::SocketAddr, sync::Arc};
 
@@ -11,10 +11,9 @@ const ANONYMOUS: &str = "User:ANONYMOUS";
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Principal(pub Arc<str>);
 
-/// What a client speaks.
+/// The protocol of a client's connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Protocol {
-    /// Kafka's protocol.
     Kafka,
     /// MQTT, over any transport.
     Mqtt,
@@ -22,28 +21,29 @@ pub enum Protocol {
     Admin,
 }
 
-/// Who asks. [`Core::rights`](crate::Core::rights) says what it may do.
+/// The client that sends a request. [`Core::rights`](crate::Core::rights) returns the client's
+/// rights.
 #[derive(Debug, Clone)]
 pub struct Caller {
-    /// Who the connection has proved to be.
+    /// The authenticated identity of the connection.
     pub principal: Principal,
-    /// What it speaks.
     pub protocol: Protocol,
     /// The peer's address.
     pub address: SocketAddr,
-    /// What the client calls itself: Kafka's client id or MQTT's client identifier.
+    /// Kafka's client id or MQTT's client identifier, as the client has sent it.
     pub client_id: Arc<str>,
-    /// The rules and roles that came with its login. Whatever acts for the caller later must keep them,
-    /// because they may deny what the ACLs allow.
+    /// The rules and roles that came with the login. Code that acts for the caller later must keep
+    /// these rights, because a rule may deny an operation that the ACLs allow.
     pub login_rights: Option<Arc<LoginRights>>,
-    /// The id of the stored user that has logged in, which tells it from a later user of its name.
+    /// The id of the stored user that has logged in. The id distinguishes this user from a later
+    /// user with the same name.
     pub user_id: Option<i64>,
 }
 
 // === impl Principal ===
 
 impl Principal {
-    /// Who has proved nothing (Kafka's name for it).
+    /// The principal of an unauthenticated client, named as in Kafka.
     pub fn anonymous() -> Self {
         static SHARED: std::sync::LazyLock<Arc<str>> =
             std::sync::LazyLock::new(|| ANONYMOUS.into());
@@ -55,12 +55,12 @@ impl Principal {
         Self(Arc::from(format!("{USER_PREFIX}{name}")))
     }
 
-    /// The name without its type.
+    /// Returns the name without the `User:` prefix.
     pub fn name(&self) -> &str {
         self.0.strip_prefix(USER_PREFIX).unwrap_or(&self.0)
     }
 
-    /// Whether it is `User:ANONYMOUS`.
+    /// Whether the principal is `User:ANONYMOUS`.
     pub fn is_anonymous(&self) -> bool {
         &*self.0 == ANONYMOUS
     }
@@ -75,7 +75,7 @@ impl fmt::Display for Principal {
 // === impl Protocol ===
 
 impl Protocol {
-    /// Its name in metrics and in the audit log.
+    /// The protocol's name in metrics and in the audit log.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kafka => "kafka",
@@ -88,7 +88,7 @@ impl Protocol {
 // === impl Caller ===
 
 impl Caller {
-    /// A caller who has proved nothing.
+    /// Creates an unauthenticated caller.
     pub fn anonymous(protocol: Protocol, address: SocketAddr, client_id: &str) -> Self {
         Self {
             principal: Principal::anonymous(),
@@ -100,7 +100,7 @@ impl Caller {
         }
     }
 
-    /// Whether the login service has admitted it.
+    /// Whether the login service has admitted this caller.
     pub fn is_of_service(&self) -> bool {
         (self.login_rights.as_ref()).is_some_and(|rights| rights.is_of_service)
     }

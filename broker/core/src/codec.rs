@@ -1,5 +1,6 @@
-//! The bytes of our records in the internal topics: big-endian integers, varints and
-//! length-prefixed strings. Reading never panics and never allocates by a claimed length.
+//! The encoding of Mainstem's records in the internal topics: big-endian integers, varints and
+//! length-prefixed strings. A reader never panics, and never allocates according to a length that
+//! the input claims.
 
 #![allow(missing_docs, reason = "methods are named after their field types")]
 
@@ -15,7 +16,7 @@ use uuid::Uuid;
 #[derive(Debug, Default)]
 pub struct Writer(Vec<u8>);
 
-/// Takes a key or a value apart; `None` means damaged.
+/// Parses a key or a value. A method returns `None` if the input is corrupt.
 #[derive(Debug)]
 pub struct Reader<'a>(&'a [u8]);
 
@@ -26,7 +27,7 @@ impl Writer {
         Self(vec![first])
     }
 
-    /// Allocates for `bytes` more.
+    /// Reserves capacity for `bytes` more bytes.
     pub fn reserve(&mut self, bytes: usize) {
         self.0.reserve(bytes);
     }
@@ -52,7 +53,7 @@ impl Writer {
         self.raw(&value.to_be_bytes())
     }
 
-    /// LEB128.
+    /// Writes `value` as LEB128.
     pub fn varint(&mut self, mut value: u64) -> &mut Self {
         while value >= 0x80 {
             self.0.push((value & 0x7f) as u8 | 0x80);
@@ -114,12 +115,12 @@ impl<'a> Reader<'a> {
         Self(bytes)
     }
 
-    /// A reader behind the first byte, which must be `version`.
+    /// Returns a reader positioned after the first byte, or `None` if that byte is not `version`.
     pub fn versioned(bytes: &'a [u8], version: u8) -> Option<Self> {
         bytes.strip_prefix(&[version]).map(Self)
     }
 
-    /// What has not been read.
+    /// Returns the unread bytes.
     pub fn rest(&self) -> &'a [u8] {
         self.0
     }
@@ -160,7 +161,8 @@ impl<'a> Reader<'a> {
         read_uvarlong(&mut self.0).ok()
     }
 
-    /// A number of things, each of which takes at least one byte.
+    /// Reads a number of items. Each item takes at least one byte, so a number above the remaining
+    /// length is rejected.
     pub fn count(&mut self) -> Option<usize> {
         let count = usize::try_from(self.varint()?).ok()?;
         (count <= self.0.len()).then_some(count)

@@ -1,7 +1,7 @@
-//! Kafka's error codes: the broker's one vocabulary of refusals, for both protocols.
+//! Kafka's error codes, which the broker uses for all rejections in both protocols.
 //!
-//! Codes, names and which of them a client may retry are those of the Kafka protocol's error
-//! table (4.x).
+//! The numbers, the names and the retriable flags follow the error table of the Kafka protocol
+//! (4.x).
 
 macro_rules! error_codes {
     ($($code:literal $name:ident $retriable:literal $text:literal;)*) => {
@@ -33,7 +33,7 @@ macro_rules! error_codes {
                 }
             }
 
-            /// One English sentence for people.
+            /// A human-readable description in one English sentence.
             pub const fn text(self) -> &'static str {
                 match self {
                     $(Self::$name => $text,)*
@@ -191,7 +191,7 @@ error_codes! {
 // === impl ErrorCode ===
 
 impl ErrorCode {
-    /// Whether it is success.
+    /// Whether the code means success.
     pub const fn is_ok(self) -> bool {
         matches!(self, Self::None)
     }

@@ -1,7 +1,7 @@
-//! Keeps one client's work from holding up the others.
+//! Keeps one client's work from delaying other clients.
 //!
-//! Work in proportion to a client's bytes runs either on the client's task, which is then charged
-//! for it and yields, or in a [`Lane`], off the async workers.
+//! Work that grows with a client's bytes runs in one of two places. On the client's task, the work
+//! is charged to the task, which then yields. In a [`Lane`], the work runs off the async workers.
 
 use std::{num::NonZero, sync::Arc};
 
@@ -9,8 +9,8 @@ use mainstem_env::Env;
 pub(crate) use mainstem_env::{TURN_BYTES, charge_work};
 use tokio::sync::Semaphore;
 
-/// Runs CPU-bound jobs in the order of their arrival, at most one per core. That bounds their
-/// memory too, and leaves the blocking pool to reads of the log.
+/// Runs CPU-bound jobs in order of arrival, at most one per core. The limit also bounds the jobs'
+/// memory, and leaves the blocking pool to reads of the log.
 pub(crate) struct Lane {
     name: &'static str,
     places: Arc<Semaphore>,
@@ -27,14 +27,14 @@ impl Lane {
         }
     }
 
-    /// `None` if the node stops.
+    /// Waits for a free core, runs `job` and returns the result. Returns `None` if the node stops.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         env: &Env,
         job: impl FnOnce() -> T + Send + 'static,
     ) -> Option<T> {
         let place = self.places.clone().acquire_owned().await.ok()?;
-        // The job holds the place: it goes on if its client is gone.
+        // The job owns the permit, because the job continues after the client has disconnected.
         let job = move || {
             let _place = place;
             job()

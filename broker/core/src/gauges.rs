@@ -1,14 +1,14 @@
-//! What the gauges that a task refreshes have in common.
+//! Constants and helpers for the gauges that background tasks refresh.
 
 use std::time::Duration;
 
-/// How often the gauges are refreshed.
+/// The interval between two refreshes of the gauges.
 pub const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The most topics that get a label of their own; the rest count in the totals only.
+/// The maximum number of topics with a label of their own. Further topics count only in the totals.
 pub const TOPIC_LABELS_MAX: usize = 200;
 
-/// As a gauge has it.
+/// Converts a count to a gauge's value, saturating at `i64::MAX`.
 pub fn count(number: impl TryInto<i64>) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }

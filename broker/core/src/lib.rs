@@ -1,10 +1,11 @@
 //! The lowest layer of the broker: [`Core`], which every node has, whatever its roles.
 //!
-//! It holds topics and their configs, produce, fetch and offsets, the way to partitions of other
-//! nodes, tiered storage, and the runtime of coordinators. It knows no group, session or user.
+//! This crate holds topics and topic configs, produce, fetch and offsets, the access to partitions
+//! of other nodes, tiered storage, and the runtime of coordinators. The crate knows no group,
+//! session or user.
 //!
-//! Which partitions are led here, and how segments are sealed, is decided in `mainstem_replication`.
-//! A deletion or compaction is a metadata command first and a call into the log second.
+//! `mainstem_replication` decides which partitions this node leads, and how segments are sealed. A
+//! deletion or a compaction is first a metadata command, and then a call into the log.
 //!
 //! Protocols use `mainstem_broker`. The public modules here are for the broker's other crates.
 

@@ -1,4 +1,5 @@
-//! The rights that come with a login, as sessions, retained messages and tunnels carry them.
+//! The rights that come with a login, and the encoding that sessions, retained messages and tunnels
+//! use for these rights.
 //!
 //! ```text
 //! rights: flags u8 (1 allows all, 2 denies the rest, 4 of the service) | roles, each a text | rules
@@ -11,37 +12,39 @@ use bytes::Bytes;
 
 use crate::codec::{Reader, Writer};
 
-/// What a login service or a token's issuer has said about one login.
+/// The rights that a login service or a token's issuer has granted to one login.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LoginRights {
-    /// The stored ACLs of these roles apply.
+    /// The roles whose stored ACLs apply to the login.
     pub roles: Vec<String>,
-    /// Rules about MQTT topics. The first match decides.
+    /// The rules for MQTT topics. The first matching rule decides.
     pub rules: Vec<LoginRule>,
-    /// Whether every MQTT topic is allowed that no stored Deny covers.
+    /// True if every MQTT topic is allowed unless a stored Deny covers the topic.
     pub allows_all: bool,
-    /// Whether what no rule matches is denied, instead of being left to the stored Allows.
+    /// True if a request that matches no rule is denied, instead of being checked against the
+    /// stored Allows.
     pub denies_rest: bool,
-    /// Whether the login service has admitted it. A stored user of the same name is then somebody else.
+    /// True if the login service has admitted the login. A stored user with the same name is then a
+    /// different identity.
     pub is_of_service: bool,
 }
 
 /// One rule of a login.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoginRule {
-    /// Whether it allows or denies.
+    /// True for an Allow rule, false for a Deny rule.
     pub is_allow: bool,
-    /// Whether it is about publishing.
+    /// Whether the rule applies to publishing.
     pub on_publish: bool,
-    /// Whether it is about subscribing.
+    /// Whether the rule applies to subscribing.
     pub on_subscribe: bool,
-    /// Whether it matches only this very filter or topic.
+    /// True if the rule matches only a filter or topic that equals `topic`.
     pub is_exact: bool,
-    /// Bit N is set if it is about QoS N.
+    /// A bit set in which bit N is set if the rule applies to QoS N.
     pub qos: u8,
-    /// If set, it matches only publishes with this RETAIN flag.
+    /// If set, the rule matches only publishes with this RETAIN flag.
     pub retain: Option<bool>,
-    /// A filter, which may have `${clientid}` and `${username}`.
+    /// A filter, which may contain `${clientid}` and `${username}`.
     pub topic: String,
 }
 
@@ -50,7 +53,8 @@ fn pack<const N: usize>(flags: [bool; N]) -> u8 {
     highest_first.fold(0, |bits, flag| bits << 1 | u8::from(flag))
 }
 
-/// `None` if a flag is unknown: it may restrict.
+/// Unpacks `N` flags. Returns `None` if an unknown flag is set, because that flag may be a
+/// restriction.
 fn unpack<const N: usize>(bits: u8) -> Option<[bool; N]> {
     (bits >> N == 0).then(|| std::array::from_fn(|at| bits >> at & 1 == 1))
 }
@@ -58,22 +62,22 @@ fn unpack<const N: usize>(bits: u8) -> Option<[bool; N]> {
 // === impl LoginRights ===
 
 impl LoginRights {
-    /// `None` if they say nothing.
+    /// Returns the rights for sharing, or `None` if all fields have their defaults.
     pub fn unless_empty(self) -> Option<Arc<Self>> {
         (self != Self::default()).then(|| Arc::new(self))
     }
 
-    /// Whether they decide anything but by roles.
+    /// Whether the rights have rules or a default decision, as opposed to only roles.
     pub fn has_list(&self) -> bool {
         !self.rules.is_empty() || self.allows_all || self.denies_rest
     }
 
-    /// Whether they have a list or roles.
+    /// Whether the rights have rules, a default decision or roles.
     pub fn has_any(&self) -> bool {
         self.has_list() || !self.roles.is_empty()
     }
 
-    /// Their stored form, which belongs to feature level 3.
+    /// Encodes the rights in the stored format, which needs feature level 3.
     pub fn encode(&self) -> Bytes {
         let mut writer = Writer::new(pack([
             self.allows_all,
@@ -101,7 +105,7 @@ impl LoginRights {
         writer.finish()
     }
 
-    /// `None` if they are corrupt.
+    /// Decodes stored rights. Returns `None` if the bytes are corrupt.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let mut reader = Reader::new(bytes);
         let [allows_all, denies_rest, is_of_service] = unpack(reader.u8()?)?;
@@ -127,14 +131,15 @@ impl LoginRights {
         })
     }
 
-    /// Ends a value with `rights`, if there are any.
+    /// Appends `rights`, if any, as the last field of a value.
     pub fn write_trailing(rights: Option<&Self>, writer: &mut Writer) {
         if let Some(rights) = rights {
             writer.bytes(&rights.encode());
         }
     }
 
-    /// Reads the rights with which a value ends, if it goes on at all. `None` if they are corrupt.
+    /// Reads the rights at the end of a value. Returns `Some(None)` if the value has no more bytes,
+    /// and `None` if the rights are corrupt.
     pub fn read_trailing(reader: &mut Reader<'_>) -> Option<Option<Arc<Self>>> {
         match reader.rest().is_empty() {
             true => Some(None),

@@ -19,10 +19,10 @@ pub const CLUSTER_NAME: &str = "kafka-cluster";
 pub const METRICS_NAME: &str = "metrics";
 /// The internal topic of users.
 pub const USERS_TOPIC: &str = "__mainstem_users";
-/// What the names of the MQTT engine's internal topics begin with.
+/// The prefix of the names of the MQTT engine's internal topics.
 const MQTT_TOPICS_PREFIX: &str = "__mqtt_";
 
-/// What a Kafka or admin request is about. `Display` is for the audit log.
+/// The subject of a Kafka or admin request. `Display` is for the audit log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resource<'a> {
     /// The Kafka topic of this name, whether or not it exists.
@@ -111,7 +111,7 @@ pub struct GroupId<'a>(pub &'a str);
 
 /// A name, id or request that is about one topic.
 pub trait NamesTopic {
-    /// That topic; the same at each call.
+    /// Returns the topic. Each call must return the same topic.
     fn topic_ref(&self) -> TopicRef<'_>;
 }
 
@@ -136,17 +136,18 @@ pub fn is_protected_topic(name: &str) -> bool {
 // === impl Core ===
 
 impl Core {
-    /// What `caller` may do.
+    /// Returns the rights of `caller`.
     #[inline]
     pub fn rights<'a>(&'a self, caller: &'a Caller) -> Rights<'a> {
         Rights(Some((self, caller)))
     }
 
-    /// What is allowed without security: all but reading or changing the stored users. Their topic
-    /// outlives security, and other nodes of the cluster may have it on.
+    /// Whether an operation is allowed without security. Everything is allowed except reading or
+    /// changing the stored users. The users' topic outlives security, and other nodes of the
+    /// cluster may have security enabled.
     pub fn allows_unsecured(&self, operation: Operation, resource: Resource<'_>) -> bool {
         resource != Resource::Topic(USERS_TOPIC)
-            || (self.image().topic(USERS_TOPIC)).is_none_or(|it| !it.internal)
+            || (self.image().topic(USERS_TOPIC)).is_none_or(|topic| !topic.internal)
             || matches!(operation, Operation::Describe | Operation::DescribeConfigs)
     }
 }
@@ -248,7 +249,7 @@ impl Rights<'_> {
 // === impl Permit ===
 
 impl<O, R> Permit<O, R> {
-    /// What was authorized.
+    /// Returns the authorized resource.
     pub fn get(&self) -> &R {
         &self.0
     }
@@ -281,7 +282,7 @@ impl NamesTopic for &str {
 // === impl Resource ===
 
 impl<'a> Resource<'a> {
-    /// Its type and name, as in an ACL.
+    /// Returns the resource's type and name, as in an ACL.
     #[inline]
     pub fn parts(self) -> (ResourceType, &'a str) {
         match self {

@@ -1,4 +1,4 @@
-//! What enters and leaves each topic at this node.
+//! Counts the records and bytes that enter and leave each topic at this node.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,10 +6,10 @@ use dashmap::DashMap;
 use mainstem_record::TopicId;
 use serde::{Deserialize, Serialize};
 
-/// The traffic of a topic in one second.
+/// The traffic of a topic per second.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct TopicRates {
-    /// Records appended, with transaction markers.
+    /// Appended records, including transaction markers.
     pub records_in: f64,
     /// Bytes of the batches appended.
     pub bytes_in: f64,
@@ -26,8 +26,9 @@ struct Flow {
     rates: TopicRates,
 }
 
-/// Readers count here what they send. The task that refreshes the gauges takes those counts, reads what
-/// was appended from the log, and stores the rates.
+/// The traffic counters and rates of all topics. Readers count sent records here. The task that
+/// refreshes the gauges takes those counts, reads the append counts from the log, and stores the
+/// rates.
 #[derive(Debug, Default)]
 pub struct TopicTraffic(DashMap<TopicId, Flow>);
 
@@ -40,8 +41,8 @@ impl TopicTraffic {
         flow.bytes_out.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Gives `keep` the records and bytes that were sent of each topic since the last call. A topic
-    /// for which it returns `false` is forgotten.
+    /// Passes to `keep` the records and bytes that were sent of each topic since the last call. A
+    /// topic for which `keep` returns `false` is removed.
     pub fn take_sent(&self, mut keep: impl FnMut(TopicId, u64, u64) -> bool) {
         self.0.retain(|topic, flow| {
             let records = std::mem::take(flow.records_out.get_mut());
@@ -49,13 +50,16 @@ impl TopicTraffic {
         });
     }
 
-    /// Stores what [`TopicTraffic::rates`] returns.
+    /// Stores the rates that [`TopicTraffic::rates`] returns.
     pub fn set_rates(&self, topic: TopicId, rates: TopicRates) {
         self.0.entry(topic).or_default().rates = rates;
     }
 
-    /// The rates of about the last minute.
+    /// Returns a topic's rates over about the last minute.
     pub fn rates(&self, topic: TopicId) -> TopicRates {
-        self.0.get(&topic).map(|it| it.rates).unwrap_or_default()
+        self.0
+            .get(&topic)
+            .map(|flow| flow.rates)
+            .unwrap_or_default()
     }
 }

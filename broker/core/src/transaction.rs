@@ -1,4 +1,4 @@
-//! What partitions and coordinators know of a transaction.
+//! The types of a transaction that partitions and coordinators share.
 
 use mainstem_log::{Ack, Append};
 use mainstem_record::{Marker, ProducerEpoch, ProducerId, TimestampMs};
@@ -6,12 +6,10 @@ use mainstem_record::{Marker, ProducerEpoch, ProducerId, TimestampMs};
 /// The topic that is the coordinator's log.
 pub const STATE_TOPIC: &str = "__transaction_state";
 
-/// A producer id with its epoch.
+/// A producer id and epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Producer {
-    /// The producer id.
     pub id: ProducerId,
-    /// The producer epoch.
     pub epoch: ProducerEpoch,
 }
 
@@ -20,23 +18,22 @@ pub struct Producer {
 pub struct TransactionRef<'a> {
     /// The transactional id.
     pub id: &'a str,
-    /// Who writes.
     pub producer: Producer,
-    /// Whether a write adds its partition to the transaction, as in transaction version 2. Otherwise
-    /// the client must have added it.
+    /// Whether a write adds the partition to the transaction, as in transaction version 2.
+    /// Otherwise the client must have added the partition.
     pub adds: bool,
 }
 
-/// What ends a transaction in a partition.
+/// The marker that ends a transaction in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionMarker {
-    /// Whose transaction ends.
+    /// The producer whose transaction ends.
     pub producer: Producer,
     /// `false` for an abort.
     pub commit: bool,
-    /// Fences the markers of former coordinators.
+    /// The coordinator's epoch, which fences the markers of former coordinators.
     pub coordinator_epoch: i32,
-    /// Whether the producer epoch is above that of the transaction's records.
+    /// Whether the marker's producer epoch is above the epoch of the transaction's records.
     pub bumps_epoch: bool,
 }
 
@@ -55,7 +52,7 @@ impl Producer {
         Self { epoch, ..self }
     }
 
-    /// Whether no later epoch could fence it.
+    /// Whether the epoch is at the maximum, so that no later epoch could fence this producer.
     pub fn is_exhausted(self) -> bool {
         self.epoch.0 == i16::MAX
     }
@@ -64,7 +61,7 @@ impl Producer {
 // === impl TransactionMarker ===
 
 impl TransactionMarker {
-    /// The append that writes it.
+    /// Returns the append that writes this marker.
     pub fn append(self, now_ms: i64) -> Append {
         Append::Marker {
             producer: (self.producer.id, self.producer.epoch),

@@ -2,13 +2,14 @@
 
 use mainstem_peers::Rejection;
 
-/// Why a node rejects a call or a stream. A number has a meaning only within its service, and never
-/// changes, because nodes of other releases read it.
+/// The reason for which a node rejects a call or a stream. A code's number has a meaning only
+/// within one service, and never changes, because nodes of other releases read the number.
 #[derive(Debug, Clone, Copy)]
 pub enum Code {
-    /// The body cannot be read, or the service has no calls.
+    /// The body is malformed, or the service has no calls.
     Malformed,
-    /// The node is stopping, in the services that have no code 2 of their own.
+    /// The node is stopping. Only services that do not use number 2 for another code send this
+    /// code.
     Stopping,
     /// `PRODUCE`: a later batch of the same sender has overtaken this one.
     Stale,
@@ -16,19 +17,20 @@ pub enum Code {
     NotLeader,
     /// `PRODUCE`: the batch's predecessor has failed or has not arrived.
     OutOfSequence,
-    /// `FETCH`: the node does not lead the partition, or has no replica of it.
+    /// `FETCH`: the node does not lead the partition, or has no replica of the partition.
     NotHere,
     /// `FETCH`: the read failed.
     ReadFailed,
-    /// `FETCH`: the records are corrupt. The text ends with ` to ` and the offset after them.
+    /// `FETCH`: the records are corrupt. The text ends with ` to ` and the offset after the corrupt
+    /// records.
     Corrupt,
-    /// `KAFKA_TUNNEL`: the gateway has security enabled, and the broker has not.
+    /// `KAFKA_TUNNEL`: security is enabled on the gateway and disabled on the broker.
     Unsecured,
     /// `MQTT_ROUTES`, `TIER_CHECK`: the node is stopping, is behind, or cannot use the store.
     NotReady,
-    /// `USERS`: nothing of the request is stored.
+    /// `USERS`: no part of the request was stored.
     NotWritten,
-    /// `USERS`: the request may be stored, now or later.
+    /// `USERS`: the request may have been stored, or may still be stored later.
     OutcomeUnknown,
 }
 
@@ -44,7 +46,7 @@ impl Code {
         }
     }
 
-    /// A rejection with this code, and a text for people.
+    /// Creates a rejection with this code and a human-readable text.
     pub fn with(self, text: &str) -> Rejection {
         let (code, text) = (self.number(), text.to_owned());
         Rejection { code, text }

@@ -1,7 +1,7 @@
 //! Serves the calls and streams of other nodes.
 //!
-//! A service is an async function of its state and an [`Incoming`], and rejects with a [`Code`]. The
-//! transport keeps the state, so a state refers to the node's components by `Weak`.
+//! A service is an async function that takes a state and an [`Incoming`], and rejects with a
+//! [`Code`]. The transport owns the state, so a state refers to the node's components by `Weak`.
 
 mod code;
 
@@ -15,13 +15,13 @@ use mainstem_record::BrokerId;
 pub use self::code::Code;
 use crate::core::Core;
 
-/// The body of a response, or why there is none.
+/// The body of a response, or the rejection of the call.
 pub type Reply = Result<Bytes, Rejection>;
 
 /// A call, or the hello of a stream.
 pub struct Incoming {
     pub(crate) from: BrokerId,
-    /// The request, in the format of its service.
+    /// The request, in the service's own format.
     pub body: Bytes,
 }
 
@@ -34,12 +34,12 @@ pub struct Endpoint {
 
 type StreamFn = dyn Fn(Incoming, PeerStream) -> BoxFuture<'static, ()> + Send + Sync;
 
-/// The rejection of a body that cannot be read.
+/// The rejection for a malformed request body.
 pub fn malformed() -> Rejection {
     Code::Malformed.with("malformed request body")
 }
 
-/// The rejection by a node that is stopping.
+/// The rejection that a stopping node sends.
 pub fn stopping() -> Rejection {
     Code::Stopping.with("the node is shutting down")
 }
@@ -76,14 +76,14 @@ impl Endpoint {
         self
     }
 
-    /// Serves `service` from now on, if the node has peers.
+    /// Registers this endpoint as the handler of `service`. Does nothing if the node has no peers.
     pub fn serve(self, core: &Core, service: Service) {
         if let Some(access) = core.access() {
             self.serve_on(access.peers(), service);
         }
     }
 
-    /// As [`Self::serve`], for services that start before [`Core::access`] is set.
+    /// Like [`Self::serve`], for services that start before [`Core::access`] is set.
     pub(crate) fn serve_on(self, peers: &Peers, service: Service) {
         peers.serve(service, Arc::new(self));
     }

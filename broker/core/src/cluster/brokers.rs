@@ -1,4 +1,4 @@
-//! The cluster as clients see it: its brokers, and who leads and coordinates what.
+//! The cluster as clients see it: the brokers, their endpoints, and the leaders of partitions.
 
 use mainstem_metadata::{Command, Image, PartitionRecord, ProposeError, SegmentState};
 use mainstem_record::{BrokerId, LeaderEpoch, Member, PartitionId, PartitionIndex};
@@ -12,44 +12,42 @@ use crate::{
 /// The name of the listener for Kafka clients that every broker has.
 pub const KAFKA_LISTENER: &str = "kafka";
 
-/// What a client is told of a broker.
+/// A broker's address and state, as advertised to clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokerEndpoint {
-    /// The broker's id.
     pub id: BrokerId,
-    /// Host to connect to.
     pub host: String,
-    /// Port to connect to.
     pub port: u16,
-    /// Its `broker.rack`.
+    /// The value of `broker.rack`.
     pub rack: Option<String>,
-    /// It has no session: it leads nothing and clients are not sent to it.
+    /// True if the broker has no heartbeat session. A fenced broker leads no partition, and clients
+    /// are not sent there.
     pub fenced: bool,
 }
 
-/// What a client is told of the cluster.
+/// The cluster's id and brokers, as advertised to clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterInfo {
     /// Kafka's cluster id: 22 characters of base64url.
     pub cluster_id: String,
-    /// Where administrative requests go: any broker takes them, the leader of the metadata is
-    /// nearest.
+    /// The broker that clients should send administrative requests to. Any broker accepts such
+    /// requests, but the metadata leader is the shortest path.
     pub controller: BrokerId,
-    /// All registered brokers that have the listener, by id.
+    /// All registered brokers that have the listener, ordered by id.
     pub brokers: Vec<BrokerEndpoint>,
 }
 
-/// Who leads a partition, for a client that asked another broker (KIP-951).
+/// A partition's leader, for a client that has asked another broker (KIP-951).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaderHint {
-    /// The leader; `None` if nobody leads at the moment.
+    /// `None` if the partition has no leader at the moment.
     pub leader: Option<BrokerId>,
     /// The newest leader epoch.
     pub epoch: LeaderEpoch,
 }
 
-/// The broker that leads a partition by this image: its open segment is written, and the leader is in
-/// the incarnation that writes it and has a session.
+/// Returns the broker that leads a partition according to `image`. Returns `None` unless the open
+/// segment is active, and the segment's leader is unfenced and still in the same incarnation.
 pub fn leader_of(image: &Image, record: &PartitionRecord) -> Option<BrokerId> {
     let open = record
         .active()
@@ -58,17 +56,17 @@ pub fn leader_of(image: &Image, record: &PartitionRecord) -> Option<BrokerId> {
     (!broker.fenced && image.is_current(open.leader_member())).then_some(open.leader)
 }
 
-/// The brokers that may hold segments: those with a session and those that are away.
+/// The brokers that may hold segments, whether online or fenced.
 pub(crate) fn data_brokers(image: &Image) -> impl Iterator<Item = &mainstem_metadata::Broker> {
     image.brokers.values().filter(|broker| holds_data(broker))
 }
 
-/// Whether it may hold segments, now or when it is back.
+/// Whether `broker` may hold segments, now or after a restart.
 pub(crate) fn holds_data(broker: &mainstem_metadata::Broker) -> bool {
     broker.roles.broker && !broker.lost
 }
 
-/// The brokers that can take new segments now, by id.
+/// The brokers that can take new segments now, ordered by id.
 pub(crate) fn live_brokers(image: &Image) -> impl Iterator<Item = BrokerId> {
     image
         .brokers
@@ -77,13 +75,18 @@ pub(crate) fn live_brokers(image: &Image) -> impl Iterator<Item = BrokerId> {
         .map(|(id, _)| *id)
 }
 
-/// Where clients of a listener reach a broker, if it has that listener.
+/// Returns a broker's endpoint for `listener`. Returns `None` for a gateway, or if the broker has
+/// no such listener.
 fn endpoint_of(image: &Image, listener: &str, id: BrokerId) -> Option<BrokerEndpoint> {
-    let broker = image.brokers.get(&id).filter(|it| !it.roles.gateway)?;
+    let broker = image
+        .brokers
+        .get(&id)
+        .filter(|broker| !broker.roles.gateway)?;
     advertised(broker, listener)
 }
 
-/// Where clients of a listener reach a broker or a gateway, if it has that listener.
+/// Returns the endpoint of a broker or a gateway for `listener`, or `None` if the node has no such
+/// listener.
 fn advertised(broker: &mainstem_metadata::Broker, listener: &str) -> Option<BrokerEndpoint> {
     let endpoint = broker.listeners.get(listener)?;
     Some(BrokerEndpoint {
@@ -98,19 +101,21 @@ fn advertised(broker: &mainstem_metadata::Broker, listener: &str) -> Option<Brok
 // === impl Core ===
 
 impl Core {
-    /// Where clients of a listener reach a broker, if it has that listener.
+    /// Returns a broker's endpoint for `listener`. Returns `None` for a gateway, or if the broker
+    /// has no such listener.
     pub fn endpoint(&self, listener: &str, id: BrokerId) -> Option<BrokerEndpoint> {
         endpoint_of(&self.image(), listener, id)
     }
 
-    /// The gateways that clients of a listener may be sent to, by id.
+    /// Returns the gateways that clients of `listener` may be sent to, ordered by id.
     pub fn live_gateways(&self, listener: &str) -> Vec<BrokerEndpoint> {
         let image = self.image();
         let live = image.live_gateways();
-        live.filter_map(|it| advertised(it, listener)).collect()
+        live.filter_map(|gateway| advertised(gateway, listener))
+            .collect()
     }
 
-    /// The cluster as clients of a listener see it.
+    /// Describes the cluster for the clients of `listener`.
     pub fn cluster(&self, listener: &str) -> ClusterInfo {
         let image = self.image();
         let endpoints = image.brokers.keys();
@@ -130,12 +135,13 @@ impl Core {
         }
     }
 
-    /// `UnregisterBroker`: gives up a broker that is gone for good. What only it held is lost (R38), and
-    /// another node can vote on metadata in its place. Asked again, it does what is left to do.
+    /// Serves `UnregisterBroker`: removes a broker that is permanently gone. Records that only this
+    /// broker held are lost (R38), and another node can replace the broker as a voter. A repeated
+    /// call completes the remaining steps.
     ///
     /// # Errors
-    /// BROKER_ID_NOT_REGISTERED; INVALID_REQUEST while the broker is alive; a retriable code if that is
-    /// not known to be done.
+    /// BROKER_ID_NOT_REGISTERED for an unknown broker, INVALID_REQUEST while the broker is alive,
+    /// and a retriable code if the outcome is unknown.
     pub async fn unregister(
         &self,
         _: Permit<op::Alter, Cluster>,
@@ -152,7 +158,7 @@ impl Core {
             return Err(TopicError::new(ErrorCode::InvalidRequest, message));
         }
         let later = |error: ProposeError| match &error {
-            // What Kafka's clients take for a reason to try again here.
+            // Kafka's clients retry this request after REQUEST_TIMED_OUT.
             ProposeError::Unavailable(_) => {
                 TopicError::new(ErrorCode::RequestTimedOut, error.to_string())
             }
@@ -170,7 +176,7 @@ impl Core {
         metadata.remove_node(id).await.map_err(later)
     }
 
-    /// Who leads a partition; `None` if there is no such partition.
+    /// Returns a partition's leader and leader epoch, or `None` if there is no such partition.
     pub fn leader_hint(&self, topic: &TopicRef<'_>, index: PartitionIndex) -> Option<LeaderHint> {
         let image = self.image();
         let topic = self.find_topic(&image, topic).ok()?;

@@ -1,7 +1,7 @@
-//! Taking a node out of the cluster: its drain, the progress of that, and its removal.
+//! Takes a node out of the cluster: drains the node, reports the progress, and removes the node.
 //!
-//! A drain is one flag in the metadata. The controller, the other brokers and the node itself each do
-//! their part when they see it, so it goes on whatever restarts or fails meanwhile.
+//! A drain is one flag in the metadata. The controller, the other brokers and the draining node
+//! each react to the flag, so a drain continues across restarts and failures.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -13,50 +13,51 @@ use serde::{Deserialize, Serialize};
 use super::{check_upgraded, rpc};
 use crate::{ErrorCode, TopicError, core::Core};
 
-/// How long a live node that was removed gets to leave the quorum by itself, and so to stop cleanly.
+/// The time that a removed live node has to leave the quorum by itself, which lets the node stop
+/// cleanly.
 const LEAVE_WAIT: Duration = Duration::from_secs(3);
-/// How often the quorum is asked to drop a removed node, and the pause between two looks or attempts.
+/// The number of attempts to drop a removed node from the quorum. [`PAUSE`] separates two attempts
+/// or checks.
 const REMOVE_ATTEMPTS: usize = 20;
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How far the drain of a node is.
+/// The progress of a node's drain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainStatus {
-    /// Which node.
     pub node: i32,
-    /// Where it stands.
     pub state: DrainState,
-    /// Whether it has the broker role, without which there is nothing to drain.
+    /// Whether the node has the broker role. A node without that role has nothing to drain.
     pub broker: bool,
-    /// Whether it is offline.
+    /// Whether the node is offline.
     pub fenced: bool,
-    /// Partitions that it leads.
+    /// The number of partitions that the node leads.
     pub leaders: u64,
-    /// Open segments that it is a replica of.
+    /// The number of open segments with a replica on the node.
     pub open_segments: u64,
-    /// Sealed segments that it is a replica of.
+    /// The number of sealed segments with a replica on the node.
     pub sealed_segments: u64,
-    /// Their size.
+    /// The total size of the node's sealed segments.
     pub sealed_bytes: u64,
-    /// Its MQTT connections; `None` if it does not answer.
+    /// The number of the node's MQTT connections. `None` if the node does not answer, or was not
+    /// asked because it is not draining.
     pub mqtt_clients: Option<u64>,
     /// The other brokers that are offline, which a drain may have to wait for.
     pub offline: Vec<i32>,
-    /// Partitions that have fewer replicas than they should once it is drained.
+    /// The number of partitions that will have too few replicas once the node is drained.
     pub under_replicated: u64,
 }
 
-/// Where a node stands.
+/// The stage of a node's drain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DrainState {
-    /// It takes segments and clients.
+    /// The node accepts segments and clients.
     Active,
-    /// They are moving to other brokers.
+    /// The node's segments and clients are moving to other brokers.
     Draining,
-    /// It has none left.
+    /// The node has no segments or clients left.
     Drained,
-    /// It is no longer part of the cluster.
+    /// The node is no longer part of the cluster.
     Removed,
 }
 
@@ -77,11 +78,15 @@ fn find(image: &Image, node: BrokerId) -> Result<&Broker, TopicError> {
     }
 }
 
-/// The voters that remain must be able to commit the change, and the next one.
+/// Checks that a majority of the voters without `node` is online. The remaining voters must be able
+/// to commit the removal, and the next change.
 fn check_voters(image: &Image, quorum: &QuorumStatus, node: BrokerId) -> Result<(), TopicError> {
     let voters = quorum.members.iter().filter(|member| member.voter);
-    let others: Vec<BrokerId> = voters.map(|it| it.node).filter(|id| *id != node).collect();
-    let is_live = |id: &&BrokerId| image.brokers.get(*id).is_some_and(|it| !it.fenced);
+    let others: Vec<BrokerId> = voters
+        .map(|voter| voter.node)
+        .filter(|id| *id != node)
+        .collect();
+    let is_live = |id: &&BrokerId| image.brokers.get(*id).is_some_and(|broker| !broker.fenced);
     let live = others.iter().filter(is_live).count();
     if live > others.len() / 2 {
         return Ok(());
@@ -96,7 +101,7 @@ fn check_voters(image: &Image, quorum: &QuorumStatus, node: BrokerId) -> Result<
 // === impl Core ===
 
 impl Core {
-    /// Whether an operator drains this node.
+    /// Whether an operator has started a drain of this node.
     pub fn is_decommissioning(&self) -> bool {
         let image = self.image();
         let me = image.brokers.get(&self.node_id());
@@ -108,7 +113,7 @@ impl Core {
         self.mqtt_clients.store(count, Ordering::Relaxed);
     }
 
-    /// Waits until an operator has removed this node. It is to stop then.
+    /// Waits until an operator has removed this node. The caller must then stop the node.
     pub async fn removed(&self) {
         self.metadata.removed(&self.env, self.node_id()).await;
     }
@@ -116,7 +121,8 @@ impl Core {
     /// Starts or cancels the drain of a broker.
     ///
     /// # Errors
-    /// The message says what to do instead.
+    /// Fails if the broker cannot be drained. The error's message tells the operator how to
+    /// proceed.
     pub fn set_draining(
         &self,
         broker: BrokerId,
@@ -139,10 +145,10 @@ impl Core {
         })
     }
 
-    /// How far the drain of a node is.
+    /// Returns the progress of a node's drain.
     ///
     /// # Errors
-    /// There is no such broker or controller.
+    /// Fails if `node` is not a registered broker or controller.
     pub fn drain_status(&self, node: BrokerId) -> BoxFuture<'_, Result<DrainStatus, TopicError>> {
         Box::pin(async move {
             let image = self.image();
@@ -155,11 +161,13 @@ impl Core {
             };
             let holdings = image.holdings(node);
             let others = image.brokers.values();
-            let others: Vec<&Broker> = others.filter(|it| it.stays() && it.id != node).collect();
+            let others: Vec<&Broker> = others
+                .filter(|other| other.stays() && other.id != node)
+                .collect();
             let short = image
                 .partitions()
                 .filter(|(_, topic, record)| record.replication_factor(topic) > others.len());
-            let offline = others.iter().filter(|it| it.fenced);
+            let offline = others.iter().filter(|other| other.fenced);
             Ok(DrainStatus {
                 node: node.0,
                 state: match found.decommissioning {
@@ -175,16 +183,16 @@ impl Core {
                 sealed_segments: holdings.sealed_segments,
                 sealed_bytes: holdings.sealed_bytes,
                 mqtt_clients,
-                offline: offline.map(|it| it.id.0).collect(),
+                offline: offline.map(|broker| broker.id.0).collect(),
                 under_replicated: short.count() as u64,
             })
         })
     }
 
-    /// Checks what [`Core::remove_node`] needs besides a drain.
+    /// Checks the preconditions of [`Core::remove_node`], except that the node is drained.
     ///
     /// # Errors
-    /// The message says what to do instead.
+    /// Fails if the node cannot be removed. The error's message tells the operator how to proceed.
     pub fn check_removal(&self, node: BrokerId) -> BoxFuture<'_, Result<Member, TopicError>> {
         Box::pin(async move {
             self.metadata.barrier().await?;
@@ -196,11 +204,12 @@ impl Core {
         })
     }
 
-    /// Removes a node that is drained or offline from the metadata and from its quorum. Called again,
-    /// it does what is left. With `force`, records that only this node has are given up.
+    /// Removes a drained or offline node from the metadata and from the quorum. A repeated call
+    /// completes the remaining steps. With `force`, records that only the removed node holds are
+    /// lost.
     ///
     /// # Errors
-    /// The message says what to do instead.
+    /// Fails if the node cannot be removed. The error's message tells the operator how to proceed.
     pub fn remove_node(
         &self,
         node: BrokerId,
@@ -213,7 +222,7 @@ impl Core {
             self.metadata.propose(command).await?;
             tracing::info!(%node, force, "node removed on request");
             if node == self.node_id() {
-                // It leaves the quorum before it stops, and hears nothing of that afterwards.
+                // This node leaves the quorum before stopping, and then gets no confirmation.
                 return Ok(());
             }
             let is_member = || {
@@ -221,7 +230,7 @@ impl Core {
                     .status()
                     .members
                     .iter()
-                    .any(|it| it.node == node)
+                    .any(|member| member.node == node)
             };
             let deadline = self.env.now() + LEAVE_WAIT;
             while is_live && is_member() && self.env.now() < deadline {
@@ -237,17 +246,17 @@ impl Core {
         })
     }
 
-    /// Where the MQTT clients of a listener should go instead of this node; `turn` chooses among the
-    /// brokers.
+    /// Returns the address that MQTT clients of `listener` should connect to instead of this node.
+    /// Unless an address is configured, `turn` selects one of the other available brokers.
     pub fn server_reference(&self, listener: &str, turn: u64) -> Option<String> {
         if let Some(configured) = &self.config.mqtt.server_reference {
             return Some(configured.clone());
         }
         let image = self.image();
         let others = image.brokers.values();
-        let others = others.filter(|it| it.is_available() && it.id != self.node_id());
+        let others = others.filter(|broker| broker.is_available() && broker.id != self.node_id());
         let addresses: Vec<&String> = others
-            .filter_map(|it| it.attributes.mqtt.get(listener))
+            .filter_map(|broker| broker.attributes.mqtt.get(listener))
             .collect();
         let place = usize::try_from(turn).ok()?.checked_rem(addresses.len())?;
         addresses.get(place).map(|address| (*address).clone())

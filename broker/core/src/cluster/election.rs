@@ -1,7 +1,8 @@
-//! Leader elections that an operator asks for (KIP-183, KIP-460).
+//! Leader elections that an operator requests (KIP-183, KIP-460).
 //!
-//! Any broker drives them, and the metadata alone says whether one is done. A preferred election is
-//! a roll by the present leader. For an unclean one see [`super::unclean`].
+//! Any broker can drive an election, and only the metadata shows whether the election is complete.
+//! In a preferred election, the current leader rolls the segment onto the preferred leader.
+//! [`super::unclean`] describes unclean elections.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,32 +13,32 @@ use mainstem_replication::machine::placement;
 use super::{check_upgraded, reassign::Reassignment, rpc, unclean};
 use crate::{Core, ErrorCode, TopicError, cluster::brokers::data_brokers, leader_of};
 
-/// The pause before the partitions whose leader has not changed are tried again.
+/// The pause before a retry for the partitions whose leader has not changed.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// The partitions that a leader is asked to hand over at a time.
+/// The maximum number of partitions that one call asks a leader to hand over.
 const TRANSFERS_PER_CALL: usize = 64;
 
-/// Which leader is wanted.
+/// The kind of a leader election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Election {
-    /// The preferred replica, if it is in sync. Nothing is lost.
+    /// Elects the preferred replica, if that replica is in sync. No records are lost.
     Preferred,
-    /// Any live replica, for a partition without a leader. Acknowledged records may be lost.
+    /// Elects any live replica of a partition without a leader. Acknowledged records may be lost.
     Unclean,
 }
 
 /// The outcome for each partition.
 pub(super) type Outcomes = BTreeMap<PartitionId, Result<(), TopicError>>;
 
-/// A partition's replicas as clients see them: those of its open segment, with the preferred leader
-/// first.
+/// Returns a partition's replicas as clients see them: the replicas of the open segment, with the
+/// preferred leader first.
 ///
-/// A segment that was opened while brokers were offline has too few. Those brokers fill the list, so
-/// that tools see the partition as under-replicated, as in Kafka.
+/// A segment that was opened while brokers were offline has too few replicas. Other brokers then
+/// fill the list, so that tools see the partition as under-replicated, as in Kafka.
 ///
-/// If another broker has replaced the preferred leader as a replica, or none was recorded, the replicas
-/// take turns by partition. Assigned replicas keep their order, and during a reassignment the list has
-/// the old ones too.
+/// If another broker has replaced the preferred leader as a replica, or no preferred leader was
+/// recorded, the first replica rotates by partition. Assigned replicas keep the assigned order, and
+/// during a reassignment the list includes the old replicas.
 pub fn replicas_of(image: &Image, topic: &Topic, index: usize) -> Vec<BrokerId> {
     let Some(record) = topic.partitions.get(index) else {
         return Vec::new();
@@ -54,7 +55,9 @@ pub fn replicas_of(image: &Image, topic: &Topic, index: usize) -> Vec<BrokerId> 
         return assigned.to_vec();
     }
     if replicas.len() < wanted {
-        let others = data_brokers(image).filter(|it| it.stays()).map(|it| it.id);
+        let others = data_brokers(image)
+            .filter(|broker| broker.stays())
+            .map(|broker| broker.id);
         let mut others: Vec<BrokerId> = others.filter(|id| !replicas.contains(id)).collect();
         others.sort_by_key(|id| Some(*id) != record.preferred_leader);
         others.truncate(wanted - replicas.len());
@@ -79,17 +82,18 @@ fn preferred_leader(image: &Image, id: PartitionId) -> Option<BrokerId> {
     replicas_of(image, topic, index).first().copied()
 }
 
-/// A partition's leader, if it has one, and its open segment.
+/// Returns a partition's leader, if there is one, and the partition's open segment.
 pub(super) fn leadership(
     image: &Image,
     id: PartitionId,
 ) -> Result<(Option<BrokerId>, &SegmentRecord), TopicError> {
     let record = image.partition(id);
-    let found = record.and_then(|it| Some((leader_of(image, it), it.active()?)));
+    let found = record.and_then(|record| Some((leader_of(image, record), record.active()?)));
     found.ok_or_else(|| ErrorCode::UnknownTopicOrPartition.into())
 }
 
-/// The present leader and the preferred one, if the first can hand over to the second.
+/// Returns the current leader and the preferred leader. Fails unless the current leader can hand
+/// over to the preferred one.
 fn transfer(image: &Image, id: PartitionId) -> Result<(BrokerId, BrokerId), TopicError> {
     let unavailable = |why: String| TopicError::new(ErrorCode::PreferredLeaderNotAvailable, why);
     let (leader, open) = leadership(image, id)?;
@@ -100,8 +104,13 @@ fn transfer(image: &Image, id: PartitionId) -> Result<(BrokerId, BrokerId), Topi
         return Err(ErrorCode::ElectionNotNeeded.into());
     }
     let broker = image.brokers.get(&preferred);
-    let is_healthy = broker.is_some_and(|it| it.is_available() && it.disk.fault.is_none());
-    if !is_healthy || !image.current(&open.isr).any(|it| it.broker == preferred) {
+    let is_healthy =
+        broker.is_some_and(|broker| broker.is_available() && broker.disk.fault.is_none());
+    if !is_healthy
+        || !image
+            .current(&open.isr)
+            .any(|member| member.broker == preferred)
+    {
         let why = format!("the preferred leader, broker {preferred}, is offline or not in sync");
         return Err(unavailable(why));
     }
@@ -126,7 +135,8 @@ impl Core {
             let image = self.image();
             let mut moves: BTreeMap<BrokerId, Vec<_>> = BTreeMap::new();
             for &id in partitions {
-                // A roll that takes too long ends as a failover, which is waited for.
+                // A roll that takes too long ends as a failover, so this loop waits for the
+                // failover.
                 let is_sealing = leadership(&image, id).is_ok_and(|(leader, _)| leader.is_none());
                 if is_sealing || outcomes.contains_key(&id) {
                     continue;
@@ -173,17 +183,17 @@ impl Core {
         }
     }
 
-    /// Waits until this node's image holds all metadata that is committed.
+    /// Waits until this node's image holds all committed metadata, and returns the image.
     ///
     /// # Errors
-    /// NOT_CONTROLLER without a metadata leader.
+    /// NOT_CONTROLLER if the metadata has no leader.
     pub async fn newest_image(self: &Arc<Self>) -> Result<Arc<Image>, TopicError> {
         self.metadata.barrier().await?;
         Ok(self.image())
     }
 
-    /// Elects leaders, and waits for them until `give_up` completes. An election that is not done by
-    /// then gets REQUEST_TIMED_OUT, and may still take effect.
+    /// Elects leaders, and waits for the results until `give_up` completes. An election that is
+    /// still incomplete then gets REQUEST_TIMED_OUT, and may take effect later.
     ///
     /// # Errors
     /// INVALID_REQUEST while the cluster has nodes of the first release.

@@ -1,4 +1,4 @@
-//! What this broker stores, and how much room it has left.
+//! Reports the partitions that this broker stores, and the broker's free disk space.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +10,11 @@ use crate::Core;
 /// The data directory of this broker.
 #[derive(Debug, Clone)]
 pub struct LogDir {
-    /// Its absolute path.
+    /// The directory's absolute path.
     pub path: String,
-    /// The space of its file system; `None` if that cannot be read.
+    /// The space of the directory's file system. `None` if the space cannot be read.
     pub space: Option<Space>,
-    /// The bytes of the segments that are stored here, for each partition with a replica here.
+    /// The size in bytes of the local segments of each partition with a replica on this broker.
     pub partitions: BTreeMap<PartitionId, u64>,
 }
 

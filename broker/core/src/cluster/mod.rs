@@ -13,7 +13,8 @@ use mainstem_metadata::{FeatureLevel, Image};
 
 use crate::{ErrorCode, TopicError};
 
-/// Nodes of the first release do not serve [`rpc`].
+/// Rejects the operation `what` below feature level 2, because nodes of the first release do not
+/// serve [`rpc`].
 fn check_upgraded(image: &Image, what: &str) -> Result<(), TopicError> {
     if image.feature_level >= FeatureLevel::V2 {
         return Ok(());

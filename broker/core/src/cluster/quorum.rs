@@ -1,4 +1,5 @@
-//! The metadata quorum as its leader sees it. Only the leader knows how far the others are.
+//! Describes the metadata quorum. Only the quorum's leader knows the progress of the other members,
+//! so every other node asks the leader.
 
 use std::time::Duration;
 
@@ -8,44 +9,44 @@ use mainstem_record::BrokerId;
 use super::{check_upgraded, rpc};
 use crate::{Core, ErrorCode, TopicError};
 
-/// How long a request waits for a leader that answers. An election takes less.
+/// The longest time that a request waits for a responsive leader. An election takes less time.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(5);
 /// The pause before the leader is asked again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// The state of the metadata log. Offsets are Raft indexes plus one, so that they are ends.
+/// The state of the metadata log. Offsets are Raft indexes plus one, which makes each offset an
+/// exclusive end.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Quorum {
-    /// The node that leads.
     pub leader: BrokerId,
     /// The Raft term.
     pub term: u64,
-    /// The end of what is committed.
+    /// The end offset of the committed entries.
     pub high_watermark: u64,
-    /// Voters and learners, by node id.
+    /// The voters and learners, ordered by node id.
     pub replicas: Vec<QuorumReplica>,
 }
 
 /// One member of the quorum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuorumReplica {
-    /// Its node id.
     pub id: BrokerId,
-    /// Whether it votes.
     pub is_voter: bool,
-    /// Where other nodes reach it, as `host:port`; empty if none can.
+    /// The member's peer address, as `host:port`. Empty if other nodes cannot reach the member.
     pub address: String,
-    /// The end of its log, if the leader has learned it.
+    /// The end offset of the member's log. `None` until the leader has learned the offset.
     pub log_end: Option<u64>,
-    /// When it last answered the leader, in milliseconds since the Unix epoch.
+    /// The time of the member's last answer to the leader, in milliseconds since the Unix epoch.
     pub answered_ms: Option<i64>,
-    /// When it last did so with everything committed.
+    /// The time of the last answer at which the member had all committed entries, in milliseconds
+    /// since the Unix epoch.
     pub caught_up_ms: Option<i64>,
 }
 
-/// The quorum, if this node leads it.
+/// Describes the quorum, or returns `None` if this node is not the quorum's leader.
 pub(super) fn describe_here(core: &Core) -> Option<Quorum> {
-    // First, so that no log that is read later ends below it without lagging.
+    // The committed index is read first, so only a member that really lags has a log end below that
+    // index.
     let committed = core.metadata.health().committed;
     let status = core.metadata.status();
     let leader = status.leader.filter(|leader| *leader == core.node_id())?;

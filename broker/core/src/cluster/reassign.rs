@@ -1,7 +1,8 @@
 //! Reassignments of partitions (KIP-455).
 //!
-//! A reassignment is an assignment in the metadata. The controller has the leader roll onto the assigned
-//! brokers, these copy the sealed segments, and the controller then releases the other copies.
+//! A reassignment is stored as an assignment in the metadata. The controller makes the leader roll
+//! onto the assigned brokers, the assigned brokers copy the sealed segments, and the controller
+//! then releases the other copies.
 
 use mainstem_env::BoxFuture;
 use mainstem_metadata::{
@@ -13,15 +14,15 @@ use mainstem_record::{BrokerId, PartitionId, PartitionIndex, TopicId};
 use super::check_upgraded;
 use crate::{Core, ErrorCode, TopicError};
 
-/// Changes of one metadata command.
+/// The maximum number of assignment changes in one metadata command.
 const CHANGES_PER_COMMAND: usize = 2_048;
 
 /// A reassignment in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reassignment {
-    /// The assigned replicas, then those that are being removed.
+    /// The assigned replicas, followed by the replicas that are being removed.
     pub replicas: Vec<BrokerId>,
-    /// The assigned replicas that were none before.
+    /// The assigned brokers that were not replicas before.
     pub adding: Vec<BrokerId>,
     /// The former replicas that are not assigned.
     pub removing: Vec<BrokerId>,
@@ -30,7 +31,7 @@ pub struct Reassignment {
 // === impl Reassignment ===
 
 impl Reassignment {
-    /// That of a partition, if one is in progress.
+    /// Returns a partition's reassignment, or `None` if none is in progress.
     pub fn of(record: &PartitionRecord) -> Option<Self> {
         let (assigned, original) = (record.assigned(), record.reassigned_from()?);
         let without = |some: &[BrokerId], others: &[BrokerId]| -> Vec<BrokerId> {
@@ -78,8 +79,8 @@ impl Core {
         Ok(outcomes)
     }
 
-    /// Records the replicas that new partitions, from index `first` on, were created with on request,
-    /// so that balancing leaves them there.
+    /// Records the replicas that a request has specified for new partitions, starting at index
+    /// `first`, so that balancing does not move these partitions.
     pub(crate) async fn keep_assigned(&self, topic: TopicId, first: i32, all: &[Vec<BrokerId>]) {
         if self.image().feature_level < FeatureLevel::V2 {
             return;
@@ -99,11 +100,11 @@ impl Core {
         }
     }
 
-    /// Starts a reassignment of each partition to the replicas named with it, or cancels the one in
-    /// progress for `None`. Returns the outcomes in the same order.
+    /// Starts a reassignment of each partition to the given replicas. `None` cancels the
+    /// partition's reassignment. Returns the outcomes in the order of `targets`.
     ///
     /// # Errors
-    /// The metadata is unavailable, or the cluster has nodes of the first release.
+    /// Fails if the metadata is unavailable, or if the cluster has nodes of the first release.
     pub fn reassign(
         &self,
         targets: Vec<(PartitionId, Option<Vec<BrokerId>>)>,
@@ -123,7 +124,7 @@ impl Core {
     }
 }
 
-/// How many replicas a partition is meant to have; 0 if there is no such partition.
+/// Returns a partition's replication factor, or 0 if there is no such partition.
 pub fn replication_factor_of(image: &Image, id: PartitionId) -> usize {
     let found = image.topic_by_id(id.topic).zip(image.partition(id));
     found.map_or(0, |(topic, record)| record.replication_factor(topic))

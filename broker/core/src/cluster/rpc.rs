@@ -1,4 +1,5 @@
-//! The administrative calls that only another node can serve. Sent from feature level 2.
+//! The administrative calls that a node forwards to another node. Nodes send these calls from
+//! feature level 2.
 //!
 //! ```text
 //! ADMIN call  version, 1                          -> version, the quorum if the node leads it
@@ -28,9 +29,9 @@ const KIND_QUORUM: u8 = 1;
 const KIND_TRANSFER: u8 = 2;
 const KIND_CLIENTS: u8 = 3;
 
-/// How long a node may take to describe the quorum, or to count its clients.
+/// The timeout for a node to describe the quorum, or to count MQTT clients.
 const QUORUM_LIMIT: Duration = Duration::from_secs(1);
-/// How long a leader may take for the transfers of one call.
+/// The timeout for the leadership transfers of one call.
 const TRANSFER_LIMIT: Duration = Duration::from_secs(5);
 
 /// Serves [`Service::ADMIN`], whatever the roles of this node.
@@ -38,7 +39,8 @@ pub(crate) fn serve(core: &Arc<Core>, peers: &Peers) {
     Endpoint::calls(Arc::downgrade(core), reply).serve_on(peers, Service::ADMIN);
 }
 
-/// `None` if the node does not answer, or does not lead the quorum.
+/// Asks `leader` for the state of the quorum. Returns `None` if that node does not answer, or does
+/// not lead the quorum.
 pub(super) async fn describe_quorum(core: &Core, leader: BrokerId) -> Option<Quorum> {
     let mut out = Writer::new(VERSION);
     out.u8(KIND_QUORUM);
@@ -46,7 +48,7 @@ pub(super) async fn describe_quorum(core: &Core, leader: BrokerId) -> Option<Quo
     open(&answer)?.optional(read_quorum)?
 }
 
-/// Asks a leader to hand over partitions. The metadata shows what came of it.
+/// Asks a leader to hand over partitions. The caller reads the outcome from the metadata.
 pub(super) async fn transfer(core: &Core, leader: BrokerId, moves: &[(PartitionId, BrokerId)]) {
     let mut out = Writer::new(VERSION);
     out.u8(KIND_TRANSFER).varint(moves.len() as u64);
@@ -56,7 +58,7 @@ pub(super) async fn transfer(core: &Core, leader: BrokerId, moves: &[(PartitionI
     call(core, leader, out.finish(), TRANSFER_LIMIT).await;
 }
 
-/// How many MQTT connections a node has; `None` if it does not answer.
+/// Asks `node` for the number of MQTT connections. Returns `None` if the node does not answer.
 pub(super) async fn mqtt_clients(core: &Core, node: BrokerId) -> Option<u64> {
     let mut out = Writer::new(VERSION);
     out.u8(KIND_CLIENTS);
@@ -71,7 +73,7 @@ async fn call(core: &Core, to: BrokerId, body: Bytes, limit: Duration) -> Option
         .ok()
 }
 
-/// A reader behind the version of a body.
+/// Returns a reader positioned after the body's version, or `None` for another version.
 fn open(body: &[u8]) -> Option<Reader<'_>> {
     Reader::versioned(body, VERSION)
 }
@@ -116,7 +118,7 @@ fn read_quorum(reader: &mut Reader<'_>) -> Option<Quorum> {
     })
 }
 
-/// `None` if the body is malformed.
+/// Executes a request and returns the response, or `None` if the body is malformed.
 async fn answer(core: &Core, body: &[u8]) -> Option<Bytes> {
     let mut reader = open(body)?;
     let mut out = Writer::new(VERSION);

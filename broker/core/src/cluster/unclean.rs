@@ -1,8 +1,9 @@
-//! Unclean elections: giving up the offline brokers that a partition without a leader waits for.
+//! Unclean elections, for partitions that have no leader and wait for offline brokers.
 //!
 //! The controller recovers a partition by itself once no eligible replica is left (R36). So an
-//! election declares those brokers lost (R38). That affects all their partitions, and is done only
-//! if each partition that waits for them is to be elected too, and has a live replica.
+//! election declares the offline brokers lost (R38). That declaration affects all partitions of
+//! those brokers. A broker is therefore declared lost only if every partition that waits for the
+//! broker is part of the election, and has a live replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +37,10 @@ pub(super) async fn begin(core: &Core, partitions: &[PartitionId], outcomes: &mu
         outcomes.insert(id, Err(unavailable(why)));
     }
     let waiting = || elected.iter().filter_map(|id| Some((*id, waits.get(id)?)));
-    let lost: BTreeSet<Member> = waiting().flat_map(|(_, it)| it).copied().collect();
+    let lost: BTreeSet<Member> = waiting()
+        .flat_map(|(_, members)| members)
+        .copied()
+        .collect();
     for member in lost {
         tracing::error!(%member, "declaring broker lost: an unclean election was requested");
         if let Err(error) = core.metadata.propose(Command::DeclareLost { member }).await {
@@ -56,7 +60,7 @@ fn is_alive(image: &Image, id: BrokerId) -> bool {
     image.brokers.get(&id).is_some_and(|broker| !broker.fenced)
 }
 
-/// Whether the partition needs an election, and can have a leader after it.
+/// Checks that the partition needs an election, and can have a leader afterwards.
 fn check(image: &Image, id: PartitionId) -> Result<(), TopicError> {
     let (leader, open) = leadership(image, id)?;
     if leader.is_some() {
@@ -74,34 +78,38 @@ fn check(image: &Image, id: PartitionId) -> Result<(), TopicError> {
     Ok(())
 }
 
-/// The offline brokers without which a segment cannot be sealed: its eligible replicas if none is
-/// alive, and those that must answer a recovery.
+/// Returns the offline brokers without which a segment cannot be sealed: the eligible replicas if
+/// none is alive, and the replicas that must answer a recovery.
 fn waits_for(image: &Image, open: &SegmentRecord) -> BTreeSet<Member> {
     let eligible = image.current(&open.isr).chain(image.current(&open.elr));
     let mut members: BTreeSet<Member> = eligible.collect();
     if members.iter().any(|member| is_alive(image, member.broker)) {
         return BTreeSet::new();
     }
-    let lost = open.lost.iter().filter(|it| !is_alive(image, it.broker));
-    members.extend(lost.filter_map(|it| image.member(it.broker)));
+    let lost = open
+        .lost
+        .iter()
+        .filter(|replica| !is_alive(image, replica.broker));
+    members.extend(lost.filter_map(|replica| image.member(replica.broker)));
     members
 }
 
-/// The offline eligible replicas of a segment with fewer than `min_insync` live ones in sync. It would
-/// wait for them if a live one lost its unsynced records.
+/// Returns the offline eligible replicas of a segment that has fewer than `min_insync` live in-sync
+/// replicas. The segment would wait for these replicas if a live replica lost unsynced records.
 fn fallbacks(
     (isr, elr): (Vec<Member>, Vec<Member>),
     min_insync: usize,
     is_alive: impl Fn(BrokerId) -> bool,
 ) -> BTreeSet<Member> {
-    if isr.iter().filter(|it| is_alive(it.broker)).count() >= min_insync {
+    if isr.iter().filter(|member| is_alive(member.broker)).count() >= min_insync {
         return BTreeSet::new();
     }
     let eligible = isr.into_iter().chain(elr);
-    eligible.filter(|it| !is_alive(it.broker)).collect()
+    eligible.filter(|member| !is_alive(member.broker)).collect()
 }
 
-/// A partition that is not to be elected keeps its [`fallbacks`] too.
+/// Returns the offline brokers that each partition waits for. A partition outside `elected` also
+/// waits for its [`fallbacks`].
 fn all_waits(image: &Image, elected: &BTreeSet<PartitionId>) -> Waits {
     let mut waits = Waits::new();
     for topic in image.topics_by_id.values() {
@@ -119,8 +127,8 @@ fn all_waits(image: &Image, elected: &BTreeSet<PartitionId>) -> Waits {
                     image.current(&open.isr).collect(),
                     image.current(&open.elr).collect(),
                 );
-                members.extend(fallbacks(eligible, open.min_insync_count(), |it| {
-                    is_alive(image, it)
+                members.extend(fallbacks(eligible, open.min_insync_count(), |broker| {
+                    is_alive(image, broker)
                 }));
             }
             if !members.is_empty() {
@@ -131,8 +139,9 @@ fn all_waits(image: &Image, elected: &BTreeSet<PartitionId>) -> Waits {
     waits
 }
 
-/// The partitions of `elected` that wait for a broker which must be kept, each with that broker and
-/// the partition that it is kept for. A blocked partition keeps its other brokers too.
+/// Returns the partitions of `elected` that wait for a broker that must not be declared lost. Each
+/// comes with that broker and with the partition that needs the broker. The other brokers of a
+/// blocked partition must not be declared lost either.
 fn blocked(
     waits: &Waits,
     elected: &BTreeSet<PartitionId>,
@@ -144,7 +153,8 @@ fn blocked(
         for (id, members) in waits {
             if elected.contains(id) {
                 let mut brokers = members.iter().map(|member| member.broker);
-                let Some(cause) = brokers.find_map(|it| Some((it, *kept.get(&it)?))) else {
+                let Some(cause) = brokers.find_map(|broker| Some((broker, *kept.get(&broker)?)))
+                else {
                     continue;
                 };
                 blocked.entry(*id).or_insert(cause);

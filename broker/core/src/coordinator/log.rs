@@ -1,5 +1,5 @@
-//! What a coordinator needs of the rest of the broker, as a seam: its tests run without log and
-//! metadata.
+//! The interface between a coordinator and the rest of the broker. The interface is a trait, so
+//! that a coordinator's tests run without a log and without metadata.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use tokio_util::sync::CancellationToken;
 use super::{InternalTopic, KeyValue, NotReplayed, Position, ReplayRecord, code_of};
 use crate::{ErrorCode, Producer, core::leads_since, leader_of, transaction::TransactionMarker};
 
-/// How long a record may wait for the other replicas (Kafka's `offsets.commit.timeout.ms`).
+/// The timeout for the replication of a batch (Kafka's `offsets.commit.timeout.ms`).
 const STORE_LIMIT: Duration = Duration::from_secs(5);
 
-/// Completes when what was placed is durable, with the offset of the first record.
+/// A future that completes with the offset of the first record once an enqueued batch is durable.
 pub type Enqueued = BoxFuture<'static, Result<Offset, ErrorCode>>;
 
-/// What a coordinator appends at once: all of it survives, or none.
+/// A coordinator's atomic append: either all records survive a crash, or none.
 #[derive(Debug)]
 pub enum Batch {
     /// Records outside any transaction.
@@ -33,35 +33,36 @@ pub enum Batch {
 pub trait StateLog: Send + Sync + 'static {
     /// Clocks and randomness.
     fn env(&self) -> &Env;
-    /// Starts a task that the broker waits for when it ends.
+    /// Spawns a task that the broker waits for at shutdown.
     fn spawn(&self, name: &'static str, future: BoxFuture<'static, ()>);
-    /// Cancelled when background work must end.
+    /// The token that is cancelled when background work must end.
     fn stop(&self) -> &CancellationToken;
     /// The partition that holds the records of a group or a transactional id.
     fn partition_of(&self, key: &str) -> PartitionIndex;
     /// The partitions that this node leads, with their leader epochs.
     fn led(&self) -> Vec<(PartitionIndex, LeaderEpoch)>;
-    /// The restore of a backup, which writes to the log behind the coordinator's back. No term outlasts a
-    /// change of it, and none begins while it is unfinished.
+    /// The state of a backup's restore, which writes to the log without the coordinator's
+    /// knowledge. Every term ends when this state changes, and no term begins while a restore is
+    /// unfinished.
     fn restore(&self) -> Option<mainstem_metadata::RestoreState> {
         None
     }
 
     /// Whether a partition that has a replica here is between two leaders.
     fn awaits_leader(&self) -> bool;
-    /// Whether this node leads the partition without a break since then.
+    /// Whether this node has led the partition without a break since the epoch `since`.
     fn leads_since(&self, index: PartitionIndex, since: LeaderEpoch) -> bool;
-    /// Moves when that may have changed.
+    /// A channel that changes when this node may have gained or lost a leadership.
     fn led_changes(&self) -> watch::Receiver<u64>;
     /// The broker that leads the partition, if one does.
     fn coordinator(&self, index: PartitionIndex) -> Option<BrokerId>;
     /// The partitions of which this node is a replica and not the leader.
     fn followed(&self) -> Vec<PartitionIndex>;
 
-    /// Whether what was replayed up to `position` can be continued. To be asked before each read.
+    /// Whether a replay can continue from `position`. The caller must check this before each read.
     fn resumes(&self, index: PartitionIndex, position: &mut Position) -> bool;
 
-    /// Reads what is committed of a followed partition from `position` on, as far as it can.
+    /// Reads the committed records of a followed partition from `position` on, as far as possible.
     fn read_followed<'a>(
         &'a self,
         index: PartitionIndex,
@@ -69,15 +70,16 @@ pub trait StateLog: Send + Sync + 'static {
         each: &'a mut (dyn FnMut(ReplayRecord<'_>) + Send),
     ) -> BoxFuture<'a, ()>;
 
-    /// Reads a partition that this node leads, from `position` to its end.
+    /// Reads a partition that this node leads, from `position` to the log end.
     fn read<'a>(
         &'a self,
         index: PartitionIndex,
         position: &'a mut Position,
         each: &'a mut (dyn FnMut(ReplayRecord<'_>) + Send),
     ) -> BoxFuture<'a, Result<(), NotReplayed>>;
-    /// Enqueues the batch in the partition; the returned future waits until it is
-    /// durable, for its first offset. [`ErrorCode::RequestTimedOut`]: they may be one day.
+    /// Enqueues the batch in the partition. The returned future waits until the batch is durable,
+    /// and yields the first offset. After [`ErrorCode::RequestTimedOut`], the batch may still
+    /// become durable.
     fn enqueue(
         &self,
         index: PartitionIndex,
@@ -197,7 +199,8 @@ impl StateLog for InternalTopic {
             let partition = self.core.writable_partition(id)?;
             let ticket = partition.append(append).await;
             let ticket = ticket.map_err(|error| code_of(&error))?;
-            // A disk needs its time; other replicas may be away for good.
+            // A single replica has no timeout, because a slow disk finishes eventually. Other
+            // replicas may be gone permanently.
             let limit = (self.core.replica_count(id) > 1).then_some(STORE_LIMIT);
             let env = self.core.env.clone();
             let done: Enqueued = Box::pin(async move {

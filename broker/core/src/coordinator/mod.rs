@@ -1,7 +1,8 @@
-//! Internal, compacted topics, and the runtime of the coordinators that keep their state in them.
+//! Internal, compacted topics, and the runtime of the coordinators that store state in these
+//! topics.
 //!
-//! The leader of a partition is the coordinator of its keys. It appends what must survive, and
-//! rebuilds its state by replay.
+//! The leader of a partition is the coordinator of the partition's keys. The coordinator appends
+//! all state that must survive a restart, and rebuilds that state by replay.
 //!
 //! ```text
 //!   runtime.rs   loads and unloads state with the leadership; the durable append
@@ -14,8 +15,8 @@
 //!   wire.rs      Kafka's primitive types, for records in Kafka's formats
 //! ```
 //!
-//! Consumer groups and transactions use the runtime. MQTT sessions, retained messages and users are
-//! applied by every node, so they use only the topic.
+//! Consumer groups and transactions use the runtime. Every node applies MQTT sessions, retained
+//! messages and users, so these three use only the topic.
 
 mod log;
 mod replay;

@@ -1,4 +1,4 @@
-//! Reading an internal topic: once, to rebuild a coordinator's state, or continuously.
+//! Reads an internal topic, either once to rebuild a coordinator's state, or continuously.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,67 +14,70 @@ use tokio::sync::Notify;
 use super::InternalTopic;
 use crate::{core::BrokerError, error_code::ErrorCode, routing::Reader};
 
-/// How much is read from the log at once during replay.
+/// The size of one read from the log during replay.
 const REPLAY_READ_BYTES: usize = 1 << 20;
 
-/// How long a load waits for what earlier leaders left to be committed, before it begins anew.
+/// The time that a load waits for the records of earlier leaders to be committed, before the load
+/// starts again.
 const COMMIT_WAIT: Duration = Duration::from_secs(1);
 
-/// The pause before a partition that could not be followed is looked for again.
+/// The pause before another attempt to follow a partition.
 const FOLLOW_PAUSE: Duration = Duration::from_millis(100);
 
-/// Why a partition was not read to its end.
+/// The reason why a partition was not replayed to the end.
 #[derive(Debug, thiserror::Error)]
 pub enum NotReplayed {
-    /// It is not open, not led here or not all here; that may change.
+    /// The partition is not open, not led by this node, or not yet complete here. A retry may
+    /// succeed.
     #[error("{0}")]
     NotYet(ErrorCode),
-    /// It cannot be read on this node.
+    /// The partition cannot be read on this node.
     #[error("{0}")]
     Broken(BrokerError),
 }
 
-/// How far a partition has been replayed.
+/// The progress of a partition's replay.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Position {
-    /// The offset after the last record that was given out.
+    /// The offset after the last replayed record.
     pub(crate) next: i64,
-    /// The partition's leader epoch, and the end of its compacted segments, when it was last checked.
+    /// The partition's leader epoch and the end of the compacted segments, at the last check.
     seen: Option<(LeaderEpoch, Offset)>,
 }
 
 /// A record during replay.
 pub struct ReplayRecord<'a> {
-    /// Its offset in the partition.
     pub offset: Offset,
-    /// Its key.
     pub key: &'a [u8],
     /// `None` for a tombstone.
     pub value: Option<&'a [u8]>,
-    /// The kind of batch that holds it.
+    /// The kind of the batch that holds the record.
     pub batch: BatchKind,
 }
 
-/// How a record's batch relates to transactions.
+/// The relation of a record's batch to transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BatchKind {
-    /// It is not part of a transaction.
+    /// The batch is not part of a transaction.
     Plain,
-    /// It is pending until the next marker of this producer.
+    /// The batch is pending until the next marker of this producer.
     Transactional(ProducerId),
-    /// It is a control batch, whose key and value are not a coordinator's.
+    /// A control batch. The key and value are not in a coordinator's format.
     Marker(ProducerId, ControlType),
 }
 
 // === impl Position ===
 
 impl Position {
-    /// Whether what was replayed is still a prefix of the partition. An unclean recovery may have taken
-    /// records back, and a compaction that has passed the position may have dropped their tombstones.
+    /// Whether the replayed records are still a prefix of the partition. An unclean recovery may
+    /// have truncated replayed records, and a compaction that has passed the position may have
+    /// dropped tombstones for replayed keys.
     pub(super) fn holds_in(&mut self, record: &PartitionRecord) -> bool {
         let mut newest_first = record.segments.iter().rev();
-        let compacted = newest_first.find(|it| it.compaction.is_some());
-        let compacted = compacted.and_then(|it| it.end).unwrap_or(Offset::ZERO);
+        let compacted = newest_first.find(|segment| segment.compaction.is_some());
+        let compacted = compacted
+            .and_then(|segment| segment.end)
+            .unwrap_or(Offset::ZERO);
         let next = Offset(self.next);
         let holds = self.seen.is_none_or(|(epoch, compacted_before)| {
             record
@@ -107,7 +110,8 @@ impl BatchKind {
 // === impl InternalTopic ===
 
 impl InternalTopic {
-    /// Whether all of a partition is on this node alone, so that no other can help to read it.
+    /// Whether the whole partition is stored on this node alone, so that no other node can help to
+    /// read the partition.
     pub fn can_load(&self, index: PartitionIndex) -> bool {
         let (id, image) = (self.partition_id(index), self.core.image());
         let is_whole = image.partition(id).is_some_and(|record| {
@@ -118,9 +122,12 @@ impl InternalTopic {
         is_whole && is_decided && self.is_only_here(index)
     }
 
-    /// Gives every committed record of a partition to `each`, in order, and returns where it ends. One
-    /// that cannot be read to its end fails: nothing is served of its keys, so that what was kept of
-    /// them is not taken for gone; the rest of the node serves.
+    /// Passes every committed record of a partition to `each`, in order, and returns the end
+    /// offset.
+    ///
+    /// If the partition cannot be read to the end, marks the partition as failed and returns
+    /// `None`. The partition's keys are then not served, so that unread state is not mistaken for
+    /// deleted state. The rest of the node keeps serving.
     pub async fn load(
         &self,
         index: PartitionIndex,
@@ -141,9 +148,9 @@ impl InternalTopic {
         None
     }
 
-    /// Gives the records of a led partition to `each`, from `position` on: all that was there
-    /// when it began to lead, so it waits until that is committed. One that cannot be read to its end
-    /// is marked as failed.
+    /// Passes the records of a led partition to `each`, from `position` on. The replay covers all
+    /// records that were in the log when this node became the leader, so the call waits until those
+    /// records are committed. A partition that cannot be read to the end is marked as failed.
     pub async fn replay_led(
         &self,
         index: PartitionIndex,
@@ -166,8 +173,8 @@ impl InternalTopic {
         Err(NotReplayed::NotYet(ErrorCode::NotLeaderOrFollower))
     }
 
-    /// Gives the committed records of this node's replica to `each`, from `position` on. What cannot be
-    /// read is left to a later call, or to the load, which reports it.
+    /// Passes the committed records of this node's replica to `each`, from `position` on.
+    /// Unreadable records are left to a later call, or to the load, which reports the error.
     pub(super) async fn replay_followed(
         &self,
         index: PartitionIndex,
@@ -184,7 +191,8 @@ impl InternalTopic {
         }
     }
 
-    /// Waits a while for everything below `end` to be committed.
+    /// Waits up to [`COMMIT_WAIT`] for all records below `end` to be committed. Returns false on a
+    /// timeout.
     async fn is_committed(&self, partition: &Partition, end: Offset) -> bool {
         let moved = Arc::new(Notify::new());
         let _subscription = partition.subscribe(&moved);
@@ -227,7 +235,7 @@ impl InternalTopic {
             };
             let chunk = match self.core.read_replica(partition, read).await {
                 Ok(chunk) => chunk,
-                // Retention or a deletion has been faster.
+                // Retention or a deletion has removed these records meanwhile.
                 Err(ReadError::OutOfRange { .. }) if from < partition.ends().log_start => {
                     from = partition.ends().log_start;
                     continue;
@@ -255,8 +263,9 @@ impl InternalTopic {
         Ok(())
     }
 
-    /// Gives every committed record of a partition to `each`, in order, from any leader, and goes on
-    /// as they come until the node ends. `reached` is told where it is.
+    /// Passes every committed record of a partition to `each`, in order, whichever node leads the
+    /// partition. Continues with new records until this node stops, and reports the progress to
+    /// `reached`.
     pub async fn follow(
         &self,
         index: PartitionIndex,
@@ -266,7 +275,7 @@ impl InternalTopic {
         self.follow_from((index, Offset::ZERO), each, reached).await;
     }
 
-    /// As [`InternalTopic::follow`], from an offset on.
+    /// Like [`InternalTopic::follow`], but starts at a given offset.
     pub async fn follow_from(
         &self,
         (index, mut from): (PartitionIndex, Offset),
@@ -294,9 +303,9 @@ impl InternalTopic {
         }
     }
 
-    /// Until the partition is to be read elsewhere.
-    /// Gives the committed records of one read to `each`, from any leader. Returns where the next read
-    /// begins, or `None` if this one has reached the leader's end.
+    /// Passes the committed records of one read to `each`, whichever node leads the partition.
+    /// Returns the offset at which the next read begins, or `None` if this read has reached the
+    /// leader's end.
     pub async fn read_page(
         &self,
         (index, from): (PartitionIndex, Offset),
@@ -394,7 +403,7 @@ impl InternalTopic {
         let kind = BatchKind::of(batch, limit).map_err(|error| self.broken(index, &error))?;
         for record in records.iter() {
             let record = record.map_err(|error| self.broken(index, &error))?;
-            // A record without a key belongs to nobody; the first batch may begin before `from`.
+            // Records without a key are skipped. The first batch may begin before `from`.
             if let Some(key) = record.key.filter(|_| record.offset >= from) {
                 each(ReplayRecord {
                     offset: record.offset,

@@ -1,7 +1,8 @@
-//! A coordinator follows the leadership of its log: it loads the state of a partition that this node
-//! begins to lead, and drops it when the node stops leading.
+//! Keeps a coordinator's state in step with the leadership of the coordinator's log. The runtime
+//! loads a partition's state when this node becomes the leader, and drops the state when the
+//! leadership ends.
 //!
-//! Level-triggered: what counts is what the newest image says, however many changes were missed.
+//! The runtime is level-triggered: only the newest image counts, however many changes were missed.
 
 use std::{
     sync::{
@@ -22,28 +23,29 @@ use super::{
 };
 use crate::ErrorCode;
 
-/// How many partitions are loaded at once.
+/// The maximum number of partitions that are loaded concurrently.
 const LOADS_AT_ONCE: usize = 8;
 
-/// The pause before a partition that could not be read yet is tried again.
+/// The pause before another attempt to load a partition that was not yet readable.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The state that a coordinator keeps for its terms.
+/// A coordinator that keeps state for each term.
 pub trait Coordinated: Send + Sync + 'static {
-    /// What replay builds from one partition.
+    /// The state that replay builds from one partition.
     type Replayed: Default + Send + 'static;
 
     /// The coordinator's log and terms.
     fn runtime(&self) -> &Runtime;
     /// Applies the next record of a partition.
     fn replay(replayed: &mut Self::Replayed, record: &ReplayRecord<'_>);
-    /// Installs what replay found. The term may be over by now, and the next one may be serving.
+    /// Installs the replayed state. The term may already be over, and the next term may be serving.
     fn load(self: &Arc<Self>, term: &Arc<Term>, replayed: Self::Replayed);
-    /// Drops the state of a term that is over, and fails its waiting requests. May be called twice.
+    /// Drops the state of an ended term, and fails the term's waiting requests. May be called
+    /// twice.
     fn unload(self: &Arc<Self>, term: &Arc<Term>);
 }
 
-/// What all coordinators have in common: their terms, and appends within a term.
+/// The part that all coordinators have in common: the terms, and appends within a term.
 pub struct Runtime {
     topic: &'static str,
     log: Arc<dyn StateLog>,
@@ -53,7 +55,7 @@ pub struct Runtime {
     closed: AtomicBool,
 }
 
-/// Loads what this node leads now, and waits for it.
+/// Loads the partitions that this node leads now, and waits until the loads have ended.
 pub async fn load_all<C: Coordinated>(coordinator: &Arc<C>) {
     let runtime = coordinator.runtime();
     for (index, epoch) in runtime.log.led() {
@@ -81,7 +83,7 @@ pub fn follow_leadership<C: Coordinated>(coordinator: &Arc<C>) {
         loop {
             changes.borrow_and_update();
             let before = std::mem::replace(&mut restore, runtime.log.restore());
-            let is_restoring = restore.is_some_and(|it| !it.is_finished);
+            let is_restoring = restore.is_some_and(|restore| !restore.is_finished);
             if before != restore || is_restoring {
                 for term in &runtime.terms.end(|_| false) {
                     task.unload(term);
@@ -101,7 +103,8 @@ pub fn follow_leadership<C: Coordinated>(coordinator: &Arc<C>) {
     log.spawn("coordinator leadership", Box::pin(run));
 }
 
-/// Ends the terms that are over, and begins those that are to begin.
+/// Ends the terms of partitions that this node no longer leads, and begins a term for each newly
+/// led partition.
 fn reconcile<C: Coordinated>(coordinator: &Arc<C>, standbys: &Arc<Standbys<C::Replayed>>) {
     let Runtime { log, terms, .. } = coordinator.runtime();
     let ended = terms.end(|term| log.leads_since(term.index, term.since));
@@ -116,7 +119,8 @@ fn reconcile<C: Coordinated>(coordinator: &Arc<C>, standbys: &Arc<Standbys<C::Re
     }
 }
 
-/// Reads what this node has not replayed as a follower, including what earlier terms are still appending.
+/// Loads a term's state. Reads the records that this node has not replayed as a follower, including
+/// the appends of earlier terms that are still in flight.
 async fn load<C: Coordinated>(
     coordinator: Arc<C>,
     term: Arc<Term>,
@@ -147,7 +151,7 @@ async fn load<C: Coordinated>(
                 coordinator.load(&term, standby.replayed);
                 runtime.terms.loaded(&term);
                 if term.is_over() {
-                    // The term may have been unloaded before its state was there.
+                    // The term may have been unloaded before the state was installed.
                     coordinator.unload(&term);
                 }
                 return;
@@ -174,7 +178,7 @@ async fn load<C: Coordinated>(
 // === impl Runtime ===
 
 impl Runtime {
-    /// A runtime for the internal topic `topic`, with no term yet.
+    /// Creates a runtime without terms for the internal topic `topic`.
     pub fn new(topic: &'static str, log: Arc<dyn StateLog>) -> Self {
         Self {
             topic,
@@ -207,7 +211,8 @@ impl Runtime {
         Ok(())
     }
 
-    /// The broker that coordinates `key`: what FindCoordinator asks, on any node.
+    /// Returns the broker that coordinates `key`. Any node can answer FindCoordinator with this
+    /// function.
     pub fn coordinator_of(&self, key: &str) -> Result<BrokerId, ErrorCode> {
         let index = self.log.partition_of(key);
         let leader = self.log.coordinator(index);
@@ -215,8 +220,8 @@ impl Runtime {
         leader.ok_or(ErrorCode::CoordinatorNotAvailable)
     }
 
-    /// The term in which `key` is served. Fails if this node does not coordinate it, or has not
-    /// loaded its state.
+    /// Returns the term in which `key` is served. Fails if this node does not coordinate the key,
+    /// or has not loaded the state yet.
     pub fn serving(&self, key: &str) -> Result<Arc<Term>, ErrorCode> {
         self.check_open()?;
         self.terms.serving(self.log.partition_of(key))
@@ -225,25 +230,26 @@ impl Runtime {
     /// The terms of all partitions that this node leads. Fails unless all are loaded.
     pub fn serving_all(&self) -> Result<Vec<Arc<Term>>, ErrorCode> {
         self.check_open()?;
-        // No node would report the keys of that partition.
+        // No node would report the keys of a partition that is between two leaders.
         if self.log.awaits_leader() {
             return Err(ErrorCode::CoordinatorLoadInProgress);
         }
         let serving = |(index, _)| match self.terms.serving(index) {
             Ok(term) if self.log.leads_since(index, term.since) => Ok(term),
-            // Its term has not begun yet.
+            // The partition's term has not begun yet.
             Ok(_) | Err(ErrorCode::NotCoordinator) => Err(ErrorCode::CoordinatorLoadInProgress),
             Err(error) => Err(error),
         };
         self.log.led().into_iter().map(serving).collect()
     }
 
-    /// Appends one batch within a term and waits until it is durable. Returns the offset of its first
-    /// record, or the log's own error. If nobody knows whether the batch is in the log, the term is
-    /// over: the next one reads what is there.
+    /// Appends one batch within a term and waits until the batch is durable. Returns the offset of
+    /// the first record, or the log's error. If the outcome is unknown, the term ends, and the next
+    /// term reads the outcome from the log.
     pub async fn append(&self, term: &Term, batch: Batch) -> Result<Offset, ErrorCode> {
-        // Held until the outcome: a batch that waits for a roll is not in the log yet. A load would miss
-        // it, and the next term would contradict what this one acknowledges.
+        // The lock is held until the outcome is known, because a batch that waits for a roll is not
+        // in the log yet. A load would miss that batch, and the next term would contradict this
+        // term's acknowledgement.
         let _appending = term.appending.read().await;
         let result = match self.enqueue(term, batch).await {
             Ok(done) => done.await,
@@ -256,7 +262,7 @@ impl Runtime {
     }
 
     async fn enqueue(&self, term: &Term, batch: Batch) -> Result<Enqueued, ErrorCode> {
-        // What an earlier term knew may be outdated, also if this node leads again.
+        // The state of an earlier term may be outdated, even if this node leads again.
         if term.is_over() || !self.log.leads_since(term.index, term.since) {
             return Err(ErrorCode::NotLeaderOrFollower);
         }

@@ -1,5 +1,5 @@
-//! A follower replays its replica of a coordinator's partition as the records are committed, so that
-//! it reads only the tail when it takes over.
+//! Keeps a coordinator's takeover short. A follower replays the local replica of a coordinator's
+//! partition as the records are committed, so a new leader only has to read the tail.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -7,17 +7,17 @@ use mainstem_record::PartitionIndex;
 
 use super::{Coordinated, Position, ReplayRecord};
 
-/// The pause between two looks at the replicas.
+/// The pause between two passes over the replicas.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// What has been replayed of one partition.
+/// The replayed state of one followed partition.
 #[derive(Default)]
 pub(super) struct Standby<R> {
     pub(super) replayed: R,
     pub(super) position: Position,
 }
 
-/// The partitions that this node follows. Each is locked while it is read.
+/// The standbys of the partitions that this node follows. A standby is locked during a read.
 pub(super) struct Standbys<R>(parking_lot::Mutex<BTreeMap<PartitionIndex, Slot<R>>>);
 
 type Slot<R> = Arc<tokio::sync::Mutex<Standby<R>>>;
@@ -29,7 +29,7 @@ impl<R: Default> Standbys<R> {
         Arc::new(Self(parking_lot::Mutex::default()))
     }
 
-    /// What has been replayed of a partition that this node now leads.
+    /// Removes and returns the replayed state of a partition that this node now leads.
     pub(super) async fn take(&self, index: PartitionIndex) -> Standby<R> {
         let slot = self.0.lock().remove(&index);
         match slot {
@@ -51,14 +51,16 @@ pub(super) async fn follow<C: Coordinated>(
         let followed = log.followed();
         let slots: Vec<_> = {
             let (mut all, led) = (standbys.0.lock(), log.led());
-            // One that has just become led waits for its load.
-            all.retain(|index, _| followed.contains(index) || led.iter().any(|it| it.0 == *index));
+            // The standby of a newly led partition is kept for the load.
+            all.retain(|index, _| {
+                followed.contains(index) || led.iter().any(|partition| partition.0 == *index)
+            });
             let slot = |index: &PartitionIndex| (*index, all.entry(*index).or_default().clone());
             followed.iter().map(slot).collect()
         };
         for (index, slot) in slots {
             let mut standby = slot.lock().await;
-            // A load has taken it meanwhile.
+            // A load has taken the standby meanwhile.
             if !standbys.0.lock().contains_key(&index) {
                 continue;
             }

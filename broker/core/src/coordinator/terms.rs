@@ -1,8 +1,8 @@
-//! Which partitions of a state log this node coordinates, and since when.
+//! Tracks the partitions of a state log that this node coordinates.
 //!
-//! A **term** is the time in which one incarnation of this broker leads a partition without a break
-//! and knows everything that is in it. State belongs to a term: it is dropped with it, and the next
-//! term reads it back from the log.
+//! A **term** is a period in which one incarnation of this broker leads a partition without a break
+//! and knows every record in the partition. A coordinator's state belongs to a term: the state is
+//! dropped when the term ends, and the next term reads the state back from the log.
 //!
 //! ```text
 //!  led ──> loading ──> serving ──> over: not led any more, or the outcome of an append is unknown
@@ -23,16 +23,17 @@ use tokio::sync::Notify;
 
 use crate::ErrorCode;
 
-/// One term.
+/// One uninterrupted period in which this node coordinates a partition.
 #[derive(Debug)]
 pub struct Term {
     /// The partition of the internal topic.
     pub index: PartitionIndex,
-    /// The leader epoch in which it began.
+    /// The leader epoch in which the term began.
     pub since: LeaderEpoch,
     over: AtomicBool,
-    /// Held shared until an append has its outcome. All terms of a partition have the same lock, so
-    /// once a load has held it exclusively, no more appends of earlier terms come.
+    /// Each append holds this lock shared until the outcome is known. All terms of a partition
+    /// share the lock, so once a load has held the lock exclusively, no append of an earlier term
+    /// is in flight.
     pub(crate) appending: Arc<tokio::sync::RwLock<()>>,
 }
 
@@ -49,14 +50,14 @@ pub struct Terms {
     present: RwLock<BTreeMap<PartitionIndex, (Arc<Term>, Standing)>>,
     /// The [`Term::appending`] of each partition that has had a term.
     appending: RwLock<BTreeMap<PartitionIndex, Arc<tokio::sync::RwLock<()>>>>,
-    /// Woken when a term is over for another reason than that the image says so.
+    /// Notified when a term ends for a reason that the image does not show.
     pub(crate) ended: Notify,
 }
 
 // === impl Term ===
 
 impl Term {
-    /// Whether nothing of it holds any more.
+    /// Whether the term has ended, which makes the term's state invalid.
     pub fn is_over(&self) -> bool {
         self.over.load(Ordering::Acquire)
     }
@@ -73,7 +74,7 @@ impl Terms {
     pub fn serving(&self, index: PartitionIndex) -> Result<Arc<Term>, ErrorCode> {
         match self.present.read().get(&index) {
             None => Err(ErrorCode::NotCoordinator),
-            // It begins anew in a moment.
+            // A new term begins shortly.
             Some((term, _)) if term.is_over() => Err(ErrorCode::CoordinatorLoadInProgress),
             Some((_, Standing::Loading)) => Err(ErrorCode::CoordinatorLoadInProgress),
             Some((_, Standing::Broken)) => Err(ErrorCode::CoordinatorNotAvailable),
@@ -81,13 +82,14 @@ impl Terms {
         }
     }
 
-    /// Whether this node leads the partition and cannot read it.
+    /// Whether this node leads the partition but cannot read the partition's log.
     pub(crate) fn is_broken(&self, index: PartitionIndex) -> bool {
         let present = self.present.read();
         matches!(present.get(&index), Some((_, Standing::Broken)))
     }
 
-    /// Begins a term that has to be loaded; `None` if there is one.
+    /// Begins a term, which the caller must load. Returns `None` if the partition already has a
+    /// term.
     pub fn begin(&self, index: PartitionIndex, since: LeaderEpoch) -> Option<Arc<Term>> {
         let mut present = self.present.write();
         if present.contains_key(&index) {
@@ -103,12 +105,12 @@ impl Terms {
         Some(term)
     }
 
-    /// All that is in the log is known.
+    /// Marks the term as serving, after the whole log has been replayed.
     pub fn loaded(&self, term: &Arc<Term>) {
         self.stand(term, Standing::Serving);
     }
 
-    /// What is in the log cannot be read.
+    /// Marks the term as broken, because the log cannot be read.
     pub fn broken(&self, term: &Arc<Term>) {
         self.stand(term, Standing::Broken);
     }
@@ -121,13 +123,14 @@ impl Terms {
         }
     }
 
-    /// What is in the log may be more than is known: it has to be read again.
+    /// Ends a term whose log may hold records that the coordinator does not know, so that the log
+    /// is read again.
     pub fn doubt(&self, term: &Term) {
         term.end();
         self.ended.notify_one();
     }
 
-    /// Ends those that do not hold any more, and returns them.
+    /// Removes and returns the terms that are over, or for which `holds` returns false.
     pub(crate) fn end(&self, holds: impl Fn(&Term) -> bool) -> Vec<Arc<Term>> {
         let mut ended = Vec::new();
         self.present.write().retain(|_, (term, _)| {

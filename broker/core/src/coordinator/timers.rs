@@ -1,8 +1,8 @@
-//! The deadlines of a coordinator: one heap, one task.
+//! The deadlines of a coordinator, which one task serves from one heap.
 //!
-//! An entry cannot be removed. So its owner adds one only for a deadline before the earliest that it
-//! has. Deadlines that move back, as with every heartbeat, leave the entry where it is; its owner is
-//! then woken once for nothing, and adds a new one.
+//! An entry cannot be removed from the heap. So an owner adds an entry only for a deadline that
+//! precedes the owner's earliest entry. When a deadline is postponed, as with every heartbeat, the
+//! entry stays. The owner then gets one spurious wake-up, and adds a new entry.
 
 use std::{
     cmp::{Ordering, Reverse},
@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 use super::StateLog;
 
-/// How long the task sleeps when nothing is due; a new entry wakes it.
+/// The task's sleep when the heap is empty. A new entry wakes the task.
 const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
 /// Deadlines of items of type `T`.
@@ -35,7 +35,8 @@ struct Due<T> {
 // === impl Timers ===
 
 impl<T> Timers<T> {
-    /// Calls `tick` with each item and its deadline when that has passed, until the node stops.
+    /// Calls `tick` with each item and deadline once the deadline has passed. Runs until the node
+    /// stops.
     pub async fn run(&self, log: &dyn StateLog, tick: impl Fn(T, Duration)) {
         loop {
             let earlier = self.earlier.notified();

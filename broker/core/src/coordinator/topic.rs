@@ -1,4 +1,4 @@
-//! An internal, compacted topic: its creation and appends to it.
+//! Creates internal, compacted topics and appends to them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,18 +24,18 @@ use crate::{
     topics::{NewTopic, REPLICAS_USUAL, Replicas, TopicError},
 };
 
-/// The segments of internal topics, in bytes. What is not sealed is not compacted and must be replayed
-/// at a start, so they are smaller than those of others (Kafka: 100 MiB).
+/// The segment size of internal topics, in bytes. An open segment is not compacted and must be
+/// replayed at a start, so the size is smaller than that of other topics (Kafka: 100 MiB).
 const SEGMENT_BYTES: u64 = 32 << 20;
 
-/// How long the first topics wait for as many brokers as the cluster is to have at first.
+/// The time that the creation of an internal topic waits for the cluster's initial brokers.
 const BROKERS_WAIT: Duration = Duration::from_secs(20);
-/// How long a start waits for a leader of the metadata.
+/// The time that a start waits for a metadata leader.
 const METADATA_WAIT: Duration = Duration::from_secs(60);
-/// The pause before it is tried again.
+/// The pause between two attempts to create or find an internal topic.
 const ENSURE_PAUSE: Duration = Duration::from_millis(100);
 
-/// A key and its value; no value forgets the key.
+/// A record of an internal topic. A record without a value deletes the key.
 #[derive(Debug, Clone)]
 pub struct KeyValue {
     /// Compaction keeps the last record of each key.
@@ -52,14 +52,16 @@ pub struct InternalTopic {
     pub(super) name: &'static str,
     id: TopicId,
     partitions: i32,
-    /// Those that could not be read back: nothing is known of their keys.
+    /// The partitions that could not be replayed. The state of every key in these partitions is
+    /// unknown.
     pub(super) broken: Arc<RwLock<BTreeSet<PartitionIndex>>>,
 }
 
 // === impl InternalTopic ===
 
 impl InternalTopic {
-    /// Opens the topic; the first start makes it with `partitions`, which stay fixed.
+    /// Opens the topic. The first start creates the topic with `partitions` partitions, and that
+    /// number never changes.
     pub async fn open(
         core: &Arc<Core>,
         name: &'static str,
@@ -68,7 +70,7 @@ impl InternalTopic {
         Self::open_with(core, name, partitions, &[]).await
     }
 
-    /// As [`InternalTopic::open`]; a new topic also gets the configs `own`.
+    /// Like [`InternalTopic::open`], but a newly created topic also gets the configs `own`.
     pub fn open_with<'a>(
         core: &'a Arc<Core>,
         name: &'static str,
@@ -94,7 +96,7 @@ impl InternalTopic {
         Box::pin(async move { core.ensure_topic(new_topic(name, partitions, &[])).await })
     }
 
-    /// The topic, if it exists.
+    /// Returns the internal topic `name`, or `None` if there is no such topic.
     pub fn find(core: &Arc<Core>, name: &'static str) -> Option<Self> {
         let image = core.image();
         let topic = image.topic(name).filter(|topic| topic.internal)?;
@@ -111,23 +113,25 @@ impl InternalTopic {
         }
     }
 
-    /// Where a key's records live.
+    /// Returns the partition that holds a key's records.
     pub fn partition_of(&self, hash_key: &[u8]) -> PartitionIndex {
         partition_for_key(hash_key, self.partitions)
     }
 
-    /// How many partitions it has.
+    /// The number of partitions.
     pub fn partition_count(&self) -> i32 {
         self.partitions
     }
 
-    /// Whether the state of a key is known: its partition was read back.
+    /// Whether the state of a key is known, which is false if the key's partition could not be
+    /// replayed.
     pub fn serves(&self, hash_key: &[u8]) -> bool {
         let broken = self.broken.read();
         broken.is_empty() || !broken.contains(&self.partition_of(hash_key))
     }
 
-    /// Whether this node is the only replica of a partition's last segment, and is meant to be.
+    /// Whether the replication factor is 1 and this node is the only replica of the partition's
+    /// last segment.
     pub fn is_only_here(&self, index: PartitionIndex) -> bool {
         let image = self.core.image();
         let is_single = |topic: &Arc<Topic>| topic.replication_factor == 1;
@@ -137,7 +141,7 @@ impl InternalTopic {
             && last.is_some_and(|last| last.replicas == [self.core.node_id()])
     }
 
-    /// The id of one of its partitions.
+    /// The id of the partition at `index`.
     pub fn partition_id(&self, index: PartitionIndex) -> PartitionId {
         PartitionId {
             topic: self.id,
@@ -167,8 +171,8 @@ impl InternalTopic {
         led.collect()
     }
 
-    /// Enqueues the records on the partition; the ticket completes when they are durable.
-    /// All records are in one batch: all or none survives.
+    /// Enqueues the records in the partition. The ticket completes when the records are durable.
+    /// The records form one batch, so either all survive a crash, or none.
     pub async fn append(
         &self,
         index: PartitionIndex,
@@ -182,7 +186,7 @@ impl InternalTopic {
             .map_err(|error| code_of(&error))
     }
 
-    /// As [`InternalTopic::append`], whichever node leads the partition.
+    /// Like [`InternalTopic::append`], but works whichever node leads the partition.
     pub fn append_anywhere(
         &self,
         index: PartitionIndex,
@@ -195,12 +199,12 @@ impl InternalTopic {
         })
     }
 
-    /// Where appends to a partition go.
+    /// Returns the handle for appends to a partition.
     pub fn writer(&self, index: PartitionIndex) -> Result<PartitionAccess, ErrorCode> {
         self.core.writer(self.partition_id(index))
     }
 
-    /// One batch of `records`.
+    /// Builds an append that holds `records` in one batch.
     pub fn append_of(&self, records: &[KeyValue], ack: Ack) -> Append {
         let records = self.encode(records);
         Append::Records { records, ack }
@@ -220,7 +224,8 @@ fn new_topic(name: &str, partitions: i32, own: &[(&str, &str)]) -> NewTopic {
     let mut configs = BTreeMap::from([
         ("cleanup.policy".to_owned(), "compact".to_owned()),
         ("segment.bytes".to_owned(), SEGMENT_BYTES.to_string()),
-        // Where there is another replica: what a coordinator has promised outlives one node.
+        // If there is a second replica, a coordinator's acknowledged writes survive the loss of one
+        // node.
         ("min.insync.replicas".to_owned(), "2".to_owned()),
     ]);
     configs.extend(own.iter().map(|&(key, value)| (key.into(), value.into())));
@@ -233,8 +238,8 @@ fn new_topic(name: &str, partitions: i32, own: &[(&str, &str)]) -> NewTopic {
     }
 }
 
-/// A topic of the broker's own, made if it is not there. In a cluster that is just being made other
-/// nodes may still be on their way, and so may be a leader of the metadata.
+/// Returns an internal topic, and creates the topic if necessary. In a new cluster, the call first
+/// waits for the other initial brokers and for a metadata leader.
 async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topic>, TopicError> {
     let began = core.env.now();
     let name = new().name;
@@ -246,11 +251,11 @@ async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topi
         let waited = core.env.now().saturating_sub(began);
         let image = core.image();
         let is_there = image.topic(&name).is_some();
-        // Seeds that only vote on metadata hold nothing.
+        // Seeds that only vote on metadata hold no replicas.
         let voters = image
             .brokers
             .values()
-            .filter(|it| !it.roles.serves_clients());
+            .filter(|node| !node.roles.serves_clients());
         let expected = seeds.saturating_sub(voters.count()).min(REPLICAS_USUAL);
         let is_complete = live_brokers(&image).count() >= expected;
         if is_there || is_complete || waited >= BROKERS_WAIT {
@@ -269,8 +274,8 @@ async fn ensure(core: &Arc<Core>, new: impl Fn() -> NewTopic) -> Result<Arc<Topi
     }
 }
 
-/// An internal topic, once a starting broker has created it. A gateway's configuration must not decide
-/// its partitions and replicas.
+/// Waits until a starting broker has created the internal topic `name`. A gateway's configuration
+/// must not decide the topic's partitions and replicas.
 async fn wait_for(core: &Core, name: &str) -> Arc<Topic> {
     let mut is_logged = false;
     loop {
@@ -284,7 +289,7 @@ async fn wait_for(core: &Core, name: &str) -> Arc<Topic> {
     }
 }
 
-/// What a failed append is called on the wire.
+/// Returns the Kafka error code for a failed append.
 pub fn code_of(error: &AppendError) -> ErrorCode {
     match error {
         AppendError::OutOfOrderSequence { .. } => ErrorCode::OutOfOrderSequenceNumber,
@@ -295,12 +300,14 @@ pub fn code_of(error: &AppendError) -> ErrorCode {
         AppendError::InvalidBatch => ErrorCode::CorruptMessage,
         AppendError::Removed => ErrorCode::UnknownTopicOrPartition,
         AppendError::Closed | AppendError::NotLeader => ErrorCode::NotLeaderOrFollower,
-        // Every client takes it for "not stored, send it again"; Kafka uses it so, too (KIP-890).
+        // Every client treats this code as "not stored, send again". Kafka uses the code in the
+        // same way (KIP-890).
         AppendError::EarlierMissing | AppendError::TooManyTransactions => {
             ErrorCode::NotEnoughReplicas
         }
         AppendError::RollStalled => ErrorCode::RequestTimedOut,
-        // Retriable: the disk may have space again, or another node may lead one day.
+        // This code is retriable: the disk may get space again, or another node may become the
+        // leader.
         _ => ErrorCode::KafkaStorageError,
     }
 }

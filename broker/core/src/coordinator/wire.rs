@@ -1,7 +1,8 @@
-//! Kafka's primitive types as the records of its internal topics hold them: big-endian integers,
-//! strings behind an `i16` length, byte strings and arrays behind an `i32` one. -1 = null.
-//! In flexible versions a length is an unsigned varint, one above the count, and a struct ends with
-//! its tagged fields.
+//! Kafka's primitive types, as the records of Kafka's internal topics encode them.
+//!
+//! Integers are big-endian. A string follows an `i16` length, and a byte string or an array follows
+//! an `i32` length. A length of -1 means null. In flexible versions, a length is an unsigned varint
+//! that is one above the count, and a struct ends with tagged fields.
 
 #![allow(missing_docs, reason = "methods are named after their field types")]
 
@@ -11,7 +12,7 @@ use mainstem_record::{
     varint::{VarintError, read_uvarint},
 };
 
-/// Why a record could not be read or written.
+/// An error in reading or writing a record.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     /// The bytes end too early.
@@ -23,31 +24,28 @@ pub enum FormatError {
     /// A string is not UTF-8.
     #[error("string is not valid UTF-8")]
     Utf8,
-    /// A newer program, or damage.
+    /// The record comes from a newer release, or is corrupt.
     #[error("unknown {what} schema version {version}")]
     Version {
-        /// Which part of the record.
+        /// The part of the record that has the unknown version.
         what: &'static str,
-        /// The version that it names.
         version: i16,
     },
-    /// Bytes follow where nothing may follow.
+    /// Bytes follow the end of the record.
     #[error("{0} unexpected trailing bytes")]
     LeftOver(usize),
-    /// A value does not fit into its length field.
+    /// A value is too long for the length field.
     #[error("value of {bytes} bytes is too long for its length field")]
-    TooLong {
-        /// How many there are.
-        bytes: usize,
-    },
+    TooLong { bytes: usize },
 }
 
-/// Reads from the front; never beyond the end, never allocating by a claimed length.
+/// A reader of Kafka's primitive types. The reader never reads beyond the end, and never allocates
+/// according to a length that the input claims.
 pub struct Reader<'a> {
     rest: &'a [u8],
 }
 
-/// Writes to the back.
+/// A writer that appends Kafka's primitive types to a buffer.
 #[derive(Default)]
 pub struct Writer {
     buffer: BytesMut,
@@ -98,7 +96,8 @@ impl<'a> Reader<'a> {
         self.nullable_string()?.ok_or(FormatError::Length(-1))
     }
 
-    /// Null is read as empty: both mean "nothing" for subscriptions and assignments.
+    /// Reads a byte string. Null is read as empty, because the two are equivalent for subscriptions
+    /// and assignments.
     pub fn bytes(&mut self) -> Result<Bytes, FormatError> {
         let length = self.i32()?;
         if length == -1 {
@@ -115,7 +114,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// The length of a compact array or string. Null is read as empty.
+    /// Reads the length of a compact array or string. Null is read as empty.
     pub fn compact_count(&mut self) -> Result<usize, FormatError> {
         Ok(self.uvarint()?.saturating_sub(1) as usize)
     }
@@ -133,12 +132,12 @@ impl<'a> Reader<'a> {
         text.map(Some).map_err(|_| FormatError::Utf8)
     }
 
-    /// Null is read as empty.
+    /// Reads a compact string. Null is read as empty.
     pub fn compact_string(&mut self) -> Result<&'a str, FormatError> {
         Ok(self.compact_nullable_string()?.unwrap_or_default())
     }
 
-    /// Gives each tagged field to `each`, which ignores those that it does not know.
+    /// Passes each tagged field to `each`, which must ignore unknown tags.
     pub fn tags(
         &mut self,
         mut each: impl FnMut(u32, &mut Self) -> Result<(), FormatError>,
@@ -241,7 +240,7 @@ impl Writer {
         }
     }
 
-    /// The tagged fields that end a struct, in ascending order of their tags.
+    /// Writes the tagged fields that end a struct. `fields` must be in ascending order of tags.
     pub fn tags(&mut self, fields: &[(u32, Vec<u8>)]) -> Result<(), FormatError> {
         self.uvarint(fields.len())?;
         for (tag, bytes) in fields {

@@ -1,4 +1,4 @@
-//! Why a node does not start.
+//! The errors that keep a node from starting.
 
 use std::{io, path::PathBuf};
 
@@ -9,45 +9,35 @@ use mainstem_tier::StoreError;
 
 use crate::ErrorCode;
 
-/// Why a broker does not start.
+/// An error that keeps a broker from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum BrokerError {
-    /// The metadata service refused or is not available.
+    /// The metadata service has rejected a command, or is unavailable.
     #[error("metadata: {0}")]
     Metadata(#[from] ProposeError),
-    /// Replication does not start.
+    /// Replication failed to start.
     #[error(transparent)]
     Replication(#[from] ReplicationError),
-    /// An internal topic could not be read back.
+    /// An internal topic could not be replayed.
     #[error("failed to replay internal topic partition {topic}-{partition}: {reason}")]
     Replay {
-        /// The topic's name.
         topic: String,
-        /// The partition.
         partition: PartitionIndex,
-        /// What went wrong, for people.
         reason: String,
     },
-    /// Segments of an internal topic are on other nodes, and none of these answers.
+    /// Segments of an internal topic are on other nodes, and none of those nodes answers.
     #[error(
         "failed to replay internal topic partition {topic}-{partition}: \
          no complete replica is reachable"
     )]
     NotHeld {
-        /// The topic's name.
         topic: String,
-        /// The partition.
         partition: PartitionIndex,
     },
-    /// A partition that the coordinators need refuses to work.
+    /// A partition that the coordinators need is unavailable.
     #[error("internal topic {topic} is unavailable: {code}")]
-    Internal {
-        /// The topic's name.
-        topic: String,
-        /// Why.
-        code: ErrorCode,
-    },
-    /// Presence is to be on, and its topic's name is in use.
+    Internal { topic: String, code: ErrorCode },
+    /// Presence is enabled, but another topic has the name of the presence topic.
     #[error(
         "a topic mqtt.presence exists that the broker has not created; delete it before you set \
          mqtt.presence.enable"
@@ -64,40 +54,35 @@ pub enum BrokerError {
     Metrics(#[from] prometheus::Error),
 }
 
-/// Why security keeps a node from starting.
+/// An error in the security setup that keeps a node from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum SecurityError {
-    /// A file or URL that a key names cannot be used.
+    /// A file or URL that a configuration key names cannot be used.
     #[error("{key}: {location}: {reason}")]
     Unusable {
-        /// The configuration key.
         key: &'static str,
-        /// Its value.
+        /// The key's value.
         location: String,
-        /// What is wrong, without any of the content.
+        /// A description of the fault. The text never quotes the content of the file or URL.
         reason: String,
     },
     /// The audit file cannot be opened.
     #[error("mainstem.audit.file: {}: {source}", path.display())]
-    AuditFile {
-        /// The file.
-        path: PathBuf,
-        /// What the operating system says.
-        source: io::Error,
-    },
-    /// Leaving the key out must not open a secured cluster.
+    AuditFile { path: PathBuf, source: io::Error },
+    /// The cluster has run with security, and `mainstem.security.enable` is unset. Omitting the key
+    /// must not open a secured cluster.
     #[error(
         "this cluster has run with security: set mainstem.security.enable=true, or false to \
          switch it off"
     )]
     NotStated,
-    /// It cannot be recorded that security is on.
+    /// The metadata could not record that security is enabled.
     #[error("failed to enable security: {0}")]
     Enable(ProposeError),
 }
 
 impl BrokerError {
-    /// Whether it may go by itself.
+    /// Whether the error may disappear without intervention.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Self::NotHeld { .. })
     }

@@ -1,4 +1,5 @@
-//! What this node leads, and what a request for a partition that it does not lead is answered.
+//! Looks up the partitions that this node leads, and chooses the error code for a request about any
+//! other partition.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,18 +12,19 @@ use tokio::sync::watch;
 use super::Core;
 use crate::{TopicRef, error_code::ErrorCode};
 
-/// How long is waited until partitions that were made or deleted are open or gone.
+/// The longest wait for created partitions to open, and for deleted partitions to disappear.
 const SETTLE_LIMIT: Duration = Duration::from_secs(10);
 
-/// How long a produce waits for this node to learn of a new partition, and then to open it.
+/// The longest time that a produce waits for this node to learn of a new partition, and again to
+/// open the partition.
 const NEW_PARTITION_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// What a client is told of a partition that does not work here: what makes it look for the leader
-/// again.
+/// Returns the error code for a partition that this node cannot serve. Each code makes the client
+/// look up the leader again.
 fn not_led_code(why: &NotLed) -> ErrorCode {
     match why {
         NotLed::Unknown => ErrorCode::UnknownTopicOrPartition,
-        // Not LEADER_NOT_AVAILABLE, which the Java consumer does not expect from a fetch.
+        // The Java consumer does not expect LEADER_NOT_AVAILABLE from a fetch.
         NotLed::OtherLeader { .. } | NotLed::NoLeader | NotLed::Opening => {
             ErrorCode::NotLeaderOrFollower
         }
@@ -30,13 +32,14 @@ fn not_led_code(why: &NotLed) -> ErrorCode {
     }
 }
 
-/// Whether one incarnation of a broker has led the partition without a break from the segment of epoch
-/// `since` to its open end, and leads it now.
+/// Whether the broker incarnation `me` leads the partition now, and has led without a break since
+/// the segment of epoch `since`.
 pub fn leads_since(record: &PartitionRecord, me: Member, since: LeaderEpoch) -> bool {
     let is_led = record
         .active()
         .is_some_and(|open| open.state == SegmentState::Active && open.leader_member() == me);
-    // Newest first: chains are long, and what is asked for is almost always at their end.
+    // The search starts at the newest segment, because chains are long and `since` is almost always
+    // near the end.
     let mut later = record.segments.iter().rev();
     let mut is_known = false;
     let unbroken = later
@@ -49,8 +52,8 @@ pub fn leads_since(record: &PartitionRecord, me: Member, since: LeaderEpoch) -> 
     is_led && unbroken && is_known
 }
 
-/// Checks a client's idea of the leader epoch: -1 is unchecked, and an older one passes only if this
-/// very incarnation of `leader` has led since.
+/// Checks the leader epoch that a client claims. An epoch of -1 is not checked. An older epoch
+/// passes only if the same incarnation of `leader` has led ever since.
 pub(crate) fn check_epoch(
     record: &PartitionRecord,
     leader: Member,
@@ -70,27 +73,28 @@ pub(crate) fn check_epoch(
 // === impl Core ===
 
 impl Core {
-    /// This broker, in this incarnation.
+    /// This broker's id and incarnation.
     pub fn me(&self) -> Member {
         self.replication.me()
     }
 
-    /// A partition that this node leads and has open.
+    /// Returns a partition that this node leads and has open.
     pub fn led(&self, id: PartitionId) -> Result<Partition, NotLed> {
         self.replication.led(id)
     }
 
-    /// Whether this node leads the partition, by its newest image.
+    /// Whether this node leads the partition, according to the newest image.
     pub fn leads(&self, id: PartitionId) -> bool {
         self.led(id).is_ok()
     }
 
-    /// Whether this node leads the partition and has not opened it yet.
+    /// Whether this node leads the partition but has not opened the log yet.
     pub(crate) fn is_opening(&self, id: PartitionId) -> bool {
         matches!(self.led(id), Err(NotLed::Opening))
     }
 
-    /// As [`Core::led`], with what a client is told; one that has failed is still read.
+    /// Like [`Core::led`], but fails with the error code for a client. A failed partition may still
+    /// be returned for reading.
     pub fn partition(&self, id: PartitionId) -> Result<Partition, ErrorCode> {
         let led = self.led(id).or_else(|why| match why {
             NotLed::Failed(_) => self.readable_after_failure(id).ok_or(why),
@@ -99,18 +103,20 @@ impl Core {
         led.map_err(|why| not_led_code(&why))
     }
 
-    /// The log of a failed partition that this node is to lead, unless its high watermark may be below one that
-    /// consumers have seen. A consumer would find its position out of range, and reset it.
+    /// Returns the log of a failed partition that this node should lead, unless the log's high
+    /// watermark may be below one that consumers have seen. Such a consumer would get an
+    /// out-of-range error and reset the position.
     fn readable_after_failure(&self, id: PartitionId) -> Option<Partition> {
         let log = self.replication.held(id)?;
         let image = self.image();
         let open = image.partition(id)?.active()?;
-        // A restart forgets the high watermark, which only a sole replica can tell from its own log.
+        // A restart forgets the high watermark, and only a sole replica can derive the value from
+        // the local log.
         let knows_high_watermark = open.leader_member() == self.me() || open.replicas.len() == 1;
         (knows_high_watermark && log.ends().committed_end >= open.base).then_some(log)
     }
 
-    /// As [`Core::partition`], for appends: a partition that has failed would make them wait.
+    /// Like [`Core::partition`], but rejects a failed partition, on which appends would wait.
     pub fn writable_partition(&self, id: PartitionId) -> Result<Partition, ErrorCode> {
         if self.is_broken(id) {
             return Err(ErrorCode::KafkaStorageError);
@@ -118,9 +124,9 @@ impl Core {
         self.led(id).map_err(|why| not_led_code(&why))
     }
 
-    /// The topic of a produce. A client may hear of a new partition before its leader does, and if the
-    /// first batch were rejected, a later one could overtake it. So an unknown one is looked up again in
-    /// the newest metadata.
+    /// Looks up the topic of a produce request. An unknown partition is looked up again in the
+    /// newest metadata, because a client may learn of a new partition before the leader does. If
+    /// the first batch were rejected, a later batch could overtake the first.
     pub async fn topic_to_produce(
         &self,
         topic: &TopicRef<'_>,
@@ -133,12 +139,13 @@ impl Core {
             return found;
         }
         let barrier = Box::pin(self.metadata.barrier());
-        // Without an answer, what is known here decides.
+        // After a timeout or an error, the local image decides.
         let _ = self.env.timeout(NEW_PARTITION_WAIT_MAX, barrier).await;
         self.find_topic(&self.image(), topic)
     }
 
-    /// As [`Core::writable_partition`], but waits for a new partition to be opened, for the same reason.
+    /// Like [`Core::writable_partition`], but waits for a new partition to be opened, so that a
+    /// later batch cannot overtake a rejected first batch.
     pub(crate) async fn partition_to_produce(
         &self,
         id: PartitionId,
@@ -155,14 +162,16 @@ impl Core {
         self.writable_partition(id)
     }
 
-    /// The partitions that this node leads, by id: what is decided about their segments, it decides.
+    /// Returns the partitions that this node leads, ordered by id. The leader makes all decisions
+    /// about a partition's segments.
     pub fn led_partitions(&self) -> Vec<Partition> {
         let mut partitions = self.replication.all_held();
         partitions.retain(|partition| self.leads(partition.id()));
         partitions
     }
 
-    /// How many replicas of the partition are in sync and how many its high watermark needs.
+    /// Returns the number of the partition's in-sync replicas, and the number that the high
+    /// watermark needs.
     pub fn in_sync(&self, id: PartitionId) -> (usize, usize) {
         let image = self.image();
         let open = image.partition(id).and_then(|record| record.active());
@@ -174,7 +183,7 @@ impl Core {
         })
     }
 
-    /// How many replicas the open segment of a partition is placed on.
+    /// Returns the number of replicas of a partition's open segment.
     pub fn replica_count(&self, id: PartitionId) -> usize {
         let image = self.image();
         let record = image.partition(id);
@@ -182,18 +191,18 @@ impl Core {
         open.map_or(0, |open| open.replicas.len())
     }
 
-    /// Moves after each change of what is led here: look again then.
+    /// Returns a channel that changes whenever this node gains or loses a leadership.
     pub fn led_changes(&self) -> watch::Receiver<u64> {
         self.replication.changes()
     }
 
-    /// Waits, within limits, until those of the partitions that this node leads take appends, and
-    /// those that were deleted are gone.
+    /// Waits up to [`SETTLE_LIMIT`] until the `partitions` that this node leads accept appends, and
+    /// the deleted ones are gone.
     pub(crate) async fn settled(&self, partitions: &[PartitionId]) {
         self.replication.settled(partitions, SETTLE_LIMIT).await;
     }
 
-    /// Whether this node's image reaches `version` within `limit`.
+    /// Waits up to `limit` for this node's image to reach `version`. Returns false on a timeout.
     pub async fn has_applied(&self, version: u64, limit: Duration) -> bool {
         let mut changes = self.metadata.changes();
         let applied = async {
@@ -205,19 +214,19 @@ impl Core {
         matches!(self.env.timeout(limit, applied).await, Ok(Some(())))
     }
 
-    /// Waits, within limits, until all partitions here have the present configs.
+    /// Waits up to [`SETTLE_LIMIT`] until all local partitions use the current configs.
     pub(crate) async fn settle_configs(&self) {
         let all = self.replication.all_held();
         let ids: Vec<PartitionId> = all.iter().map(Partition::id).collect();
         self.settled(&ids).await;
     }
 
-    /// [`Core::settle_configs`] for the partitions of one topic.
+    /// Like [`Core::settle_configs`], for the partitions of one topic.
     pub(crate) async fn settle_topic_configs(&self, topic: mainstem_record::TopicId) {
         let count = self
             .image()
             .topic_by_id(topic)
-            .map_or(0, |it| it.partitions.len());
+            .map_or(0, |found| found.partitions.len());
         let indexes = (0..).map(PartitionIndex).take(count);
         let ids = indexes.map(|index| PartitionId { topic, index });
         let ids: Vec<_> = ids

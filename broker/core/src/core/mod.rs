@@ -1,7 +1,7 @@
-//! What every part of the broker stands on: the environment, the configuration, metadata, the log
-//! and the partitions that are open here.
+//! [`Core`] holds the services that every part of the broker depends on: the environment, the
+//! configuration, the metadata, the log, and the partitions that are open on this node.
 //!
-//! Nothing about a protocol, a group or a session lives here.
+//! This module knows no protocol, group or session.
 
 mod error;
 mod leading;
@@ -50,101 +50,97 @@ use crate::{
     tier::{Tier, upload::LocalReader},
 };
 
-/// How long others may take to lead what a stopping node has led.
+/// The time that other brokers get to take over the partitions of a stopping node.
 const HAND_OVER_LIMIT: Duration = Duration::from_secs(10);
 
-/// How many failed partitions and damaged segments are named where people look.
+/// The maximum number of problems that [`Core::degraded`] lists.
 const DEGRADED_MAX: usize = 100;
 
-/// How long the broker's own tasks may take to end.
+/// The time that the broker's own tasks get to end.
 const CLOSE_LIMIT: Duration = Duration::from_secs(10);
 
-/// What a broker is started with.
+/// The dependencies that a broker starts with.
 pub struct BrokerDeps {
-    /// The outside world.
+    /// Files, network, time, randomness and tasks.
     pub env: Env,
-    /// The node's configuration.
     pub config: Arc<Config>,
-    /// The metadata service, started.
+    /// The metadata service, already started.
     pub metadata: Metadata,
-    /// The segment log, started, no partition open.
+    /// The segment log, already started, with no partition open.
     pub log: Log,
-    /// What the log tells its owner.
+    /// The events that the log reports to its owner.
     pub log_events: mpsc::Receiver<LogEvent>,
-    /// The connections to other nodes; `None` in a cluster that takes no others.
+    /// The connections to other nodes. `None` in a cluster that accepts no other nodes.
     pub peers: Option<Peers>,
-    /// Where other nodes reach this one, as `host:port`; `None` without connections.
+    /// This node's peer address, as `host:port`. `None` if `peers` is `None`.
     pub peer_address: Option<String>,
-    /// Where metrics are registered.
     pub registry: prometheus::Registry,
-    /// Host and port that Kafka clients are told to connect to, for each of their listeners by name;
-    /// none if this node serves no clients.
+    /// The host and port that are advertised to Kafka clients, by listener name. Empty if this node
+    /// serves no clients.
     pub listeners: BTreeMap<String, (String, u16)>,
-    /// Where MQTT clients reach this node, as `host:port` by listener name.
+    /// The addresses of this node's MQTT listeners, as `host:port` by listener name.
     pub mqtt_addresses: BTreeMap<String, String>,
     /// The identity of the data directory.
     pub directory_id: Uuid,
-    /// Takes the place of the object store that `mainstem.tier.url` names, in tests.
+    /// In tests, a replacement for the object store that `mainstem.tier.url` names.
     pub tier_store: Option<Arc<dyn Store>>,
 }
 
-/// What the parts of the broker share.
+/// The state and services that all parts of the broker share.
 ///
-/// Its fields, and the methods with types that `mainstem_broker` does not export, are for the broker's
-/// own crates. They check no rights, and may change in any release.
+/// The fields, and the methods with types that `mainstem_broker` does not export, are for the
+/// broker's own crates. These items check no rights, and may change in any release.
 pub struct Core {
     /// Files, network, time, randomness and tasks.
     pub env: Env,
-    /// The node's configuration.
     pub config: Arc<Config>,
-    /// The metadata service.
     pub metadata: Metadata,
     /// This node's segments.
     pub log: Log,
-    /// Where metrics are registered.
     pub registry: prometheus::Registry,
-    /// What both protocols send of each topic.
+    /// The per-topic counters of the data that both protocols send.
     pub traffic: crate::traffic::TopicTraffic,
     /// The tasks that [`Core::close`] waits for.
     pub tasks: TaskTracker,
     /// Cancelled when the node stops.
     pub stop: CancellationToken,
-    /// Which partitions this node leads and holds.
+    /// The partitions that this node leads and holds.
     pub replication: Replication,
-    /// Partitions of internal topics that could not be read back, with the reason.
+    /// The partitions of internal topics that could not be replayed, with the reason.
     failed: DashMap<PartitionId, String>,
     topic_configs: Arc<TopicConfigs>,
-    /// Producer ids that this node may give out.
+    /// The producer ids that this node may assign.
     pub(crate) producer_ids: Mutex<ProducerIds>,
-    /// What idempotent producers are to send again.
+    /// The rejected batches that idempotent producers must send again.
     pub(crate) rejections: Rejections,
-    /// Where batches are validated that are too large for a connection's task.
+    /// Validates the batches that are too large for a connection's task.
     pub(crate) validation: Lane,
-    /// Where batches get their topic's codec.
+    /// Recompresses batches with the topic's codec.
     pub(crate) recompression: Lane,
     /// Held while the set of topics and partitions changes, so that metadata and open partitions
     /// change together.
     pub topics_change: Mutex<()>,
-    /// The way to partitions of other nodes; empty in a cluster that takes no others.
+    /// The access to partitions of other nodes. Empty in a cluster that accepts no other nodes.
     access: OnceLock<Access>,
     tier: Option<Arc<Tier>>,
-    /// Empty without security. Weak, because the authorizer holds the core.
+    /// Empty without security. The reference is weak because the authorizer holds the core.
     pub(crate) authorizer: OnceLock<Weak<dyn Authorize>>,
-    /// Who appends for other nodes.
+    /// Appends records on behalf of other nodes.
     appender: OnceLock<Weak<dyn Appender>>,
-    /// Whose position compaction must not pass.
+    /// The reader whose position compaction must not pass.
     pub(crate) compaction_reader: OnceLock<Weak<dyn LocalReader>>,
-    /// Moves when partitions have been opened that were not open before.
+    /// A counter that increases whenever partitions have been opened.
     opened: watch::Sender<u64>,
-    /// Whether the stored users are still being read.
+    /// Whether the stored users are still being loaded.
     is_loading_users: AtomicBool,
     /// Whether the stop was announced.
     is_stopping: AtomicBool,
-    /// This node's MQTT connections, as its listeners last counted them.
+    /// The number of this node's MQTT connections, as the listeners last counted them.
     pub(crate) mqtt_clients: std::sync::atomic::AtomicU64,
 }
 
-/// What replication opens can be read.
+/// Reports each change in replication to [`Core::opened_partitions`], because a newly opened
+/// partition can be read.
 async fn follow_opened(core: Arc<Core>) {
     let mut changes = core.replication.changes();
     loop {
@@ -160,8 +156,8 @@ async fn follow_opened(core: Arc<Core>) {
 // === impl Core ===
 
 impl Core {
-    /// Begins this incarnation of the node: registers it, opens what it holds, has sealed what its last incarnation
-    /// led.
+    /// Starts a new incarnation of the node. Registers the node, opens the local replicas, and has
+    /// the segments sealed that the previous incarnation led.
     pub fn start(deps: BrokerDeps) -> BoxFuture<'static, Result<Arc<Self>, BrokerError>> {
         Box::pin(async move {
             let tier = Tier::open(&deps).await?;
@@ -229,63 +225,67 @@ impl Core {
         })
     }
 
-    /// The object store; `None` while tiered storage is off.
+    /// Returns the tiered storage, or `None` if tiered storage is disabled.
     pub fn tier(&self) -> Option<&Arc<Tier>> {
         self.tier.as_ref()
     }
 
-    /// The way to partitions of other nodes; `None` in a cluster that takes no others.
+    /// Returns the access to partitions of other nodes, or `None` in a cluster that accepts no
+    /// other nodes.
     #[inline]
     pub fn access(&self) -> Option<&Access> {
         self.access.get()
     }
 
-    /// Who appends for other nodes, and what waited while another node led.
+    /// Returns the appender for the records of other nodes, and for records that were queued while
+    /// another node led.
     pub(crate) fn appender(&self) -> Option<Arc<dyn Appender>> {
         self.appender.get()?.upgrade()
     }
 
-    /// Makes `appender` the one. Only the first counts.
+    /// Installs the appender. Only the first call has an effect.
     pub(crate) fn set_appender(&self, appender: Weak<dyn Appender>) {
         self.appender.get_or_init(|| appender);
     }
 
-    /// Moves when a partition can be read that could not before: look again then.
+    /// Returns a channel that changes whenever a partition has become readable.
     pub fn opened_partitions(&self) -> watch::Receiver<u64> {
         self.opened.subscribe()
     }
 
-    /// A partition can be read that could not before.
+    /// Reports that a partition has become readable.
     pub(crate) fn note_opened(&self) {
         self.opened.send_modify(|count| *count += 1);
     }
 
-    /// The present metadata.
+    /// Returns the current metadata image.
     #[inline]
     pub fn image(&self) -> Arc<Image> {
         self.metadata.image()
     }
 
-    /// A partition's name for messages. It allocates: call it only when a message is written.
+    /// Returns a partition's name for messages. The call allocates, so use it only when a message
+    /// is written.
     pub fn partition_name(&self, id: PartitionId) -> PartitionName {
         self.image().partition_name(id)
     }
 
-    /// Waits until the cluster has no place for this process, see [`Metadata::expelled`].
+    /// Waits until the cluster has expelled this process. See [`Metadata::expelled`].
     pub async fn expelled(&self) -> mainstem_metadata::MetadataError {
         self.metadata.expelled(self.replication.me()).await
     }
 
-    /// Notes that everything is synced, so that the next start need not doubt it: after [`Core::close`]
-    /// and after the log has closed without an error.
+    /// Records that all data is synced, so that the next start can trust the log. Call this after
+    /// [`Core::close`], and only if the log has closed without an error.
     pub async fn note_clean_stop(&self) {
         self.replication.note_clean_stop().await;
     }
 
-    /// Notes durably that a sync of the log has failed, if one has, so that the next start doubts the log.
+    /// Durably records a failed sync of the log, if there was one, so that the next start does not
+    /// trust the log.
     ///
     /// # Errors
-    /// The note cannot be written.
+    /// Fails if the record cannot be written.
     pub async fn note_disk_failure(&self) -> Result<(), mainstem_metadata::MetadataError> {
         self.replication.note_disk_failure().await
     }
@@ -295,8 +295,9 @@ impl Core {
         self.config.cluster.roles.is_gateway()
     }
 
-    /// The first step of a stop, while clients are still served: a broker hands its partitions over to
-    /// others, and a gateway stops being advertised. Only the first call does anything.
+    /// Performs the first step of a stop, while clients are still served. A broker hands partitions
+    /// over to other brokers, and a gateway stops being advertised. Only the first call has an
+    /// effect.
     pub async fn announce_stop(&self) {
         if !self.is_stopping.swap(true, Ordering::SeqCst) {
             self.replication.drain(HAND_OVER_LIMIT).await;
@@ -308,29 +309,30 @@ impl Core {
         self.replication.has_lost_controller()
     }
 
-    /// Whether this node is fenced, or may have been fenced without knowing it.
+    /// Whether this node is fenced, or may have been fenced unknowingly.
     pub fn may_be_fenced(&self) -> bool {
         self.replication.may_be_fenced()
     }
 
-    /// Whether it also reaches no other node, and leads nothing that can commit without one; or whether
-    /// a stalled or failed disk keeps it from following the metadata.
+    /// Whether this node is cut off from the cluster. That is the case if the node reaches neither
+    /// a controller nor any other node, and leads no partition that can commit alone. It is also
+    /// the case if a stalled or failed disk keeps the node from following the metadata.
     pub fn is_isolated(&self) -> bool {
         self.replication.is_isolated()
     }
 
-    /// This node.
+    /// This node's id.
     pub fn node_id(&self) -> BrokerId {
         BrokerId(self.config.node_id)
     }
 
-    /// A topic's configs over the broker's defaults.
+    /// Returns a topic's enforced configs: the topic's overrides applied to the broker's defaults.
     #[inline]
     pub fn topic_config(&self, topic: &Topic) -> Arc<TopicConfig> {
         self.topic_configs.of(topic)
     }
 
-    /// The configs of a topic with these overrides, as they are described.
+    /// Returns the configs that DescribeConfigs reports for a topic with these overrides.
     pub fn resolve_topic_config(
         &self,
         overrides: &BTreeMap<String, String>,
@@ -339,12 +341,13 @@ impl Core {
         self.topic_configs.resolve(overrides.iter(), is_internal)
     }
 
-    /// The defaults of topic configs: the file's, with what was changed at run time over it.
+    /// Returns the defaults of topic configs: the configuration file's values, overridden by
+    /// run-time changes.
     pub(crate) fn topic_defaults(&self) -> TopicConfig {
         self.topic_configs.defaults()
     }
 
-    /// The flush policy of the segments of a topic that are opened from now on.
+    /// Returns the flush policy for a topic's future segments.
     pub(crate) fn configured_flush(&self, topic: &Topic) -> SegmentFlush {
         self.topic_configs.flush(topic)
     }
@@ -362,48 +365,51 @@ impl Core {
         })
     }
 
-    /// Starts a task that [`Core::close`] waits for.
+    /// Spawns a task that [`Core::close`] waits for.
     pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
-        // Boxed first, so that all tasks share one compiled wrapper.
+        // The future is boxed first, so that all tasks share one compiled wrapper.
         let future: mainstem_env::BoxFuture<'static, ()> = Box::pin(future);
         self.env.spawn(name, self.tasks.track_future(future));
     }
 
-    /// A new segment's id.
+    /// Generates a random segment id.
     pub(crate) fn new_segment_id(&self) -> SegmentId {
         SegmentId(Uuid::from_bytes(self.env.random_uuid()))
     }
 
-    /// Remembers that a partition of an internal topic does not work and why.
+    /// Marks a partition of an internal topic as failed, with the reason.
     pub(crate) fn mark_failed(&self, id: PartitionId, reason: String) {
         self.failed.insert(id, reason);
     }
 
-    /// Whether it is one that could not be read back.
+    /// Whether `id` is a partition of an internal topic that could not be replayed.
     pub fn is_broken(&self, id: PartitionId) -> bool {
         self.failed.contains_key(&id)
     }
 
-    /// Forgets a partition that is gone.
+    /// Drops the failure mark and the cached topic configs of a deleted partition.
     pub(crate) fn forget_failed(&self, id: PartitionId) {
         self.topic_configs.forget(id.topic);
         self.failed.remove(&id);
     }
 
-    /// Those that have failed, by id, with the reason.
+    /// Returns the failed partitions, each with the reason.
     fn failures(&self) -> BTreeMap<PartitionId, String> {
-        let failed = self.failed.iter().map(|it| (*it.key(), it.value().clone()));
+        let failed = self
+            .failed
+            .iter()
+            .map(|entry| (*entry.key(), entry.value().clone()));
         let mut all: BTreeMap<PartitionId, String> = failed.collect();
         all.extend(self.replication.failures());
         all
     }
 
-    /// How many partitions have failed.
+    /// Returns the number of failed partitions.
     pub fn failed_count(&self) -> usize {
         self.failures().len()
     }
 
-    /// Whether the stored users are still being read. The node is not ready meanwhile.
+    /// Whether the stored users are still being loaded. The node is not ready during the load.
     pub fn is_loading_users(&self) -> bool {
         self.is_loading_users.load(Ordering::SeqCst)
     }
@@ -413,7 +419,8 @@ impl Core {
         self.is_loading_users.store(is_loading, Ordering::SeqCst);
     }
 
-    /// Why the node is not ready to serve; empty when it is.
+    /// Returns the reasons why the node is not ready to serve. The list is empty when the node is
+    /// ready.
     pub fn readiness(&self) -> Vec<String> {
         let mut reasons = self.replication.readiness();
         if self.is_loading_users() {
@@ -425,8 +432,9 @@ impl Core {
         reasons
     }
 
-    /// What does not work while the rest serves: the disk, partitions that have failed, with the reason, tiered
-    /// storage, and segments known to be lost or damaged; the first [`DEGRADED_MAX`] of them.
+    /// Describes the problems of a node that still serves: faults of the disk, failed partitions,
+    /// tiered storage, and segments that are known to be lost or corrupt. Returns at most
+    /// [`DEGRADED_MAX`] lines.
     pub fn degraded(&self) -> Vec<String> {
         let image = self.image();
         let failed = self.failures();
@@ -454,8 +462,8 @@ impl Core {
         all
     }
 
-    /// Stops the background tasks and waits for them, at most [`CLOSE_LIMIT`]. The log and the metadata
-    /// are closed by whoever started them, after this.
+    /// Stops the background tasks and waits up to [`CLOSE_LIMIT`] for the tasks to end. The caller
+    /// that started the log and the metadata closes both afterwards.
     pub async fn close(&self) {
         self.stop.cancel();
         if let Some(tier) = self.tier() {
@@ -474,7 +482,7 @@ impl Core {
     }
 }
 
-/// Whether a topic of this name can be: Kafka's rule (`[A-Za-z0-9._-]{1,249}`, not `.` or `..`).
+/// Whether `name` is a legal topic name by Kafka's rule (`[A-Za-z0-9._-]{1,249}`, not `.` or `..`).
 pub fn is_legal_topic_name(name: &str) -> bool {
     /// Kafka's limit: the name and a partition number must fit into a file name.
     const NAME_BYTES_MAX: usize = 249;

@@ -1,4 +1,5 @@
-//! Which partitions a change concerns, so that it wakes the tasks of those and no others.
+//! Finds the partitions that a change affects, so that the change wakes only the tasks of those
+//! partitions.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -10,10 +11,11 @@ use tokio::sync::watch;
 
 use super::Core;
 
-/// With fewer entries, those that nobody waits for are not looked for.
+/// The number of entries at which [`PartitionWaiters`] starts to remove entries without waiters.
 const PRUNED_FROM: usize = 1024;
 
-/// Follows the records and configs of all partitions, and what this node leads and holds of them.
+/// Follows changes of each partition's metadata record and configs, and of this node's role in the
+/// partition.
 pub struct PartitionChanges {
     metadata: Metadata,
     versions: watch::Receiver<u64>,
@@ -21,14 +23,16 @@ pub struct PartitionChanges {
     hosted: Arc<Moved>,
 }
 
-/// The tasks that each wait for a change of one partition. Dropping a sender wakes them.
+/// The tasks that each wait for a change of one partition. Dropping a partition's sender wakes the
+/// waiting tasks.
 #[derive(Default)]
 pub(crate) struct PartitionWaiters(DashMap<PartitionId, watch::Sender<()>>);
 
 // === impl Core ===
 
 impl Core {
-    /// For a task that runs as long as the node does. At first, all partitions count as changed.
+    /// Creates a change feed for a task that runs as long as the node does. The first wait reports
+    /// all partitions as changed.
     pub fn partition_changes(&self) -> PartitionChanges {
         let mut versions = self.metadata.changes();
         versions.mark_changed();
@@ -44,8 +48,8 @@ impl Core {
 // === impl PartitionChanges ===
 
 impl PartitionChanges {
-    /// Waits for a change, and returns the partitions that it concerns. Most changes of the metadata concern
-    /// none. `None`: the metadata is closed.
+    /// Waits for a change, and returns the affected partitions. Most changes of the metadata affect
+    /// no partition. Returns `None` once the metadata is closed.
     pub async fn wait(&mut self) -> Option<BTreeSet<PartitionId>> {
         let mut ids = tokio::select! {
             biased;
@@ -62,7 +66,8 @@ impl PartitionChanges {
 // === impl PartitionWaiters ===
 
 impl PartitionWaiters {
-    /// The receiver is closed at the partition's next change. Call it before looking at the partition.
+    /// Returns a receiver that is closed at the partition's next change. Subscribe before reading
+    /// the partition's state.
     pub(crate) fn subscribe(&self, id: PartitionId) -> watch::Receiver<()> {
         let sender = self.0.entry(id).or_insert_with(|| watch::Sender::new(()));
         sender.subscribe()
@@ -75,7 +80,8 @@ impl PartitionWaiters {
             for id in ids {
                 self.0.remove(&id);
             }
-            // A partition that is waited for after its deletion has no further change.
+            // A deleted partition has no further change, so an entry that is added after the
+            // deletion must be pruned.
             if self.0.len() >= pruned_from {
                 self.0.retain(|_, sender| sender.receiver_count() > 0);
                 pruned_from = PRUNED_FROM.max(2 * self.0.len());

@@ -1,4 +1,4 @@
-//! The configs of topics, resolved, and what the log has to know of them.
+//! Resolves and caches the configs of topics, and derives the log's settings from the configs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,11 +9,13 @@ use mainstem_metadata::{Metadata, SegmentFlush, Topic, TopicOrigin};
 use mainstem_record::{BrokerId, Codec, TopicId};
 use mainstem_replication::Policies;
 
-/// The part of the disk that one segment of the broker's own topics takes at most. They have some 30 partitions.
+/// A segment of an internal topic takes at most the disk size divided by this number. The internal
+/// topics have some 30 partitions.
 const INTERNAL_SEGMENT_PART: u64 = 256;
-/// The same for a topic that MQTT has created. It is an eighth of the default disk share.
+/// The same divisor for a topic that MQTT has created. One segment is then an eighth of the default
+/// disk share.
 const MQTT_SEGMENT_PART: u64 = 40;
-/// No disk makes segments smaller than this.
+/// The lower bound of a segment size that is derived from the disk size.
 const FITTED_SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
 /// Resolves the configs of topics.
@@ -22,11 +24,11 @@ pub(crate) struct TopicConfigs {
     metadata: Metadata,
     /// The size of this node's disk.
     disk_bytes: u64,
-    /// Resolved configs by topic, with the version of the metadata that they come from.
+    /// The resolved configs of each topic, with the metadata version at which they were resolved.
     resolved: DashMap<TopicId, (u64, Arc<TopicConfig>)>,
 }
 
-/// A policy as metadata records it.
+/// Converts a configured flush policy to the form that the metadata records.
 pub(crate) fn flush_of(policy: FlushPolicy) -> SegmentFlush {
     match policy {
         FlushPolicy::Os => SegmentFlush::Os,
@@ -47,8 +49,9 @@ impl TopicConfigs {
         }
     }
 
-    /// A topic's configs over the broker's defaults, as they are enforced. Resolved once per version of the metadata,
-    /// since every produce asks.
+    /// Returns a topic's enforced configs: the topic's overrides applied to the broker's defaults.
+    /// The result is cached for each version of the metadata, because every produce needs the
+    /// configs.
     pub(super) fn of(&self, topic: &Topic) -> Arc<TopicConfig> {
         let image = self.metadata.image();
         let version = image.version;
@@ -70,7 +73,7 @@ impl TopicConfigs {
         config
     }
 
-    /// The configs of a topic with these overrides, as they are described.
+    /// Returns the configs that DescribeConfigs reports for a topic with these overrides.
     pub(super) fn resolve<'a>(
         &self,
         overrides: impl Iterator<Item = (&'a String, &'a String)>,
@@ -84,8 +87,8 @@ impl TopicConfigs {
         TopicConfig::resolve(&defaults, overrides)
     }
 
-    /// The defaults of topic configs: the node's configuration, the cluster default over it, and this
-    /// broker's own configs over that.
+    /// Returns the defaults of topic configs. The cluster's defaults override the node's
+    /// configuration, and this broker's dynamic configs override both.
     pub(super) fn defaults(&self) -> TopicConfig {
         let image = self.metadata.image();
         let own = image.per_broker_configs.get(&BrokerId(self.config.node_id));
@@ -98,8 +101,8 @@ impl TopicConfigs {
         })
     }
 
-    /// The size at which a segment of a topic that no operator has sized is rolled at the latest. Only sealed
-    /// segments are compacted or deleted, so large active ones would fill a small disk.
+    /// Returns the maximum segment size of a topic that no operator has sized. Only sealed segments
+    /// are compacted or deleted, so large active segments would fill a small disk.
     fn segment_bytes_max(&self, topic: &Topic) -> u64 {
         let part = match topic.origin {
             TopicOrigin::Internal => INTERNAL_SEGMENT_PART,
@@ -109,7 +112,7 @@ impl TopicConfigs {
         (self.disk_bytes / part).max(FITTED_SEGMENT_BYTES_MIN)
     }
 
-    /// Forgets a topic that is gone.
+    /// Drops the cached configs of a deleted topic.
     pub(super) fn forget(&self, topic: TopicId) {
         self.resolved.remove(&topic);
     }
@@ -137,12 +140,13 @@ impl Policies for TopicConfigs {
 
     fn flush(&self, topic: &Topic) -> SegmentFlush {
         let replicas = usize::try_from(topic.replication_factor).unwrap_or(1);
-        // One replica has nothing to lean on, so acknowledged means synced unless told otherwise.
+        // A single replica has no other copy to rely on, so by default an acknowledged record is
+        // synced.
         flush_of(self.of(topic).flush_policy(replicas))
     }
 
-    /// A compacted topic is a table: what is lost of it is not old news but how things are, and in a topic
-    /// of a coordinator the state of all keys beside it.
+    /// A compacted topic is a table, so lost records are current state and not just old events. In
+    /// a coordinator's topic, a loss also affects the state of all other keys of the partition.
     fn is_compacted(&self, topic: &Topic) -> bool {
         self.of(topic).cleanup.compact
     }

@@ -1,13 +1,15 @@
-//! Keeps the batches of a producer without idempotence in order when its partition moves to another gateway.
+//! Keeps the batches of a producer without idempotence in order when a partition moves to another
+//! gateway.
 //!
-//! The producer may send a batch to the new gateway while an earlier one is in flight at the old one, and
-//! only the partition's leader sees both. So the leader remembers through which gateway each client id
-//! has last written. A batch from another gateway is admitted only if that one is the advertised leader.
-//! A client with an old view is thus served until it has moved, and what its move overtakes is rejected.
+//! The producer may send a batch to the new gateway while an earlier batch is in flight at the old
+//! one, and only the partition's leader sees both. So the leader records the gateway through which
+//! each client id has last written. A batch from another gateway is admitted only if that gateway
+//! is the advertised leader. A client with an old view is thus served until the client has moved,
+//! and batches that the move overtakes are rejected.
 //!
-//! That tells nothing if the partition has moved back since, or if the gateways share an address. So a
-//! connection from before the last change of gateways is admitted only while no other connection of its
-//! client id has written since the generation in which it was opened.
+//! That rule is not enough if the partition has moved back since, or if the gateways share an
+//! address. So a connection that is older than the last change of gateways is admitted only while
+//! no other connection with the same client id has written since the older connection's generation.
 
 use std::{collections::HashMap, net::SocketAddr, sync::Arc};
 
@@ -17,13 +19,14 @@ use parking_lot::Mutex;
 use super::tunnel::Origin;
 use crate::{Caller, Core, ErrorCode, ProduceError, TopicRef, core::leads_since};
 
-/// Pairs of a partition and a client id that are remembered; beyond it all are forgotten.
+/// The maximum number of tracked pairs of a partition and a client id. Beyond this limit, all pairs
+/// are dropped.
 const WRITERS_MAX: usize = 100_000;
 
 /// A partition, and the hashes of a listener's name and of a client id.
 type Key = (PartitionId, i32, i32);
 
-/// A gateway, and the client's address there.
+/// A gateway, and the client's address as that gateway sees it.
 type Connection = (BrokerId, SocketAddr);
 
 /// The gateways through which producers write to the partitions that this broker leads.
@@ -36,7 +39,8 @@ struct Writers {
     has_forgotten: bool,
 }
 
-/// Who wrote the last batch, and in which leader epoch and gateway generation.
+/// The connection that wrote the last batch, with the leader epoch and the gateway generation of
+/// that write.
 #[derive(Debug, Clone, Copy)]
 struct Writer {
     connection: Connection,
@@ -58,10 +62,10 @@ pub struct Admitted {
 // === impl GatewayFence ===
 
 impl GatewayFence {
-    /// Admits a batch that `origin` relays. `None` if there is no such partition.
+    /// Admits a batch that `origin` relays. Returns `None` if there is no such partition.
     ///
     /// # Errors
-    /// NOT_LEADER_OR_FOLLOWER if a later batch may be stored.
+    /// NOT_LEADER_OR_FOLLOWER if a later batch may already be stored.
     pub async fn admit(
         &self,
         core: &Arc<Core>,
@@ -92,7 +96,7 @@ impl GatewayFence {
         }
     }
 
-    /// Whether the batch is admitted. `None` if only the newest metadata can tell.
+    /// Returns whether the batch is admitted, or `None` if the decision needs the newest metadata.
     fn try_admit(
         &self,
         core: &Core,
@@ -104,7 +108,8 @@ impl GatewayFence {
         let image = core.image();
         let record = image.partition(batch.key.0)?;
         let (last, epoch) = (writers.last.get(&batch.key).copied(), record.epoch());
-        // Otherwise another leader may have stored a batch of another connection.
+        // Unless this broker has led throughout, another leader may have stored a batch of another
+        // connection.
         let has_seen_all = match last {
             Some(last) => last.epoch == epoch || leads_since(record, core.me(), last.epoch),
             None => !writers.has_forgotten && leads_since(record, core.me(), record.first_epoch),
@@ -142,10 +147,10 @@ impl GatewayFence {
         Some(true)
     }
 
-    /// Checks a batch again when it is enqueued.
+    /// Checks an admitted batch again when the batch is enqueued.
     ///
     /// # Errors
-    /// REQUEST_TIMED_OUT if a batch that may have overtaken it was admitted meanwhile.
+    /// REQUEST_TIMED_OUT if a batch that may have overtaken this one was admitted meanwhile.
     pub fn confirm(&self, admitted: Admitted) -> Result<(), ProduceError> {
         let overtakes = |last: &Writer| {
             last.connection.0 != admitted.connection.0

@@ -1,7 +1,8 @@
-//! Fetch at a gateway: recent records come from the partition's tail, which all its consumers share.
+//! Serves Fetch at a gateway. Recent records come from the partition's tail, which all consumers of
+//! the partition share.
 //!
-//! The tail follows the leader and may be a moment behind. So an offset beyond it is out of range
-//! only if the leader says so.
+//! The tail follows the leader and may lag briefly. So an offset beyond the tail is out of range
+//! only if the leader confirms that.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,29 +20,32 @@ use crate::{
     routing::{Reader, ReaderSubscription},
 };
 
-/// How long a Fetch waits for a leader to report its ends, and a tail may be without one.
+/// The longest time that a Fetch waits for the leader's end offsets, and that a tail may be without
+/// a leader.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// What records that are not in the tail count for: one remote read.
+/// The size estimate for records that are not in the tail, which equals one remote read.
 const UNCACHED_BYTES: u64 = 1 << 20;
 
-/// Kafka's value of an offset that is not known.
+/// Kafka's value for an unknown offset.
 const UNKNOWN: Offset = Offset(-1);
 
-/// A partition that is read through its tail.
+/// A partition that a gateway reads through the partition's tail.
 #[derive(Clone)]
 pub(crate) struct Followed {
     core: Arc<Core>,
     id: PartitionId,
     reader: Reader,
-    /// Until when the leader's first response is awaited. The partitions of a request wait together.
+    /// The deadline for the leader's first response. The partitions of one request wait
+    /// concurrently.
     open_by: Duration,
 }
 
 // === impl Core ===
 
 impl Core {
-    /// As [`Core::led_partition`], for a partition that a broker leads. Begins to follow it.
+    /// Like [`Core::led_partition`], but for a partition that another node leads. Starts following
+    /// the partition.
     pub(crate) fn followed_partition(
         self: &Arc<Self>,
         topic: &TopicRef<'_>,
@@ -73,7 +77,7 @@ impl Followed {
         self.id
     }
 
-    /// All are -1 until the leader has responded.
+    /// Returns the partition's end offsets. All offsets are -1 until the leader has responded.
     pub(crate) fn ends(&self) -> Ends {
         self.reader.tail_ends().unwrap_or(Ends {
             log_start: UNKNOWN,
@@ -84,7 +88,8 @@ impl Followed {
         })
     }
 
-    /// The leader reports its log start only with records; the image has it at once.
+    /// Returns the log start offset. The image may be ahead of the tail, because the leader reports
+    /// the log start only with records.
     pub(crate) fn log_start(&self) -> Offset {
         let image = self.core.image();
         let recorded = image.partition(self.id).map(|record| record.log_start);
@@ -95,7 +100,7 @@ impl Followed {
         self.reader.subscribe(notify)
     }
 
-    /// About how many bytes lie between the offsets; 0 only if there are none.
+    /// Estimates the bytes between two offsets. Returns 0 only if the range is empty.
     pub(crate) fn estimate_bytes(&self, from: Offset, end: Offset) -> u64 {
         if end != UNKNOWN && from >= end {
             return 0;
@@ -104,7 +109,7 @@ impl Followed {
         cached.map_or(UNCACHED_BYTES, |bytes| bytes.max(1))
     }
 
-    /// Waits until the ends are known.
+    /// Waits until the end offsets are known. Fails if the leader has not responded in time.
     pub(crate) async fn opened(&self) -> Result<(), ErrorCode> {
         if self.reader.tail_ends().is_some() {
             return Ok(());
@@ -121,7 +126,7 @@ impl Followed {
         opened.await.map_err(|_| ErrorCode::NotLeaderOrFollower)
     }
 
-    /// What the tail has. `None` if it takes [`Followed::read_remote`].
+    /// Reads from the tail. Returns `None` if the read needs [`Followed::read_remote`].
     pub(crate) async fn read(
         &self,
         read: Read,

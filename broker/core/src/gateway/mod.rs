@@ -1,5 +1,5 @@
-//! What the Kafka protocol needs at a gateway: the cluster as its clients see it ([`view`]), byte
-//! streams to the brokers ([`tunnel`]), and reads through tails ([`fetch`]).
+//! The parts that a gateway needs for the Kafka protocol: the cluster as the gateway's clients see
+//! it ([`view`]), byte streams to the brokers ([`tunnel`]), and reads through tails ([`fetch`]).
 
 pub(crate) mod fence;
 pub(crate) mod fetch;

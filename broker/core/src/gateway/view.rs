@@ -1,7 +1,8 @@
 //! The cluster as the Kafka clients of a gateway see it, and the brokers behind that view.
 //!
-//! Gateways stand in for leaders and coordinators by rendezvous hashing. So all gateways give the
-//! same answer for the same image, and one that joins or leaves moves only its own share.
+//! Gateways are advertised in place of leaders and coordinators, chosen by rendezvous hashing. So
+//! all gateways give the same answer for the same image, and a gateway that joins or leaves moves
+//! only that gateway's share.
 
 use mainstem_metadata::Image;
 use mainstem_record::{BrokerId, PartitionId, PartitionIndex, murmur2};
@@ -11,22 +12,21 @@ use crate::{
     BrokerEndpoint, ClusterInfo, Core, TopicRef, cluster::brokers::data_brokers, leader_of,
 };
 
-/// The live gateways that have one listener.
+/// The live gateways that have a given listener.
 #[derive(Debug, Clone)]
 pub struct GatewayView {
     gateways: Vec<BrokerEndpoint>,
 }
 
-/// A partition, and the broker that really leads it.
+/// A partition and the broker that really leads the partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Placement {
-    /// The partition.
     pub partition: PartitionId,
-    /// `None` while it has no leader.
+    /// `None` while the partition has no leader.
     pub leader: Option<BrokerId>,
 }
 
-/// The finalizer of SplitMix64. Gateways of different releases must agree on it.
+/// The finalizer of SplitMix64. Gateways of all releases must use the same function.
 fn mix(mut value: u64) -> u64 {
     value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -47,7 +47,7 @@ impl GatewayView {
         self.pick(murmur2(key.as_bytes()).cast_unsigned().into())
     }
 
-    /// What Metadata and DescribeCluster report.
+    /// Describes the cluster for Metadata and DescribeCluster responses.
     pub fn cluster(&self, image: &Image) -> ClusterInfo {
         ClusterInfo {
             cluster_id: image.cluster_id.clone(),
@@ -58,21 +58,24 @@ impl GatewayView {
 
     fn pick(&self, key: u64) -> Option<&BrokerEndpoint> {
         let weight = |id: BrokerId| mix(mix(key) ^ mix(u64::from(id.0.cast_unsigned()) + 1));
-        self.gateways.iter().max_by_key(|it| weight(it.id))
+        self.gateways
+            .iter()
+            .max_by_key(|gateway| weight(gateway.id))
     }
 }
 
 // === impl Core ===
 
 impl Core {
-    /// The view for clients of `listener`; `None` unless this node is a gateway.
+    /// Returns the view for clients of `listener`, or `None` if this node is not a gateway.
     pub fn gateway_view(&self, listener: &str) -> Option<GatewayView> {
         if !self.is_gateway() {
             return None;
         }
         let mut gateways = self.live_gateways(listener);
         if gateways.is_empty() {
-            // Clients discard metadata without brokers, and this gateway does respond.
+            // Clients discard metadata without brokers, so this gateway, which does respond,
+            // advertises itself.
             let (id, image) = (self.node_id(), self.image());
             let own = image.brokers.get(&id);
             let own = own.and_then(|me| me.listeners.get(listener));
@@ -91,13 +94,16 @@ impl Core {
     pub(super) fn is_advertised(&self, origin: &Origin, partition: PartitionId) -> bool {
         let gateways = self.live_gateways(&origin.listener);
         let view = GatewayView { gateways };
-        let own = view.gateways.iter().find(|it| it.id == origin.gateway);
+        let own = view
+            .gateways
+            .iter()
+            .find(|gateway| gateway.id == origin.gateway);
         view.leader(partition).is_none_or(|leader| {
             own.is_some_and(|own| own.host == leader.host && own.port == leader.port)
         })
     }
 
-    /// `None` if the image has no such partition.
+    /// Returns a partition's id and leader, or `None` if the image has no such partition.
     pub fn placement(&self, topic: &TopicRef<'_>, index: PartitionIndex) -> Option<Placement> {
         let image = self.image();
         let topic = self.find_topic(&image, topic).ok()?.id;
@@ -106,7 +112,7 @@ impl Core {
         Some(Placement { partition, leader })
     }
 
-    /// As [`Core::placement`], but an unknown partition is looked up in the newest metadata.
+    /// Like [`Core::placement`], but looks up an unknown partition in the newest metadata.
     pub async fn placement_to_produce(
         &self,
         topic: &TopicRef<'_>,

@@ -1,4 +1,4 @@
-//! Fetch: reading a partition as a consumer may see it.
+//! Serves Fetch: reads the part of a partition that a consumer may see.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,26 +21,27 @@ use crate::{
     routing::{is_missing_locally, is_only_stored},
 };
 
-/// How long records of other brokers may take: less than clients wait for an answer (10 s and more).
+/// The timeout of a read from another broker. Clients wait longer for a response (10 s or more).
 const REMOTE_READ_LIMIT: Duration = Duration::from_secs(3);
 
-/// What a reader may see of transactions (`isolation.level`).
+/// A reader's isolation level (`isolation.level`), which decides whether open transactions are
+/// visible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Isolation {
-    /// Everything below the high watermark.
+    /// The reader sees all records below the high watermark.
     ReadUncommitted,
-    /// Everything below the last stable offset.
+    /// The reader sees the records below the last stable offset.
     ReadCommitted,
 }
 
-/// Why a read was refused.
+/// The reason why a read was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{code}")]
 pub struct FetchError {
-    /// Kafka's code; [`ErrorCode::None`] with `diverging` set.
+    /// Kafka's error code. The code is [`ErrorCode::None`] if `diverging` is set.
     pub code: ErrorCode,
-    /// The largest epoch not above the one that the reader last saw, and where what was read of it was
-    /// taken back: the reader has to go back to it (KIP-320).
+    /// The largest epoch at or below the reader's last fetched epoch, and the offset at which that
+    /// epoch was truncated. The reader must go back to that offset (KIP-320).
     pub diverging: Option<(LeaderEpoch, Offset)>,
 }
 
@@ -56,7 +57,7 @@ pub struct FetchPartition {
 // === impl Isolation ===
 
 impl Isolation {
-    /// The end of what a reader at this level may see.
+    /// Returns the end offset of the records that are visible at this level.
     pub fn end_of(self, ends: &Ends) -> Offset {
         match self {
             Self::ReadUncommitted => ends.committed_end,
@@ -64,7 +65,8 @@ impl Isolation {
         }
     }
 
-    /// `chunk`, with its aborted transactions only if this level hides them.
+    /// Returns `chunk`, without the list of aborted transactions if this level shows aborted
+    /// records.
     pub(crate) fn restrict(self, mut chunk: Chunk) -> Chunk {
         if self == Self::ReadUncommitted {
             chunk.aborted.clear();
@@ -98,16 +100,17 @@ impl From<ReadError> for FetchError {
     }
 }
 
-/// What an error of a read is on the wire.
+/// Returns the Kafka error code for a failed read.
 pub(crate) fn read_code(error: &ReadError) -> ErrorCode {
     match error {
         ReadError::OutOfRange { .. } => ErrorCode::OffsetOutOfRange,
         ReadError::Removed => ErrorCode::UnknownTopicOrPartition,
-        // Other brokers have it, and do not answer now. All clients, of all versions, take this for a
-        // reason to look for the leader and to ask again from the same position. What would say it
-        // better, OFFSET_NOT_AVAILABLE or KAFKA_STORAGE_ERROR, some hand to the application.
+        // Other brokers hold the records, and do not answer now. On this code, all clients of all
+        // versions look up the leader and retry from the same position. OFFSET_NOT_AVAILABLE or
+        // KAFKA_STORAGE_ERROR would be more precise, but some clients pass those to the
+        // application.
         ReadError::NotHeld { .. } => ErrorCode::NotLeaderOrFollower,
-        // Not CORRUPT_MESSAGE, which is fatal to the Java consumer.
+        // CORRUPT_MESSAGE would be fatal to the Java consumer.
         _ => ErrorCode::KafkaStorageError,
     }
 }
@@ -115,7 +118,8 @@ pub(crate) fn read_code(error: &ReadError) -> ErrorCode {
 // === impl Core ===
 
 impl Core {
-    /// A led partition with its chain, after the caller's idea of the leader epoch was checked.
+    /// Returns a led partition and the partition's metadata record, after checking the caller's
+    /// leader epoch.
     pub(crate) fn led_partition(
         &self,
         topic: &TopicRef<'_>,
@@ -137,7 +141,8 @@ impl Core {
         Ok((partition, record))
     }
 
-    /// A partition for reading.
+    /// Returns a partition for reading. A broker must lead the partition, and a gateway reads
+    /// through the partition's tail.
     pub fn fetch_partition(
         self: &Arc<Self>,
         topic: Permit<op::Read, TopicRef<'_>>,
@@ -161,8 +166,8 @@ impl Core {
         })
     }
 
-    /// This node's replica of a partition that it follows, if a consumer in `rack` may read it from the
-    /// offset `from`.
+    /// Returns this node's replica of a followed partition, if a consumer in `rack` may read the
+    /// replica from the offset `from`.
     pub fn fetch_follower(
         self: &Arc<Self>,
         partition: (&TopicRef<'_>, PartitionIndex),
@@ -183,22 +188,22 @@ impl Core {
 // === impl FetchPartition ===
 
 impl FetchPartition {
-    /// The partition.
+    /// The partition's id.
     pub fn id(&self) -> PartitionId {
         self.partition.id()
     }
 
-    /// The end of what is replicated and may be read.
+    /// The end offset of the replicated, readable records.
     pub fn high_watermark(&self) -> Offset {
         self.partition.ends().committed_end
     }
 
-    /// The end of what a `read_committed` reader may see.
+    /// The end offset of the records that a `read_committed` reader may see.
     pub fn last_stable_offset(&self) -> Offset {
         self.partition.ends().stable_end
     }
 
-    /// The first offset that is still there.
+    /// The first offset that has not been deleted.
     pub fn log_start(&self) -> Offset {
         self.partition.log_start()
     }
@@ -216,17 +221,17 @@ impl FetchPartition {
             .then(|| self.core.preferred_replica(partition, (rack, from)))?
     }
 
-    /// Wakes `notify` whenever there may be more to read. Subscribe first, then look.
+    /// Wakes `notify` whenever there may be more to read. Subscribe before checking for records.
     pub fn subscribe(&self, notify: &Arc<Notify>) -> FetchSubscription {
         self.partition.subscribe(notify)
     }
 
-    /// The end of what its isolation level may see.
+    /// The end offset of the records that are visible at this reader's isolation level.
     pub fn readable_end(&self) -> Offset {
         self.isolation.end_of(&self.partition.ends())
     }
 
-    /// As [`mainstem_log::Partition::prefetch_ends`].
+    /// See [`mainstem_log::Partition::prefetch_ends`].
     #[inline]
     pub fn prefetch_ends(&self) {
         if let Source::Local(partition) = &self.partition {
@@ -234,7 +239,8 @@ impl FetchPartition {
         }
     }
 
-    /// Its ends, if a read from `from` is known to find neither records nor an error.
+    /// Returns the partition's end offsets if a read from `from` is known to find neither records
+    /// nor an error.
     pub fn ends_if_caught_up(&self, from: Offset, last_fetched_epoch: LeaderEpoch) -> Option<Ends> {
         let Source::Local(partition) = &self.partition else {
             return None;
@@ -246,14 +252,14 @@ impl FetchPartition {
         is_caught_up.then_some(ends)
     }
 
-    /// Whether `from` lies before the open segment, as that is now.
+    /// Whether `from` lies before the open segment, according to the current image.
     pub fn is_before_open_segment(&self, from: Offset) -> bool {
         let image = self.core.image();
         let open = image.partition(self.id()).and_then(|r| r.segments.last());
         open.is_some_and(|open| from < open.base)
     }
 
-    /// An estimate of the bytes from `from` on; 0 only if there are none.
+    /// Estimates the readable bytes from `from` on. Returns 0 only if there are none.
     pub fn available_bytes(&self, from: Offset) -> u64 {
         let here = self.partition.estimate_bytes(from, self.readable_end());
         if let Some(tier) = &self.record.tier
@@ -261,7 +267,7 @@ impl FetchPartition {
         {
             return here.saturating_add(tier.bytes);
         }
-        // Of a segment that is not here the log knows no size.
+        // The log does not know the size of a segment that is missing locally.
         let segments = &self.record.segments;
         let found = segments.binary_search_by(|segment| segment.base.cmp(&from));
         let at = found.unwrap_or_else(|next| next.saturating_sub(1));
@@ -269,18 +275,20 @@ impl FetchPartition {
         here.max(sealed.map_or(0, |segment| bytes_left(segment, from)))
     }
 
-    /// As [`FetchPartition::available_bytes`], with what is written and not readable yet.
+    /// Like [`FetchPartition::available_bytes`], but includes records that are written and not yet
+    /// readable.
     pub fn written_bytes(&self, from: Offset) -> u64 {
         let log_end = self.partition.ends().log_end;
         let written = self.partition.estimate_bytes(from, log_end);
         written.max(self.available_bytes(from))
     }
 
-    /// Whole batches from the one that holds `from`, or a control batch that leads past offsets without
-    /// records. An empty chunk at the end of what may be read. For `read_committed` the chunk lists
-    /// its aborted transactions.
-    /// `None` if they are not all here: [`FetchPartition::read_remote`] may have them, later than
-    /// other partitions of the same request should wait.
+    /// Reads whole batches, starting with the batch that holds `from`. For offsets without records,
+    /// returns a control batch that leads past the gap. At the readable end, returns an empty
+    /// chunk. For `read_committed`, the chunk lists the aborted transactions.
+    ///
+    /// Returns `None` if the records are missing locally. [`FetchPartition::read_remote`] may find
+    /// the records, but takes longer than the request's other partitions should wait.
     pub async fn read(
         &self,
         from: Offset,
@@ -299,7 +307,7 @@ impl FetchPartition {
         };
         let end = self.readable_end();
         if from == end && partition.has_failed() {
-            // More will never come from here: who waits for it is told.
+            // A failed partition gets no more records, so a waiting consumer gets an error.
             return Err(ErrorCode::KafkaStorageError.into());
         }
         let read = Read {
@@ -315,7 +323,7 @@ impl FetchPartition {
         }
     }
 
-    /// [`FetchPartition::read`] at a gateway.
+    /// Implements [`FetchPartition::read`] at a gateway.
     async fn read_tail(
         &self,
         followed: &Followed,
@@ -333,12 +341,13 @@ impl FetchPartition {
         Ok(followed.read(read, self.isolation).await?)
     }
 
-    /// As [`FetchPartition::read`], also from brokers that have what this one lacks, or from the store:
-    /// at least one batch, and else at most about `bytes_max` bytes. Takes some seconds at most. The
-    /// chunk is empty if the store has not answered within `remote.fetch.max.wait.ms`.
+    /// Like [`FetchPartition::read`], but also reads locally missing records from other brokers or
+    /// from the store. Returns at least one batch, and otherwise at most about `bytes_max` bytes.
+    /// Waits a few seconds at most. The chunk is empty if the store has not answered within
+    /// `remote.fetch.max.wait.ms`.
     ///
     /// # Errors
-    /// [`ErrorCode::NotLeaderOrFollower`] if none of those answers.
+    /// [`ErrorCode::NotLeaderOrFollower`] if no broker with the records answers.
     pub fn read_remote(
         &self,
         from: Offset,
@@ -353,7 +362,8 @@ impl FetchPartition {
             };
             let env = &self.core.env;
             if self.core.is_left_to_store(self.id(), from) {
-                // It goes on when the wait is over, so that the next Fetch finds the records cached.
+                // The read continues after the timeout, so that the next Fetch finds the records
+                // cached.
                 let source = self.clone();
                 let reading = env.start(
                     "tiered read",
@@ -391,7 +401,7 @@ impl FetchPartition {
     }
 }
 
-/// About how many bytes of a sealed segment lie from `from` on; 0 of an open one.
+/// Estimates the bytes of a sealed segment from `from` on. Returns 0 for an open segment.
 fn bytes_left(segment: &SegmentRecord, from: Offset) -> u64 {
     let Some(end) = segment.end.filter(|end| *end > from) else {
         return 0;

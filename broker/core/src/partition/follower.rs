@@ -1,7 +1,7 @@
-//! Fetching from followers (KIP-392): which replica serves a consumer that names its rack.
+//! Fetching from followers (KIP-392): chooses the replica that serves a consumer in a given rack.
 //!
-//! The leader and the follower decide by the same rule, so a consumer is not sent back and forth for
-//! longer than their images differ.
+//! The leader and the follower decide by the same rule, so a consumer is redirected back and forth
+//! only while the two images differ.
 
 use std::sync::Arc;
 
@@ -22,7 +22,9 @@ fn nearby<'a>(
 ) -> impl Iterator<Item = BrokerId> + use<'a> {
     let open = record.active();
     let open = open.filter(|open| open.state == SegmentState::Active && from >= record.log_start);
-    let found = record.segments.binary_search_by(|it| it.base.cmp(&from));
+    let found = record
+        .segments
+        .binary_search_by(|segment| segment.base.cmp(&from));
     let place = found.map_or_else(|next| next.checked_sub(1), Some);
     let segment = place.and_then(|place| record.segments.get(place));
     let in_sync = open.into_iter().flat_map(|open| image.current(&open.isr));
@@ -31,11 +33,14 @@ fn nearby<'a>(
         let has_records = segment.is_none_or(|segment| {
             segment.state.is_open()
                 || record.is_tiered(segment)
-                || segment.complete.iter().any(|it| it.member() == *member)
+                || segment
+                    .complete
+                    .iter()
+                    .any(|replica| replica.member() == *member)
         });
         let broker = image.brokers.get(&member.broker);
         image.rack(member.broker) == Some(rack)
-            && broker.is_some_and(|it| it.is_available())
+            && broker.is_some_and(|broker| broker.is_available())
             && has_records
     });
     able.map(|member| member.broker)
@@ -44,8 +49,8 @@ fn nearby<'a>(
 // === impl Core ===
 
 impl Core {
-    /// The follower that a consumer in `rack` should read a partition from, rather than from this
-    /// node, its leader.
+    /// Returns the follower that a consumer in `rack` should read from instead of this node, which
+    /// is the leader.
     pub(crate) fn preferred_replica(
         &self,
         (id, record): (PartitionId, &PartitionRecord),
@@ -61,7 +66,8 @@ impl Core {
         nearby.get(place.checked_rem(nearby.len())?).copied()
     }
 
-    /// This node's replica of a partition that it follows, if a consumer in `rack` may read it.
+    /// Returns this node's replica of a followed partition, if a consumer in `rack` may read the
+    /// replica.
     pub(crate) fn follower_partition(
         &self,
         (topic, index): (&TopicRef<'_>, PartitionIndex),
@@ -74,10 +80,11 @@ impl Core {
         let record = image.partition(id)?;
         check_epoch(record, record.active()?.leader_member(), epoch).ok()?;
         let partition = self.replication.held(id)?;
-        // Only the leader may say that an offset is out of range, which makes a consumer reset.
+        // Only the leader may report an offset as out of range, because that error makes a consumer
+        // reset.
         let ends = partition.ends();
         let serves = self.config.cluster.fetches_from_followers()
-            && nearby(&image, record, (rack, from)).any(|it| it == self.node_id())
+            && nearby(&image, record, (rack, from)).any(|broker| broker == self.node_id())
             && (ends.log_start..=ends.log_end).contains(&from)
             && !partition.has_failed();
         serves.then(|| (partition, record.clone()))

@@ -1,8 +1,9 @@
 //! Gaps: offsets without records, which an unclean recovery or compaction has left (decision 0054).
 //!
-//! A consumer's position moves only by the batches that it is sent. Where no record follows a gap, a
-//! Fetch is therefore answered with a control batch at the gap's last offset: clients pass over it and
-//! commit behind it, as they do after a transaction. It is stored nowhere, and only Kafka clients get it.
+//! A consumer's position moves only with the batches that the consumer receives. If no record
+//! follows a gap, a Fetch therefore gets a control batch at the gap's last offset. Clients skip
+//! that batch and commit after it, as after a transaction. The control batch is not stored, and
+//! only Kafka clients receive it.
 
 use bytes::Bytes;
 use mainstem_log::{Chunk, Read};
@@ -16,10 +17,10 @@ const COMMIT: Marker = Marker {
     coordinator_epoch: 0,
 };
 
-/// What a consumer gets for the `chunk` that `read` has found: a marker if it has passed offsets and
-/// holds no record.
+/// Returns the response for the `chunk` that `read` has found. A chunk that skips offsets and holds
+/// no record is replaced by a marker.
 pub(super) fn bridged(chunk: Chunk, read: &Read) -> Chunk {
-    // Only compaction empties batches, and what it has written is not cached.
+    // Only compaction empties batches, and compaction's output is not cached.
     if chunk.next <= read.from || chunk.from_cache && chunk.bytes > 0 {
         return chunk;
     }
@@ -37,8 +38,8 @@ pub(super) fn bridged(chunk: Chunk, read: &Read) -> Chunk {
     }
 }
 
-/// `chunk` without the empty batches at its end; `None` if it has no others. librdkafka would fetch
-/// on behind them, but not commit there.
+/// Returns `chunk` without trailing empty batches, or `None` if all batches are empty. librdkafka
+/// would fetch past the empty batches, but would not commit that position.
 fn up_to_last_record(chunk: &Chunk) -> Option<Chunk> {
     chunk
         .batches
@@ -66,7 +67,7 @@ fn up_to_last_record(chunk: &Chunk) -> Option<Chunk> {
         })
 }
 
-/// A commit marker of no producer, so that it ends no transaction.
+/// Builds a commit marker without a producer, which therefore ends no transaction.
 fn marker(offset: Offset) -> Bytes {
     let mut builder = BatchBuilder::new(BatchOptions {
         attributes: Attributes::default().with_control(true),
@@ -75,8 +76,9 @@ fn marker(offset: Offset) -> Bytes {
     let (key, value) = (COMMIT.key(), COMMIT.value());
     builder.push_record(0, TimestampMs::NONE, Some(&key), Some(&value), []);
     let mut batch = builder.finish().expect("one small record makes a batch");
-    // A client checks its position against the end of the epoch that it saw last (KIP-320). Every epoch
-    // before a gap ends where the gap begins, and the one after it is forgotten if it stays empty.
+    // A client checks its position against the end of the last epoch that it saw (KIP-320). Every
+    // epoch before a gap ends where the gap begins, and the epoch after the gap is forgotten if no
+    // record follows. So the marker has no epoch.
     stamp(&mut batch, offset, LeaderEpoch::NONE);
     batch.freeze()
 }

@@ -1,5 +1,4 @@
-//! Operations on one partition: produce, fetch, offset look-ups, and the background work of its
-//! leader.
+//! Operations on one partition: produce, fetch, offset look-ups, and the leader's background work.
 
 pub(crate) mod fetch;
 mod follower;

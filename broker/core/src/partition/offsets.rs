@@ -1,4 +1,5 @@
-//! Offsets: what is at a time, at an epoch, at the ends; deleting records; producer ids.
+//! Looks up offsets by time, by epoch and at the ends of a partition. This module also deletes
+//! records and assigns producer ids.
 
 use std::sync::Arc;
 
@@ -16,15 +17,15 @@ use crate::{
     routing::is_only_stored,
 };
 
-/// How many producer ids are taken from metadata at once (Kafka's block size).
+/// The number of producer ids that a node takes from the metadata at once (Kafka's block size).
 const PRODUCER_ID_BLOCK: i32 = 1000;
 
-/// What `ListOffsets` asks for.
+/// The offset that a `ListOffsets` request asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OffsetQuery {
-    /// The end of what may be read.
+    /// The end of the readable records.
     Latest,
-    /// The first offset that is still there.
+    /// The first offset that has not been deleted.
     Earliest,
     /// The record with the largest timestamp (KIP-734).
     MaxTimestamp,
@@ -32,36 +33,37 @@ pub enum OffsetQuery {
     EarliestLocal,
     /// The last offset in object storage (KIP-1005).
     LatestTiered,
-    /// The first record whose timestamp is at least this.
+    /// The first record with at least this timestamp.
     Timestamp(TimestampMs),
 }
 
-/// An offset with what is known of its record.
+/// The result of an offset look-up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FoundOffset {
     /// The offset, or -1.
     pub offset: Offset,
     /// The record's timestamp, or -1.
     pub timestamp: TimestampMs,
-    /// The epoch of its segment, or -1.
+    /// The epoch of the record's segment, or -1.
     pub epoch: LeaderEpoch,
 }
 
-/// Producer ids that this node may give out.
+/// The block of producer ids that this node may assign.
 #[derive(Debug, Default)]
 pub(crate) struct ProducerIds {
     next: i64,
     end: i64,
 }
 
-/// `offset`, or the next segment's base if it lies in the gap of an unclean recovery.
+/// Returns `offset`, or the next segment's base if `offset` lies in the gap of an unclean recovery.
 fn past_gap(record: &PartitionRecord, offset: Offset) -> Offset {
     let mut segments = record.segments.iter();
     let segment = segments.find(|segment| segment.end.is_none_or(|end| offset < end));
     segment.map_or(offset, |segment| segment.base.max(offset))
 }
 
-/// Whether the open segment begins at `offset`, behind such a gap or that of a restore.
+/// Whether the open segment begins at `offset`, right after the gap of an unclean recovery or of a
+/// restore.
 fn ends_gap(record: &PartitionRecord, offset: Offset) -> bool {
     let mut newest_first = record.segments.iter().rev();
     let begins_there = newest_first.next().is_some_and(|open| open.base == offset);
@@ -79,12 +81,13 @@ fn epoch_of(record: &PartitionRecord, offset: Offset) -> LeaderEpoch {
     segment.map_or(LeaderEpoch::NONE, |segment| segment.epoch)
 }
 
-/// The answer for a start or an end of the chain.
+/// Builds the result for an offset at the start or the end of the chain.
 fn boundary(record: &PartitionRecord, ends: &Ends, offset: Offset) -> FoundOffset {
     FoundOffset {
         offset,
         timestamp: TimestampMs::NONE,
-        // As in the marker of a gap: an epoch that stays empty would later be said to end before it.
+        // The marker of a gap has no epoch for the same reason: an epoch that stays empty would
+        // later be reported to end before this offset.
         epoch: match offset == ends.committed_end && ends_gap(record, offset) {
             true => LeaderEpoch::NONE,
             false => epoch_of(record, offset),
@@ -105,7 +108,7 @@ impl FoundOffset {
 // === impl Core ===
 
 impl Core {
-    /// A producer id that nobody in the cluster ever had.
+    /// Allocates a producer id that has never been used in the cluster.
     pub async fn new_producer_id(&self) -> Result<ProducerId, ErrorCode> {
         let mut ids = self.producer_ids.lock().await;
         if ids.next >= ids.end || ids.next < self.image().tier.first_producer_id {
@@ -133,7 +136,7 @@ impl Core {
         Ok(ProducerId(id))
     }
 
-    /// `ListOffsets` for one partition.
+    /// Serves `ListOffsets` for one partition.
     pub async fn list_offset(
         self: &Arc<Self>,
         (topic, index): (Permit<op::Describe, TopicRef<'_>>, PartitionIndex),
@@ -154,7 +157,8 @@ impl Core {
             }
             OffsetQuery::Latest => return Ok(boundary(&record, &ends, end)),
             OffsetQuery::Earliest if is_only_stored(&record, log_start) => {
-                // Consumers find their start while the store is down, too: without its epoch.
+                // While the store is down, consumers still get the start offset, but without an
+                // epoch.
                 let located = self.locate_stored(id, log_start).await;
                 let located = located.unwrap_or(Some((log_start, LeaderEpoch::NONE)));
                 return Ok(match located {
@@ -171,7 +175,8 @@ impl Core {
                 return Ok(boundary(&record, &ends, first.min(end)));
             }
         };
-        // The ends are read again: a look-up may find what was committed while it ran.
+        // The ends are read again, because a look-up may find a record that was committed during
+        // the look-up.
         let found = found.map_err(|error| read_code(&error))?;
         let end = isolation.end_of(&partition.ends());
         let Some((offset, timestamp)) = found.filter(|(offset, _)| *offset < end) else {
@@ -191,8 +196,9 @@ impl Core {
         })
     }
 
-    /// `OffsetForLeaderEpoch`: the largest epoch not above the one asked for, and up to where readers of
-    /// it may be (see [`PartitionRecord::end_of_epoch`]); (-1, -1) if the chain knows none.
+    /// Serves `OffsetForLeaderEpoch`. Returns the largest epoch at or below `asked`, and the end
+    /// offset of that epoch (see [`PartitionRecord::end_of_epoch`]). Returns (-1, -1) if the chain
+    /// has no such epoch.
     ///
     /// [`PartitionRecord::end_of_epoch`]: mainstem_metadata::PartitionRecord::end_of_epoch
     pub fn epoch_end(
@@ -206,8 +212,8 @@ impl Core {
         Ok(found.unwrap_or((LeaderEpoch::NONE, Offset(-1))))
     }
 
-    /// `DeleteRecords`: everything below `before` (-1: the high watermark) is gone at once for
-    /// readers. Returns the new first offset.
+    /// Serves `DeleteRecords`. All records below `before` become invisible to readers at once, and
+    /// -1 stands for the high watermark. Returns the new log start offset.
     pub async fn delete_records(
         self: &Arc<Self>,
         (topic, index): (Permit<op::Delete, TopicRef<'_>>, PartitionIndex),
@@ -237,8 +243,8 @@ impl Core {
         }
         let name = || self.partition_name(partition.id());
         if log_start > ends.synced_end {
-            // After a power cut the log must not end below its start: offsets that are given out
-            // again there would count as deleted.
+            // After a power cut, the log must not end below the log start. Offsets that are
+            // assigned again there would count as deleted.
             partition.flush().await.map_err(|error| {
                 tracing::warn!(
                     %error,
@@ -255,7 +261,7 @@ impl Core {
         self.metadata.propose(command).await.map_err(|error| {
             tracing::warn!(%error, partition = %name(), "failed to commit log start offset");
             match error {
-                // Whoever asks tries again.
+                // The client retries after this code.
                 ProposeError::Unavailable(_) => ErrorCode::RequestTimedOut,
                 error => TopicError::from(error).code,
             }
@@ -267,7 +273,7 @@ impl Core {
         Ok(partition.ends().log_start)
     }
 
-    /// `InitProducerId` for an idempotent producer: always a fresh id, as in Kafka.
+    /// Serves `InitProducerId` for an idempotent producer, which always gets a new id, as in Kafka.
     pub async fn init_producer_id(
         self: &Arc<Self>,
     ) -> Result<(ProducerId, ProducerEpoch), ErrorCode> {

@@ -1,4 +1,4 @@
-//! Where a Fetch finds a partition: in the log at a replica, in a tail at a gateway.
+//! The source of a Fetch's records: the local log at a replica, or a tail at a gateway.
 
 use std::sync::Arc;
 
@@ -14,12 +14,12 @@ pub(super) enum Source {
     Followed(Arc<Followed>),
 }
 
-/// Wakes a Fetch that waits, until it is dropped.
+/// A subscription that wakes a waiting Fetch. Dropping the value ends the subscription.
 pub struct FetchSubscription(Waker);
 
 enum Waker {
     Log(Subscription),
-    /// A tail has no thresholds: each message from the leader wakes.
+    /// A tail has no thresholds, so each message from the leader wakes the Fetch.
     Tail {
         _subscription: ReaderSubscription,
     },
@@ -65,7 +65,7 @@ impl Source {
         })
     }
 
-    /// Reads wherever the records are.
+    /// Reads from whichever replica or store has the records.
     pub(super) async fn read_remote(
         &self,
         core: &Core,
@@ -82,7 +82,7 @@ impl Source {
 // === impl FetchSubscription ===
 
 impl FetchSubscription {
-    /// As [`Subscription::progress`].
+    /// See [`Subscription::progress`].
     pub fn progress(&self) -> Progress {
         match &self.0 {
             Waker::Log(subscription) => subscription.progress(),
@@ -90,7 +90,7 @@ impl FetchSubscription {
         }
     }
 
-    /// As [`Subscription::set_threshold`].
+    /// See [`Subscription::set_threshold`].
     pub fn set_threshold(&self, threshold: Progress) {
         if let Waker::Log(subscription) = &self.0 {
             subscription.set_threshold(threshold);

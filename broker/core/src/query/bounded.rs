@@ -1,4 +1,5 @@
-//! Lists and maps whose length is limited while they are parsed: an item can take far more memory than its JSON.
+//! Deserializers for lists and maps that enforce a maximum length during parsing. A parsed item can
+//! take far more memory than the item's JSON.
 
 use std::{collections::BTreeMap, fmt, marker::PhantomData};
 
@@ -11,7 +12,7 @@ struct List<const MAX: usize, T>(PhantomData<T>);
 
 struct Map<const MAX: usize, T>(PhantomData<T>);
 
-/// For `deserialize_with`: a list of at most `MAX` items.
+/// Deserializes a list of at most `MAX` items. Use with `deserialize_with`.
 pub fn list<'de, const MAX: usize, T, D>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     T: Deserialize<'de>,
@@ -20,7 +21,7 @@ where
     deserializer.deserialize_seq(List::<MAX, T>(PhantomData))
 }
 
-/// For `deserialize_with`: a map of at most `MAX` entries.
+/// Deserializes a map of at most `MAX` entries. Use with `deserialize_with`.
 pub fn map<'de, const MAX: usize, T, D>(deserializer: D) -> Result<BTreeMap<String, T>, D::Error>
 where
     T: Deserialize<'de>,

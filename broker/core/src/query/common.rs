@@ -1,4 +1,4 @@
-//! What all of an operator's requests share: errors, pages, and bytes in JSON.
+//! The types that all requests of an operator share: errors, pages, and bytes in JSON.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
@@ -10,44 +10,44 @@ pub const PAGE_ITEMS_DEFAULT: usize = 100;
 /// The maximum number of items in a page.
 pub const PAGE_ITEMS_MAX: usize = 10_000;
 
-/// Why an operator's request fails. The text is for the operator.
+/// The failure of an operator's request. The text is written for the operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum Error {
-    /// The request is wrong.
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The ACLs or `mqtt.access` do not allow it.
+    /// The ACLs or `mqtt.access` do not allow the request.
     #[error("{0}")]
     Denied(String),
-    /// What it names does not exist.
+    /// The requested resource does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// The state of what it names does not allow it.
+    /// The state of the resource does not allow the request.
     #[error("{0}")]
     Conflict(String),
     /// A limit is reached.
     #[error("{0}")]
     Exhausted(String),
-    /// It may succeed later.
+    /// A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// Which page is wanted.
+/// A request for one page of a listing.
 #[derive(Debug, Clone)]
 pub struct Paging {
-    /// [`Page::next`] of the page before.
+    /// The [`Page::next`] of the previous page.
     pub cursor: Option<String>,
-    /// From 1 to [`PAGE_ITEMS_MAX`].
+    /// The maximum number of items, from 1 to [`PAGE_ITEMS_MAX`].
     pub limit: usize,
 }
 
-/// Part of a listing. It may be short or empty although more follows.
+/// One part of a listing. A page may be short or empty even though more items follow.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Page<T> {
-    /// In ascending order.
+    /// The items, in ascending order.
     pub items: Vec<T>,
-    /// The cursor of the next page; `None` on the last.
+    /// The cursor of the next page. `None` on the last page.
     pub next: Option<String>,
     /// The nodes whose items are missing.
     pub unreachable: Vec<Unreachable>,
@@ -56,9 +56,7 @@ pub struct Page<T> {
 /// A node that has not contributed to a result.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Unreachable {
-    /// Its id.
     pub node: i32,
-    /// Why not.
     pub error: String,
 }
 
@@ -66,7 +64,7 @@ pub struct Unreachable {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Binary {
-    /// UTF-8.
+    /// UTF-8 text.
     Text(String),
     /// Any bytes, in the standard alphabet with padding.
     Base64(String),
@@ -86,7 +84,7 @@ impl From<TopicError> for Error {
 // === impl Page ===
 
 impl<T> Page<T> {
-    /// One that no node is missing from.
+    /// Creates a page without unreachable nodes.
     pub fn of(items: Vec<T>, next: Option<String>) -> Self {
         Self {
             items,
@@ -95,7 +93,7 @@ impl<T> Page<T> {
         }
     }
 
-    /// The same page with other items.
+    /// Converts the items, and drops each item for which `convert` returns `None`.
     pub fn filter_map<U>(self, convert: impl FnMut(T) -> Option<U>) -> Page<U> {
         Page {
             items: self.items.into_iter().filter_map(convert).collect(),
@@ -108,7 +106,8 @@ impl<T> Page<T> {
 // === impl Binary ===
 
 impl Binary {
-    /// As text if it is UTF-8 with no control characters but white space, which JSON would inflate.
+    /// Encodes `bytes` as text if the bytes are UTF-8 without control characters other than white
+    /// space, and otherwise as base64. JSON would inflate control characters.
     pub fn of(bytes: &[u8]) -> Self {
         let is_plain = |c: char| !c.is_control() || matches!(c, '\n' | '\r' | '\t');
         match std::str::from_utf8(bytes) {
@@ -117,12 +116,12 @@ impl Binary {
         }
     }
 
-    /// As base64, whatever the bytes are.
+    /// Encodes `bytes` as base64, whatever the content.
     pub fn base64(bytes: &[u8]) -> Self {
         Self::Base64(STANDARD.encode(bytes))
     }
 
-    /// The bytes; `None` if the base64 is invalid.
+    /// Returns the bytes, or `None` if the base64 is invalid.
     pub fn into_bytes(self) -> Option<Vec<u8>> {
         match self {
             Self::Text(text) => Some(text.into_bytes()),

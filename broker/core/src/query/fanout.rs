@@ -1,4 +1,4 @@
-//! An operator's requests to other nodes, which are called from feature level 2.
+//! Sends an operator's requests to other nodes. Nodes are called from feature level 2.
 //!
 //! ```text
 //! call   version, a request as JSON   -> version, an answer or an Error as JSON
@@ -24,50 +24,50 @@ use crate::{
 
 /// The version of both bodies.
 const VERSION: u8 = 1;
-/// How long the nodes have to answer.
+/// The time that the nodes have to answer.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
 /// Answers one kind of request at each node.
 pub trait Responder: Send + Sync + 'static {
     /// The service that carries the requests.
     const SERVICE: Service;
-    /// What a node is asked.
+    /// The request to one node.
     type Request: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
-    /// What it answers.
+    /// The answer of one node.
     type Answer: Serialize + DeserializeOwned + Send + 'static;
 
     /// The node that answers.
     fn core(&self) -> &Arc<Core>;
 
-    /// This node's part of a request.
+    /// Computes this node's answer to a request.
     fn answer(
         self: Arc<Self>,
         request: Self::Request,
     ) -> BoxFuture<'static, Result<Self::Answer, Error>>;
 }
 
-/// What the nodes have answered, in the order in which they were asked.
+/// The answers of several nodes, in the order of the requests.
 pub struct Answers<T> {
-    /// Each answer with its node's id.
+    /// Each answer, with the id of the answering node.
     pub answered: Vec<(i32, T)>,
-    /// The nodes that gave none.
+    /// The nodes that have not answered.
     pub unreachable: Vec<Unreachable>,
 }
 
-/// Why a node has not answered.
+/// The reason why a node has not answered.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// It has not got the request.
+    /// The node has not received the request.
     #[error("{0}")]
     NotSent(String),
-    /// After [`Error::Unavailable`] it may still act on the request.
+    /// The request has failed. After [`Error::Unavailable`], the node may still act on the request.
     #[error(transparent)]
     Failed(#[from] Error),
 }
 
 fn encode(body: &impl Serialize) -> Bytes {
     let mut bytes = vec![VERSION];
-    // Nothing in these types fails to serialise, and the receiver rejects a part.
+    // These types always serialise, and the receiver would reject a partial body.
     let _ = serde_json::to_writer(&mut bytes, body);
     bytes.into()
 }
@@ -87,7 +87,8 @@ async fn reply<R: Responder>(responder: Weak<R>, call: Incoming) -> Reply {
     Ok(encode(&responder.answer(request).await))
 }
 
-/// Asks all brokers and gateways at once, this one too, in the order of their ids.
+/// Asks all brokers and gateways concurrently, including this node. The answers are ordered by node
+/// id.
 pub async fn ask_all<R: Responder>(responder: &Arc<R>, request: R::Request) -> Answers<R::Answer> {
     let core = responder.core();
     let (image, me) = (core.image(), core.node_id());
@@ -102,7 +103,8 @@ pub async fn ask_all<R: Responder>(responder: &Arc<R>, request: R::Request) -> A
     ask_each(responder, requests).await
 }
 
-/// Sends the requests at once. Each node finishes its part even if it is not waited for.
+/// Sends the requests concurrently. Each node completes its request even if the caller stops
+/// waiting.
 pub async fn ask_each<R: Responder>(
     responder: &Arc<R>,
     requests: Vec<(BrokerId, R::Request)>,
@@ -162,7 +164,7 @@ async fn call<R: Responder>(
         let text = "other nodes are not asked until the whole cluster is upgraded";
         return Err(not_sent(text));
     }
-    if image.brokers.get(&node).is_some_and(|it| it.fenced) {
+    if image.brokers.get(&node).is_some_and(|broker| broker.fenced) {
         return Err(not_sent("node is fenced"));
     }
     let access = core.access();
@@ -191,7 +193,7 @@ impl From<Failure> for Error {
 // === impl Answers ===
 
 impl<T> Answers<T> {
-    /// Keeps the answers of one kind.
+    /// Converts the answers with `kind`, and drops each answer for which `kind` returns `None`.
     pub fn of<U>(self, kind: impl Fn(T) -> Option<U>) -> Answers<U> {
         let all = self.answered.into_iter();
         let kept = all.filter_map(|(node, answer)| Some((node, kind(answer)?)));
@@ -201,7 +203,8 @@ impl<T> Answers<T> {
         }
     }
 
-    /// The first answer. Without one, what is `missing` is known to be so only if all nodes answered.
+    /// Returns the first answer. Without an answer, fails with `missing` as [`Error::NotFound`] if
+    /// all nodes were reached, and as [`Error::Unavailable`] otherwise.
     pub fn first(self, missing: &str) -> Result<(i32, T), Error> {
         if let Some(first) = self.answered.into_iter().next() {
             return Ok(first);

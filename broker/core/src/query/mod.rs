@@ -1,4 +1,4 @@
-//! An operator's queries: their errors and pages, and how they reach other nodes.
+//! An operator's queries: errors, pages, and the fan-out to other nodes.
 
 pub mod bounded;
 pub mod common;

@@ -1,8 +1,9 @@
-//! Paging. Pure.
+//! Splits a listing that spans several nodes into pages. This module does no I/O.
 //!
-//! Every item has a key, and a cursor is the last key that was examined. Each node scans its own
-//! entries in key order until it has a page or has done its share of work. The merged page ends where
-//! the first of those scans has stopped, so no entry that exists throughout is skipped or repeated.
+//! Every item has a key, and a cursor is the last key that was examined. Each node scans its
+//! entries in key order until the page is full or the work limit is reached. The merged page ends
+//! at the lowest key at which a scan has stopped, so no entry that exists throughout is skipped or
+//! repeated.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -12,36 +13,37 @@ use super::{
     fanout::Answers,
 };
 
-/// The entries that one node examines for one page, whether they are selected or not.
+/// The maximum number of entries that one node examines for one page, whether or not the entries
+/// are selected.
 pub const EXAMINED_MAX: usize = 50_000;
-/// A page ends with the item that takes its JSON beyond this.
+/// The size limit of a page's JSON. The item that exceeds the limit is the page's last.
 pub const PAGE_BYTES_MAX: usize = 4 << 20;
 
 /// An item of a listing.
 pub trait Item: Serialize {
-    /// Its place in the listing.
+    /// The key that orders the item in the listing.
     fn key(&self) -> String;
 
-    /// Whether another node's item with the same key is to be shown instead.
+    /// Whether another node's item with the same key should be shown instead.
     fn is_stale(&self) -> bool {
         false
     }
 }
 
-/// The part of a listing that is wanted.
+/// The requested part of a listing.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Range {
-    /// The last key of the page before.
+    /// The last key of the previous page.
     pub after: Option<String>,
     /// The maximum number of items.
     pub limit: usize,
 }
 
-/// What one node has found.
+/// The items that one node has found.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Scan<T> {
     items: Vec<T>,
-    /// The last key that it examined, if more follow.
+    /// The last examined key. `None` if no more entries follow.
     stopped_at: Option<String>,
 }
 
@@ -55,19 +57,19 @@ pub struct Collector<T> {
     is_stopped: bool,
 }
 
-/// The opaque form of a position.
+/// Encodes a position as an opaque cursor.
 pub fn encode_cursor(position: &impl Serialize) -> String {
     URL_SAFE_NO_PAD.encode(serde_json::to_vec(position).unwrap_or_default())
 }
 
-/// Reads a cursor that a client has sent back.
+/// Decodes a cursor that a client has sent back.
 pub fn decode_cursor<T: DeserializeOwned>(cursor: &str) -> Result<T, Error> {
     let bytes = URL_SAFE_NO_PAD.decode(cursor).ok();
     let position = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
     position.ok_or_else(|| Error::Invalid("the cursor is not the `next` of a page".to_owned()))
 }
 
-/// One page of what the nodes have found.
+/// Merges the scans of the nodes into one page.
 pub fn merge<T: Item>(answers: Answers<Scan<T>>, limit: usize) -> Page<T> {
     let stops = answers.answered.iter();
     let horizon = stops.filter_map(|(_, scan)| scan.stopped_at.clone()).min();
@@ -100,7 +102,7 @@ impl Paging {
         Ok(Range { after, limit })
     }
 
-    /// The wanted page of a listing that is at hand, in ascending order of `key`.
+    /// Returns the requested page of a local listing. `all` must be in ascending order of `key`.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a bad limit or cursor.
@@ -130,7 +132,7 @@ impl Paging {
 // === impl Collector ===
 
 impl<T: Item> Collector<T> {
-    /// For a page of at most `limit` items.
+    /// Creates a collector for a page of at most `limit` items.
     pub fn new(limit: usize) -> Self {
         Self {
             items: Vec::new(),
@@ -142,7 +144,8 @@ impl<T: Item> Collector<T> {
         }
     }
 
-    /// Takes the next entry, which `select` may make an item of. `false`: the page ended before it.
+    /// Examines the next entry, which `select` may turn into an item. Returns false if the page has
+    /// ended before this entry.
     pub fn examine(&mut self, key: &str, select: impl FnOnce() -> Option<T>) -> bool {
         self.is_stopped |= self.items.len() >= self.limit
             || self.bytes >= PAGE_BYTES_MAX
@@ -159,18 +162,18 @@ impl<T: Item> Collector<T> {
         true
     }
 
-    /// Counts further work, in entries.
+    /// Counts additional work against the limit, in entries.
     pub fn charge(&mut self, entries: usize) {
         self.examined += entries;
     }
 
-    /// Ends the page behind `key`, up to which all entries were examined.
+    /// Ends the page after `key`. All entries up to `key` must have been examined.
     pub fn stop_at(&mut self, key: &str) {
         key.clone_into(&mut self.last);
         self.is_stopped = true;
     }
 
-    /// What was collected.
+    /// Returns the collected items.
     pub fn finish(self) -> Scan<T> {
         Scan {
             items: self.items,

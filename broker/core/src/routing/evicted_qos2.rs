@@ -1,11 +1,12 @@
-//! Where a partition may have QoS 2 publishes whose repeats its leader does not recognise.
+//! Finds the range of a partition that may hold QoS 2 publishes whose duplicates the leader does
+//! not recognise.
 //!
 //! ```text
 //! FETCH call   version, 5, partition, timestamp   -> an answer without records (`read_wire.rs`)
 //! ```
 //!
-//! The offsets reach from the answer's `next` to its committed end. A `next` above that end means that
-//! no session was evicted.
+//! The range reaches from the answer's `next` to the answer's committed end. A `next` above that
+//! end means that no session was evicted.
 
 use std::ops::Range;
 
@@ -22,7 +23,7 @@ use crate::{codec::Writer, core::Core};
 
 const QUESTION: u8 = 5;
 
-/// The partition and the time, if a FETCH call is this question.
+/// Decodes the partition and the time. Returns `None` if the FETCH call asks a different question.
 pub(super) fn decode(body: &[u8]) -> Option<(PartitionId, TimestampMs)> {
     let mut reader = open(body)?;
     reader.u8().filter(|question| *question == QUESTION)?;
@@ -30,8 +31,9 @@ pub(super) fn decode(body: &[u8]) -> Option<(PartitionId, TimestampMs)> {
 }
 
 impl Core {
-    /// The offsets that may have such publishes from `since` on: none is below them. `0..0` unless the
-    /// leader has evicted sessions. `None` if it cannot be told now. Needs feature level 3.
+    /// Returns the offsets that may hold such publishes from `since` on. No such publish lies below
+    /// the range. The range is `0..0` unless the leader has evicted sessions. Returns `None` if the
+    /// leader cannot answer now. Needs feature level 3.
     pub fn evicted_qos2(
         &self,
         id: PartitionId,
@@ -55,7 +57,7 @@ impl Core {
         })
     }
 
-    /// [`Core::evicted_qos2`], if this node leads the partition.
+    /// Answers [`Core::evicted_qos2`] locally. Returns `None` unless this node leads the partition.
     pub(super) async fn evicted_qos2_here(
         &self,
         id: PartitionId,

@@ -1,6 +1,6 @@
-//! Reading only the batches that have certain labels, by the dictionary of a sealed segment: a local
-//! one, or one in the store. Only dictionaries of the first format are used here; [`super::selecting`]
-//! serves every segment.
+//! Reads only the batches with certain labels, using the dictionary of a sealed segment, either
+//! local or in the store. This module uses only dictionaries of the first format.
+//! [`super::selecting`] serves every segment.
 
 use mainstem_env::BoxFuture;
 use mainstem_log::{Chunk, Read, ReadError};
@@ -13,16 +13,17 @@ use super::{
 };
 use crate::Isolation;
 
-/// What of the records from an offset on has to be read.
+/// The result of a dictionary look-up: the records that must be read from an offset on.
 #[derive(Debug)]
 pub enum Lookup {
-    /// Up to the end of their segment, only these.
+    /// Only these batches must be read, up to the end of the segment.
     Hits(Hits),
-    /// Everything up to this offset: there is no dictionary, or too much matches.
+    /// All records up to this offset must be read, because there is no dictionary, or too many
+    /// batches match.
     All(Offset),
 }
 
-/// The batches of one sealed segment that have what was looked for.
+/// The matching batches of one sealed segment.
 #[derive(Debug)]
 pub enum Hits {
     Local(mainstem_log::Hits),
@@ -32,7 +33,7 @@ pub enum Hits {
 // === impl Lookup ===
 
 impl Lookup {
-    /// Up to where it holds.
+    /// Returns the end offset of the range that the look-up covers.
     pub fn end(&self) -> Offset {
         match self {
             Self::Hits(Hits::Local(hits)) => hits.end(),
@@ -45,7 +46,7 @@ impl Lookup {
 // === impl Reader ===
 
 impl Reader {
-    /// What of the records from `from` on has to be read at all.
+    /// Looks up which records from `from` on have labels that `matches` accepts.
     pub async fn matching(
         &self,
         from: Offset,
@@ -64,22 +65,26 @@ impl Reader {
         match partition.matching(from, matches).await {
             Ok(mainstem_log::Lookup::Hits(hits)) => Ok(Lookup::Hits(Hits::Local(hits))),
             Ok(mainstem_log::Lookup::All(end)) => Ok(Lookup::All(end)),
-            // Read from another node, without its dictionary.
+            // The segment is read from another node, without a dictionary.
             Err(ReadError::NotHeld { end: Some(end), .. }) => Ok(Lookup::All(end)),
             Err(error) => Err(error),
         }
     }
 
-    /// Up to where no dictionary can be asked without a replica here. A tiered segment after the one at
-    /// `from` may have left the chain when the reader gets there.
+    /// Returns the offset up to which no dictionary can be used without a local replica. The range
+    /// ends with the segment at `from`, because a later tiered segment may leave the chain before
+    /// the reader gets there.
     fn undivided_end(&self, from: Offset) -> Offset {
         let image = self.core.image();
-        let record = image.partition(self.id).filter(|it| it.tier.is_some());
-        let sealed_end = record.and_then(|it| segment_at(it, from)?.end);
+        let record = image
+            .partition(self.id)
+            .filter(|record| record.tier.is_some());
+        let sealed_end = record.and_then(|record| segment_at(record, from)?.end);
         sealed_end.unwrap_or_else(|| self.ends().committed_end.max(from.next()))
     }
 
-    /// As [`Reader::read_isolated`], but only the batches of `hits`, which [`Reader::matching`] has found.
+    /// Like [`Reader::read_isolated`], but reads only the batches of `hits`, which
+    /// [`Reader::matching`] has found.
     pub fn read_hits_isolated<'a>(
         &'a self,
         hits: &'a Hits,
@@ -101,7 +106,7 @@ impl Reader {
                 Err(error) if self.core.needs_store(self.id, from) => {
                     Err(not_held_if_unanswered(error))
                 }
-                // A broker has the segment again, or its pack is replaced or damaged.
+                // A broker has the segment again, or the segment's pack was replaced or is corrupt.
                 Ok(None) | Err(_) => {
                     let read = Read {
                         from,
@@ -115,7 +120,7 @@ impl Reader {
         })
     }
 
-    /// As [`Reader::read_hits`], at an isolation level.
+    /// Like [`Reader::read_hits`], at an isolation level.
     async fn read_local_hits(
         &self,
         hits: &mainstem_log::Hits,
@@ -128,7 +133,7 @@ impl Reader {
         if isolation == Isolation::ReadUncommitted || is_decided() {
             return Ok(chunk);
         }
-        // Read again from the first hit on, with the aborted transactions.
+        // The read is repeated from the first hit on, to get the aborted transactions.
         let first = chunk
             .batches
             .first()
@@ -146,8 +151,8 @@ impl Reader {
         self.read_isolated(read, isolation).await
     }
 
-    /// As [`Reader::read`], but of a sealed segment with a dictionary only the batches of `hits`,
-    /// which [`Reader::matching`] has found.
+    /// Like [`Reader::read`], but reads only the batches of `hits`, which [`Reader::matching`] has
+    /// found in the dictionary of a sealed segment.
     async fn read_hits(
         &self,
         hits: &mainstem_log::Hits,
@@ -159,7 +164,7 @@ impl Reader {
                 read => return read,
             }
         }
-        // Its file has been lost or given up meanwhile.
+        // The segment's file has been lost or deleted meanwhile.
         self.read(Read {
             from,
             bytes_max,

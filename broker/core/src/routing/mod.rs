@@ -1,15 +1,16 @@
-//! Partitions wherever they are led and held: appends that find the leader, reads that find the
-//! records.
+//! Routes appends to a partition's leader, and reads to a node that has the records.
 //!
-//! What this node leads is used directly ([`PartitionAccess::Local`]); in a cluster of one nothing
-//! else is ever seen. Appends to what another node leads, and all MQTT publishes of a cluster, go
-//! through [`forward`]: one forwarding queue for each partition, so that their order holds across
-//! retries. Reads go to the local replica, else over a stream from the leader ([`tail`]) or by a
-//! request to a broker that holds the records; what is missing locally is read from other replicas
-//! ([`remote_read`]) or from the object store ([`stored`]). A reader with filters gets only its own
-//! records from each of these ([`selecting`]).
+//! A partition that this node leads is used directly ([`PartitionAccess::Local`]), which is the
+//! only case in a cluster of one. Appends to a partition that another node leads, and all MQTT
+//! publishes of a cluster, go through [`forward`]. Each partition has one forwarding queue, so the
+//! order holds across retries.
 //!
-//! The messages between nodes are in [`wire`], their handlers in [`serve_reads`] and
+//! A read goes to the local replica if there is one. Otherwise the records come over a stream from
+//! the leader ([`tail`]), or by a request to a broker that holds the records. Locally missing
+//! records are read from other replicas ([`remote_read`]) or from the object store ([`stored`]). A
+//! reader with filters gets only matching records from each source ([`selecting`]).
+//!
+//! The messages between nodes are in [`wire`], and the handlers are in [`serve_reads`] and
 //! [`serve_appends`].
 
 mod evicted_qos2;
@@ -64,17 +65,17 @@ use crate::{
     error_code::ErrorCode,
 };
 
-/// How long another node may take to answer a question.
+/// The timeout for another node's answer to a read request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Batches that are in flight to one leader. The rest of its connection's calls is left to reads, however
-/// many partitions wait for a roll there.
+/// The maximum number of batches in flight to one leader. The connection's other calls stay free
+/// for reads, however many partitions wait for a roll at that leader.
 const FORWARDED_CALLS_MAX: usize = CALLS_PER_CONNECTION_MAX / 2;
 
-/// What became of an append.
+/// The result of an append.
 pub type Outcome = Result<Appended, AppendError>;
 
-/// What has to be done with a record that is stored before its append is answered.
+/// Work that runs after a record is stored and before the append is answered.
 pub type FollowUp = Box<dyn FnOnce(Appended) -> BoxFuture<'static, Outcome> + Send>;
 
 /// An append that is enqueued in a partition that this node leads, or was rejected.
@@ -85,15 +86,17 @@ pub struct Enqueued {
     pub follow_up: Option<FollowUp>,
 }
 
-/// Appends to partitions that this node leads what comes from a queue of this node or of another.
+/// The leader's side of forwarding: appends the items of this node's or another node's forwarding
+/// queue to a partition that this node leads.
 pub trait Appender: Send + Sync {
-    /// Whether it is stopping, and takes no more appends from other nodes.
+    /// Whether the appender is stopping, and accepts no more appends from other nodes.
     fn is_closing(&self) -> bool;
 
     /// Whether a leader may be unable to check the guard of `item`, for as long as an outage lasts.
     fn is_unverifiable(&self, item: &Item) -> bool;
 
-    /// Enqueues `items` in order, in `chain`. After the first transient failure none is enqueued.
+    /// Enqueues `items` in order, in `chain`. No item after the first transient failure is
+    /// enqueued.
     fn enqueue<'a>(
         &'a self,
         partition: PartitionId,
@@ -101,8 +104,8 @@ pub trait Appender: Send + Sync {
         chain: &'a AppendChain,
     ) -> BoxFuture<'a, Vec<Enqueued>>;
 
-    /// The QoS 2 publishes in one read of any partition, and the offset after that read. `None` if it
-    /// cannot be read now.
+    /// Reads once from any partition. Returns the QoS 2 publishes in that read and the next offset,
+    /// or `None` if the partition cannot be read now.
     fn read_qos2(
         &self,
         partition: PartitionId,
@@ -110,41 +113,43 @@ pub trait Appender: Send + Sync {
     ) -> BoxFuture<'_, Option<(Vec<Qos2Id>, Offset)>>;
 }
 
-/// What a node needs to reach partitions of other nodes.
+/// The connections, forwarding queues and tails through which a node reaches the partitions of
+/// other nodes.
 pub struct Access {
     peers: Peers,
     forwarders: DashMap<PartitionId, Arc<Forwarder>>,
-    /// By leader, how many more batches may be forwarded to it now.
+    /// The number of further batches that may be forwarded to each leader now.
     call_credits: DashMap<BrokerId, Arc<Semaphore>>,
     tails: Arc<Tails>,
     /// The readers that wait at the end of a partition, whose replicas may move meanwhile.
     waiting_readers: Arc<PartitionWaiters>,
     /// See [`Core::take_awaited_topics`].
     awaited: parking_lot::Mutex<std::collections::BTreeSet<mainstem_record::TopicId>>,
-    /// Numbers of batches of appends; they only grow.
+    /// The number of the next forwarded batch. The numbers only grow.
     numbers: AtomicU64,
 }
 
-/// Where appends to a partition go. They join the chain, if there is one.
+/// The destination of appends to a partition. The appends join the chain, if there is one.
 #[derive(Clone)]
 pub enum PartitionAccess {
-    /// This node leads it.
+    /// This node leads the partition.
     Local(Partition, Option<AppendChain>),
-    /// Another one does, or nobody at the moment, or all wait in one queue whoever does.
+    /// The appends go through the forwarding queue: another node leads, no node leads at the
+    /// moment, or the writer always uses the queue.
     Remote(Arc<Forwarder>, Option<AppendChain>),
 }
 
-/// Completes as an [`AppendTicket`] does, whoever leads the partition.
+/// A future that completes like an [`AppendTicket`], whichever node leads the partition.
 #[derive(Debug)]
 #[must_use = "an append may fail, and only its ticket reports the failure"]
 pub enum AccessTicket {
-    /// From this node's log.
+    /// A ticket of this node's log.
     Local(AppendTicket),
-    /// From a forwarding queue.
+    /// The reply of a forwarding queue.
     Remote(oneshot::Receiver<Outcome>),
 }
 
-/// Who leads a partition now.
+/// The current leader of a partition.
 pub enum Leader {
     /// This node.
     Here(Partition),
@@ -159,7 +164,7 @@ pub enum Leader {
 // === impl Enqueued ===
 
 impl Enqueued {
-    /// Whether it was not enqueued, for a reason that may pass.
+    /// Whether the append was rejected with a transient error.
     pub fn is_to_be_retried(&self) -> bool {
         self.ticket.as_ref().is_err_and(AppendError::is_transient)
     }
@@ -168,7 +173,7 @@ impl Enqueued {
 // === impl Access ===
 
 impl Access {
-    /// Serves reads of other nodes from now on.
+    /// Creates the access, and starts serving the reads of other nodes.
     pub(crate) fn start(core: &Arc<Core>, peers: Peers) -> Self {
         serve_reads::serve(core, &peers);
         let waiting_readers = Arc::<PartitionWaiters>::default();
@@ -214,7 +219,7 @@ impl Access {
 // === impl Core ===
 
 impl Core {
-    /// Who leads a partition.
+    /// Returns the current leader of a partition.
     pub fn leader(&self, id: PartitionId) -> Leader {
         if self.is_broken(id) {
             return Leader::Nobody;
@@ -227,12 +232,12 @@ impl Core {
         }
     }
 
-    /// Where appends to a partition go.
+    /// Returns the destination of appends to a partition.
     pub(crate) fn writer(self: &Arc<Self>, id: PartitionId) -> Result<PartitionAccess, ErrorCode> {
         let Some(access) = self.access() else {
             return Ok(PartitionAccess::Local(self.writable_partition(id)?, None));
         };
-        // What waits in a forwarder was asked for earlier, and must not be overtaken.
+        // The appends in a forwarding queue came earlier, and must not be overtaken.
         let busy = access.forwarders.get(&id).map(|found| found.clone());
         if let Some(forwarder) = busy.filter(|forwarder| forwarder.is_busy()) {
             return Ok(PartitionAccess::Remote(forwarder, None));
@@ -249,9 +254,9 @@ impl Core {
         }
     }
 
-    /// As [`Core::writer`], for appends that are tried again until they are stored: where others may come to
-    /// lead a partition, all wait in one queue. What only this node has taken when they do goes to
-    /// them from there, before anything that was asked for later.
+    /// Like [`Core::writer`], for appends that are retried until stored. If another node may become
+    /// the leader, all appends go through the forwarding queue. After a failover, the queue then
+    /// sends the appends that only this node had taken to the new leader, before any later append.
     pub fn queued_writer(self: &Arc<Self>, id: PartitionId) -> Result<PartitionAccess, ErrorCode> {
         Ok(match (self.writer(id)?, self.access()) {
             (PartitionAccess::Local(..), Some(access)) if self.is_cluster() => {
@@ -261,14 +266,15 @@ impl Core {
         })
     }
 
-    /// Tells what became of an append, after what has to be done with it: that goes on by itself.
+    /// Sends the outcome of an append to `reply`. A stored append's follow-up runs first, on a
+    /// separate task.
     pub(crate) fn finish(
         &self,
         outcome: Outcome,
         follow_up: Option<FollowUp>,
         reply: oneshot::Sender<Outcome>,
     ) {
-        // Not sent: who asked has gone, and the append stands.
+        // A failed send means that the caller has gone, and the append stays valid.
         match (outcome, follow_up) {
             (Ok(appended), Some(follow_up)) => self.spawn("after an append", async move {
                 let _ = reply.send(follow_up(appended).await);
@@ -279,8 +285,8 @@ impl Core {
         }
     }
 
-    /// Waits, for at most `limit`, until what this node is forwarding to clients' topics is answered.
-    /// With `only`, it waits just for those topics.
+    /// Waits up to `limit` until the appends that this node is forwarding to non-internal topics
+    /// are answered. With `only`, waits just for those topics.
     pub async fn drain_forwarded(&self, only: Option<&[TopicId]>, limit: Duration) {
         let Some(access) = self.access() else { return };
         let (image, mut draining) = (self.image(), Vec::new());
@@ -296,7 +302,7 @@ impl Core {
         let _ = self.env.timeout(limit, drained).await;
     }
 
-    /// Whether every node reads a forwarded [`Append::Burst`].
+    /// Whether every node can decode a forwarded [`Append::Burst`].
     pub fn forwards_bursts(&self) -> bool {
         self.image().feature_level >= FeatureLevel::V2
     }
@@ -307,7 +313,7 @@ impl Core {
     }
 }
 
-/// A broker of the image that is there to be asked.
+/// Whether `broker` is registered and not fenced.
 fn is_reachable(image: &Image, broker: BrokerId) -> bool {
     image
         .brokers
@@ -318,7 +324,7 @@ fn is_reachable(image: &Image, broker: BrokerId) -> bool {
 // === impl PartitionAccess ===
 
 impl PartitionAccess {
-    /// The same access, whose appends join `chain`.
+    /// Returns the same access, with appends that join `chain`.
     #[inline]
     pub fn in_chain(self, chain: Option<AppendChain>) -> Self {
         match self {
@@ -327,10 +333,10 @@ impl PartitionAccess {
         }
     }
 
-    /// Enqueues the append; waits for room.
+    /// Enqueues the append. Waits while the queue is full.
     ///
     /// # Errors
-    /// [`AppendError::NotLeader`] also where the outcome is unknown.
+    /// [`AppendError::NotLeader`] is also returned if the outcome is unknown.
     pub fn append(
         &self,
         append: Append,
@@ -338,10 +344,11 @@ impl PartitionAccess {
         self.append_guarded(append, || None)
     }
 
-    /// As [`PartitionAccess::append`]. If it is forwarded, the leader judges it by `guard` first.
+    /// Like [`PartitionAccess::append`]. If the append is forwarded, the leader first checks
+    /// `guard`.
     ///
     /// # Errors
-    /// As [`PartitionAccess::append`].
+    /// The same as for [`PartitionAccess::append`].
     pub async fn append_guarded(
         &self,
         append: Append,

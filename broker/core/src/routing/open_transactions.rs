@@ -1,4 +1,4 @@
-//! The transactions that are open in a partition, wherever it is led.
+//! Lists the open transactions of a partition, whichever node leads the partition.
 
 use bytes::Bytes;
 use mainstem_log::{OpenAtEnd, Partition};
@@ -32,8 +32,9 @@ fn decode(body: &[u8]) -> Option<OpenAtEnd> {
 }
 
 impl Reader {
-    /// [`Partition::open_transactions`] of the replica here if that has committed up to `at_least`,
-    /// and else of the leader. `None` if that does not answer, and below feature level 3.
+    /// Returns [`Partition::open_transactions`] of the local replica if that replica has committed
+    /// up to `at_least`, and otherwise asks the leader. Returns `None` if the leader does not
+    /// answer, and below feature level 3.
     pub async fn open_transactions(&self, at_least: Offset) -> Option<OpenAtEnd> {
         if self.core.image().feature_level < FeatureLevel::V3 {
             return None;

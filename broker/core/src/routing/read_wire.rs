@@ -1,4 +1,5 @@
-//! What nodes say to each other about reads. Big-endian, versioned, read without trust.
+//! The messages between nodes for reads. The messages are big-endian and versioned, and decoding
+//! treats them as untrusted.
 //!
 //! ```text
 //! FETCH call     version, 0, partition                         -> version, answer
@@ -10,12 +11,13 @@
 //! answer         ends, next, [stable end, aborted transactions,] records
 //! ```
 //!
-//! A tail request is answered once, when there is something behind `from` or the partition is not
-//! led here (any more); so of each partition one answer at most is in flight.
+//! A tail request is answered once: when there are records after `from`, or when this node does not
+//! lead the partition. So at most one answer for each partition is in flight.
 //!
-//! The fields in brackets are in version 2, which is sent only if they say something. Like question
-//! 2, that takes a transaction, and so feature level 2. Question 3 is asked for MQTT replays, which
-//! need that level too. Question 4 needs level 3; each transaction is a producer id and a first offset.
+//! The fields in brackets belong to version 2, which is sent only if those fields carry
+//! information. Like question 2, that requires a transaction, and so feature level 2. Question 3 is
+//! asked for MQTT replays, which need that level too. Question 4 needs level 3, and each
+//! transaction in the answer is a producer id and a first offset.
 
 use bytes::{Bytes, BytesMut};
 use mainstem_log::{AbortedTransaction, Chunk, Ends};
@@ -34,9 +36,9 @@ const TRANSACTIONS_VERSION: u8 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadRequest {
     Ends(PartitionId),
-    /// The answer's `next` is [`crate::core::Core::offset_at`] this time.
+    /// The answer's `next` is the result of [`crate::core::Core::offset_at`] for this time.
     OffsetAt(PartitionId, TimestampMs),
-    /// Has an answer of its own: see [`super::open_transactions`].
+    /// This request has a separate answer format: see [`super::open_transactions`].
     OpenTransactions(PartitionId),
     Read {
         partition: PartitionId,
@@ -46,15 +48,15 @@ pub(crate) enum ReadRequest {
     },
 }
 
-/// What is known of a partition where it is led, and some of its records.
+/// The answer to a read request: a partition's end offsets, and some records.
 #[derive(Debug, Clone)]
 pub(crate) struct Answer {
     pub(crate) ends: Ends,
-    /// Where to go on.
+    /// The offset of the next read.
     pub(crate) next: Offset,
     /// Whole batches.
     pub(crate) batches: Bytes,
-    /// For `read_committed`: the aborted transactions among them.
+    /// The aborted transactions among the batches. Only a `read_committed` read has any.
     pub(crate) aborted: Vec<AbortedTransaction>,
 }
 
@@ -62,14 +64,14 @@ pub(crate) struct Answer {
 #[derive(Debug, Clone)]
 pub(crate) struct TailResponse {
     pub(crate) partition: PartitionId,
-    /// `None`: it is not led there.
+    /// `None` if the answering node does not lead the partition.
     pub(crate) answer: Option<Answer>,
 }
 
 // === impl ReadRequest ===
 
 impl ReadRequest {
-    /// The partition that it is about.
+    /// The partition that the request is about.
     pub(crate) fn partition(self) -> PartitionId {
         match self {
             Self::Ends(partition)
@@ -131,7 +133,7 @@ impl ReadRequest {
     }
 }
 
-/// A tail request: what is committed in a partition from an offset on.
+/// Encodes a tail request, which asks for a partition's committed records from an offset on.
 pub(crate) fn encode_tail_request(partition: PartitionId, from: Offset) -> Bytes {
     let mut writer = Writer::new(VERSION);
     writer.partition(partition).offset(from);
@@ -146,7 +148,7 @@ pub(crate) fn decode_tail_request(body: &[u8]) -> Option<(PartitionId, Offset)> 
 // === impl Answer ===
 
 impl Answer {
-    /// One without records.
+    /// Creates an answer without records.
     pub(crate) fn empty(ends: Ends, next: Offset) -> Self {
         Self {
             ends,
@@ -156,7 +158,7 @@ impl Answer {
         }
     }
 
-    /// One with the records of `chunk`.
+    /// Creates an answer with the records of `chunk`.
     pub(crate) fn of_chunk(ends: Ends, chunk: Chunk) -> Self {
         let batches = match chunk.batches.as_slice() {
             [one] => one.clone(),
@@ -238,7 +240,7 @@ impl Answer {
             })?;
         }
         let batches = body.slice_ref(reader.rest());
-        // Readers expect whole ones.
+        // Readers expect whole batches.
         let is_whole = Batches::new(batches.clone()).all(|batch| batch.is_ok());
         is_whole.then_some(Self {
             ends,
@@ -248,7 +250,7 @@ impl Answer {
         })
     }
 
-    /// As a read of a partition that is here gives it.
+    /// Converts the answer to the form that a local read returns.
     pub(crate) fn into_chunk(self) -> Chunk {
         Chunk {
             bytes: self.batches.len(),
@@ -282,7 +284,7 @@ impl TailResponse {
     }
 }
 
-/// The rest of a body with an answer, and its version.
+/// Returns a reader positioned after the version of an answer, and that version.
 fn open_answer(body: &[u8]) -> Option<(Reader<'_>, u8)> {
     let mut reader = Reader::new(body);
     let version = reader.u8()?;

@@ -1,4 +1,5 @@
-//! Reading a partition wherever its records are.
+//! Reads a partition from whichever source has the records: the local replica, a tail, another
+//! broker or the store.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,17 +16,19 @@ use super::{
 };
 use crate::{Isolation, core::Core, error_code::ErrorCode};
 
-/// A partition for those who read what is committed. Cheap to clone.
+/// A handle for reading the committed records of a partition. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader {
     pub(super) core: Arc<Core>,
     pub(super) id: PartitionId,
-    /// The replica that is here: of the open segment if there is no tail, else at most of older ones.
+    /// The local replica. Without a tail, the replica includes the open segment. With a tail, the
+    /// replica has at most older segments.
     pub(super) here: Option<Partition>,
     tail: Option<Arc<Tail>>,
 }
 
-/// Wakes whoever asked when there is more to read; ends with it.
+/// A subscription that wakes a reader when there is more to read. Dropping the value ends the
+/// subscription.
 pub struct ReaderSubscription {
     _here: Option<Subscription>,
     _tail: Option<TailSubscription>,
@@ -34,14 +37,15 @@ pub struct ReaderSubscription {
 // === impl Core ===
 
 impl Core {
-    /// A partition of this or another node, for reading. A node that holds no replica of it begins
-    /// to follow its leader; until that has answered, it is [`ErrorCode::LeaderNotAvailable`], and
-    /// [`Core::opened_partitions`] tells when it is worth asking again.
+    /// Returns a reader for a partition of this or another node. A node without a replica starts
+    /// following the leader. Until the leader has answered, the call fails with
+    /// [`ErrorCode::LeaderNotAvailable`], and [`Core::opened_partitions`] signals when to retry.
     pub fn reader(self: &Arc<Self>, id: PartitionId) -> Result<Reader, ErrorCode> {
         match (self.try_reader(id), self.access()) {
             (Err(ErrorCode::LeaderNotAvailable), Some(access)) => {
                 access.awaited.lock().insert(id.topic);
-                // It may have opened, and the awaited topics been taken, before this one was among them.
+                // The partition may have opened, and the awaited topics may have been taken, before
+                // this topic was added.
                 self.try_reader(id)
             }
             (result, _) => result,
@@ -76,16 +80,18 @@ impl Core {
         })
     }
 
-    /// The topics of which [`Core::reader`] has found a partition not open since the last call. For one caller,
-    /// who asks for them again whenever [`Core::opened_partitions`] has moved.
+    /// Returns the topics in which [`Core::reader`] has found an unopened partition since the last
+    /// call. Only one caller may use this function, and must call again whenever
+    /// [`Core::opened_partitions`] changes.
     pub fn take_awaited_topics(&self) -> std::collections::BTreeSet<mainstem_record::TopicId> {
         let awaited = self.access().map(|access| &access.awaited);
         awaited
-            .map(|it| std::mem::take(&mut *it.lock()))
+            .map(|topics| std::mem::take(&mut *topics.lock()))
             .unwrap_or_default()
     }
 
-    /// A reader that follows the leader, also before that has answered; see [`Reader::tail_ends`].
+    /// Returns a reader that follows the leader, even before the leader has answered. See
+    /// [`Reader::tail_ends`].
     pub(crate) fn tail_reader(self: &Arc<Self>, id: PartitionId) -> Option<Reader> {
         Some(Reader {
             core: self.clone(),
@@ -95,7 +101,7 @@ impl Core {
         })
     }
 
-    /// As [`Core::reader`], and waits until the leader has answered, for a while.
+    /// Like [`Core::reader`], but waits up to [`CALL_TIMEOUT`] for the leader's first answer.
     pub fn reader_when_open(
         self: &Arc<Self>,
         id: PartitionId,
@@ -122,8 +128,9 @@ impl Core {
         })
     }
 
-    /// Whether reading the replica that is here is reading the partition: it is one of the open segment,
-    /// and open itself. A follower without the producer state does not know the last stable offset.
+    /// Whether the local replica can serve all reads of the partition: this node is a replica of
+    /// the open segment, and the log is open. A follower without the producer state cannot, because
+    /// such a follower does not know the last stable offset.
     pub fn reads_here(&self, id: PartitionId) -> bool {
         let image = self.image();
         let open = image.partition(id).and_then(|record| record.active());
@@ -135,14 +142,15 @@ impl Core {
         holds_open_segment && self.log.partition(id).is_some_and(is_usable)
     }
 
-    /// The committed end as the leader knows it now: whatever was acknowledged before the call is
-    /// below it.
+    /// Returns the leader's current committed end. Every record that was acknowledged before the
+    /// call lies below that offset.
     pub async fn leader_end(&self, id: PartitionId) -> Result<Offset, ErrorCode> {
         Ok(self.leader_ends(id).await?.committed_end)
     }
 
-    /// An offset below which no record has a timestamp of `at_least` or later: that of the first such
-    /// record, or the committed end. `None` if it cannot be told now. Needs feature level 2.
+    /// Returns the offset of the first record with a timestamp of `at_least` or later, or the
+    /// committed end if there is none. Returns `None` if the look-up is not possible now. Needs
+    /// feature level 2.
     pub fn offset_at(
         self: &Arc<Self>,
         id: PartitionId,
@@ -156,7 +164,7 @@ impl Core {
         })
     }
 
-    /// [`Core::offset_at`] by the leader.
+    /// Like [`Core::offset_at`], but always asks the leader.
     pub fn leader_offset_at(
         &self,
         id: PartitionId,
@@ -174,7 +182,7 @@ impl Core {
         })
     }
 
-    /// [`Core::offset_at`] by the replica here.
+    /// Like [`Core::offset_at`], but searches the local replica.
     pub(super) async fn offset_in(
         &self,
         here: &Partition,
@@ -185,7 +193,7 @@ impl Core {
         Some(found.map_or(end, |(offset, _)| offset.min(end)))
     }
 
-    /// All ends as the leader knows them now.
+    /// Returns the leader's current end offsets.
     pub fn leader_ends(&self, id: PartitionId) -> BoxFuture<'_, Result<Ends, ErrorCode>> {
         Box::pin(async move {
             match self.leader(id) {
@@ -215,7 +223,7 @@ impl Reader {
         }
     }
 
-    /// What is known of its ends here; the leader's may be further.
+    /// Returns the end offsets as this node knows them. The leader's may be higher.
     pub fn ends(&self) -> Ends {
         let remote = self.tail.as_ref().and_then(|tail| tail.ends());
         let here = || self.here.as_ref().map(Partition::ends);
@@ -228,28 +236,31 @@ impl Reader {
         })
     }
 
-    /// The ends of its tail; `None` until the leader has answered.
+    /// Returns the end offsets of the tail, or `None` until the leader has answered.
     pub(crate) fn tail_ends(&self) -> Option<Ends> {
         self.tail.as_ref()?.ends()
     }
 
-    /// Whether its tail, at a gateway, has had no leader for `limit` or longer.
+    /// Whether the tail, at a gateway, has had no leader for `limit` or longer.
     pub(crate) fn is_detached_for(&self, limit: Duration) -> bool {
         let since = self.tail.as_ref().and_then(|tail| tail.detached_since());
         since.is_some_and(|since| self.core.env.now().saturating_sub(since) >= limit)
     }
 
-    /// About how many bytes its tail has between the offsets; `None` if it lacks `from`.
+    /// Estimates the tail's bytes between two offsets. Returns `None` if the tail does not have
+    /// `from`.
     pub(crate) fn tail_bytes(&self, from: Offset, end: Offset) -> Option<u64> {
         self.tail.as_ref()?.bytes(from, end)
     }
 
-    /// Reads its tail within the limits of `read`; `None` if it lacks the first offset.
+    /// Reads the tail within the limits of `read`. Returns `None` if the tail does not have the
+    /// first offset.
     pub(crate) fn read_tail(&self, read: &Read) -> Option<Chunk> {
         self.tail.as_ref()?.read_within(&self.core.image(), read)
     }
 
-    /// Whether what is known of its ends may be long past: the replica here has not caught up yet.
+    /// Whether the local replica has not caught up yet, so that the known end offsets may be far
+    /// behind.
     pub fn is_catching_up(&self) -> bool {
         if self.core.access().is_none() || self.local().is_none() {
             return false;
@@ -260,13 +271,14 @@ impl Reader {
             || self.local().is_some_and(Partition::needs_producer_state)
     }
 
-    /// Whether it still is the way to read the partition: replicas may have moved.
+    /// Whether this reader still uses the right source. A reader becomes outdated when replicas
+    /// move.
     pub fn is_current(&self) -> bool {
         self.core.access().is_none() || self.core.reads_here(self.id) == self.tail.is_none()
     }
 
-    /// Waits until `notify`, which is subscribed, tells of more to read; `false`: it is to be read
-    /// another way from now on.
+    /// Waits until the subscribed `notify` signals more records. Returns false if this reader is
+    /// outdated, and the caller must get a new one.
     pub async fn more(&self, notify: &Notify) -> bool {
         let Some(access) = self.core.access() else {
             notify.notified().await;
@@ -285,10 +297,10 @@ impl Reader {
         }
     }
 
-    /// Reads what is committed, as [`Partition::read`] does, wherever it is.
+    /// Reads committed records like [`Partition::read`], from whichever source has the records.
     ///
     /// # Errors
-    /// As [`Core::read_replica`].
+    /// The same as for [`Core::read_replica`].
     pub async fn read(&self, read: Read) -> Result<Chunk, ReadError> {
         if let Some(tail) = &self.tail
             && let Some(chunk) = tail.read(&self.core.image(), read.from)
@@ -296,7 +308,8 @@ impl Reader {
             return Ok(chunk);
         }
         if let Some(here) = &self.here {
-            // A replica may not know yet what its leader has acknowledged and another node has seen.
+            // A replica may not yet know of records that the leader has acknowledged and another
+            // node has seen.
             let is_known = read.from < here.ends().committed_end;
             if is_known || self.core.access().is_none() || self.core.leads(self.id) {
                 return self.core.read_replica(here, read).await;
@@ -313,7 +326,8 @@ impl Reader {
         own.await.unwrap_or(Err(damage))
     }
 
-    /// As [`Reader::read`]; for `read_committed` as [`Partition::read_committed`].
+    /// Like [`Reader::read`], at an isolation level. `read_committed` behaves like
+    /// [`Partition::read_committed`].
     pub async fn read_isolated(
         &self,
         read: Read,
@@ -340,13 +354,13 @@ impl Reader {
         found.map_err(not_held_if_unanswered)
     }
 
-    /// The replica here, if its dictionaries can be asked: they are of no use while the open end is
-    /// elsewhere.
+    /// Returns the local replica if this reader has no tail. With a tail, the open segment is on
+    /// other nodes, and the local dictionaries are of no use.
     pub fn local(&self) -> Option<&Partition> {
         self.here.as_ref().filter(|_| self.tail.is_none())
     }
 
-    /// Wakes `notify` when the committed end moves, until what is returned is dropped.
+    /// Wakes `notify` whenever the committed end moves, until the returned subscription is dropped.
     pub fn subscribe(&self, notify: &Arc<Notify>) -> ReaderSubscription {
         ReaderSubscription {
             _here: self.local().map(|partition| partition.subscribe(notify)),

@@ -1,12 +1,14 @@
-//! Sends a reader's filters to a broker that holds the segment, which answers from its index.
+//! Sends a reader's filters to a broker that holds the segment, which answers from the segment's
+//! index.
 //!
 //! ```text
 //! FETCH call   version, 6, partition, from, end, most bytes, read committed, fingerprint, filters
 //!                -> an answer (`read_wire.rs`)
 //! ```
 //!
-//! The fingerprint stands for the routes that the asker knows for these offsets. A holder that knows other
-//! routes rejects the question, because it would select other records. The asker then makes a plain read.
+//! The fingerprint stands for the routes that the requester knows for these offsets. A holder that
+//! knows other routes rejects the question, because that holder would select other records. The
+//! requester then falls back to a plain read.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,10 +34,11 @@ use crate::{
 
 const QUESTION: u8 = 6;
 
-/// A holder of only sealed segments learns the ends from the leader first. It waits no longer for them.
+/// The longest time that a holder of only sealed segments waits to learn the end offsets from the
+/// leader.
 const OPEN_WAIT: Duration = Duration::from_secs(1);
 
-/// A selecting read for another node.
+/// A filtered read that one node requests from another.
 pub(super) struct Question {
     partition: PartitionId,
     read: Read,
@@ -47,7 +50,7 @@ pub(super) struct Question {
 // === impl Question ===
 
 impl Question {
-    /// `None` if the filters match everything.
+    /// Encodes the question. Returns `None` if the filters match everything.
     fn encode(&self) -> Option<Bytes> {
         let filters = self.filters.filters()?;
         let bytes_max = u32::try_from(self.read.bytes_max).unwrap_or(u32::MAX);
@@ -63,7 +66,7 @@ impl Question {
         Some(writer.finish())
     }
 
-    /// `None` if a FETCH call is not this question.
+    /// Decodes the question. Returns `None` if the FETCH call asks a different question.
     pub(super) fn decode(body: &[u8]) -> Option<Self> {
         let mut reader = open(body)?;
         reader.u8().filter(|question| *question == QUESTION)?;
@@ -107,7 +110,8 @@ impl Question {
 // === impl Reader ===
 
 impl Reader {
-    /// [`Reader::read_matching`] at another broker. `None` if none has answered with any progress.
+    /// Runs [`Reader::read_matching`] at another broker. Returns `None` if no broker has answered
+    /// with any progress.
     pub(super) async fn ask_holder(
         &self,
         filters: &LabelFilters,
@@ -138,7 +142,8 @@ impl Reader {
                     return fits.then(|| answer.into_chunk());
                 }
                 Ok(_) | Err(CallError::Rejected { .. }) => {}
-                // The plain read tries each broker, so further timeouts here would only add to its own.
+                // The plain read tries each broker, so further timeouts here would only add to that
+                // read's timeouts.
                 Err(_) => return None,
             }
         }
@@ -146,7 +151,8 @@ impl Reader {
     }
 }
 
-/// The brokers that can read the segment at `from`. All readers ask them in the same order, so that one index serves all.
+/// Returns the brokers that can read the segment at `from`. All readers ask in the same order, so
+/// that one broker's index serves all readers.
 fn candidates(image: &Image, id: PartitionId, from: Offset) -> Option<Vec<BrokerId>> {
     let record = image.partition(id)?;
     let segment = segment_at(record, from)?;

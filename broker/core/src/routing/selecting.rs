@@ -1,8 +1,9 @@
 //! Reads that return only the records that a reader wants.
 //!
-//! The log's [`mainstem_log::Selector`] does the selecting. This module finds the segment for it, here or
-//! in the object store, or else sends the filters to a broker that holds the segment
-//! ([`super::remote_select`]). Wherever neither works, a plain read takes over, and reports any error.
+//! The log's [`mainstem_log::Selector`] selects the records. This module finds the segment for the
+//! selector, locally or in the object store, or else sends the filters to a broker that holds the
+//! segment ([`super::remote_select`]). If neither works, a plain read takes over, and reports any
+//! error.
 
 use std::ops::Range;
 
@@ -17,7 +18,8 @@ use super::{
 };
 use crate::Isolation;
 
-/// Without a replica, a reader that is behind by no more than this reads the node's tail of the partition.
+/// Without a replica, a reader that lags by no more than these limits reads the node's tail of the
+/// partition.
 const NEAR_BYTES: u64 = 8 << 10;
 const NEAR_RECORDS: i64 = 64;
 
@@ -38,11 +40,12 @@ impl BatchSource for Plain<'_> {
 }
 
 impl Reader {
-    /// The lowest offset of `range` that may hold a record which `filters` match, or the end of `range`.
-    /// It uses only what is in memory and never waits, so it returns the start of `range` if it cannot tell.
+    /// Returns the lowest offset of `range` that may hold a record which `filters` match, or the
+    /// end of `range`. The call uses only data in memory and never waits, so the result is the
+    /// start of `range` if that data is not enough.
     ///
-    /// The answer holds for the routes that this node knows during the call. A caller checks afterwards that
-    /// the node knew every change of the routes, as it does after a read.
+    /// The result holds for the routes that this node knows during the call. As after a read, the
+    /// caller must check afterwards that the node knew every change of the routes.
     pub fn skip_unmatched(&self, filters: &LabelFilters, range: Range<Offset>) -> Offset {
         match &self.here {
             Some(here) => (self.core.log.selector()).skip_unmatched(here, filters, range),
@@ -50,8 +53,8 @@ impl Reader {
         }
     }
 
-    /// As [`Reader::read_isolated`], but records that `filters` do not match may be left out, and so may
-    /// markers and aborted records. The answer is complete below [`Chunk::next`], which may lie inside a
+    /// Like [`Reader::read_isolated`], but may omit records that `filters` do not match, markers
+    /// and aborted records. The result is complete below [`Chunk::next`], which may lie inside a
     /// stored batch, or far ahead of the last batch.
     pub fn read_matching<'a>(
         &'a self,
@@ -108,7 +111,8 @@ impl Reader {
         })
     }
 
-    /// The segment at `from`, if this node holds it or reads it from the object store.
+    /// Returns the segment at `from`, if this node can read the segment locally or from the object
+    /// store.
     pub(super) async fn readable_view(
         &self,
         from: Offset,
@@ -121,7 +125,7 @@ impl Reader {
         stored.map_err(not_held_if_unanswered)
     }
 
-    /// [`Reader::read_matching`] in a segment that this node can read.
+    /// Implements [`Reader::read_matching`] for a segment that this node can read.
     pub(super) async fn select(
         &self,
         view: SegmentView,
@@ -136,7 +140,7 @@ impl Reader {
         selected.map_err(not_held_if_unanswered)
     }
 
-    /// The segment of the chain at `from`, which other brokers hold.
+    /// Returns the segment of the chain at `from`, which other brokers hold.
     fn remote_view(&self, from: Offset, committed_end: Offset) -> Option<SegmentView> {
         let image = self.core.image();
         let record = image.partition(self.id)?;

@@ -1,46 +1,49 @@
 //! The order in which a leader enqueues the batches that one node forwards to one partition.
 //!
-//! Calls are served in any order, and any of them may be lost. A batch that was sent while another
-//! was in flight names that one as its predecessor. It is enqueued only directly behind it, and in
-//! the same [`AppendChain`]. So a pipeline is stored like one long batch: a prefix of it, in order.
+//! Calls are served in any order, and any call may be lost. A batch that was sent while another was
+//! in flight names that batch as predecessor. The leader enqueues a batch only directly after the
+//! predecessor, and in the same [`AppendChain`]. So a pipeline is stored like one long batch: as a
+//! prefix, in order.
 
 use mainstem_log::AppendChain;
 use mainstem_record::Incarnation;
 
-/// Where a batch belongs among those of its sender.
+/// The position of a batch among the batches of one sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Position {
     pub(crate) incarnation: Incarnation,
-    /// Grows with each batch of that incarnation. A retry has a new number.
+    /// A number that grows with each batch of the incarnation. A retry gets a new number.
     pub(crate) number: u64,
-    /// The number of the batch before it, if that was in flight. From feature level 2.
+    /// The number of the previous batch, if that batch was still in flight. Sent from feature level
+    /// 2.
     pub(crate) predecessor: Option<u64>,
 }
 
-/// Why a batch is not enqueued.
+/// The reason why a batch is not enqueued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OutOfTurn {
-    /// Its predecessor has not arrived.
+    /// The batch's predecessor has not arrived.
     Early,
     /// A later batch was enqueued, so the sender has abandoned this one.
     Stale,
-    /// Its predecessor has failed, or is not the newest batch.
+    /// The batch's predecessor has failed, or is not the newest batch.
     Gap,
 }
 
 /// The newest batch that was enqueued.
 #[derive(Debug, Default)]
 pub(super) struct Sequence {
-    /// Its incarnation and number.
+    /// The incarnation and the number of the newest batch.
     newest: (u64, u64),
-    /// `None` if no batch may follow it.
+    /// The chain for a successor. `None` if no batch may follow the newest.
     chain: Option<AppendChain>,
 }
 
 // === impl Sequence ===
 
 impl Sequence {
-    /// Makes `batch` the newest if it is its turn, and returns the chain to enqueue it in.
+    /// Makes `batch` the newest batch, and returns the chain for the batch's appends. Fails if the
+    /// batch is out of order.
     pub(super) fn admit(&mut self, batch: Position) -> Result<AppendChain, OutOfTurn> {
         let this = (batch.incarnation.0, batch.number);
         if this <= self.newest {
@@ -58,7 +61,8 @@ impl Sequence {
         Ok(chain)
     }
 
-    /// No append of the newest batch is left to be retried, so a successor may follow it in `chain`.
+    /// Lets a successor follow the newest batch in `chain`. Call this only if no append of the
+    /// newest batch needs a retry.
     pub(super) fn enqueued(&mut self, chain: AppendChain) {
         self.chain = Some(chain);
     }

@@ -1,4 +1,4 @@
-//! Appends that other nodes forward to the partitions that this node leads.
+//! Serves the appends that other nodes forward to the partitions that this node leads.
 
 use std::{
     sync::{Arc, Weak},
@@ -20,7 +20,7 @@ use crate::{
     core::Core,
 };
 
-/// How long a batch waits for its predecessor, which was sent before it on the same connection.
+/// The time that a batch waits for its predecessor, which was sent earlier on the same connection.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The batches of one sender for one partition.
@@ -28,7 +28,7 @@ const PREDECESSOR_TIMEOUT: Duration = Duration::from_millis(500);
 struct Pipeline {
     /// Locked while a batch is enqueued.
     sequence: Mutex<Sequence>,
-    /// Wakes the batches that wait for their predecessors.
+    /// Wakes the batches that wait for a predecessor.
     advanced: Notify,
 }
 
@@ -41,7 +41,8 @@ struct Appends {
 // === impl Core ===
 
 impl Core {
-    /// From now on, forwarded appends of this node and of others go through `appender`.
+    /// Installs `appender` for the forwarded appends of this node and of other nodes, and starts
+    /// serving them.
     pub fn serve_appends(self: &Arc<Self>, appender: Weak<dyn Appender>) {
         self.set_appender(appender);
         let appends = Appends {
@@ -64,7 +65,8 @@ impl Appends {
         let batch = ForwardedBatch::decode(&call.body).ok_or_else(malformed)?;
         let id = batch.partition;
         if !core.leads(id) {
-            // Unlike an outcome, this tells the sender that nothing was appended: it keeps QoS 0 too.
+            // Unlike an outcome, a rejection tells the sender that nothing was appended, so the
+            // sender retries QoS 0 publishes too.
             return Err(Code::NotLeader.with("this node does not lead the partition"));
         }
         let pipeline = self.pipelines.entry((id, call.from)).or_default().clone();
@@ -73,7 +75,7 @@ impl Appends {
     }
 }
 
-/// Waits for `appends`, and for what follows each of them, which runs concurrently.
+/// Waits for `appends` and for their follow-ups, which run concurrently.
 async fn outcomes(core: &Core, appends: Vec<Enqueued>) -> Vec<Outcome> {
     let mut outcomes = Vec::with_capacity(appends.len());
     let mut unfinished = Vec::new();
@@ -98,7 +100,8 @@ async fn outcomes(core: &Core, appends: Vec<Enqueued>) -> Vec<Outcome> {
 // === impl Pipeline ===
 
 impl Pipeline {
-    /// Enqueues `batch` in its turn. If it is rejected, nothing of it is appended.
+    /// Enqueues `batch` after its predecessor. A rejection means that no item of the batch was
+    /// appended.
     async fn enqueue(
         &self,
         core: &Core,

@@ -1,4 +1,4 @@
-//! Reads for other nodes.
+//! Serves the read requests and tail streams of other nodes.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +23,7 @@ use crate::{
     core::Core,
 };
 
-/// Bytes of records in one answer; a longer batch comes alone.
+/// The maximum size of the records in one answer. A larger batch is sent alone.
 pub(super) const READ_BYTES_MAX: u32 = 1 << 20;
 
 /// A tail request that waits for records.
@@ -51,7 +51,7 @@ async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
     }
     let question = ReadRequest::decode(&call.body).ok_or_else(malformed)?;
     match question {
-        // Only the leader knows what is acknowledged.
+        // Only the leader knows which records are acknowledged.
         ReadRequest::Ends(id) => match core.leader(id) {
             Leader::Here(partition) => {
                 let ends = partition.ends();
@@ -80,9 +80,10 @@ async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
             let held = core.log.partition(partition);
             let partition = held.ok_or_else(not_here)?;
             let bytes_max = bytes_max.min(READ_BYTES_MAX);
-            // The asker may have tiering off.
+            // The requester may have tiering off.
             let is_tiered = core.is_left_to_store(partition.id(), from);
-            // It has no producer state with which to complete a remote read of its own.
+            // A `read_committed` requester has no producer state with which to complete a remote
+            // read itself.
             let goes_on = is_tiered || isolation == Isolation::ReadCommitted;
             let answer = read(&core, &partition, (from, bytes_max), isolation, goes_on).await;
             match answer {
@@ -103,7 +104,7 @@ async fn follow(core: Weak<Core>, stream: PeerStream) {
     let (sender, mut receiver) = stream.split();
     let notify = Arc::new(Notify::new());
     let mut changes = core.metadata.changes();
-    // At most one for each partition that is led here.
+    // The map has at most one request for each partition that this node leads.
     let mut requests: BTreeMap<PartitionId, PendingRequest> = BTreeMap::new();
     loop {
         tokio::select! {
@@ -141,7 +142,8 @@ async fn follow(core: Weak<Core>, stream: PeerStream) {
     }
 }
 
-/// Answers the requests (or the one) that can be; `None` if nobody listens any more.
+/// Answers all requests that are ready, or just the request for `only`. Returns `None` if the
+/// stream has ended.
 async fn respond(
     core: &Core,
     requests: &mut BTreeMap<PartitionId, PendingRequest>,
@@ -183,8 +185,8 @@ async fn respond(
     Some(())
 }
 
-/// What a leader tells that lacks the records itself: where it goes on. Others have them, and are asked by
-/// whoever wants to read them.
+/// Builds the answer of a leader that lacks the requested records: the offset after the missing
+/// range. A reader that wants those records asks the other replicas.
 fn passing(ends: Ends, error: &ReadError) -> Option<Answer> {
     let (ReadError::NotHeld { end: Some(end), .. } | ReadError::Damaged { end, .. }) = error else {
         return None;
@@ -197,7 +199,8 @@ async fn send(sender: &StreamSender, partition: PartitionId, answer: Option<Answ
     sender.send(response.encode()).await.ok()
 }
 
-/// With `goes_on`, what is missing locally is read from other brokers or the store.
+/// Reads the local replica for another node. With `goes_on`, locally missing records are read from
+/// other brokers or the store.
 async fn read(
     core: &Core,
     partition: &Partition,
@@ -207,7 +210,8 @@ async fn read(
 ) -> Result<Answer, ReadError> {
     let mut ends = partition.ends();
     if core.image().feature_level < FeatureLevel::V2 {
-        // There are no transactions yet, and the asker may not know the answer that has them.
+        // There are no transactions yet, and the requester may not know the answer version with
+        // transactions.
         ends.stable_end = ends.committed_end;
     }
     let read = Read {
@@ -217,7 +221,7 @@ async fn read(
         end: isolation.end_of(&ends),
     };
     if read.from >= read.end {
-        // Nothing there, or not yet.
+        // The partition has no readable records at this offset yet.
         return Ok(Answer::empty(ends, read.from));
     }
     let chunk = match isolation.read(partition, read).await {

@@ -1,8 +1,10 @@
-//! Reads from the object store: when a reader needs it, and what its failures mean.
+//! Reads from the object store: decides when a reader needs the store, and classifies the store's
+//! failures.
 //!
-//! MQTT sessions skip what is [`ReadError::Damaged`], so nothing else may be taken for damage. An object
-//! that is wrong twice or missing counts only if a fresh image still names it. One that is missing must
-//! also be missing again between two reads of `store.json`: the whole store may have been away.
+//! MQTT sessions skip records that fail with [`ReadError::Damaged`], so no other failure may be
+//! reported as corruption. An object that is missing, or corrupt in two reads, counts only if a
+//! fresh image still names the object. A missing object must also be missing again between two
+//! reads of `store.json`, because the whole store may have been unavailable.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
@@ -23,25 +25,28 @@ use crate::{Isolation, core::Core, tier::Tier};
 
 /// The cache's directory, in the data directory.
 const CACHE_DIR: &str = "tier-cache";
-/// How long a read waits for the store, at least. Its downloads go on, so the next read gets further.
+/// The minimum timeout of a read from the store. Downloads continue after a timeout, so the next
+/// read gets further.
 const READ_LIMIT: Duration = Duration::from_secs(2);
-/// The same for a look-up by time, which not every client repeats.
+/// The timeout of a look-up by time, which not every client repeats.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
-/// How often a read starts again, with a newer manifest or to confirm that an object is missing.
+/// The maximum number of attempts of a read. A read starts again with a newer manifest, or to
+/// confirm that an object is missing.
 const ATTEMPTS_MAX: usize = 4;
-/// A damaged object is logged and counted once in this time.
+/// A corrupt object is logged and counted once in this time.
 const DAMAGE_MEMORY: Duration = Duration::from_secs(60);
-/// How long readers wait for the leader to replace a damaged manifest by the copy in its memory.
+/// The time that readers wait for the leader to replace a corrupt manifest with the copy in the
+/// leader's memory.
 const MANIFEST_GRACE: Duration = Duration::from_secs(10);
-/// Damaged objects that are remembered.
+/// The maximum number of corrupt objects that are tracked.
 const DAMAGED_MAX: usize = 1024;
-/// Stands for the segment in an error: only the manifest knows its id.
+/// The segment id in errors of tiered reads. Only the manifest knows the real id.
 pub(super) const UNKNOWN_SEGMENT: SegmentId = SegmentId(Uuid::nil());
 
 /// A node's reads from the store.
 pub(crate) struct StoreReads {
     reader: mainstem_tier::Reader,
-    /// The objects that were found damaged: how, and when.
+    /// The objects that were found corrupt or missing, each with the fault and the time.
     damaged: Mutex<BTreeMap<Key, (Fault, Duration)>>,
 }
 
@@ -51,12 +56,12 @@ struct StoredDictionary {
     entry: Entry,
 }
 
-/// Whether `from` is tiered and its segment has left the chain.
+/// Whether `from` is tiered and lies in a segment that has left the chain.
 pub(crate) fn is_only_stored(record: &PartitionRecord, from: Offset) -> bool {
     from < record.tier_end() && from < record.local_start()
 }
 
-/// The segment of the chain that holds `from`, or else begins after it.
+/// Returns the segment of the chain that holds `from`, or else the first segment after `from`.
 pub(super) fn segment_at(record: &PartitionRecord, from: Offset) -> Option<&SegmentRecord> {
     // Most readers are near the end.
     let newest_first = record.segments.iter().rev();
@@ -77,7 +82,7 @@ impl StoreReads {
         let cache = CacheOptions {
             dir: config.data_dir.join(CACHE_DIR),
             bytes_max: config.tier.cache_bytes,
-            // Well above the mark at which appends are rejected.
+            // The cache stops well above the free space at which appends are rejected.
             free_bytes_min: config.storage.low_space_bytes.saturating_mul(4),
         };
         let size = metrics.cache_bytes.clone();
@@ -87,15 +92,16 @@ impl StoreReads {
         }
     }
 
-    /// Whether this very fault is confirmed: a corrupt pack may also seem missing in an outage.
+    /// Whether exactly this fault is confirmed. The fault must match, because a corrupt pack may
+    /// also seem missing in an outage.
     fn is_confirmed(&self, failure: &Failure, now: Duration) -> bool {
         let damaged = self.damaged.lock();
         let found = damaged.get(&failure.key);
         found.is_some_and(|(fault, at)| *fault == failure.fault && now < *at + DAMAGE_MEMORY)
     }
 
-    /// Whether it is a manifest that may yet be replaced. A session that skipped what it names would
-    /// lose all tiered history.
+    /// Whether `key` is a manifest that may still be replaced. A session that skipped the
+    /// manifest's records would lose all tiered history.
     fn awaits_repair(&self, key: Key, now: Duration) -> bool {
         let confirmed = self.damaged.lock().get(&key).map(|(_, at)| *at);
         key.kind == Kind::Manifest && confirmed.is_none_or(|at| now < at + MANIFEST_GRACE)
@@ -132,31 +138,38 @@ impl DictionarySource for StoredDictionary {
 // === impl Core ===
 
 impl Core {
-    /// Whether `from` is tiered and no other broker that is up holds it.
+    /// Whether `from` is tiered and no other live broker holds the segment.
     pub(crate) fn is_left_to_store(&self, id: PartitionId, from: Offset) -> bool {
         let image = self.image();
-        let Some(record) = image.partition(id).filter(|it| from < it.tier_end()) else {
+        let Some(record) = image
+            .partition(id)
+            .filter(|record| from < record.tier_end())
+        else {
             return false;
         };
         let mut others = holders(&image, record, from).filter(|node| *node != self.node_id());
         !others.any(|node| is_reachable(&image, node))
     }
 
-    /// Whether a read from `from` on is expected to go to the store, and so may have to wait for it.
+    /// Whether a read from `from` on is expected to go to the store, and so may have to wait.
     pub fn needs_store(&self, id: PartitionId, from: Offset) -> bool {
         let image = self.image();
-        let record = image.partition(id).filter(|it| from < it.tier_end());
-        record.is_some_and(|it| !holders(&image, it, from).any(|node| is_reachable(&image, node)))
+        let record = image
+            .partition(id)
+            .filter(|record| from < record.tier_end());
+        record.is_some_and(|record| {
+            !holders(&image, record, from).any(|node| is_reachable(&image, node))
+        })
     }
 
-    /// How long a Fetch waits for the store.
+    /// Returns the time that a Fetch waits for the store.
     pub(crate) fn store_wait(&self) -> Duration {
         let configured = self.config.tier.fetch_wait_ms_max;
         Duration::from_millis(self.in_force("remote.fetch.max.wait.ms", configured))
     }
 
-    /// As [`Core::read_replica_isolated`], from the store. Tiered records are below the last stable
-    /// offset, and their index lists all their aborted transactions.
+    /// Like [`Core::read_replica_isolated`], but reads from the store. Tiered records are below the
+    /// last stable offset, and the segment's index lists all aborted transactions.
     ///
     /// # Errors
     /// [`ReadError::Io`] while the store fails; [`ReadError::Damaged`], [`ReadError::OutOfRange`],
@@ -171,7 +184,7 @@ impl Core {
         found.map_err(|error| self.unless_held(id, error))
     }
 
-    /// As [`Core::read_stored`], but damage is reported even if other brokers hold the segment.
+    /// Like [`Core::read_stored`], but reports corruption even if other brokers hold the segment.
     pub(super) async fn read_pack(
         &self,
         id: PartitionId,
@@ -186,8 +199,9 @@ impl Core {
         Ok(isolation.restrict(chunk))
     }
 
-    /// The tiered segment that holds `from`, or else begins after it. `None` if there is none, or if the
-    /// manifest is missing or corrupt: a plain read finds out what is wrong.
+    /// Returns the tiered segment that holds `from`, or else the first one after `from`. Returns
+    /// `None` if there is none, or if the manifest is missing or corrupt. A plain read then
+    /// diagnoses the fault.
     pub(super) async fn stored_view(
         self: &Arc<Self>,
         id: PartitionId,
@@ -204,7 +218,7 @@ impl Core {
         }))
     }
 
-    /// What the dictionary in the store says of the segment at `from`.
+    /// Looks up matching batches in the stored dictionary of the segment at `from`.
     pub(super) async fn matching_stored(
         &self,
         id: PartitionId,
@@ -215,11 +229,12 @@ impl Core {
         let lookup = self
             .try_store(reader.matching(&tiered, from, matches))
             .await?;
-        // A plain read finds out what is wrong.
+        // If the dictionary is unreadable, a plain read diagnoses the fault.
         Ok(lookup.unwrap_or(mainstem_tier::Lookup::All(from.next())))
     }
 
-    /// The batches of `hits` from `from` on; `None` if they cannot be found any more.
+    /// Reads the batches of `hits` from `from` on. Returns `None` if the pack is missing or
+    /// corrupt.
     pub(super) async fn read_stored_hits(
         &self,
         id: PartitionId,
@@ -232,7 +247,7 @@ impl Core {
             .await
     }
 
-    /// Looks for a tiered record by its timestamp, as [`mainstem_tier::Reader::find`].
+    /// Looks for a tiered record by timestamp. See [`mainstem_tier::Reader::find`].
     pub(super) async fn find_stored(
         &self,
         id: PartitionId,
@@ -250,7 +265,7 @@ impl Core {
         found.map_err(|error| self.unless_held(id, error))
     }
 
-    /// As [`mainstem_tier::Reader::locate`]. It waits no longer than a Fetch does.
+    /// Calls [`mainstem_tier::Reader::locate`], and waits no longer than a Fetch does.
     pub(crate) async fn locate_stored(
         &self,
         id: PartitionId,
@@ -269,7 +284,7 @@ impl Core {
         Ok(&self.tier().ok_or(UNANSWERED)?.reads.reader)
     }
 
-    /// The manifest for a read from `from` on, if the store may be used.
+    /// Returns the manifest for a read from `from` on. Fails if the store cannot be used.
     fn tiered(&self, id: PartitionId, from: Offset) -> Result<Tiered, ReadError> {
         let image = self.image();
         let record = image.partition(id).ok_or(ReadError::Removed)?;
@@ -288,7 +303,7 @@ impl Core {
         })
     }
 
-    /// One attempt; `None` if an object is missing or corrupt.
+    /// Makes one attempt. Returns `None` if an object is missing or corrupt.
     async fn try_store<T>(
         &self,
         asking: impl Future<Output = Result<T, Failure>>,
@@ -300,7 +315,8 @@ impl Core {
         }
     }
 
-    /// Runs `ask` with the current manifest, and again where that decides what a failure means.
+    /// Runs `ask` with the current manifest, and repeats the call if that is needed to classify a
+    /// failure.
     async fn ask_store<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         (id, from): (PartitionId, Offset),
@@ -354,7 +370,8 @@ impl Core {
         );
     }
 
-    /// Damage in the store is no loss while another broker may have the records.
+    /// Converts corruption in the store to [`UNANSWERED`] while another broker may still have the
+    /// records.
     pub(super) fn unless_held(&self, id: PartitionId, error: ReadError) -> ReadError {
         let image = self.image();
         if let ReadError::Damaged { base, .. } = error
@@ -366,8 +383,8 @@ impl Core {
         error
     }
 
-    /// The error for records from `from` up to `end` that are damaged in the store. It ends where a
-    /// broker may have them.
+    /// Builds the error for the records from `from` up to `end` that are corrupt in the store. The
+    /// range ends where a broker may have the records.
     fn damage_at(&self, id: PartitionId, from: Offset, end: Offset) -> ReadError {
         let image = self.image();
         let Some(record) = image.partition(id) else {
@@ -385,14 +402,17 @@ impl Core {
     }
 }
 
-/// The brokers, up or not, that have all of the sealed segment at `from`.
+/// Returns the brokers, live or not, that have a complete copy of the sealed segment at `from`.
 pub(super) fn holders<'a>(
     image: &'a Image,
     record: &'a PartitionRecord,
     from: Offset,
 ) -> impl Iterator<Item = BrokerId> + 'a {
     let segment = (from >= record.local_start()).then(|| segment_at(record, from));
-    let complete = segment.flatten().into_iter().flat_map(|it| &it.complete);
+    let complete = segment
+        .flatten()
+        .into_iter()
+        .flat_map(|segment| &segment.complete);
     let members = complete.map(|copy| copy.member());
     members
         .filter(|member| image.is_current(*member))

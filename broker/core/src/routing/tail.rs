@@ -1,5 +1,6 @@
-//! The tails of partitions of which no replica is here: one stream to each leader carries all that
-//! it leads, one tail per partition serves all who read it.
+//! Caches the newest records of partitions that have no replica on this node. One tail for each
+//! partition serves all local readers, and one stream to each leader feeds the tails of all
+//! partitions of that leader.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -24,41 +25,43 @@ use super::{
 };
 use crate::core::Core;
 
-/// Bytes of records that a tail keeps for those who are a little behind.
+/// The maximum size of the records that a tail keeps for slightly lagging readers.
 const TAIL_BYTES_MAX: usize = 2 << 20;
-/// About how much all tails of a gateway keep together. It may follow every partition of the cluster.
+/// The approximate limit on the total size of a gateway's tails. A gateway may follow every
+/// partition of the cluster.
 const GATEWAY_TAILS_BYTES_MAX: usize = 512 << 20;
-/// The pause before a leader is looked for again.
+/// The pause before a leader is looked up again.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often a tail that nothing happens to looks whether somebody still reads it.
+/// The interval at which an idle tail checks whether any reader is left.
 const IDLE: Duration = Duration::from_secs(30);
-/// Requests that wait for the stream to a leader.
+/// The maximum number of requests that wait for the stream to a leader.
 const REQUESTS_QUEUED_MAX: usize = 1024;
 
-/// All tails, and the streams that feed them.
+/// All tails of this node, and the streams that feed the tails.
 #[derive(Default)]
 pub(super) struct Tails {
     tails: Mutex<HashMap<PartitionId, Weak<Tail>>>,
     streams: Mutex<HashMap<BrokerId, mpsc::Sender<TailRequest>>>,
 }
 
-/// The committed end of one partition, as its leader tells it.
+/// The newest committed records and the end offsets of one partition, as the leader reports them.
 pub(super) struct Tail {
     id: PartitionId,
     state: Mutex<State>,
     subscribers: Mutex<Subscribers>,
-    /// Whether a reader has come since the last look. A Fetch holds it only while it runs.
+    /// Whether a reader has arrived since the last check. A Fetch holds the tail only while the
+    /// Fetch runs.
     is_wanted: AtomicBool,
 }
 
-/// Who is woken.
+/// The readers that a tail wakes.
 #[derive(Default)]
 struct Subscribers {
     last_number: u64,
     list: Vec<(u64, Arc<Notify>)>,
 }
 
-/// Wakes a reader of a tail until it is dropped.
+/// A subscription that wakes a reader of a tail. Dropping the value ends the subscription.
 pub(super) struct TailSubscription {
     tail: Arc<Tail>,
     number: u64,
@@ -68,15 +71,15 @@ pub(super) struct TailSubscription {
 struct State {
     /// `None` until the leader has answered for the first time.
     ends: Option<Ends>,
-    /// Where each begins and ends, and its batches. These may repeat batches of earlier chunks: a
-    /// request that is sent again after [`IDLE`] can get two responses.
+    /// The base offset, the end offset and the batches of each chunk. A chunk may repeat batches of
+    /// earlier chunks, because a request that is sent again after [`IDLE`] can get two responses.
     chunks: VecDeque<(Offset, Offset, Bytes)>,
     bytes: usize,
     /// See [`Tail::detached_since`].
     detached_since: Option<Duration>,
 }
 
-/// What a tail wants of a leader.
+/// A tail's request to a leader.
 struct TailRequest {
     partition: PartitionId,
     from: Offset,
@@ -87,7 +90,7 @@ struct TailRequest {
 // === impl Tails ===
 
 impl Tails {
-    /// The tail of a partition, begun if nobody reads it yet.
+    /// Returns the tail of a partition, and starts one if there is none.
     pub(super) fn tail(self: &Arc<Self>, core: &Arc<Core>, id: PartitionId) -> Arc<Tail> {
         let mut tails = self.tails.lock();
         if let Some(tail) = tails.get(&id).and_then(Weak::upgrade) {
@@ -101,7 +104,8 @@ impl Tails {
         tail
     }
 
-    /// Asks over the stream to `leader`; `None` if it ends, or the partition is not led there.
+    /// Sends a request over the stream to `leader`. Returns `None` if the stream ends, or if that
+    /// node does not lead the partition.
     async fn request(
         self: &Arc<Self>,
         core: &Arc<Core>,
@@ -131,7 +135,7 @@ impl Tails {
     }
 }
 
-/// Carries requests to one leader and answers back, until either ends.
+/// Carries requests to one leader and answers back, until the stream ends or the node stops.
 async fn carry(core: Arc<Core>, leader: BrokerId, mut requests: mpsc::Receiver<TailRequest>) {
     let Some(access) = core.access() else { return };
     let opening = access.peers.open(leader, Service::FETCH, Bytes::new());
@@ -160,7 +164,7 @@ async fn carry(core: Arc<Core>, leader: BrokerId, mut requests: mpsc::Receiver<T
                     return;
                 };
                 if let Some(reply) = open.remove(&response.partition) {
-                    // Nobody reads it any more.
+                    // A failed send means that the tail no longer waits for the answer.
                     let _ = reply.send(response.answer);
                 }
             }
@@ -168,7 +172,7 @@ async fn carry(core: Arc<Core>, leader: BrokerId, mut requests: mpsc::Receiver<T
     }
 }
 
-/// Follows one partition as long as somebody reads it.
+/// Follows one partition for as long as the tail has readers.
 async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
     let (id, mut looked) = (tail.id, core.env.now());
     loop {
@@ -177,14 +181,15 @@ async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
             match (core.leader(id), known) {
                 (Leader::At(leader), None) => core.ask(leader, ReadRequest::Ends(id)).await,
                 (Leader::At(leader), Some(from)) => {
-                    // The request may wait for records, so it does not show that the leader is back.
+                    // A tail request may wait for records, so a separate call must show that the
+                    // leader is back.
                     if tail.detached_since().is_some() {
                         core.ask(leader, ReadRequest::Ends(id)).await?;
                         tail.state.lock().detached_since = None;
                     }
                     tails.request(&core, leader, (id, from)).await
                 }
-                // It may come here, and is then read here.
+                // The partition may move to this node, and is then read locally.
                 (Leader::Here(_) | Leader::Nobody, _) => None,
                 (Leader::Unknown, _) => None,
             }
@@ -219,7 +224,8 @@ async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
             let share = GATEWAY_TAILS_BYTES_MAX / tails.tails.lock().len().max(1);
             tail.state.lock().trim(share, 0);
         }
-        // Whoever asked for it first may wait until it is known.
+        // The first reader may still wait for the leader's answer without holding the tail, so the
+        // check waits for `IDLE`.
         if core.env.now().saturating_sub(looked) >= IDLE {
             if tails.end_if_unread(&tail) {
                 return;
@@ -230,10 +236,11 @@ async fn run(core: Arc<Core>, tails: Arc<Tails>, tail: Arc<Tail>) {
 }
 
 impl Tails {
-    /// Under the lock under which readers come, so that none comes to a tail that has ended.
+    /// Removes a tail without readers, and returns true if so. The check holds the lock under which
+    /// readers arrive, so that no reader gets a tail that has ended.
     fn end_if_unread(&self, tail: &Arc<Tail>) -> bool {
         let mut tails = self.tails.lock();
-        // One is the task's own.
+        // One reference belongs to the tail's own task.
         let was_wanted = tail.is_wanted.swap(false, Ordering::Relaxed);
         let is_unread = Arc::strong_count(tail) == 1 && !was_wanted;
         if is_unread {
@@ -259,12 +266,12 @@ impl Tail {
         self.state.lock().ends
     }
 
-    /// At a gateway, since when no leader has responded.
+    /// At a gateway, returns the time since which no leader has responded.
     pub(super) fn detached_since(&self) -> Option<Duration> {
         self.state.lock().detached_since
     }
 
-    /// What is remembered from `from` on; `None` if it must be read elsewhere.
+    /// Returns the cached records from `from` on, or `None` if the offset needs a remote read.
     pub(super) fn read(&self, image: &Image, from: Offset) -> Option<Chunk> {
         let state = self.state.lock();
         if state.ends.is_some_and(|ends| ends.committed_end <= from) {
@@ -286,7 +293,8 @@ impl Tail {
         })
     }
 
-    /// As [`Tail::read`], from the batch that holds `read.from` and up to the limits of `read`.
+    /// Like [`Tail::read`], but starts at the batch that holds `read.from`, and keeps to the limits
+    /// of `read`.
     pub(super) fn read_within(&self, image: &Image, read: &Read) -> Option<Chunk> {
         if !is_as_appended(image.partition(self.id)?, read.from) {
             return None;
@@ -294,7 +302,7 @@ impl Tail {
         self.state.lock().read(read)
     }
 
-    /// About how many bytes lie between the offsets; `None` if `from` must be read elsewhere.
+    /// Estimates the bytes between two offsets. Returns `None` if `from` needs a remote read.
     pub(super) fn bytes(&self, from: Offset, end: Offset) -> Option<u64> {
         let state = self.state.lock();
         let chunks = state.chunks.range(state.position(from)?..);
@@ -325,7 +333,8 @@ impl Tail {
             let mut reported = answer.ends;
             if let Some(known) = *ends {
                 let from = known.committed_end;
-                // Only what was sent is here; more may be committed, and is asked for next.
+                // The tail ends with the records that were sent. Further committed records come
+                // with the next request.
                 reported.committed_end = answer.next.max(from);
                 let stable = reported.stable_end.min(reported.committed_end);
                 reported.stable_end = stable.max(known.stable_end);
@@ -356,7 +365,7 @@ impl State {
         }
     }
 
-    /// The place of the chunk that holds `offset`.
+    /// Returns the index of the chunk that holds `offset`.
     fn position(&self, offset: Offset) -> Option<usize> {
         let at = self.chunks.partition_point(|(_, next, _)| *next <= offset);
         let (base, ..) = self.chunks.get(at)?;
@@ -367,7 +376,7 @@ impl State {
         let mut found = Chunk::empty(read.from);
         found.from_cache = true;
         for (base, _, run) in self.chunks.range(self.position(read.from)?..) {
-            // The leader has skipped what it lacked.
+            // The leader has skipped records that were missing locally.
             if *base > found.next {
                 break;
             }
@@ -397,7 +406,7 @@ impl State {
     }
 }
 
-/// Whether the log still has from `from` on what was appended: nothing is deleted, compacted or lost.
+/// Whether the log from `from` on is still as appended, with no record deleted, compacted or lost.
 fn is_as_appended(record: &PartitionRecord, from: Offset) -> bool {
     // Most readers are near the end.
     let newest_first = record.segments.iter().rev();

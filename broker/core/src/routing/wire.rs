@@ -1,4 +1,5 @@
-//! What nodes say to each other about appends. Big-endian, versioned, read without trust.
+//! The messages between nodes for forwarded appends. The messages are big-endian and versioned, and
+//! decoding treats them as untrusted.
 //!
 //! ```text
 //! PRODUCE call   version, partition, incarnation, number, items, [predecessor] -> version, outcomes
@@ -17,77 +18,76 @@ use crate::codec::{Reader, Writer};
 
 /// The version of all bodies.
 pub(super) const VERSION: u8 = 1;
-/// Appends of one batch.
+/// The maximum number of appends in one batch.
 pub(crate) const ITEMS_MAX: usize = 1024;
-/// In the first byte of an item: a [`Routed`] follows.
+/// The flag in an item's first byte that announces a [`Routed`].
 const IS_ROUTED: u8 = 0x80;
-/// In the first byte of an item: a [`Doubt`] follows, behind its [`Routed`].
+/// The flag in an item's first byte that announces a [`Doubt`], which follows the [`Routed`].
 const IS_IN_DOUBT: u8 = 0x40;
 
-/// Who owns an MQTT session: the claim with the highest term.
+/// A broker's claim to own an MQTT session. The claim with the highest term wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Claim {
-    /// One more at each change of owner.
+    /// A counter that increases by one at each change of owner.
     pub term: u32,
-    /// The owner.
     pub owner: Member,
 }
 
-/// Under what condition the leader appends the records of a session, or the publishes of its client.
+/// The condition under which the leader appends a session's records, or the publishes of the
+/// session's client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Guard {
-    /// Whose session it is.
+    /// The client id of the session.
     pub client: Arc<str>,
-    /// Who writes; nobody if nobody has ever claimed it.
+    /// The writer's claim. `None` if the session has never been claimed.
     pub claim: Option<Claim>,
-    /// How the claim must relate to the session's present one.
     pub kind: GuardKind,
 }
 
-/// What an append is to the claim on a session.
+/// The relation of an append to the claim on a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GuardKind {
-    /// It needs the claim to be the present one.
+    /// The append needs the writer's claim to be the current claim.
     Present,
-    /// It is the claim itself, and needs it to be newer than any before.
+    /// The append is the claim itself, which must be newer than all earlier claims.
     New,
-    /// It ends the session, and the claim with it, which must be the present one.
+    /// The append ends the session and the claim, which must be the current claim.
     Last,
 }
 
-/// How a publish came to its partition. From feature level 3.
+/// The routing decision that sent a publish to a partition. Sent from feature level 3.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Routed {
-    /// The version of the metadata by which it was routed.
+    /// The version of the metadata that the publish was routed by.
     pub version: u64,
-    /// Its first level, if that goes to the overflow topic and the metadata may yet decide otherwise.
+    /// The first level of the MQTT topic, if that level goes to the overflow topic and the metadata
+    /// may still decide otherwise.
     pub undecided_level: Option<Arc<str>>,
 }
 
 /// One append.
 #[derive(Debug, Clone)]
 pub struct Item {
-    /// The records.
     pub payload: Payload,
     pub(crate) ack: Ack,
-    /// The condition on which it is admitted.
+    /// The condition under which the leader admits the append.
     pub guard: Option<Guard>,
-    /// Of a publish: by this the leader tells whether its route has changed.
+    /// The routing decision of a publish, from which the leader detects a changed route.
     pub routed: Option<Routed>,
-    /// Of a QoS 2 publish that may be stored already. From feature level 3.
+    /// Set for a QoS 2 publish that may already be stored. Sent from feature level 3.
     pub(crate) doubt: Option<Doubt>,
 }
 
-/// What is appended.
+/// The records of an append.
 #[derive(Debug, Clone)]
 pub enum Payload {
     /// A publish.
     Record {
-        /// Its key, value and headers.
+        /// The record's key, value and headers.
         record: EncodedRecord,
         /// The record's attribute byte.
         attributes: u8,
-        /// When the broker received it.
+        /// The time at which the broker received the publish.
         timestamp: TimestampMs,
         /// The identity under which a QoS 2 publish is stored once.
         qos2: Option<Qos2Id>,
@@ -96,12 +96,12 @@ pub enum Payload {
     Burst {
         /// The records, in order.
         records: EncodedRecords,
-        /// The attribute byte of each.
+        /// The attribute byte of every record.
         attributes: u8,
-        /// When the broker received them.
+        /// The time at which the broker received the publishes.
         timestamp: TimestampMs,
     },
-    /// Records of the broker's own, in one batch.
+    /// The broker's own records, in one batch.
     Records(Vec<(EncodedRecord, TimestampMs)>),
 }
 
@@ -116,7 +116,7 @@ pub(crate) struct ForwardedBatch {
 // === impl Item ===
 
 impl Item {
-    /// Fails for a kind of append that cannot be forwarded.
+    /// Converts an append to an item. Fails for a kind of append that cannot be forwarded.
     pub fn new(append: Append, guard: Option<Guard>) -> Result<Self, AppendError> {
         let (payload, ack) = match append {
             Append::Record {
@@ -168,7 +168,7 @@ impl Item {
         })
     }
 
-    /// The append that it stands for.
+    /// Converts the item back to an append.
     pub fn append(&self) -> Append {
         let ack = self.ack;
         match self.payload.clone() {
@@ -199,9 +199,9 @@ impl Item {
         }
     }
 
-    /// About how long it is.
+    /// Estimates the item's encoded size.
     pub(crate) fn size_bytes(&self) -> usize {
-        /// What an item takes besides its records.
+        /// The size of an item without records.
         const FRAME_BYTES: usize = 128;
         let records = match &self.payload {
             Payload::Record { record, .. } => record.size_bytes(),
@@ -215,7 +215,7 @@ impl Item {
         let level = self
             .routed
             .as_ref()
-            .and_then(|it| it.undecided_level.as_ref());
+            .and_then(|routed| routed.undecided_level.as_ref());
         let records = records + level.map_or(0, |level| level.len());
         FRAME_BYTES + records + self.guard.as_ref().map_or(0, |guard| guard.client.len())
     }
@@ -224,7 +224,7 @@ impl Item {
         let ack: u8 = match self.ack {
             Ack::None => 0,
             Ack::Written => 1,
-            // Both this code and `routed` are of feature level 3.
+            // This code and `routed` both belong to feature level 3.
             Ack::Unhurried | Ack::Deferrable if self.routed.is_some() => 3,
             Ack::Durable | Ack::Unhurried | Ack::Deferrable => 2,
         };
@@ -348,7 +348,7 @@ impl Item {
     }
 }
 
-/// A slice of `body`, which `reader` reads.
+/// Reads a record as a slice of `body`. `reader` must be reading `body`.
 fn read_record(reader: &mut Reader<'_>, body: &Bytes) -> Option<EncodedRecord> {
     EncodedRecord::from_bytes(body.slice_ref(reader.bytes()?))
 }
@@ -356,12 +356,12 @@ fn read_record(reader: &mut Reader<'_>, body: &Bytes) -> Option<EncodedRecord> {
 fn read_burst(reader: &mut Reader<'_>) -> Option<EncodedRecords> {
     let count = reader
         .count()
-        .filter(|it| (1..=BURST_BYTES_MAX).contains(it))?;
+        .filter(|count| (1..=BURST_BYTES_MAX).contains(count))?;
     let mut measured = Reader::new(reader.rest());
     let bytes = (0..count).map(|_| measured.bytes().map(<[u8]>::len));
     let bytes = bytes
         .sum::<Option<usize>>()
-        .filter(|it| *it <= BURST_BYTES_MAX)?;
+        .filter(|bytes| *bytes <= BURST_BYTES_MAX)?;
     let mut records = EncodedRecords::default();
     records.reserve(count, bytes);
     for _ in 0..count {
@@ -370,13 +370,13 @@ fn read_burst(reader: &mut Reader<'_>) -> Option<EncodedRecords> {
     Some(records)
 }
 
-/// Writes a claim, as calls and session records hold it.
+/// Writes a claim in the format of calls and session records.
 pub fn write_claim(writer: &mut Writer, claim: Claim) {
     writer.u32(claim.term).u32(claim.owner.broker.0 as u32);
     writer.u64(claim.owner.incarnation.0);
 }
 
-/// Reads what [`write_claim`] wrote.
+/// Reads a claim that [`write_claim`] has written.
 pub fn read_claim(reader: &mut Reader<'_>) -> Option<Claim> {
     let term = reader.u32()?;
     let broker = BrokerId(i32::try_from(reader.u32()?).ok()?);
@@ -384,7 +384,7 @@ pub fn read_claim(reader: &mut Reader<'_>) -> Option<Claim> {
     Some(Claim { term, owner })
 }
 
-/// The body of a [`ForwardedBatch`].
+/// Encodes the body of a [`ForwardedBatch`].
 pub(super) fn encode_batch<'a>(
     partition: PartitionId,
     position: Position,
@@ -429,9 +429,9 @@ impl ForwardedBatch {
     }
 }
 
-/// What became of the appends of a batch, in their order.
+/// Encodes the outcomes of a batch's appends, in order.
 pub(crate) fn encode_outcomes(outcomes: &[Result<Appended, AppendError>]) -> Bytes {
-    /// The most that one outcome takes.
+    /// The maximum size of one outcome.
     const OUTCOME_BYTES: usize = 35;
     let mut writer = Writer::new(VERSION);
     writer.reserve((outcomes.len() + 1) * OUTCOME_BYTES);

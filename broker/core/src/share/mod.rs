@@ -1,5 +1,5 @@
-//! Which records of its partitions a share group has handed out, and to which member. Pure: no I/O,
-//! no clock, and nothing of a protocol. It follows the share partitions of Kafka's KIP-932.
+//! Tracks which records a share group has delivered, and to which member. The ledger follows the
+//! share partitions of Kafka's KIP-932, and has no I/O, no clock and no protocol.
 //!
 //! ```text
 //!              acquire                acknowledge
@@ -10,15 +10,16 @@
 //! ```
 //!
 //! The caller reads a partition from [`Ledger::fetch_offset`], acquires the available records for
-//! members in offset order, and passes over those that are for no member with [`Ledger::skip_to`].
-//! Only offsets are kept here; a released record is read from the log again. One that no present member
-//! takes can be set aside with [`Ledger::keep`]: it is not done, and not available either.
+//! members in offset order, and skips the records that no member wants with [`Ledger::skip_to`].
+//! The ledger stores only offsets, so a released record is read from the log again. A record that
+//! no current member takes can be set aside with [`Ledger::keep`], and is then neither done nor
+//! available.
 //!
-//! MQTT's shared subscriptions go record by record, as above. Kafka's share groups go by ranges, with
-//! deadlines and a delivery limit (`ranges.rs`). Both share one representation, in which consecutive
-//! records in the same state are one entry.
+//! MQTT's shared subscriptions work record by record, as above. Kafka's share groups work by
+//! ranges, with deadlines and a delivery limit (`ranges.rs`). Both use one representation, in which
+//! consecutive records in the same state form one entry.
 //!
-//! I-SHARE-1: a record is acquired by at most one member at a time, and is done only once it is
+//! I-SHARE-1: a record is acquired by at most one member at a time, and is done only once
 //! acknowledged, exhausted or skipped. [`Ledger::progress`] names every record that is not done.
 
 mod ranges;
@@ -47,7 +48,7 @@ pub const STATE_TOPIC: &str = "__share_group_state";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MemberId(pub u64);
 
-/// What a member reports of a record that it has acquired.
+/// A member's report on an acquired record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// The record is done.
@@ -58,12 +59,11 @@ pub enum Outcome {
     Declined,
 }
 
-/// The part of a partition's state that survives its coordinator.
+/// The part of a partition's state that survives a change of coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
-    /// The record's partition.
     pub partition: PartitionId,
-    /// No record at or above it is done.
+    /// No record at or above this offset is done.
     pub next: Offset,
     /// The records below `next` that are not done, in ascending order.
     pub pending: Vec<Offset>,
@@ -75,14 +75,14 @@ pub struct Ledger {
     partitions: BTreeMap<PartitionId, SharePartition>,
     /// The records that were acquired singly, by member and sequence.
     held: BTreeMap<(MemberId, u64), (PartitionId, Offset)>,
-    /// The records that are acquired, released or kept, in all partitions.
+    /// The number of records that are acquired, released or kept, in all partitions.
     in_flight: usize,
     in_flight_max: usize,
 }
 
 #[derive(Debug)]
 struct SharePartition {
-    /// Every record below it is acquired, released, kept or done.
+    /// Every record below this offset is acquired, released, kept or done.
     next: Offset,
     acquired: Runs<Acquired>,
     released: Runs<History>,
@@ -92,18 +92,18 @@ struct SharePartition {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Acquired {
     member: MemberId,
-    /// `None` if it was acquired as a range.
+    /// The member's acquisition sequence. `None` if the record was acquired as part of a range.
     sequence: Option<u64>,
     deadline: Duration,
     history: History,
 }
 
-/// What has happened to a record that is in flight.
+/// The delivery history of a record in flight.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct History {
-    /// The deliveries that have ended and count towards a limit.
+    /// The number of ended deliveries that count towards the delivery limit.
     deliveries: i16,
-    /// How many records were acquired together with it at first.
+    /// The number of records in the range in which this record was first acquired.
     cohort: usize,
     declined_by: Vec<MemberId>,
 }
@@ -115,7 +115,7 @@ fn single(offset: Offset) -> Range<Offset> {
 // === impl Progress ===
 
 impl Progress {
-    /// Every record below `next` is done.
+    /// Creates a progress in which every record below `next` is done.
     pub fn at(partition: PartitionId, next: Offset) -> Self {
         Self {
             partition,
@@ -124,7 +124,7 @@ impl Progress {
         }
     }
 
-    /// The start offset: the lowest one that is not done.
+    /// Returns the start offset, which is the lowest offset that is not done.
     pub fn start(&self) -> Offset {
         self.pending.first().copied().unwrap_or(self.next)
     }
@@ -133,8 +133,8 @@ impl Progress {
 // === impl Ledger ===
 
 impl Ledger {
-    /// Continues from `progress`, whose pending records are available. No new record is acquired while
-    /// `in_flight_max` are acquired, released or kept.
+    /// Creates a ledger that continues from `progress`, with the pending records available. No new
+    /// record is acquired while `in_flight_max` records are acquired, released or kept.
     pub fn new(progress: &[Progress], in_flight_max: usize) -> Self {
         let restore = |progress: &Progress| {
             let mut partition = SharePartition::new(progress.next);
@@ -150,13 +150,13 @@ impl Ledger {
         }
     }
 
-    /// Adds a partition that starts at `start`, unless it is known.
+    /// Adds a partition that starts at `start`. Does nothing if the partition is known.
     pub fn add_partition(&mut self, id: PartitionId, start: Offset) {
         let fresh = || SharePartition::new(start);
         self.partitions.entry(id).or_insert_with(fresh);
     }
 
-    /// Forgets the partitions that `keep` rejects.
+    /// Removes the partitions for which `keep` returns false.
     pub fn retain_partitions(&mut self, keep: impl Fn(PartitionId) -> bool) {
         self.partitions.retain(|id, _| keep(*id));
         self.held.retain(|_, (id, _)| keep(*id));
@@ -181,7 +181,7 @@ impl Ledger {
         Some(released.map_or(partition.next, |first| partition.next.min(first)))
     }
 
-    /// The members that have declined a record, if it is available.
+    /// Returns the members that have declined a record, or `None` if the record is not available.
     pub fn available(&self, id: PartitionId, offset: Offset) -> Option<&[MemberId]> {
         let partition = self.partitions.get(&id)?;
         let is_new = offset >= partition.next
@@ -190,13 +190,13 @@ impl Ledger {
         let released = partition
             .released
             .get(offset)
-            .map(|it| it.declined_by.as_slice());
+            .map(|history| history.declined_by.as_slice());
         released.or(is_new.then_some(&[]))
     }
 
-    /// Acquires an available record and skips the available ones below it. `sequence` must be above
-    /// those of the records that the member holds. Returns `false` if the record is not
-    /// available or the window is full.
+    /// Acquires an available record, and skips the available records below that offset. `sequence`
+    /// must be above the sequences of the records that the member holds. Returns `false` if the
+    /// record is not available or the window is full.
     pub fn acquire(
         &mut self,
         (id, offset): (PartitionId, Offset),
@@ -235,7 +235,7 @@ impl Ledger {
         self.skip_range(id, &(Offset(i64::MIN)..end));
     }
 
-    /// Sets a released record aside, so that the records behind it go on.
+    /// Sets a released record aside, so that later records can be delivered.
     pub fn keep(&mut self, id: PartitionId, offset: Offset) {
         if let Some(partition) = self.partitions.get_mut(&id)
             && partition.released.pop(&single(offset)).is_some()
@@ -246,7 +246,10 @@ impl Ledger {
 
     /// The partitions that have kept records.
     pub fn keeping(&self) -> Vec<PartitionId> {
-        let found = self.partitions.iter().filter(|(_, it)| !it.kept.is_empty());
+        let found = self
+            .partitions
+            .iter()
+            .filter(|(_, partition)| !partition.kept.is_empty());
         found.map(|(id, _)| *id).collect()
     }
 
@@ -258,10 +261,12 @@ impl Ledger {
         }
     }
 
-    /// Marks all kept records as done. Returns their number.
+    /// Marks all kept records as done, and returns the number of those records.
     pub fn skip_kept(&mut self) -> usize {
         let all = self.partitions.values_mut();
-        let count: usize = all.map(|it| std::mem::take(&mut it.kept).len()).sum();
+        let count: usize = all
+            .map(|partition| std::mem::take(&mut partition.kept).len())
+            .sum();
         self.in_flight -= count;
         count
     }
@@ -284,7 +289,7 @@ impl Ledger {
         if !self.holds(member, (id, offset)) {
             return false;
         }
-        // Single records have no delivery limit, so their deliveries are not counted.
+        // Single records have no delivery limit, so a release does not count as a delivery.
         let settlement = match outcome {
             Outcome::Acknowledged => Settlement::Done,
             Outcome::Released | Outcome::Declined => Settlement::Undelivered,
@@ -307,13 +312,14 @@ impl Ledger {
         acquired.is_some_and(|acquired| acquired.member == member)
     }
 
-    /// The records that a member holds, from its acquisition `sequence` on.
+    /// Returns the records that a member holds, starting with the acquisition `sequence`.
     pub fn held_by(&self, member: MemberId, sequence: u64) -> Vec<(PartitionId, Offset)> {
         let held = self.held.range((member, sequence)..=(member, u64::MAX));
         held.map(|(_, record)| *record).collect()
     }
 
-    /// What a successor needs to deliver every record that is not done, by partition.
+    /// Returns, for each partition, the state that a successor needs to deliver every record that
+    /// is not done.
     pub fn progress(&self) -> Vec<Progress> {
         let of = |(id, partition): (&PartitionId, &SharePartition)| {
             let all = partition

@@ -1,4 +1,5 @@
-//! The ledger by ranges of offsets, with deadlines and a delivery limit, as Kafka's share groups use it.
+//! The ledger's operations on ranges of offsets, with deadlines and a delivery limit, for Kafka's
+//! share groups.
 
 use std::{ops::Range, time::Duration};
 
@@ -6,10 +7,10 @@ use mainstem_record::{Offset, PartitionId};
 
 use super::{Acquired, History, Ledger, MemberId, count};
 
-/// The part of a partition's state that survives its leader, with delivery counts.
+/// The part of a partition's state that survives a change of leader, including delivery counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
-    /// No record at or above it is done, or has a delivery that counts.
+    /// No record at or above this offset is done, or has a counted delivery.
     pub next: Offset,
     /// The records below `next` that are not done, in ascending order.
     pub pending: Vec<Pending>,
@@ -18,47 +19,48 @@ pub struct Snapshot {
 /// Consecutive records that are not done.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pending {
-    /// Their offsets.
     pub offsets: Range<Offset>,
-    /// Their deliveries that have ended. So a failover does not exhaust an acquired record.
+    /// The number of ended deliveries. A delivery in flight is not counted, so a failover does not
+    /// exhaust an acquired record.
     pub deliveries: i16,
 }
 
 /// Consecutive records that can be acquired.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Available {
-    /// Their offsets. New records have no end.
+    /// The offsets of the records. A range of new records is unbounded.
     pub offsets: Range<Offset>,
-    /// How often they have been delivered.
+    /// The number of earlier deliveries.
     pub deliveries: i16,
-    /// How many records were acquired together with them at first; `None` for new records.
+    /// The number of records in the range in which these records were first acquired. `None` for
+    /// new records.
     pub cohort: Option<usize>,
 }
 
-/// What becomes of acquired records.
+/// The next state of acquired records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Settlement {
-    /// They are accepted or rejected, and so done.
+    /// The records are accepted or rejected, and so done.
     Done,
-    /// They are available again, unless they have been delivered so often. Then they are exhausted,
-    /// and so done.
+    /// The records are available again. Records that have reached this delivery limit are instead
+    /// exhausted, and so done.
     Released(i16),
-    /// They are available again, and the member has never got them.
+    /// The records are available again, and the attempt does not count as a delivery.
     Undelivered,
-    /// They stay acquired until this time.
+    /// The records stay acquired until this time.
     LockedUntil(Duration),
 }
 
 // === impl Snapshot ===
 
 impl Snapshot {
-    /// Every record below `next` is done.
+    /// Creates a snapshot in which every record below `next` is done.
     pub fn at(next: Offset) -> Self {
         let pending = Vec::new();
         Self { next, pending }
     }
 
-    /// The start offset: the lowest one that is not done.
+    /// Returns the start offset, which is the lowest offset that is not done.
     pub fn start(&self) -> Offset {
         let first = self.pending.first();
         first.map_or(self.next, |first| first.offsets.start)
@@ -68,7 +70,8 @@ impl Snapshot {
 // === impl Ledger ===
 
 impl Ledger {
-    /// A ledger of one partition that continues from `snapshot`, whose pending records are available.
+    /// Creates a ledger of one partition that continues from `snapshot`, with the pending records
+    /// available.
     pub fn restore(id: PartitionId, snapshot: &Snapshot) -> Self {
         let mut ledger = Self::new(&[], usize::MAX);
         ledger.add_partition(id, snapshot.next);
@@ -85,17 +88,21 @@ impl Ledger {
         ledger
     }
 
-    /// What a successor needs of a partition. Acquiring records does not change it.
+    /// Returns the state of a partition that a successor needs. Acquiring records does not change
+    /// the snapshot.
     pub fn snapshot(&self, id: PartitionId) -> Option<Snapshot> {
         let partition = self.partitions.get(&id)?;
-        let acquired = partition.acquired.iter().map(|(at, it)| (at, &it.history));
+        let acquired = partition
+            .acquired
+            .iter()
+            .map(|(at, acquired)| (at, &acquired.history));
         let all = acquired.chain(partition.released.iter());
         let all = all.map(|(offsets, history)| Pending {
             offsets,
             deliveries: history.deliveries,
         });
         let mut pending: Vec<_> = all.collect();
-        pending.sort_unstable_by_key(|it| it.offsets.start);
+        pending.sort_unstable_by_key(|run| run.offsets.start);
         pending.dedup_by(|next, before| {
             let joins =
                 before.offsets.end == next.offsets.start && before.deliveries == next.deliveries;
@@ -104,12 +111,12 @@ impl Ledger {
             }
             joins
         });
-        let new = pending.pop_if(|it| it.deliveries == 0 && it.offsets.end == partition.next);
+        let new = pending.pop_if(|last| last.deliveries == 0 && last.offsets.end == partition.next);
         let next = new.map_or(partition.next, |new| new.offsets.start);
         Some(Snapshot { next, pending })
     }
 
-    /// The offsets from the lowest one that is acquired or available to the first new one.
+    /// Returns the range from the lowest acquired or available offset to the first new offset.
     pub fn window(&self, id: PartitionId) -> Option<Range<Offset>> {
         let start = self.fetch_offset(id)?;
         let partition = self.partitions.get(&id)?;
@@ -117,8 +124,8 @@ impl Ledger {
         Some(acquired.map_or(start, |first| first.min(start))..partition.next)
     }
 
-    /// The first available records at or above `from`. New records are taken in order, so there are
-    /// none if `from` is above the first of them.
+    /// Returns the first available records at or above `from`. New records are taken in order, so
+    /// none are available if `from` is above the first new record.
     pub fn first_available(&self, id: PartitionId, from: Offset) -> Option<Available> {
         let partition = self.partitions.get(&id)?;
         let found = partition.released.first_in(&(from..partition.next));
@@ -136,8 +143,8 @@ impl Ledger {
         })
     }
 
-    /// Acquires the available records among `offsets`, without a deadline. The caller limits how many
-    /// are in flight.
+    /// Acquires the available records among `offsets`, without a deadline. The caller must limit
+    /// the number of records in flight.
     pub fn acquire_range(&mut self, id: PartitionId, offsets: &Range<Offset>, member: MemberId) {
         let Some(partition) = self.partitions.get_mut(&id) else {
             return;
@@ -160,8 +167,8 @@ impl Ledger {
         }
     }
 
-    /// Marks the available records among `offsets` as done. Unlike [`Ledger::skip_to`], it leaves a
-    /// lower record that was released while the caller read the log.
+    /// Marks the available records among `offsets` as done. Unlike [`Ledger::skip_to`], this call
+    /// spares a lower record that was released while the caller read the log.
     pub fn skip_range(&mut self, id: PartitionId, offsets: &Range<Offset>) {
         let Some(partition) = self.partitions.get_mut(&id) else {
             return;
@@ -178,7 +185,8 @@ impl Ledger {
     pub fn holds_range(&self, id: PartitionId, offsets: &Range<Offset>, member: MemberId) -> bool {
         let mut rest = offsets.clone();
         let partition = self.partitions.get(&id);
-        while let Some((found, acquired)) = partition.and_then(|it| it.acquired.first_in(&rest))
+        while let Some((found, acquired)) =
+            partition.and_then(|partition| partition.acquired.first_in(&rest))
             && found.start == rest.start
             && acquired.member == member
         {
@@ -196,22 +204,28 @@ impl Ledger {
     ) -> Vec<Range<Offset>> {
         let (mut rest, mut selected) = (offsets.clone(), Vec::new());
         let partition = self.partitions.get(&id);
-        while let Some((found, acquired)) = partition.and_then(|it| it.acquired.first_in(&rest)) {
+        while let Some((found, acquired)) =
+            partition.and_then(|partition| partition.acquired.first_in(&rest))
+        {
             rest.start = found.end;
             selected.extend(select(acquired.member, acquired.deadline).then_some(found));
         }
         selected
     }
 
-    /// When the first lock expires; [`Duration::MAX`] if none does.
+    /// Returns the time at which the first lock expires, or [`Duration::MAX`] if no lock has a
+    /// deadline.
     pub fn deadline(&self) -> Duration {
-        let all = self.partitions.values().flat_map(|it| it.acquired.iter());
+        let all = self
+            .partitions
+            .values()
+            .flat_map(|partition| partition.acquired.iter());
         let first = all.map(|(_, acquired)| acquired.deadline).min();
         first.unwrap_or(Duration::MAX)
     }
 
-    /// Settles the acquired records among `offsets`, whichever member holds them. Returns how many are
-    /// exhausted.
+    /// Settles the acquired records among `offsets`, whichever member holds the records. Returns
+    /// the number of exhausted records.
     pub fn settle_range(
         &mut self,
         id: PartitionId,

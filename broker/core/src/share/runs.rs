@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, ops::Range};
 
 use mainstem_record::Offset;
 
-/// Ranges that do not overlap: the end and the value of each, by its start.
+/// Non-overlapping ranges, stored as a map from each range's start to the range's end and value.
 #[derive(Debug)]
 pub(super) struct Runs<T>(BTreeMap<Offset, (Offset, T)>);
 
@@ -34,7 +34,7 @@ impl<T: Clone + PartialEq> Runs<T> {
         (offset < *end).then_some(value)
     }
 
-    /// The first run that overlaps `within`, cut to it.
+    /// Returns the first run that overlaps `within`, cut to that range.
     pub(super) fn first_in(&self, within: &Range<Offset>) -> Option<(Range<Offset>, &T)> {
         if within.is_empty() {
             return None;
@@ -45,7 +45,7 @@ impl<T: Clone + PartialEq> Runs<T> {
         Some((within.start.max(*start)..within.end.min(*end), value))
     }
 
-    /// Removes what [`Runs::first_in`] finds.
+    /// Removes and returns the offsets that [`Runs::first_in`] finds.
     pub(super) fn pop(&mut self, within: &Range<Offset>) -> Option<(Range<Offset>, T)> {
         let (found, _) = self.first_in(within)?;
         let start = *self.0.range(..=found.start).next_back()?.0;
@@ -59,7 +59,7 @@ impl<T: Clone + PartialEq> Runs<T> {
         Some((found, value))
     }
 
-    /// Adds offsets that are in no run, and joins them with neighbours of the same value.
+    /// Adds offsets that are in no run, and merges the new run with neighbours of the same value.
     pub(super) fn insert(&mut self, offsets: Range<Offset>, value: T) {
         let mut end = offsets.end;
         if let Some(&(next_end, _)) = self.0.get(&end).filter(|next| next.1 == value) {

@@ -1,5 +1,6 @@
-//! The object store as a source for rebuilding a sealed segment that is corrupt on the brokers, and as
-//! the copy that remains when a broker gives up its own.
+//! Gives replication access to the segments in the object store. The store is a source for
+//! rebuilding a sealed segment that is corrupt on the brokers, and is the remaining copy when a
+//! broker deletes the local one.
 
 use std::{
     collections::BTreeSet,
@@ -19,27 +20,30 @@ use mainstem_tier::{
 use super::Tier;
 use crate::core::Core;
 
-/// Packs that are searched for a segment that no manifest lists, the newest first.
+/// The maximum number of packs, newest first, that are searched for a segment that no manifest
+/// lists.
 const PACKS_MAX: usize = 1024;
 
 /// Finds and reads the segments in packs.
 pub(super) struct Packs(pub(super) Weak<Core>);
 
-/// The committed manifest, if the metadata names one.
+/// Loads the committed manifest, or returns `None` if the metadata names none.
 pub(super) async fn load_manifest(
     store: &dyn Store,
     record: &PartitionRecord,
 ) -> Result<Option<Manifest>, ObjectError> {
     let named = record.manifest();
-    let Some((key, digest)) = named.and_then(|it| Some((Key::parse(&it.key)?, it.digest))) else {
+    let Some((key, digest)) =
+        named.and_then(|manifest| Some((Key::parse(&manifest.key)?, manifest.digest)))
+    else {
         return Ok(None);
     };
     let digest = Some(u128::from_be_bytes(digest));
     Manifest::load(store, key, digest).await.map(Some)
 }
 
-/// Looks in the headers of the packs that are not `named`: an upload may not be committed, or may have
-/// been taken back.
+/// Searches the headers of the packs that are not `named`. An upload may be uncommitted, or may
+/// have been rolled back.
 async fn search(
     store: &dyn Store,
     (id, segment): (PartitionId, SegmentId),
@@ -60,7 +64,8 @@ async fn search(
     Ok(found)
 }
 
-/// The entry of the committed manifest, or else those in packs.
+/// Returns a segment's entry in the committed manifest, or else the entries that a search of the
+/// packs finds.
 async fn locate(
     store: &dyn Store,
     (id, record): (PartitionId, &PartitionRecord),
@@ -75,7 +80,7 @@ async fn locate(
             return manifest.at(sealed.base, store).await;
         }
         named = manifest.keys(store).await?;
-        // The tier end may have been taken back into this pack.
+        // The tier end may have been rolled back into this pack.
         if let Some(last) = manifest.at(manifest.end().plus(-1), store).await? {
             named.remove(&last.pack);
         }
@@ -105,7 +110,7 @@ impl Packs {
         let image = core.image();
         let unlisted = || "the manifest does not list the segment".to_owned();
         let record = image.partition(id).ok_or_else(unlisted)?;
-        let sealed = record.segments.iter().find(|it| it.id == segment);
+        let sealed = record.segments.iter().find(|sealed| sealed.id == segment);
         let base = sealed.ok_or_else(unlisted)?.base;
         let listed = async {
             match load_manifest(store, record).await? {
@@ -132,7 +137,7 @@ impl Packs {
         let Some(record) = image.partition(id).filter(|_| is_tiered) else {
             return Ok(Vec::new());
         };
-        let Some(sealed) = record.segments.iter().find(|it| it.id == segment) else {
+        let Some(sealed) = record.segments.iter().find(|sealed| sealed.id == segment) else {
             return Ok(Vec::new());
         };
         let store = &**tier.store().map_err(|down| down.to_string())?;

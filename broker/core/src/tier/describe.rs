@@ -1,4 +1,5 @@
-//! What a manifest records of the metadata, for a restore. Pure but for the clock.
+//! Builds the part of the metadata that a manifest records for a restore. This module does no I/O,
+//! and reads only the clock.
 
 use mainstem_config::{OVERFLOW_TOPIC, TopicConfig};
 use mainstem_env::Env;
@@ -6,23 +7,25 @@ use mainstem_metadata::{Image, RouteTarget, Topic, TopicOrigin, mqtt_routes::Mqt
 use mainstem_tier::{Origin, TopicDescription};
 use serde::{Deserialize, Serialize};
 
-/// [`TopicDescription::details`]. Unknown fields are ignored, so a later version may add some.
+/// The content of [`TopicDescription::details`]. Unknown fields are ignored, so a later version may
+/// add fields.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Details {
     pub(super) origin: TopicOrigin,
-    /// All MQTT routes, since any of them may decide the MQTT topic of a record. Their boundaries have
-    /// only this topic's offsets.
+    /// All MQTT routes, because any route may decide the MQTT topic of a record. The boundaries
+    /// hold only this topic's offsets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) routes: Vec<MqttRoute>,
-    /// Of the overflow topic: the first levels that are stored in it.
+    /// For the overflow topic, the first levels that are stored there. Empty for other topics.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) overflow_levels: Vec<String>,
-    /// It may come from the brokers' defaults, which a restore does not bring back.
+    /// The effective retention, which may come from the brokers' defaults. A restore does not bring
+    /// those defaults back.
     #[serde(default)]
     pub(super) retention: Option<Retention>,
 }
 
-/// The `retention.*` in effect; -1 is no limit.
+/// The effective `retention.*`. A value of -1 means no limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Retention {
     pub(super) ms: i64,
@@ -38,7 +41,8 @@ impl Retention {
     }
 }
 
-/// The description of a topic. A partition whose manifest has another one commits a new manifest.
+/// Returns the description of a topic. A partition whose manifest has a different description
+/// commits a new manifest.
 pub(crate) fn describe(image: &Image, topic: &Topic, config: &TopicConfig) -> TopicDescription {
     let routes = image.mqtt_routes.with_closures().map(|route| {
         let mut route = MqttRoute::clone(route);

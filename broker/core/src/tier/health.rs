@@ -1,8 +1,10 @@
-//! Whether the store may be used: it answers, and its `store.json` names this cluster.
+//! Checks whether the store may be used: the store must answer, and `store.json` must name this
+//! cluster.
 //!
-//! The controller writes `store.json` into an empty store, and then notes that in the metadata. After the
-//! note only a restore writes it, so an emptied or mistyped store is down and not silently taken for new.
-//! A node whose `file://` directory is not the controller's never finds the marker.
+//! The controller writes the marker `store.json` into an empty store, and then records that in the
+//! metadata. After that, only a restore writes the marker, so an emptied or mistyped store counts
+//! as down and is not silently treated as new. A node whose `file://` directory differs from the
+//! controller's never finds the marker.
 
 use std::{
     sync::{
@@ -19,16 +21,18 @@ use tokio::sync::watch;
 use super::Tier;
 use crate::core::Core;
 
-/// How long the store may take to answer a check.
+/// The timeout of a health check.
 const CHECK_LIMIT: Duration = Duration::from_secs(5);
 
-/// The same while packs are uploaded. They may fill a slow link, and a failed check discards them.
+/// The timeout of a health check while packs are uploaded. Uploads may saturate a slow link, and a
+/// failed check discards the uploads.
 const BUSY_CHECK_LIMIT: Duration = Duration::from_secs(15);
 
-/// The first pause between checks while the store is down, and the least after a failed request.
+/// The first pause between checks while the store is down, and the minimum pause after a failed
+/// request.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 
-/// Why the store may not be used.
+/// The reason why the store may not be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TierDown {
     /// The node has just started.
@@ -53,7 +57,7 @@ pub enum TierDown {
     /// The controller cannot write the marker.
     #[error("failed to write store.json: {0}")]
     Claim(StoreError),
-    /// The marker has been written, and is not there.
+    /// The marker was written earlier, and is missing now.
     #[error("store.json is missing: the store was emptied, or mainstem.tier.url names another one")]
     Missing,
     /// The marker names this other cluster.
@@ -64,14 +68,14 @@ pub enum TierDown {
     Foreign(String),
 }
 
-/// The result of the check that began last, of those that have ended.
+/// The result of the most recently started check that has completed.
 pub(super) struct Health {
     checks: AtomicU64,
     last: watch::Sender<(u64, Result<(), TierDown>)>,
 }
 
-/// What changes in the metadata when the store can be claimed, is claimed, or is taken over by a restore.
-/// A node that is down checks again then, without waiting for the end of its backoff.
+/// The parts of the metadata that change when the store can be claimed, is claimed, or is taken
+/// over by a restore. While the store is down, such a change ends the node's backoff early.
 #[derive(PartialEq, Eq)]
 struct ClaimSigns {
     feature_level: FeatureLevel,
@@ -79,7 +83,7 @@ struct ClaimSigns {
     topics: usize,
 }
 
-/// Checks the store each round, and sooner after a failed request and while it is down.
+/// Checks the store once a round, and sooner after a failed request or while the store is down.
 pub(super) async fn watch(core: Arc<Core>, tier: Arc<Tier>) {
     let round = Duration::from_millis(core.config.tier.task_interval_ms);
     let backoff_max = round.min(Duration::from_millis(core.config.tier.retry_backoff_ms_max));
@@ -143,7 +147,7 @@ impl Health {
 // === impl Tier ===
 
 impl Tier {
-    /// Reads `store.json` afresh, which also updates what [`Self::store`] answers.
+    /// Reads `store.json` again, and updates the health that [`Self::store`] reports.
     pub(crate) async fn check(&self) -> Result<(), TierDown> {
         let number = self.health.checks.fetch_add(1, Ordering::Relaxed);
         self.publish(number, self.probe().await)
@@ -166,7 +170,8 @@ impl Tier {
     }
 
     async fn probe(&self) -> Result<(), TierDown> {
-        // Loaded first: the note follows the marker, so a marker is missing only if the note is older.
+        // The image is loaded first. The metadata's note follows the marker, so a marker counts as
+        // missing only if the note is older than the read.
         let image = self.metadata.image();
         match self.read_marker().await? {
             Some(marker) if marker.cluster_id != image.cluster_id => {
@@ -192,7 +197,7 @@ impl Tier {
 
     async fn claim(&self) -> Result<(), TierDown> {
         let unclaimed = |_: ProposeError| TierDown::Unclaimed;
-        // A deposed controller must not take a store for new that its successor has claimed.
+        // A deposed controller must not treat a store as new that the next controller has claimed.
         self.metadata.barrier().await.map_err(unclaimed)?;
         let (image, note) = (self.metadata.image(), Command::MarkTierStore);
         if image.tier.store_marked || note.feature_level() > image.feature_level {
@@ -201,13 +206,16 @@ impl Tier {
         if self.read_marker().await?.is_none() {
             let listed = self.store.list(Key::TOPICS_PREFIX, None).await;
             let objects = listed.map_err(TierDown::Claim)?.objects;
-            if objects.iter().any(|it| Key::parse(&it.key).is_some()) {
+            if objects
+                .iter()
+                .any(|object| Key::parse(&object.key).is_some())
+            {
                 return Err(TierDown::Occupied);
             }
             let marker = Marker::new(&image.cluster_id);
             marker.claim(&*self.store).await.map_err(TierDown::Claim)?;
         }
-        // Another cluster may have written its own at the same time.
+        // Another cluster may have written a marker at the same time.
         match self.read_marker().await? {
             Some(marker) if marker.cluster_id == image.cluster_id => {
                 self.metadata.propose(note).await.map_err(unclaimed)?;

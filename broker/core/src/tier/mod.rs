@@ -1,7 +1,8 @@
 //! Tiered storage: this node's access to the object store.
 //!
-//! [`Tier`] exists only with `remote.log.storage.system.enable`. Everything that uses the store gets it
-//! from [`Tier::store`], which fails unless `store.json` named this cluster at the last health check.
+//! [`Tier`] exists only with `remote.log.storage.system.enable`. Every user of the store gets the
+//! handle from [`Tier::store`], which fails unless `store.json` named this cluster at the last
+//! health check.
 
 mod copies;
 pub(crate) mod describe;
@@ -43,24 +44,24 @@ use crate::{
     routing::StoreReads,
 };
 
-/// The object store, its health and its metrics.
+/// The object store, with health checks, metrics and the state of uploads and reads.
 pub struct Tier {
     env: Env,
     metadata: Metadata,
-    /// Where the store is, for the log.
+    /// The store's location, for log messages.
     location: String,
     timed: TimedStore,
-    /// `timed`, as callers take it.
+    /// `timed` as the trait object that callers use.
     store: Arc<dyn Store>,
     pub(crate) metrics: TierMetrics,
     /// The uploads of the partitions that this node leads.
     pub uploads: upload::Uploads,
     health: Health,
-    /// Another node has found an object of this node's store.
+    /// True once another node has found an object of this node's store.
     is_shared: AtomicBool,
     pub(crate) reads: StoreReads,
     restore: restore::LatestRestore,
-    /// What is wrong with single partitions, by the part that reports it.
+    /// The problems of single partitions, by partition and reporting component.
     degraded: Mutex<BTreeMap<(PartitionId, &'static str), String>>,
 }
 
@@ -82,7 +83,8 @@ pub(crate) fn start(core: &Arc<Core>, tier: &Arc<Tier>) {
     );
 }
 
-/// What does not work, for people: the store first, then partitions. Each line begins with `tier: `.
+/// Describes the problems of tiered storage for an operator: first the store, then partitions. Each
+/// line begins with `tier: `.
 pub(crate) fn degraded(core: &Core, image: &Image) -> Vec<String> {
     match core.tier() {
         Some(tier) => tier.degraded(image),
@@ -97,7 +99,8 @@ pub(crate) fn degraded(core: &Core, image: &Image) -> Vec<String> {
 // === impl Tier ===
 
 impl Tier {
-    /// `None` while tiering is off. It sends no request, so the store cannot delay the start.
+    /// Opens tiered storage, or returns `None` if tiering is off. The call sends no request, so the
+    /// store cannot delay the start.
     pub(crate) async fn open(deps: &BrokerDeps) -> Result<Option<Arc<Self>>, BrokerError> {
         if !deps.config.tier.enable {
             return Ok(None);
@@ -125,22 +128,24 @@ impl Tier {
         })))
     }
 
-    /// The store, if it may be used. Every request has a time-out, and fails at once when the node stops.
+    /// Returns the store if the last health check has passed. Every request has a timeout, and
+    /// fails at once when the node stops.
     pub(crate) fn store(&self) -> Result<&Arc<dyn Store>, TierDown> {
         self.health.get().map(|()| &self.store)
     }
 
-    /// The store, whichever cluster owns it and whether it is up or not.
+    /// Returns the store, regardless of the store's owner and health.
     pub(crate) fn unchecked_store(&self) -> &Arc<dyn Store> {
         &self.store
     }
 
-    /// Reports a problem of one partition in `/readyz` and `/status` until `source` clears it.
+    /// Reports a problem of one partition in `/readyz` and `/status` until `source` clears the
+    /// report.
     pub(crate) fn set_degraded(&self, id: PartitionId, source: &'static str, reason: String) {
         self.degraded.lock().insert((id, source), reason);
     }
 
-    /// Ends [`Self::set_degraded`].
+    /// Clears a report of [`Self::set_degraded`].
     pub(crate) fn clear_degraded(&self, id: PartitionId, source: &'static str) {
         self.degraded.lock().remove(&(id, source));
     }

@@ -1,4 +1,4 @@
-//! The back end that the configuration names.
+//! Opens the store's back end that the configuration names.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -10,18 +10,18 @@ use mainstem_tier::{
 
 use crate::core::BrokerError;
 
-/// The configured store with time-outs, for backups and for tools. It sends no request. What it creates in a
-/// directory is for the owner alone, because backups hold credentials.
+/// Opens the configured store with timeouts, for backups and tools. The call sends no request. In a
+/// directory store, only the owner can read new files, because backups hold credentials.
 ///
 /// # Errors
-/// The S3 client cannot be created.
+/// Fails if the S3 client cannot be created.
 pub fn open_store(env: &Env, config: &Config) -> Result<Arc<dyn Store>, BrokerError> {
     let metrics = TierMetrics::register(&prometheus::Registry::new())?;
     let timed = TimedStore::new(env.clone(), back_end(env, config, &metrics, true)?, metrics);
     Ok(Arc::new(timed))
 }
 
-/// Creates the default directory, and no other.
+/// Opens a node's back end. Creates the default directory, but never a configured one.
 pub(super) async fn back_end_of_node(
     env: &Env,
     config: &Config,
@@ -42,7 +42,7 @@ pub(super) async fn back_end_of_node(
     back_end(env, config, metrics, false)
 }
 
-/// Where the store is, for the log. It has no secret.
+/// Returns the store's location for log messages. The text contains no secret.
 pub(super) fn location(config: &Config) -> String {
     let tier = &config.tier;
     match &tier.url {

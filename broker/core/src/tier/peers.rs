@@ -1,9 +1,10 @@
-//! Asking another node to check the store. Sent from feature level 2.
+//! Asks another node to check the store. Nodes send this call from feature level 2.
 //!
 //! ```text
 //! TIER_CHECK call   version, the metadata version to wait for (u64), a key or empty text   -> version
 //! ```
-//! The answer says that the node has applied that version, finds the store up, and finds the object in it.
+//! An answer means that the node has applied that version, finds the store up, and finds the object
+//! in the store.
 
 use std::{
     sync::{Arc, Weak, atomic::Ordering},
@@ -25,7 +26,7 @@ use crate::{
 /// The version of both bodies.
 const VERSION: u8 = 1;
 
-/// How long a node is given to apply the metadata, and then as long again to check the store.
+/// The time that a node gets to apply the metadata, and then again to check the store.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lets other nodes ask this one to check the store.
@@ -33,13 +34,17 @@ pub(super) fn serve(core: &Arc<Core>) {
     Endpoint::calls(Arc::downgrade(core), reply).serve(core, Service::TIER_CHECK);
 }
 
-/// The other nodes that are up.
+/// Returns the other nodes that are up.
 pub(super) fn live_others<'a>(core: &Core, image: &'a Image) -> Vec<&'a Broker> {
-    let live = image.brokers.values().filter(|it| !it.fenced && !it.lost);
+    let live = image
+        .brokers
+        .values()
+        .filter(|node| !node.fenced && !node.lost);
     live.filter(|node| node.id != core.node_id()).collect()
 }
 
-/// Has `node` apply the metadata up to `version`, check the store, and look for `key` in it.
+/// Asks `node` to apply the metadata up to `version`, check the store, and look for `key` in the
+/// store.
 pub(super) async fn ask(
     core: &Core,
     node: BrokerId,
@@ -57,15 +62,15 @@ pub(super) async fn ask(
 // === impl Tier ===
 
 impl Tier {
-    /// Fails until another node has found an object that this one sees, such as `key`. A store on this
-    /// node's own disk must not replace the replicas of a segment.
+    /// Fails until another node has found an object that this node sees, such as `key`. A store on
+    /// this node's own disk must not replace the replicas of a segment.
     pub(super) async fn confirm_shared(&self, core: &Core, key: Key) -> Result<(), String> {
         if self.is_shared.load(Ordering::Relaxed) {
             return Ok(());
         }
         let (image, mut why) = (core.image(), "no other node is up".to_owned());
         let mut others = live_others(core, &image);
-        // A gateway may run beside this node, and share its disk.
+        // A gateway may run on the same host as this node, and share the disk.
         others.retain(|node| !node.roles.gateway);
         for node in others {
             match ask(core, node.id, image.version, Some(key)).await {

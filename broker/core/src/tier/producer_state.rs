@@ -1,4 +1,5 @@
-//! The object store as the last source of producer state, for a leader that no replica can give it to.
+//! Reads producer state from the object store, for a leader that cannot get the state from any
+//! replica.
 
 use std::sync::{Arc, Weak};
 
@@ -27,8 +28,9 @@ impl TieredIndexes for NewestIndexes {
     }
 }
 
-/// Giving the state up admits duplicates, so damage must show twice, in the right store and under a
-/// manifest that is still the current one.
+/// Returns the index of the newest tiered segment, or `None` if that index is lost. Losing the
+/// producer state admits duplicates, so corruption counts only if two reads show it, in the right
+/// store and under the current manifest.
 async fn newest(
     tier: &Arc<Tier>,
     id: PartitionId,
@@ -57,7 +59,8 @@ async fn newest(
     Ok(None)
 }
 
-/// `None` if the manifest lists no segment that ends at the tier end.
+/// Reads the index of the segment that ends at the tier end. Returns `None` if the manifest lists
+/// no such segment.
 async fn read_index(
     store: &dyn Store,
     record: &PartitionRecord,

@@ -1,9 +1,9 @@
-//! The scrub of the store: each node reads the tiered segments of the partitions that it leads against
-//! their digests, so that bit rot is found while brokers may still have a copy.
+//! The scrub of the store, which finds bit rot while brokers may still have a copy. Each node
+//! verifies the tiered segments of the partitions that it leads against the digests.
 //!
-//! It goes round in the order of partitions and offsets, at the pace that makes one pass in
-//! `mainstem.tier.scrub.interval.ms`. It begins at a random place, so restarts favour no segment although
-//! nothing is stored.
+//! The scrub cycles through partitions and offsets in order, at a pace that completes one pass in
+//! `mainstem.tier.scrub.interval.ms`. The position is not stored. The scrub begins at a random
+//! position, so that restarts favour no segment.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,32 +18,33 @@ use super::{
 };
 use crate::core::Core;
 
-/// How long after its start a node begins, unless a pass is shorter.
+/// The delay between a node's start and the scrub's start, unless a pass is shorter.
 const START_DELAY: Duration = Duration::from_secs(600);
-/// How often in a row a segment is tried while the store is up, before the pass goes on without it.
+/// The number of consecutive attempts on a segment while the store is up, before the pass skips the
+/// segment.
 const ATTEMPTS_MAX: u32 = 3;
-/// Above every offset.
+/// An offset above every real offset.
 const END: Offset = Offset(i64::MAX);
 
 struct Scrub {
     core: Arc<Core>,
     tier: Arc<Tier>,
-    /// Where it continues; `None` before the first segment.
+    /// The position at which the scrub continues. `None` before the first segment.
     place: Option<(PartitionId, Offset)>,
-    /// Failed reads in a row.
+    /// The number of consecutive failed reads.
     failures: u32,
 }
 
-/// What was read at one offset.
+/// The result of checking the segment at one offset.
 struct Checked {
-    /// The offset after it.
+    /// The offset after the checked range.
     next: Offset,
-    /// The size of its batches; 0 if no segment was found.
+    /// The size of the segment's batches, or 0 if no segment was found.
     bytes: u64,
     result: Result<(), ObjectError>,
 }
 
-/// The time that reading `bytes` of `total` must take.
+/// Returns the minimum time that the scrub spends on `bytes` out of `total`.
 fn pause(config: &TierConfig, bytes: u64, total: u64) -> Duration {
     let millis = |per: u64, of: u64| u128::from(bytes) * u128::from(per) / u128::from(of.max(1));
     let of_pass = millis(config.scrub_interval_ms, total.max(bytes));
@@ -86,7 +87,7 @@ pub(super) async fn run(core: Arc<Core>, tier: Arc<Tier>) {
 // === impl Scrub ===
 
 impl Scrub {
-    /// The partitions that this node leads and that have tiered records, in order, with their bytes.
+    /// Returns the led partitions that have tiered records, in order, each with the tiered bytes.
     fn led(&self) -> Vec<(PartitionId, u64)> {
         let image = self.core.image();
         let led = self.tier.uploads.led().into_iter().filter_map(|id| {
@@ -97,7 +98,8 @@ impl Scrub {
         led.collect()
     }
 
-    /// Where the next segment is: at the place, or else at the start of the next partition.
+    /// Returns the position of the next segment: the current position, or else the start of the
+    /// next partition.
     fn next_place(&self) -> Option<(PartitionId, Offset)> {
         let (image, led) = (self.core.image(), self.led());
         let range = |id| image.partition(id)?.tiered_range();
@@ -116,14 +118,15 @@ impl Scrub {
         Some((next, range(next)?.start))
     }
 
-    /// Reads one segment, and returns its size.
+    /// Checks one segment, and returns the segment's size.
     async fn step(&mut self) -> Result<u64, Failure> {
         let Some((id, from)) = self.next_place() else {
             return Ok(0);
         };
         let mut checked = self.check(id, from).await;
         if let Err(first @ ObjectError::Damaged { .. }) = checked.result.clone() {
-            // One wrong read is no proof, and a newer manifest may have released the object.
+            // One bad read does not prove corruption, and a newer manifest may have released the
+            // object.
             self.tier.check().await?;
             self.core.metadata.barrier().await?;
             checked = self.check(id, from).await;
@@ -147,7 +150,8 @@ impl Scrub {
                 );
                 self.core.report_tier_damage(key);
             }
-            // The store may reject the reads of one object for good, as those of an archived one.
+            // The store may permanently reject the reads of one object, for example of an archived
+            // object.
             Err(error) => {
                 self.tier.check().await?;
                 self.failures += 1;
@@ -164,7 +168,8 @@ impl Scrub {
         Ok(checked.bytes)
     }
 
-    /// Reads the manifest of the newest image, and the segment that holds `from` or else follows it.
+    /// Reads the manifest of the newest image, and verifies the segment that holds `from`, or else
+    /// the next segment.
     async fn check(&self, id: PartitionId, from: Offset) -> Checked {
         let (image, store) = (self.core.image(), &**self.tier.unchecked_store());
         let (mut next, mut bytes) = (END, 0);
@@ -175,7 +180,7 @@ impl Scrub {
             let Some(manifest) = load_manifest(store, record).await? else {
                 return Ok(());
             };
-            // A corrupt page costs only what it lists.
+            // If a page is corrupt, the scrub skips only that page's segments.
             let page = manifest.pages().iter().find(|page| page.end > from);
             next = page.map_or(END, |page| page.end);
             let Some(entry) = manifest.at(from, store).await? else {

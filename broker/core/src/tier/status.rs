@@ -1,5 +1,5 @@
-//! How far each tiered partition is, for `mainstem tier status` and the gauges by topic. It all comes from
-//! the image, so every node gives the same answer.
+//! Reports the progress of each tiered partition, for `mainstem tier status` and the gauges by
+//! topic. All values come from the image, so every node gives the same answer.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
     gauges::{REFRESH_INTERVAL, TOPIC_LABELS_MAX, count},
 };
 
-/// One tiered partition.
+/// The status of one tiered partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TierStatus {
     /// The topic's name.
@@ -24,17 +24,18 @@ pub struct TierStatus {
     pub log_start: Offset,
     /// The first offset on the brokers' disks.
     pub local_start: Offset,
-    /// The offset after the last tiered record; 0 if there is none.
+    /// The offset after the last tiered record, or 0 if there is none.
     pub tier_end: Offset,
-    /// Bytes of the tiered segments.
+    /// The total size of the tiered segments.
     pub tier_bytes: u64,
-    /// Bytes of the sealed segments that are not tiered.
+    /// The total size of the sealed segments that are not tiered.
     pub pending_bytes: u64,
-    /// Segments in the chain, with the active one.
+    /// The number of segments in the chain, including the active segment.
     pub segments: usize,
 }
 
-/// Every partition of a topic with `remote.storage.enable`, by topic name and index.
+/// Returns the status of every partition of the topics with `remote.storage.enable`, ordered by
+/// topic name and index.
 pub fn tier_status(image: &Image) -> Vec<TierStatus> {
     let rows = tiered_topics(image).flat_map(|topic| {
         let partitions = topic.partitions.iter().enumerate();
@@ -52,7 +53,7 @@ pub fn tier_status(image: &Image) -> Vec<TierStatus> {
     rows.collect()
 }
 
-/// By name.
+/// Returns the tiered topics, ordered by name.
 pub(crate) fn tiered_topics(image: &Image) -> impl Iterator<Item = &Arc<Topic>> {
     let ids = image.topics.values();
     let topics = ids.filter_map(|id| image.topic_by_id(*id));
@@ -67,7 +68,8 @@ fn pending_bytes(record: &PartitionRecord) -> u64 {
     record.untiered().map(|segment| segment.bytes).sum()
 }
 
-/// Each partition counts at its leader only, so that a sum over nodes is the cluster's.
+/// Refreshes the gauges by topic until the node stops. Only a partition's leader counts the
+/// partition, so the sum over all nodes is the cluster's value.
 pub(super) async fn refresh_gauges(core: Arc<Core>, tier: Arc<Tier>) {
     let interval = Duration::from_millis(core.config.tier.task_interval_ms).min(REFRESH_INTERVAL);
     let (bytes, pending) = (&tier.metrics.bytes, &tier.metrics.pending_bytes);
@@ -81,7 +83,8 @@ pub(super) async fn refresh_gauges(core: Arc<Core>, tier: Arc<Tier>) {
             let mut stale = std::mem::take(&mut labels);
             for topic in tiered_topics(&core.image()).take(TOPIC_LABELS_MAX) {
                 let led = || topic.partitions.iter().filter(|record| is_led(record));
-                let sum = |of: fn(&PartitionRecord) -> u64| led().map(|it| of(it)).sum::<u64>();
+                let sum =
+                    |of: fn(&PartitionRecord) -> u64| led().map(|record| of(record)).sum::<u64>();
                 let label = [&topic.name];
                 bytes.with_label_values(&label).set(count(sum(tier_bytes)));
                 let pending = pending.with_label_values(&label);
@@ -90,7 +93,7 @@ pub(super) async fn refresh_gauges(core: Arc<Core>, tier: Arc<Tier>) {
                 labels.insert(topic.name.clone());
             }
             for name in stale {
-                // It fails only for a label that is not there.
+                // The removal fails only for a label that does not exist.
                 let _ = bytes.remove_label_values(&[&name]);
                 let _ = pending.remove_label_values(&[&name]);
             }

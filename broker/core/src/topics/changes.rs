@@ -1,8 +1,8 @@
 //! Applies the creations, growths and deletions of one request in batches.
 //!
-//! Opening or removing a topic's partitions takes several fsyncs. A batch proposes its changes one
-//! after the other, so that each is checked and placed with the earlier ones in the image, and then
-//! waits once for all their partitions.
+//! Opening or removing a topic's partitions takes several fsyncs. A batch proposes the changes one
+//! after the other, so that each change is checked and placed with the earlier ones in the image.
+//! The batch then waits once for all affected partitions.
 
 use std::{ops::Range, sync::Arc};
 
@@ -12,17 +12,18 @@ use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 use super::TopicError;
 use crate::{core::Core, error_code::ErrorCode};
 
-/// The changes of one batch. Other requests, and MQTT subscriptions to new topics, wait for a batch.
+/// The maximum number of changes in one batch. Other requests, and MQTT subscriptions to new
+/// topics, wait for a batch.
 const BATCH_CHANGES_MAX: usize = 8;
 
-/// A change that is in the metadata.
+/// A topic change that the metadata has committed.
 pub(super) struct Committed {
     pub(super) topic: Arc<Topic>,
-    /// The partitions that it has added or deleted.
+    /// The partitions that the change has added or deleted.
     pub(super) partitions: Vec<PartitionId>,
 }
 
-/// The topic of a change that is complete on this node.
+/// The result of a change: the topic, once the change is complete on this node.
 pub(super) type Changed = Result<Arc<Topic>, TopicError>;
 
 /// The partitions of a topic with these indexes.
@@ -48,8 +49,9 @@ impl Committed {
 // === impl Core ===
 
 impl Core {
-    /// Runs the changes that have passed their checks, and returns a result for each item, in order.
-    /// By then the new partitions that this node leads take appends, and deleted ones are gone here.
+    /// Runs the changes that have passed validation, and returns a result for each item, in order.
+    /// On return, the new partitions that this node leads accept appends, and deleted partitions
+    /// are gone from this node.
     pub(super) async fn change_topics<F>(
         self: &Arc<Self>,
         changes: Vec<Result<F, TopicError>>,
@@ -108,8 +110,8 @@ impl Core {
         results
     }
 
-    /// Runs a change to completion even if the caller is cancelled: what is in the metadata must
-    /// be done to the log too.
+    /// Runs a change to completion even if the caller is cancelled, because a change of the
+    /// metadata must also reach the log.
     pub async fn to_the_end<T: Send + 'static>(
         &self,
         name: &'static str,

@@ -1,11 +1,11 @@
-//! Topic names that differ only in `.` and `_`.
+//! Detects topic names that differ only in `.` and `_`.
 
 use mainstem_metadata::Image;
 
 const SEPARATORS: [char; 2] = ['.', '_'];
 
-/// The first other topic whose name is `name` with some `.` and `_` exchanged. It follows only the
-/// spellings with which the name of some topic begins.
+/// Returns the first other topic whose name is `name` with some `.` and `_` exchanged. The search
+/// follows only spellings that are a prefix of an existing topic's name.
 pub(super) fn find(image: &Image, name: &str) -> Option<String> {
     let begins_a_name = |prefix: &String| {
         let next = image.topics.range(prefix.clone()..).next();
@@ -16,7 +16,7 @@ pub(super) fn find(image: &Image, name: &str) -> Option<String> {
         if index > 0 {
             let longer = spellings
                 .iter()
-                .flat_map(|prefix| SEPARATORS.map(|it| format!("{prefix}{it}")));
+                .flat_map(|prefix| SEPARATORS.map(|separator| format!("{prefix}{separator}")));
             spellings = longer.filter(begins_a_name).collect();
         }
         for spelling in &mut spellings {

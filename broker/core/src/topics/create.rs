@@ -1,4 +1,4 @@
-//! Making, growing and deleting topics: the metadata commands.
+//! The metadata commands that create, grow and delete topics.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,41 +23,40 @@ use crate::{
     error_code::ErrorCode,
 };
 
-/// Replicas of a topic if nobody says how many and there are enough brokers.
+/// The default replication factor of a topic, if there are enough brokers.
 pub(crate) const REPLICAS_USUAL: usize = 3;
 
-/// How many of them must be in sync then.
+/// The default `min.insync.replicas` of a topic with [`REPLICAS_USUAL`] or more replicas.
 const MIN_INSYNC_USUAL: usize = 2;
 
-/// How often a placement is tried anew because a broker's session ended meanwhile.
+/// The maximum number of placement attempts. A placement is repeated if a broker's session has
+/// ended meanwhile.
 pub(super) const PLACEMENTS_MAX: usize = 3;
 
-/// Which brokers hold the partitions of a new topic.
+/// The choice of the brokers that hold a new topic's partitions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Replicas {
-    /// As many as `default.replication.factor` says, chosen by load.
+    /// `default.replication.factor` brokers, chosen by load.
     Default,
-    /// So many, chosen by load.
+    /// This many brokers, chosen by load.
     Count(i16),
-    /// Those, for each partition; the first that is alive leads.
+    /// The listed brokers for each partition. The first live broker leads.
     Assigned(Vec<Vec<BrokerId>>),
 }
 
-/// A topic that the broker makes, already checked.
+/// A validated topic for the broker to create.
 pub struct NewTopic {
-    /// Its name.
     pub name: String,
-    /// The number of its partitions.
+    /// The number of partitions.
     pub partitions: i32,
-    /// How many replicas they have, or on which brokers.
     pub replicas: Replicas,
-    /// What caused its creation.
+    /// The cause of the topic's creation.
     pub origin: TopicOrigin,
     /// The configs that override the broker's defaults.
     pub configs: BTreeMap<String, String>,
 }
 
-/// Partitions to add to a topic, already checked.
+/// A validated request to add partitions to a topic.
 pub(super) struct Growth {
     pub(super) topic: Arc<Topic>,
     pub(super) present: i32,
@@ -65,15 +64,16 @@ pub(super) struct Growth {
     pub(super) replicas: Replicas,
 }
 
-/// The `min.insync.replicas` of a topic that has `factor` replicas without anybody having asked for a number:
-/// two, if it has three or more and the cluster has no value for all.
+/// Returns the `min.insync.replicas` for a topic whose `factor` was chosen by default. The result
+/// is two if `factor` is three or more and the cluster has no default, and otherwise `None`.
 pub(crate) fn usual_min_insync(image: &Image, factor: i16) -> Option<String> {
     let is_usual = usize::try_from(factor).is_ok_and(|factor| factor >= REPLICAS_USUAL);
     let is_open = !image.broker_configs.contains_key(MIN_INSYNC_CONFIG);
     (is_usual && is_open).then(|| MIN_INSYNC_USUAL.to_string())
 }
 
-/// Whether another placement may be taken where this one was refused.
+/// Whether a placement was rejected because of an outdated broker, so that a new placement may
+/// succeed.
 pub(super) fn is_outdated(error: &ProposeError) -> bool {
     matches!(
         error,
@@ -84,17 +84,17 @@ pub(super) fn is_outdated(error: &ProposeError) -> bool {
 // === impl Core ===
 
 impl Core {
-    /// How many replicas a topic gets if whoever makes it does not say.
+    /// Returns the replication factor of a topic whose creator has specified none.
     pub(super) fn usual_replicas(&self, image: &Image, origin: TopicOrigin) -> usize {
         let configured = self.config.kafka.default_replication_factor;
         match usize::try_from(configured) {
             Ok(count) if origin != TopicOrigin::Internal => count,
-            // Who is away now is to have it too: the factor stays as it is.
+            // Offline brokers count too, because the factor stays fixed afterwards.
             _ => data_brokers(image).count().clamp(1, REPLICAS_USUAL),
         }
     }
 
-    /// Replicas per partition, as a number.
+    /// Returns the number of replicas per partition.
     pub(super) fn replication_factor(
         &self,
         image: &Image,
@@ -109,7 +109,7 @@ impl Core {
         i16::try_from(count).unwrap_or(i16::MAX)
     }
 
-    /// Refuses more replicas than there are brokers to hold them.
+    /// Rejects a replication factor above the number of brokers.
     pub(super) fn check_replication_factor(
         &self,
         image: &Image,
@@ -136,7 +136,8 @@ impl Core {
         pending: usize,
     ) -> Result<(), TopicError> {
         let is_counted = limits::is_counted(&new.name, new.origin == TopicOrigin::Internal);
-        // If somebody else was first, the caller must learn that the topic exists.
+        // If another request has created the topic first, the caller must learn that the topic
+        // exists.
         if !is_counted || image.topic(&new.name).is_some() {
             return Ok(());
         }
@@ -144,7 +145,7 @@ impl Core {
         self.check_cluster_partitions(image, pending + count)
     }
 
-    /// The first segments of new partitions.
+    /// Places the first segments of new partitions.
     pub(super) fn first_segments(
         &self,
         (count, factor): (i32, i16),
@@ -170,7 +171,7 @@ impl Core {
         })
     }
 
-    /// The configs of a new topic.
+    /// Returns the initial configs of a new topic.
     pub(super) fn first_configs(
         &self,
         image: &Image,
@@ -191,7 +192,8 @@ impl Core {
         configs
     }
 
-    /// If a topic of that name exists, [`ErrorCode::TopicAlreadyExists`].
+    /// Creates a topic in the metadata. Fails with [`ErrorCode::TopicAlreadyExists`] if the name is
+    /// taken.
     pub(super) async fn commit_topic(&self, new: NewTopic) -> Result<Committed, TopicError> {
         let id = TopicId(Uuid::from_bytes(self.env.random_uuid()));
         let config = self.resolve_topic_config(&new.configs, new.origin == TopicOrigin::Internal);
@@ -217,7 +219,7 @@ impl Core {
             };
             match self.metadata.propose(command).await {
                 Ok(_) => break,
-                // An earlier try of unknown outcome.
+                // An earlier attempt with an unknown outcome has created this topic.
                 Err(ProposeError::Apply(ApplyError::TopicExists { id: made })) if made == id => {
                     break;
                 }
@@ -244,7 +246,7 @@ impl Core {
         Ok(Committed::whole(topic))
     }
 
-    /// As [`Self::commit_topic`], but a topic that somebody else has created first is as good.
+    /// Like [`Self::commit_topic`], but succeeds if another request has created the topic first.
     pub(super) async fn commit_topic_if_absent(
         &self,
         new: NewTopic,
@@ -291,7 +293,7 @@ impl Core {
             let flush = self.configured_flush(topic);
             let command = Command::CreatePartitions {
                 topic: id,
-                // Refused if somebody else was first.
+                // The command is rejected if another request has grown the topic first.
                 expected_count: present,
                 add: self.first_segments(shape, &replicas, flush)?,
             };
@@ -308,7 +310,7 @@ impl Core {
         Ok(Committed { topic, partitions })
     }
 
-    /// A topic by name, made as `new` says if it is not there.
+    /// Returns the topic with the name of `new`, and creates the topic if necessary.
     pub fn ensure_topic(
         self: &Arc<Self>,
         new: NewTopic,

@@ -1,4 +1,4 @@
-//! CreatePartitions: the checks before a topic grows.
+//! Serves CreatePartitions: validates the requests to grow topics.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::{
 pub struct NewPartitionsRequest {
     /// The topic's name.
     pub name: String,
-    /// How many partitions it is to have.
+    /// The total number of partitions after the change.
     pub total: i32,
     /// Explicit replicas of each new partition; `None` for automatic placement.
     pub assignments: Option<Vec<Vec<BrokerId>>>,
@@ -33,14 +33,15 @@ impl NamesTopic for NewPartitionsRequest {
 // === impl Core ===
 
 impl Core {
-    /// Grows topics, each on its own and for as long as `quota` allows. A topic never shrinks.
+    /// Grows each topic independently, for as long as `quota` allows. A topic never shrinks.
     pub async fn create_partitions(
         self: &Arc<Self>,
         requests: Vec<Checked<op::Alter, NewPartitionsRequest>>,
         validate_only: bool,
         quota: &dyn MutationQuota,
     ) -> Vec<Result<(), TopicError>> {
-        // Partitions that are not in the image yet count for the topics after them.
+        // The partitions of earlier topics in the request count towards the limit, although the
+        // image does not have them yet.
         let mut pending = 0;
         let check = |request: Checked<_, _>| -> Result<Growth, TopicError> {
             let request = request?.into_inner();

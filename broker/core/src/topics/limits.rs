@@ -1,4 +1,4 @@
-//! How many partitions a topic, a request and the cluster may have.
+//! The limits on the number of partitions of a topic, of a request and of the cluster.
 
 use mainstem_config::OVERFLOW_TOPIC;
 use mainstem_metadata::{Image, apply::PARTITIONS_PER_TOPIC_MAX};
@@ -6,11 +6,11 @@ use mainstem_metadata::{Image, apply::PARTITIONS_PER_TOPIC_MAX};
 use super::TopicError;
 use crate::{core::Core, error_code::ErrorCode};
 
-/// The partitions of all topics of one CreateTopics request, as in Kafka.
+/// The maximum number of partitions of all topics in one CreateTopics request, as in Kafka.
 const PARTITIONS_PER_REQUEST_MAX: usize = 10_000;
 
-/// Whether a topic counts towards `mainstem.partitions.max`. The broker cannot work without the
-/// others, so they can always be created.
+/// Whether a topic counts towards `mainstem.partitions.max`. Internal topics and the overflow topic
+/// do not, because the broker cannot work without those topics.
 pub(crate) fn is_counted(name: &str, is_internal: bool) -> bool {
     !is_internal && name != OVERFLOW_TOPIC
 }

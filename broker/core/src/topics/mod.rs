@@ -1,4 +1,4 @@
-//! Topics: making, growing and deleting them.
+//! Creates, grows and deletes topics.
 
 mod changes;
 mod collision;
@@ -37,26 +37,25 @@ use crate::{
     transaction::STATE_TOPIC,
 };
 
-/// Kafka's metadata log, whose name no topic may have.
+/// The name of Kafka's metadata log, which no topic may have.
 const KRAFT_TOPIC: &str = "__cluster_metadata";
 
-/// A topic as a request names it.
+/// A request's reference to a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TopicRef<'a> {
-    /// By name.
     Name(&'a str),
-    /// By id (KIP-516).
+    /// A topic id (KIP-516).
     Id(TopicId),
 }
 
-/// A topic to make (`CreateTopics`).
+/// A request to create a topic (`CreateTopics`).
 #[derive(Debug, Clone)]
 pub struct NewTopicRequest {
-    /// The name.
     pub name: String,
-    /// Partitions; -1 for the default (`num.partitions`), or as `assignments` say.
+    /// The number of partitions. -1 means `num.partitions`, or the number of `assignments`.
     pub partitions: i32,
-    /// Replicas; -1 for the default (`default.replication.factor`), or as `assignments` say.
+    /// The number of replicas. -1 means `default.replication.factor`, or the number in
+    /// `assignments`.
     pub replication_factor: i16,
     /// Explicit replicas per partition; empty for automatic placement.
     pub assignments: Vec<(PartitionIndex, Vec<BrokerId>)>,
@@ -70,38 +69,36 @@ impl NamesTopic for NewTopicRequest {
     }
 }
 
-/// A topic that was made, or would be.
+/// A topic that was created, or that a validated request would create.
 #[derive(Debug, Clone)]
 pub struct CreatedTopic {
-    /// The new id; as in Kafka, an unused one if only validated.
+    /// The new topic's id. As in Kafka, a request that only validates gets an unused id.
     pub id: TopicId,
-    /// Its partitions.
+    /// The number of partitions.
     pub partitions: i32,
-    /// Its replicas.
     pub replication_factor: i16,
-    /// All its configs.
+    /// All configs of the topic, including defaults.
     pub configs: Vec<ConfigEntry>,
 }
 
-/// Why an administrative request was refused.
+/// The rejection of an administrative request.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{code}: {message}")]
 pub struct TopicError {
-    /// Kafka's code.
     pub code: ErrorCode,
-    /// For people: what is wrong and what is allowed.
+    /// A human-readable description of the fault and of the allowed values.
     pub message: String,
 }
 
 /// Limits how fast a client creates and deletes partitions (KIP-599).
 pub trait MutationQuota: Sync {
-    /// Whether the client may change one more topic.
+    /// Checks that the client may change one more topic.
     fn check(&self) -> Result<(), TopicError>;
     /// Charges the partitions that a valid change creates or deletes.
     fn charge(&self, partitions: usize);
 }
 
-/// No quota.
+/// The unit type is an unlimited quota.
 impl MutationQuota for () {
     fn check(&self) -> Result<(), TopicError> {
         Ok(())
@@ -165,7 +162,8 @@ impl Core {
         }
     }
 
-    /// Creates topics, each on its own and for as long as `quota` allows. A denial is passed through.
+    /// Creates each topic independently, for as long as `quota` allows. A denied request yields the
+    /// denial's error.
     pub async fn create_topics(
         self: &Arc<Self>,
         requests: Vec<Checked<op::CreateTopic, NewTopicRequest>>,
@@ -173,13 +171,14 @@ impl Core {
         quota: &dyn MutationQuota,
     ) -> Vec<Result<CreatedTopic, TopicError>> {
         let permitted = requests.iter().flatten();
-        let counts = permitted.map(|it| self.requested_partitions(it.get()));
+        let counts = permitted.map(|permit| self.requested_partitions(permit.get()));
         if let Err(error) = limits::check_request(counts.sum()) {
             let denials = requests.into_iter().map(Result::err);
             let errors = denials.map(|code| code.map_or_else(|| error.clone(), Into::into));
             return errors.map(Err).collect();
         }
-        // Partitions that are not in the image yet count for the topics after them.
+        // The partitions of earlier topics in the request count towards the limit, although the
+        // image does not have them yet.
         let mut pending = 0;
         let check = |request: Checked<_, _>| -> Result<NewTopic, TopicError> {
             let request = request?.into_inner();
@@ -199,7 +198,7 @@ impl Core {
         let create = |new: NewTopic| {
             let core = self.clone();
             async move {
-                // It may collide with an earlier topic of this request.
+                // The name may collide with an earlier topic of this request.
                 check_new_name(&core.image(), &new.name)?;
                 core.commit_topic(new).await
             }
@@ -270,7 +269,7 @@ impl Core {
     fn echoed_configs(&self, overrides: &BTreeMap<String, String>) -> Vec<ConfigEntry> {
         let mut configs = self.topic_config_entries(overrides, false);
         for entry in &mut configs {
-            // Kafka echoes what was set as it was written.
+            // Kafka echoes an explicit value exactly as the client wrote it.
             if let Some(written) = overrides.get(&entry.name) {
                 entry.value = Some(written.clone());
             }
@@ -278,7 +277,7 @@ impl Core {
         configs
     }
 
-    /// Partitions and replicas of a request against what this cluster has.
+    /// Checks a request's partition count and replicas against this cluster's brokers and limits.
     fn check_shape(
         &self,
         image: &Image,
@@ -306,7 +305,7 @@ impl Core {
         Ok((partitions, replicas))
     }
 
-    /// Creates topics because a client asked for their metadata (`auto.create.topics.enable`).
+    /// Creates the topics whose metadata a client has requested (`auto.create.topics.enable`).
     pub async fn auto_create_topics(
         self: &Arc<Self>,
         names: Vec<Checked<op::CreateTopic, &str>>,
@@ -314,7 +313,7 @@ impl Core {
         let create = |new: NewTopic| {
             let core = self.clone();
             async move {
-                // It may collide with an earlier topic of this request.
+                // The name may collide with an earlier topic of this request.
                 check_new_name(&core.image(), &new.name)?;
                 core.commit_topic_if_absent(new).await
             }
@@ -344,8 +343,8 @@ impl Core {
         Ok(new)
     }
 
-    /// Deletes topics with all their records, each on its own and for as long as `quota` allows.
-    /// An item that the caller has rejected already is passed through.
+    /// Deletes each topic and all records independently, for as long as `quota` allows. An item
+    /// that the caller has already rejected yields that rejection.
     pub async fn delete_topics(
         self: &Arc<Self>,
         topics: Vec<Result<Permit<op::DeleteTopic, TopicRef<'_>>, TopicError>>,
@@ -393,13 +392,13 @@ fn check_name(name: &str) -> Result<(), TopicError> {
 
 fn check_new_name(image: &Image, name: &str) -> Result<(), TopicError> {
     check_name(name)?;
-    // The broker creates these when they are first needed.
+    // The broker creates the state topics on first use.
     let is_state = [STATE_TOPIC, crate::share::STATE_TOPIC].contains(&name);
     if name == KRAFT_TOPIC || (is_state && image.topic(name).is_none()) {
         let message = format!("the topic name '{name}' is reserved");
         return Err(TopicError::new(ErrorCode::InvalidRequest, message));
     }
-    // As in Kafka: such names would be one in the metrics of most tools.
+    // As in Kafka, such names are rejected because most tools would merge the topics' metrics.
     if let Some(other) = collision::find(image, name) {
         let message = format!(
             "topic '{name}' collides with existing topic '{other}': '.' and '_' are equivalent"
@@ -409,7 +408,8 @@ fn check_new_name(image: &Image, name: &str) -> Result<(), TopicError> {
     Ok(())
 }
 
-/// Assignments of a new topic, in any order: of the partitions 0, 1, 2, …
+/// Checks that the assignments of a new topic, in any order, cover the partitions 0, 1, 2 and so
+/// on.
 fn check_numbered(
     image: &Image,
     assignments: &[(PartitionIndex, Vec<BrokerId>)],
@@ -434,8 +434,8 @@ fn check_numbered(
     Ok((count, Replicas::Assigned(assigned)))
 }
 
-/// Whether these brokers can hold partitions: registered, each named once, equally many everywhere
-/// (`factor`, if it is given), and one of each partition alive to lead it.
+/// Checks explicit assignments. Each partition needs distinct registered brokers, with at least one
+/// alive to lead. All partitions need the same number of brokers, which must be `factor` if given.
 fn check_assigned(
     image: &Image,
     assigned: &[Vec<BrokerId>],
@@ -469,7 +469,8 @@ fn check_assigned(
     ))
 }
 
-/// Configs of a new topic: no null values, all known and legal.
+/// Validates the configs of a new topic: every key must be known, and every value must be non-null
+/// and legal.
 fn checked_configs(
     image: &Image,
     configs: &[(String, Option<String>)],

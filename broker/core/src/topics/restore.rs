@@ -1,4 +1,4 @@
-//! Creating a topic whose history is in the object store.
+//! Creates a topic whose history is in the object store or in a backup.
 
 use std::sync::Arc;
 
@@ -19,33 +19,38 @@ use crate::{
     error_code::ErrorCode,
 };
 
-/// The least that leader epochs jump: three recoveries of a lost majority, and a million rolls.
+/// The minimum jump of leader epochs in a restore. The jump covers three recoveries of a lost
+/// majority, and a million rolls.
 const EPOCH_GAP: i64 = 1 << 22;
 
-/// The least that offsets jump: 1,000 unclean recoveries, or three recoveries of a lost majority.
+/// The minimum jump of offsets in a restore. The jump covers 1,000 unclean recoveries, or three
+/// recoveries of a lost majority.
 pub(crate) const OFFSET_GAP: i64 = 1 << 42;
-/// By how many offsets a restore continues higher for each millisecond that it comes later. No partition
+/// The growth of the offset gap for each millisecond by which a restore comes later. No partition
 /// takes records that fast.
 const OFFSETS_PER_MS: i64 = 1 << 12;
-/// The time span beyond which the gap does not grow, 35 years: offsets stay exact in JavaScript.
+/// The time span beyond which the gap does not grow. The limit of 35 years keeps offsets exact in
+/// JavaScript.
 const SPAN_MS_MAX: i64 = 1 << 40;
 /// The start of 2025, which precedes every restore.
 const CLOCK_START_MS: i64 = 1_735_689_600_000;
 
-/// The offset at which all partitions continue after a restore at `now_ms`, from a backup or a store whose
-/// highest offset was `highest` at `written_ms`.
+/// Returns the offset at which all partitions continue after a restore at `now_ms`, from a backup
+/// or a store whose highest offset was `highest` at `written_ms`.
 ///
-/// It is one for all, because the recovery of a lost majority lifts every partition above the highest.
-/// Nothing need tell a restore about an earlier one, so the offset grows with the age of the source, and
-/// with the clock for an earlier restore from another source.
+/// All partitions get the same offset, because the recovery of a lost majority lifts every
+/// partition above the highest. A restore may not know of an earlier restore. So the offset grows
+/// with the age of the source, and also with the clock, which covers an earlier restore from
+/// another source.
 pub fn restored_base(highest: Offset, written_ms: i64, now_ms: i64) -> Offset {
     let since = |ms: i64| now_ms.saturating_sub(ms).clamp(0, SPAN_MS_MAX) * OFFSETS_PER_MS;
     let above_source = highest.plus(OFFSET_GAP + since(written_ms));
     above_source.max(Offset(since(CLOCK_START_MS)))
 }
 
-/// The leader epoch at which all partitions continue, by the reasoning of [`restored_base`]. It grows by
-/// one a second. A client that has seen a higher epoch ignores the new leaders, or resets its position.
+/// Returns the leader epoch at which all partitions continue, by the reasoning of
+/// [`restored_base`]. The epoch grows by one each second. A client that has seen a higher epoch
+/// would ignore the new leaders, or reset its position.
 pub fn restored_epoch(highest: LeaderEpoch, written_ms: i64, now_ms: i64) -> LeaderEpoch {
     let since = |ms: i64| now_ms.saturating_sub(ms).clamp(0, SPAN_MS_MAX) / 1000;
     let above_source = i64::from(highest.0) + EPOCH_GAP + since(written_ms.max(CLOCK_START_MS));
@@ -58,18 +63,19 @@ pub fn restored_epoch(highest: LeaderEpoch, written_ms: i64, now_ms: i64) -> Lea
 pub struct History {
     /// The offset of the next record.
     pub base: Offset,
-    /// The leader epoch of its first segment.
+    /// The leader epoch of the partition's first segment.
     pub epoch: LeaderEpoch,
     /// The first offset that can be read.
     pub log_start: Offset,
-    /// Its history in the object store.
+    /// The partition's history in the object store.
     pub tier: Option<TierRecord>,
-    /// Its history in a backup.
+    /// The partition's history in a backup.
     pub sealed: Vec<RestoredSegment>,
 }
 
 impl Core {
-    /// Creates `topic` with a partition for each of `histories`. One that exists with its id is as good.
+    /// Creates `topic` with a partition for each of `histories`. Succeeds too if a topic with the
+    /// same id exists.
     pub fn restore_topic(
         self: &Arc<Self>,
         topic: RestoredTopic,

@@ -15,17 +15,17 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Origin, link::Link, wire};
 
-/// The most bytes of a channel that may be sent and not yet read, in each direction.
+/// The maximum number of sent but unread bytes of a channel, in each direction.
 pub(super) const WINDOW_BYTES: usize = 512 << 10;
 /// Credit is returned in steps of at least this size.
 const CREDIT_BYTES: usize = WINDOW_BYTES / 4;
-/// The most bytes of one message, so that channels take turns.
+/// The maximum size of one message. The limit makes the channels of a link take turns.
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
 
-/// An ordered byte stream between a gateway and a broker. Dropping it closes both directions; the
-/// other end can still read what was written.
+/// An ordered byte stream between a gateway and a broker. Dropping the channel closes both
+/// directions, but the other end can still read the bytes that were written.
 ///
-/// A reference to it reads and writes, with one reader and one writer at a time.
+/// `&Channel` implements reading and writing, for one reader and one writer at a time.
 pub struct Channel {
     link: Arc<Link>,
     id: u64,
@@ -33,7 +33,7 @@ pub struct Channel {
     pub(super) origin: Option<Origin>,
 }
 
-/// What a channel shares with its link.
+/// The buffer and flow control state that a channel shares with the channel's link.
 pub(super) struct Pipe {
     state: Mutex<State>,
     ending: CancellationToken,
@@ -42,11 +42,11 @@ pub(super) struct Pipe {
 #[derive(Default)]
 struct State {
     inbox: VecDeque<Bytes>,
-    /// Bytes received for which no credit was returned yet.
+    /// The number of received bytes for which no credit has been returned yet.
     received: usize,
-    /// How many of them have been read.
+    /// The part of `received` that has been read.
     read: usize,
-    /// Bytes sent for which no credit has come back yet.
+    /// The number of sent bytes for which no credit has come back yet.
     sent: usize,
     reader: Option<Waker>,
     writer: Option<Waker>,
@@ -67,16 +67,17 @@ impl Pipe {
         Self { state, ending }
     }
 
-    /// `None` if the sender has exceeded its window.
+    /// Queues received bytes for the reader. Returns `None` if the sender has exceeded the window.
     pub(super) fn deliver(&self, bytes: Bytes) -> Option<()> {
         let mut state = self.state.lock();
-        state.received = Some(state.received + bytes.len()).filter(|it| *it <= WINDOW_BYTES)?;
+        state.received =
+            Some(state.received + bytes.len()).filter(|total| *total <= WINDOW_BYTES)?;
         state.inbox.push_back(bytes);
         wake(state.reader.take());
         Some(())
     }
 
-    /// `None` if that is more than was sent.
+    /// Adds credit for the writer. Returns `None` if the credit exceeds the bytes that were sent.
     pub(super) fn add_credit(&self, bytes: usize) -> Option<()> {
         let mut state = self.state.lock();
         state.sent = state.sent.checked_sub(bytes)?;
@@ -105,22 +106,24 @@ impl Channel {
         }
     }
 
-    /// Where its client is connected. Known at the broker's end, from feature level 3.
+    /// Returns the gateway and listener that the channel's client is connected to. Only the
+    /// broker's end knows the origin, from feature level 3.
     pub fn origin(&self) -> Option<&Origin> {
         self.origin.as_ref()
     }
 
-    /// Its number within its link.
+    /// The channel's number, which is unique within one link.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// Cancelled when either end has closed it, the link is lost, or this node stops.
+    /// A token that is cancelled when either end closes the channel, the link is lost, or this node
+    /// stops.
     pub fn ending(&self) -> &CancellationToken {
         &self.pipe.ending
     }
 
-    /// Closes it, as dropping it does.
+    /// Closes the channel, like a drop.
     pub fn close(&self) {
         self.link.close_channel(self.id);
     }

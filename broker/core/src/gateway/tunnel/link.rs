@@ -1,4 +1,4 @@
-//! One end of a stream between a gateway and a broker, and its channels.
+//! One end of a stream between a gateway and a broker. The stream multiplexes many channels.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,7 +18,8 @@ use super::{
 };
 use crate::Caller;
 
-/// The most channels of one link. A gateway has at most one for each client connection.
+/// The maximum number of channels of one link. A gateway opens at most one for each client
+/// connection.
 const CHANNELS_MAX: usize = 1 << 20;
 
 pub(super) struct Link {
@@ -31,13 +32,13 @@ pub(super) struct Link {
 #[derive(Default)]
 struct State {
     channels: BTreeMap<u64, Arc<Pipe>>,
-    /// Bounded by the windows of the channels.
+    /// The unsent messages. The windows of the channels bound the queue's size.
     outbox: VecDeque<Bytes>,
     last_id: u64,
     is_closed: bool,
 }
 
-/// Closes the link however its task ends.
+/// A guard that closes the link however the link's task ends.
 struct CloseOnDrop<'a>(&'a Link);
 
 // === impl Link ===
@@ -51,7 +52,7 @@ impl Link {
         })
     }
 
-    /// Opens a channel at the gateway's end; `None` if the link is closed.
+    /// Opens a channel at the gateway's end. Returns `None` if the link is closed.
     pub(super) fn open(
         self: &Arc<Self>,
         caller: &Caller,
@@ -82,7 +83,7 @@ impl Link {
         }
     }
 
-    /// Closes a channel at this end, and reports that to the other.
+    /// Closes a channel at this end, and notifies the other end.
     pub(super) fn close_channel(&self, id: u64) {
         if self.remove(id) {
             self.send(wire::close(id));
@@ -94,7 +95,7 @@ impl Link {
         pipe.inspect(|pipe| pipe.close()).is_some()
     }
 
-    /// Carries messages both ways until the stream ends. Only a broker has `accept`.
+    /// Carries messages in both directions until the stream ends. Only a broker passes `accept`.
     pub(super) async fn run(self: &Arc<Self>, stream: PeerStream, accept: Option<&Acceptor>) {
         let _close = CloseOnDrop(self);
         let (sender, mut receiver) = stream.split();
@@ -128,7 +129,8 @@ impl Link {
         }
     }
 
-    /// Never waits. `None` if the message violates the protocol.
+    /// Handles one received message without waiting. Returns `None` if the message violates the
+    /// protocol.
     pub(super) fn receive(
         self: &Arc<Self>,
         message: &Bytes,

@@ -6,10 +6,10 @@
 //!  client B ─ Channel ─┘                        └─ Channel ─ served as a connection of B
 //! ```
 //!
-//! A [`Channel`] stands for a TCP connection that is logged in already: it is ordered, has its own
+//! A [`Channel`] stands for an authenticated TCP connection. A channel is ordered, has separate
 //! flow control, and is never resumed, so no byte arrives twice. All channels of one [`Traffic`]
-//! class to one broker share a [`link::Link`], which is one stream between the nodes. A request that
-//! waits therefore holds no call, and a channel that is not read holds up no other.
+//! class to one broker share a [`link::Link`], which is one stream between the nodes. A waiting
+//! request therefore occupies no call, and an unread channel delays no other channel.
 
 mod channel;
 mod link;
@@ -30,28 +30,28 @@ use crate::{
     calls::{Code, Endpoint, Incoming},
 };
 
-/// What a channel carries. Each class has its own stream, so that heartbeats do not queue behind
-/// batches.
+/// The class of a channel's requests. Each class has a separate stream, so that heartbeats do not
+/// queue behind batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Traffic {
     /// Produce requests.
     Records,
-    /// All others.
+    /// All other requests.
     Control,
 }
 
-/// Where the client of a channel is connected.
+/// The gateway and listener that a channel's client is connected to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
-    /// The gateway.
     pub gateway: BrokerId,
-    /// The name of the listener there.
+    /// The name of the gateway's listener.
     pub listener: Arc<str>,
     /// The gateway generation that the gateway knew when the client connected.
     pub generation: u64,
 }
 
-/// Takes over a channel that a gateway has opened for a client. It must not block.
+/// A callback that takes over a channel that a gateway has opened for a client. The callback must
+/// not block.
 pub type Acceptor = Box<dyn Fn(Caller, Channel) + Send + Sync>;
 
 /// A gateway's links to the brokers.
@@ -61,7 +61,7 @@ pub struct Tunnels {
     links: Mutex<BTreeMap<(BrokerId, Traffic), Arc<LinkSlot>>>,
 }
 
-/// Locked while the link is being opened.
+/// The place of one link, which is locked while the link is being opened.
 type LinkSlot = tokio::sync::Mutex<Option<Arc<Link>>>;
 
 /// Serves [`Service::KAFKA_TUNNEL`] at a broker.
@@ -90,7 +90,7 @@ impl Core {
 // === impl Tunnels ===
 
 impl Tunnels {
-    /// Links are opened when they are first needed.
+    /// Creates an empty set of tunnels. Each link is opened on first use.
     pub fn new(core: Arc<Core>, has_security: bool) -> Self {
         let links = Mutex::default();
         Self {
@@ -100,8 +100,9 @@ impl Tunnels {
         }
     }
 
-    /// A new channel, on which `to` serves a `caller` that has connected to a listener in a gateway
-    /// generation. `None` if that broker is unreachable.
+    /// Opens a channel on which the broker `to` serves `caller`. `connected` names the listener and
+    /// the gateway generation of the caller's connection. Returns `None` if the broker is
+    /// unreachable.
     pub async fn open(
         &self,
         to: BrokerId,
@@ -115,7 +116,8 @@ impl Tunnels {
             listener: listener.clone(),
             generation,
         });
-        // The rights of a login travel behind the origin, and must not be lost.
+        // A login's rights are encoded after the origin, so without an origin the rights would be
+        // lost.
         if origin.is_none() && caller.login_rights.is_some() {
             return None;
         }
@@ -157,7 +159,7 @@ impl Tunnels {
 impl Server {
     async fn run(self: Arc<Self>, hello: Incoming, stream: PeerStream) {
         match self.admit(hello.from, &hello.body) {
-            // It outlasts `stop`, so that accepted requests still get their responses.
+            // The link outlasts `stop`, so that accepted requests still get responses.
             Ok(()) => Link::new(&self.stop).run(stream, Some(&self.accept)).await,
             Err(rejection) => stream.reject(rejection),
         }

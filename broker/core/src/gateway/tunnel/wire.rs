@@ -18,10 +18,10 @@ const DATA: u8 = 2;
 const CREDIT: u8 = 3;
 const CLOSE: u8 = 4;
 
-/// The kind and the channel.
+/// The size of a message's kind and channel id.
 const HEADER_BYTES: usize = 9;
 
-/// What a gateway opens a stream with.
+/// The first message of a stream, which the gateway sends.
 pub(super) struct Hello {
     pub(super) has_security: bool,
 }
@@ -54,7 +54,7 @@ fn header(kind: u8, channel: u64) -> Writer {
     writer
 }
 
-/// The client id is left out: every request has it.
+/// Encodes an OPEN message. The client id is omitted, because every request carries one.
 pub(super) fn open(channel: u64, caller: &Caller, origin: Option<&Origin>) -> Bytes {
     let mut writer = header(OPEN, channel);
     let address = caller.address.to_string();
@@ -72,7 +72,7 @@ pub(super) fn open(channel: u64, caller: &Caller, origin: Option<&Origin>) -> By
     writer.finish()
 }
 
-/// The first `bytes` of `pieces`.
+/// Encodes a DATA message with the first `bytes` bytes of `pieces`.
 pub(super) fn data(channel: u64, pieces: &[IoSlice<'_>], bytes: usize) -> Bytes {
     let end = HEADER_BYTES + bytes;
     let mut out = Vec::with_capacity(end);
@@ -94,7 +94,7 @@ pub(super) fn close(channel: u64) -> Bytes {
     header(CLOSE, channel).finish()
 }
 
-/// The channel and the message; `None` if it is malformed.
+/// Decodes a message and the message's channel id. Returns `None` if the input is malformed.
 pub(super) fn decode(bytes: &Bytes) -> Option<(u64, Message)> {
     let mut reader = Reader::new(bytes);
     let (kind, channel) = (reader.u8()?, reader.u64()?);

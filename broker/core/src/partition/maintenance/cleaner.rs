@@ -1,8 +1,9 @@
-//! The cleaner: which compacted partition is worth it next, and the commit of what compaction wrote.
+//! The cleaner, which chooses the next partition to compact and commits the compacted segments.
 //!
-//! The leader writes the new segment, other replicas copy it, metadata decides
-//! ([`Command::ReplaceSegments`]), then each replica changes its chain. A crash in between leaves files
-//! that are removed, or a decision that the next start finds.
+//! The leader writes the new segment, other replicas copy that segment, the metadata commits the
+//! replacement ([`Command::ReplaceSegments`]), and then each replica changes its chain. A crash
+//! between two steps leaves either files that are removed later, or a commit that the next start
+//! applies.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -19,15 +20,15 @@ use mainstem_record::{Member, Offset, PartitionId, SegmentId};
 use super::{age_ms, dated, disk_share::DiskShare, metrics::CleanerMetrics, repack::Repacker};
 use crate::core::Core;
 
-/// How long a partition is left alone after a compaction that came to nothing: the first time, and at
-/// most. It may have read all of it.
+/// The first and the longest pause of a partition after a compaction without a result. Such a
+/// compaction may have read the whole partition.
 const POSTPONED_MIN: Duration = Duration::from_secs(30);
 const POSTPONED_MAX: Duration = Duration::from_secs(3600);
-/// The pause before metadata is asked again.
+/// The pause before a metadata command is proposed again.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Waits for `log.cleaner.backoff.ms`, which may change meanwhile, or until an upload waits for a
-/// repack or the disk share for a trim. `false`: the node stops.
+/// Waits for `log.cleaner.backoff.ms`, which may change meanwhile. Returns early if an upload waits
+/// for a repack, or the disk share waits for a trim. Returns false if the node stops.
 async fn back_off(core: &Core, repacker: &Repacker, share: &DiskShare) -> bool {
     let (began, configured) = (core.env.now(), core.config.storage.cleaner_backoff_ms);
     loop {
@@ -45,14 +46,14 @@ pub(super) struct Cleaner {
     core: Arc<Core>,
     metrics: CleanerMetrics,
     share: Arc<DiskShare>,
-    /// Partitions whose last compaction failed on their content, each with the segment whose repair it
-    /// waits for, if the log knows that one to be corrupt.
+    /// The partitions whose last compaction failed on the partition's content. The value is the
+    /// segment that must be repaired first, if the log knows that segment to be corrupt.
     uncleanable: HashMap<PartitionId, Option<SegmentId>>,
-    /// Partitions whose last compactions came to nothing.
+    /// The partitions whose last compactions had no result.
     postponed: HashMap<PartitionId, Postponed>,
 }
 
-/// A partition that is compacted later.
+/// The backoff of a partition whose compaction is postponed.
 #[derive(Default)]
 struct Postponed {
     times: u32,
@@ -66,15 +67,14 @@ struct Candidate {
     dirty: Dirty,
 }
 
-/// What is not compacted of some segments of a partition, though it may be.
+/// The range of a partition that is eligible for compaction and not compacted yet.
 struct Dirty {
-    /// Where it begins.
     first: Offset,
-    /// Where it ends.
     end: Offset,
-    /// Its share of the bytes.
+    /// The dirty bytes as a share of the clean and dirty bytes.
     ratio: f64,
-    /// Its oldest record has waited as long as it may, or its aborted transactions must go.
+    /// True if the oldest dirty record has exceeded `max.compaction.lag.ms`, or if aborted
+    /// transactions must be removed.
     is_overdue: bool,
 }
 
@@ -106,8 +106,8 @@ impl Cleaner {
         }
     }
 
-    /// Trims what is due, then compacts the partition that needs it most;
-    /// `false` if none does, or it failed.
+    /// Performs the due trims, then compacts the partition with the greatest need. Returns false if
+    /// no partition needs compaction, or if the compaction failed.
     pub(super) async fn round(&mut self) -> bool {
         self.trim_all().await;
         let Some(candidate) = self.choose() else {
@@ -155,7 +155,8 @@ impl Cleaner {
                             self.share.report(&self.core, &partition, bytes);
                         }
                     }
-                    // The first batch is larger than the excess, which the share will find grown.
+                    // The first batch is larger than the excess. The disk share will ask again once
+                    // the excess has grown.
                     Ok(None) if share.is_some() => {}
                     Ok(None) => self.postpone(id),
                     Err(error) => {
@@ -163,7 +164,8 @@ impl Cleaner {
                             partition = %self.core.partition_name(id), %error,
                             "failed to trim a segment; will retry"
                         );
-                        // The operator is about to make room, or to lower the limit further.
+                        // A full disk causes no backoff, because the operator is about to make
+                        // room, or to lower the limit further.
                         if error != CompactError::Io(std::io::ErrorKind::StorageFull) {
                             self.postpone(id);
                         }
@@ -219,7 +221,7 @@ impl Cleaner {
     fn resume_repaired(&mut self) {
         let damages = self.core.log.damages();
         self.uncleanable.retain(|id, corrupt| {
-            let waits = corrupt.is_none_or(|id| damages.iter().any(|it| it.segment == id));
+            let waits = corrupt.is_none_or(|id| damages.iter().any(|damage| damage.segment == id));
             if !waits {
                 self.postponed.remove(id);
             }
@@ -227,7 +229,7 @@ impl Cleaner {
         });
     }
 
-    /// The partition with the greatest share of dirty bytes, overdue ones first.
+    /// Chooses the partition with the highest dirty ratio. Overdue partitions come first.
     fn choose(&mut self) -> Option<Candidate> {
         self.resume_repaired();
         let image = self.core.image();
@@ -257,7 +259,7 @@ impl Cleaner {
             if self.is_postponed(id) {
                 continue;
             }
-            // What could not be replaced in the end is not worth the work.
+            // Segments whose replacement could not be committed are not worth compacting.
             segments.truncate(self.core.replication.compactable(id));
             self.core.keep_read(id, &mut segments);
             let Some(mut dirty) = dirty(&segments, record, &config, &time) else {
@@ -278,7 +280,8 @@ impl Cleaner {
         best
     }
 
-    /// `false` if it had to end before its end, or there was none.
+    /// Compacts one partition. Returns false if the compaction was aborted, or had nothing to
+    /// replace.
     async fn compact(&self, candidate: &Candidate) -> Result<bool, CompactError> {
         let Candidate {
             partition,
@@ -315,7 +318,7 @@ impl Cleaner {
             }
         }
         if bytes_in == 0 {
-            // It cannot go on before something else has happened.
+            // The compaction cannot make progress until the partition changes.
             return Ok(false);
         }
         tracing::info!(
@@ -338,8 +341,8 @@ impl Dirty {
     }
 }
 
-/// What could be compacted of the first segments of a partition, as Kafka's cleaner chooses it; `None`
-/// if nothing.
+/// Returns the dirty range of a partition's leading `segments`, chosen as by Kafka's cleaner.
+/// Returns `None` if nothing can be compacted.
 fn dirty(
     segments: &[SegmentInfo],
     record: &PartitionRecord,
@@ -360,7 +363,7 @@ fn dirty(
             break;
         }
         dirty_bytes += segment.bytes;
-        // No record is older here than its segment.
+        // For the compaction lag, no record counts as older than the segment that holds the record.
         oldest_ms = oldest_ms.min(segment.created_wall_ms);
         end = Some(segment_end);
     }
@@ -374,7 +377,7 @@ fn dirty(
     })
 }
 
-/// Where the records begin that were never compacted.
+/// Returns the first offset that has never been compacted.
 pub(super) fn first_dirty(record: &PartitionRecord) -> Option<Offset> {
     for segment in &record.segments {
         match (&segment.compaction, segment.end) {
@@ -389,10 +392,11 @@ pub(super) fn first_dirty(record: &PartitionRecord) -> Option<Offset> {
 // === impl Core ===
 
 impl Core {
-    /// Has enough replicas copy a compacted segment, metadata decide on it, and puts it into its place
-    /// here. If not, the chain has changed, or too few have it: this compaction must end.
+    /// Commits a rewritten segment: has enough replicas copy the segment, proposes the replacement
+    /// to the metadata, and swaps the segment into the local log. Returns false if the chain has
+    /// changed or too few replicas have the segment, and the compaction must then end.
     ///
-    /// `before` is an image from before it was written.
+    /// `before` is an image from before the segment was written.
     pub(super) async fn commit_replacement(
         &self,
         partition: &Partition,
@@ -426,7 +430,8 @@ impl Core {
         }
     }
 
-    /// What the commit is conditioned on (R35).
+    /// Returns the versions of the old segments, which are the precondition of the commit (R35).
+    /// Returns `None` below feature level 2.
     fn observed(
         &self,
         before: &Image,
@@ -436,9 +441,19 @@ impl Core {
         if before.feature_level < FeatureLevel::V2 {
             return Ok(None);
         }
-        let chain = before.partition(id).into_iter().flat_map(|it| &it.segments);
-        let mut held: Vec<_> = chain.filter(|it| done.old.contains(&it.id)).collect();
-        held.retain(|it| it.complete.iter().any(|copy| copy.member() == self.me()));
+        let chain = before
+            .partition(id)
+            .into_iter()
+            .flat_map(|record| &record.segments);
+        let mut held: Vec<_> = chain
+            .filter(|segment| done.old.contains(&segment.id))
+            .collect();
+        held.retain(|segment| {
+            segment
+                .complete
+                .iter()
+                .any(|copy| copy.member() == self.me())
+        });
         match held.len() == done.old.len() {
             true => Ok(Some(ReplacementSegment::versions_of(held.into_iter()))),
             false => {
@@ -447,8 +462,8 @@ impl Core {
         }
     }
 
-    /// Asks metadata until it has answered: others keep what they have copied for as long as it may be
-    /// named, and so does this node.
+    /// Proposes the replacement until the metadata gives a definite answer. This node and the other
+    /// replicas keep the new segment for as long as the metadata may still refer to that segment.
     async fn propose_replacement(
         &self,
         partition: PartitionId,
@@ -476,7 +491,7 @@ impl Core {
         loop {
             match self.metadata.propose(command.clone()).await {
                 Ok(_) => return Ok(()),
-                // Retention or a deletion was faster, or an earlier one of these.
+                // Retention, a deletion or an earlier attempt of this command came first.
                 Err(ProposeError::Apply(error)) => {
                     let image = self.image();
                     let record = image.partition(partition);

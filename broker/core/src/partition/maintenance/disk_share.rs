@@ -1,8 +1,9 @@
-//! The share of the disk that the topics created by MQTT may take together.
+//! Limits the share of the disk that all topics created by MQTT may take together.
 //!
-//! It is the only policy that deletes records before a topic's own retention does. So it yields to
-//! what an operator sets, and reports each deletion. The largest topics lose their oldest records, so a
-//! chatty topic costs a quiet one nothing, and no topic loses its newest.
+//! The disk share is the only policy that deletes records before a topic's own retention does. So
+//! the share yields to an operator's settings, and reports each deletion. The largest topics lose
+//! their oldest records, so a busy topic costs a quiet topic nothing, and no topic loses its newest
+//! records.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +18,11 @@ use crate::core::Core;
 
 const RETENTION_BYTES: &str = "retention.bytes";
 
-/// A topic that is over its limit is brought this part below it, so that it is not rewritten at each check.
+/// A topic over the limit is cut to the limit minus the limit divided by this number, so that the
+/// topic is not rewritten at each check.
 const HEADROOM_PART: u64 = 10;
-/// A segment goes whole if that takes no more than this part of what the partition may keep.
+/// A whole segment is deleted if the partition then falls short of the allowed size by at most that
+/// size divided by this number.
 const OVERSHOOT_PART: u64 = 4;
 
 pub(crate) struct DiskShare {
@@ -32,11 +35,12 @@ pub(crate) struct DiskShare {
 #[derive(Clone, Copy)]
 pub(super) struct ShareTrim {
     pub(super) segment: SegmentId,
-    /// The most bytes that may go.
+    /// The maximum number of bytes to remove.
     pub(super) excess: u64,
 }
 
-/// The largest size to which topics of these `sizes` can be cut so that they fit into `budget` together.
+/// Returns the largest size to which topics of these `sizes` can be cut so that all fit into
+/// `budget` together.
 fn size_limit(mut sizes: Vec<u64>, mut budget: u64) -> u64 {
     sizes.sort_unstable();
     let mut left = sizes.len() as u64;
@@ -50,8 +54,8 @@ fn size_limit(mut sizes: Vec<u64>, mut budget: u64) -> u64 {
     u64::MAX
 }
 
-/// How many of the oldest spans go whole so that about `kept` bytes stay, and the bytes that are then still
-/// too many. The newest span with records never goes whole, unless nothing is to stay.
+/// Returns how many of the oldest spans to delete so that about `kept` bytes remain, and the excess
+/// in bytes after that deletion. The newest span with records is deleted only if `kept` is 0.
 fn whole_spans(chain: &[Span], kept: u64) -> (usize, u64) {
     let mut bytes: u64 = chain.iter().map(|span| span.bytes).sum();
     let goes = |span: &&Span| {
@@ -66,7 +70,8 @@ fn whole_spans(chain: &[Span], kept: u64) -> (usize, u64) {
     (count, bytes.saturating_sub(kept))
 }
 
-/// The percentage of the disk that `topic` shares with others, if it does.
+/// Returns the percentage of the disk that `topic` shares with other topics, or `None` if the topic
+/// is exempt.
 pub fn percent_of(core: &Core, topic: &Topic) -> Option<u8> {
     let (mqtt, config) = (&core.config.mqtt, core.topic_config(topic));
     let applies = topic.origin == TopicOrigin::Mqtt
@@ -76,11 +81,12 @@ pub fn percent_of(core: &Core, topic: &Topic) -> Option<u8> {
     applies.then_some(mqtt.created_topics_disk_percent)
 }
 
-/// The config that takes or keeps `topic` out of the share, given its configs `after` a change and
-/// those that the change has `set`. No change puts a topic back into the share.
+/// Returns the config that takes or keeps `topic` out of the share. `after` holds the topic's
+/// configs after a change, and `set` holds the configs that the change has set. No change puts a
+/// topic back into the share.
 ///
 /// The metadata does not keep the retention that a topic was created with, and the broker's default
-/// may change. So the topic gets, as its own, the `retention.bytes` that it has in effect.
+/// may change. So the topic's effective `retention.bytes` becomes an explicit config of the topic.
 pub(crate) fn exemption(
     core: &Core,
     topic: &Topic,
@@ -104,12 +110,13 @@ pub(crate) fn exemption(
     })
 }
 
-/// A negative retention is unlimited.
+/// Whether the retention `ms` is longer than `than_ms`. A negative retention is unlimited.
 fn is_longer(ms: i64, than_ms: i64) -> bool {
     than_ms >= 0 && (ms < 0 || ms > than_ms)
 }
 
-/// Whether the share applies to a partition now and, if so, whether its topic is tiered.
+/// Returns whether a partition's topic is tiered, or `None` if the share does not apply to the
+/// topic.
 fn is_tiered_member(core: &Core, partition: &Partition) -> Option<bool> {
     let image = core.image();
     let topic = image.topic_by_id(partition.id().topic)?;
@@ -132,17 +139,18 @@ impl DiskShare {
         })
     }
 
-    /// Cuts the largest topics down to one size, at which all fit into the share.
+    /// Cuts the largest topics down to a common size, at which all topics fit into the share.
     ///
-    /// A tiered topic loses no record: its segments are dropped once the store has them. They count as
-    /// freed at once, so an outage of the store costs the other topics nothing.
+    /// A tiered topic loses no record, because a local segment is dropped only after the upload.
+    /// Such segments count as freed at once, so an outage of the store costs the other topics
+    /// nothing.
     pub(crate) async fn enforce(&self, core: &Core) {
         let Ok(space) = core.env.fs.space(&core.config.data_dir) else {
             return;
         };
         let budget = space.total / 100 * u64::from(core.config.mqtt.created_topics_disk_percent);
         let mut partitions = core.led_partitions();
-        partitions.retain(|it| is_tiered_member(core, it).is_some());
+        partitions.retain(|partition| is_tiered_member(core, partition).is_some());
         let mut sizes: BTreeMap<TopicId, u64> = BTreeMap::new();
         for partition in &partitions {
             *sizes.entry(partition.id().topic).or_default() += partition.size_bytes();
@@ -155,7 +163,7 @@ impl DiskShare {
             else {
                 continue;
             };
-            // Each partition keeps the same part of its records.
+            // Each partition of a topic keeps the same fraction of its bytes.
             let kept =
                 u128::from(limit - limit / HEADROOM_PART) * u128::from(partition.size_bytes());
             let kept = u64::try_from(kept / u128::from(size)).unwrap_or(u64::MAX);
@@ -169,7 +177,8 @@ impl DiskShare {
         let (mut count, mut excess) = whole_spans(&chain, kept);
         let is_tiered = is_tiered_member(core, partition) == Some(true);
         let mut trimmed = chain.get(count).filter(|_| excess > 0);
-        // A trim writes what stays of the segment before it frees anything. Half of the room is left for others.
+        // A trim writes the rest of the segment before freeing any space. Half of the room is left
+        // for other writers.
         let room = core.room_for_trim().unwrap_or(0) / 2;
         if trimmed.is_some() && (is_tiered || room == 0) {
             count += 1;
@@ -208,7 +217,8 @@ impl DiskShare {
             return;
         }
         let segments = partition.segments().into_iter();
-        let doomed = segments.filter(|segment| segment.end.is_some_and(|it| it <= end));
+        let doomed =
+            segments.filter(|segment| segment.end.is_some_and(|segment_end| segment_end <= end));
         let bytes: u64 = doomed.map(|segment| segment.bytes).sum();
         if core.delete_below(partition, end).await && bytes > 0 {
             self.report(core, partition, bytes);

@@ -1,5 +1,6 @@
-//! Topics that no admin request has made get more replicas when the cluster gets more brokers: the first node of
-//! a cluster makes them when it is alone.
+//! Raises the replication factor of topics as brokers join the cluster. The first node of a cluster
+//! creates internal and automatic topics while alone, so those topics start with too few replicas.
+//! Topics that an admin request has created are left unchanged.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,11 +13,13 @@ use crate::{
     topics::{REPLICAS_USUAL, usual_min_insync},
 };
 
-/// How often it is looked: brokers come seldom, and metadata changes with every segment.
+/// The interval between two checks. The task polls, because brokers join rarely and the metadata
+/// changes with every segment.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Topics that are to have `wanted` replicas, and have fewer. An admin request may have asked for as few as
-/// there are; `fixed`: the configuration says how many the others get.
+/// Returns the topics that should have `wanted` replicas and have fewer. Topics of admin requests
+/// are excluded, because the request may have asked for fewer replicas. `fixed` is true if the
+/// configuration sets the replication factor of automatically created topics.
 fn outgrown(image: &Image, wanted: i16, fixed: bool) -> Vec<Arc<Topic>> {
     let ids = image.topics.values();
     let topics = ids.filter_map(|id| image.topic_by_id(*id));
@@ -26,14 +29,20 @@ fn outgrown(image: &Image, wanted: i16, fixed: bool) -> Vec<Arc<Topic>> {
             TopicOrigin::AutoCreated | TopicOrigin::Mqtt => !fixed,
             TopicOrigin::Admin => false,
         };
-        let is_assigned = || topic.partitions.iter().any(|it| it.assignment.is_some());
+        let is_assigned = || {
+            topic
+                .partitions
+                .iter()
+                .any(|record| record.assignment.is_some())
+        };
         grows && topic.replication_factor < wanted && !is_assigned()
     });
     small.cloned().collect()
 }
 
-/// Runs until the broker stops. The first live broker decides, by its configuration file: the leader of the metadata
-/// may have none for brokers. The controller then has segments with too few replicas succeeded by others.
+/// Raises replication factors until the broker stops. The first live broker decides, using its own
+/// configuration file, because the metadata leader may have no broker configuration. The controller
+/// then has the segments with too few replicas rolled.
 pub(super) async fn keep_growing(core: Arc<Core>) {
     while wait(&core, INTERVAL).await {
         let image = core.image();
@@ -64,7 +73,8 @@ pub(super) async fn keep_growing(core: Arc<Core>) {
     }
 }
 
-/// Gives a topic more replicas, and then also the `min.insync.replicas` that a new one with as many has.
+/// Raises a topic's replication factor. Unless `min.insync.replicas` is set, the topic also gets
+/// the value of a new topic with that many replicas.
 async fn grow(core: &Core, image: &Image, topic: &Topic, wanted: i16) -> Result<(), ProposeError> {
     let is_given = topic.configs.contains_key(MIN_INSYNC_CONFIG);
     if let Some(min_insync) = usual_min_insync(image, wanted).filter(|_| !is_given) {

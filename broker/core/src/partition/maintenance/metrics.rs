@@ -1,4 +1,4 @@
-//! What an operator sees of compaction and repacking.
+//! The metrics of compaction and repacking.
 
 use prometheus::{Counter, Gauge, IntCounter, IntGauge, Registry};
 

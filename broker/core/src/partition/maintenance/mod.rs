@@ -1,8 +1,8 @@
-//! Background work on the log of partitions that are led here: rolls by age, retention, compaction,
-//! repacking.
+//! Background work on the logs of the partitions that this node leads: rolls by age, retention,
+//! compaction and repacking.
 //!
-//! Each change of a chain of segments is a metadata command first; the files follow. The leader of a
-//! partition decides; the other replicas follow what metadata says.
+//! Each change of a segment chain is first a metadata command, and the files follow. A partition's
+//! leader decides, and the other replicas follow the metadata.
 
 mod cleaner;
 pub mod disk_share;
@@ -33,9 +33,11 @@ use self::{
 };
 use crate::{core::Core, tier::upload::LocalReader};
 
-/// How often segments are looked at for their age; retention has its own, configured interval.
+/// The interval between two checks of the age of active segments. Retention has a separate,
+/// configured interval.
 const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// How often the disk share is checked at least. A small disk can fill between two checks of retention.
+/// The longest interval between two checks of the disk share. A small disk can fill between two
+/// retention checks.
 const SHARE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Starts retention and compaction, which run until the node stops.
@@ -59,15 +61,16 @@ pub fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
 }
 
 impl Core {
-    /// From now on, no record is compacted that `reader` has yet to read. The first call counts.
+    /// Keeps compaction away from the records that `reader` has not read yet. Only the first call
+    /// has an effect.
     pub fn hold_compaction_for(&self, reader: Weak<dyn LocalReader>) {
         self.compaction_reader.get_or_init(|| reader);
     }
 
-    /// Keeps only the first segments of a partition, which that reader has passed.
+    /// Truncates `segments` to the segments that the compaction reader has passed.
     fn keep_read(&self, id: PartitionId, segments: &mut Vec<SegmentInfo>) {
         let reader = self.compaction_reader.get().and_then(Weak::upgrade);
-        if let Some(from) = reader.and_then(|it| it.needs_from(id, Offset(i64::MAX))) {
+        if let Some(from) = reader.and_then(|reader| reader.needs_from(id, Offset(i64::MAX))) {
             segments.retain(|segment| segment.end.is_some_and(|end| end <= from));
         }
     }
@@ -82,7 +85,7 @@ async fn keep_age(core: Arc<Core>) {
             };
             let config = core.topic_config(topic);
             let time = core.env.timeline();
-            // The log tells of full ones by itself, if there is room to listen.
+            // The log reports full segments too, but drops the report if the event channel is full.
             let due = partition.segments().into_iter().find(|segment| {
                 let age_ms = time.age_ms(segment.created_wall_ms);
                 let is_due = age_ms >= age_max_ms(&config, segment)
@@ -91,7 +94,7 @@ async fn keep_age(core: Arc<Core>) {
                 segment.end.is_none() && segment.bytes > 0 && is_due
             });
             if let Some(segment) = due {
-                // A refusal is logged and tried again at the next check.
+                // A failed roll is logged, and retried at the next check.
                 let _ = core.roll(partition.id(), segment.id).await;
             }
         }
@@ -104,15 +107,15 @@ async fn keep_age(core: Arc<Core>) {
     }
 }
 
-/// The age, in milliseconds, at which an active segment is rolled: `segment.ms`, less a jitter that is
-/// the segment's own, and early enough for its records to be compacted in time.
+/// Returns the age, in milliseconds, at which an active segment is rolled. The age is `segment.ms`
+/// minus a jitter for each segment, and low enough for the records to be compacted in time.
 fn age_max_ms(config: &TopicConfig, segment: &SegmentInfo) -> i64 {
     let mut age_max_ms = config.segment_ms;
     if config.cleanup.compact {
         age_max_ms = age_max_ms.min(config.max_compaction_lag_ms);
     }
     let jitter_max = config.segment_jitter_ms.min(age_max_ms).max(0);
-    // Ids are random.
+    // Segment ids are random, so the id provides the jitter.
     let (_, dice) = segment.id.0.as_u64_pair();
     let jitter = dice % (jitter_max.unsigned_abs() + 1);
     age_max_ms.saturating_sub_unsigned(jitter)
@@ -140,7 +143,7 @@ async fn keep_retention(core: Arc<Core>, share: Arc<DiskShare>) {
     }
 }
 
-/// Whether to go on after `interval`.
+/// Sleeps for `interval`. Returns false if the node stops first.
 pub async fn wait(core: &Core, interval: Duration) -> bool {
     tokio::select! {
         biased;
@@ -149,8 +152,9 @@ pub async fn wait(core: &Core, interval: Duration) -> bool {
     }
 }
 
-/// A chain with a time for the segments of which the log knows none, such as those that this node has
-/// not copied yet: their records were written before the next segment that it holds was created.
+/// Fills in the time of segments for which the log knows none, such as segments that this node has
+/// not copied yet. The records of such a segment were written before the next local segment was
+/// created.
 fn dated(mut segments: Vec<SegmentInfo>) -> Vec<SegmentInfo> {
     let mut next_created_ms = None;
     for segment in segments.iter_mut().rev() {
@@ -162,17 +166,18 @@ fn dated(mut segments: Vec<SegmentInfo>) -> Vec<SegmentInfo> {
     segments
 }
 
-/// The age of the newest record of a segment; 0 if it is unknown.
+/// Returns the age of a segment's newest record, or 0 if the age is unknown.
 fn age_ms(segment: &SegmentInfo, time: &Timeline) -> i64 {
     segment.newest_ms.map_or(0, |newest| time.age_ms(newest))
 }
 
 impl Core {
-    /// The most bytes that the cleaner reads and writes in a second.
+    /// Returns the maximum bytes per second that the cleaner reads and writes, or `None` without a
+    /// limit.
     fn cleaner_rate(&self) -> Option<u64> {
         let configured = self.config.storage.cleaner_io_bytes_per_second;
         let rate = self.in_force("log.cleaner.io.max.bytes.per.second", configured);
-        // A rate that no disk reaches is none.
+        // A rate that no disk reaches means no limit.
         (rate < u64::MAX as f64).then_some(rate as u64)
     }
 }

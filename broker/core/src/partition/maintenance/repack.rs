@@ -1,5 +1,5 @@
-//! Repacking the MQTT batches of sealed segments (decision 0095). The cleaner runs it, because a
-//! partition's segments are replaced one at a time.
+//! Repacks the MQTT batches of sealed segments (decision 0095). Repacking runs on the cleaner's
+//! task, because a partition's segments must be replaced one at a time.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -19,24 +19,25 @@ use parking_lot::Mutex;
 use super::metrics::RepackMetrics;
 use crate::core::Core;
 
-/// Bytes of a merged batch before compression. Larger ones save a little more, but a reader of one MQTT
-/// topic unpacks a whole batch for each of its records.
+/// The maximum size of a merged batch before compression. Larger batches save a little more, but a
+/// reader of one MQTT topic decompresses a whole batch for each matching record.
 const BATCH_BYTES_MAX: usize = 4 << 10;
 /// A smaller segment is not worth a metadata command.
 const SEGMENT_BYTES_MIN: u64 = 4 << 10;
 /// An active segment of this size and age is rolled, so that a slow topic is repacked too.
 const ROLL_BYTES: u64 = 32 << 20;
 const ROLL_AGE_MS: i64 = 3_600_000;
-/// After this time no further repack begins before compaction has had its turn.
+/// The time after which no further repack begins until compaction has had a turn.
 const TURN: Duration = Duration::from_secs(5);
-/// The pause after a failure: the first, and the longest.
+/// The first and the longest pause after a failure.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(3600);
 
-/// What the uploader of tiered storage knows of repacking, so that it can wait for it.
+/// The repacking state that the uploader of tiered storage shares, so that an upload can wait for a
+/// repack.
 #[derive(Default)]
 pub(crate) struct Repacks {
-    /// Segments that were examined and stay as they are.
+    /// The segments that were examined and will not be repacked.
     passed: Mutex<BTreeSet<SegmentId>>,
     is_awaited: AtomicBool,
 }
@@ -46,19 +47,19 @@ pub(super) struct Repacker {
     core: Arc<Core>,
     metrics: RepackMetrics,
     shared: Arc<Repacks>,
-    /// The partitions that have not had their turn yet.
+    /// The partitions that are waiting for a turn.
     queue: VecDeque<PartitionId>,
-    /// After a failure: the last pause, and when it ends.
+    /// The length and the end time of the backoff of each partition whose last repack failed.
     retries: BTreeMap<PartitionId, (Duration, Duration)>,
 }
 
-/// The compression of a topic's history, if it is repacked.
+/// Returns the compression of a topic's history, or `None` if the topic is not repacked.
 pub(crate) fn compression(image: &Image, config: &TopicConfig) -> Option<Compression> {
     let is_allowed = image.feature_level >= FeatureLevel::V3 && !config.cleanup.compact;
     config.history_compression().filter(|_| is_allowed)
 }
 
-/// Whether an active segment is to be rolled for its repack.
+/// Whether an active segment should be rolled so that the segment can be repacked.
 pub(super) fn is_roll_due(
     image: &Image,
     config: &TopicConfig,
@@ -68,7 +69,7 @@ pub(super) fn is_roll_due(
     active.bytes >= ROLL_BYTES && age_ms >= ROLL_AGE_MS && compression(image, config).is_some()
 }
 
-/// Whether a segment is sealed and as it was written, and has records that the store lacks.
+/// Whether a segment is sealed, was never rewritten, and has records that are not in the store yet.
 fn is_candidate(record: &PartitionRecord, segment: &SegmentRecord) -> bool {
     segment.compaction.is_none()
         && segment.bytes >= SEGMENT_BYTES_MIN
@@ -79,8 +80,8 @@ fn is_candidate(record: &PartitionRecord, segment: &SegmentRecord) -> bool {
 // === impl Repacks ===
 
 impl Repacks {
-    /// Whether a segment of a topic with a [`compression`] is still to be repacked. If so, the cleaner
-    /// cuts its pause short.
+    /// Whether a segment of a topic with a [`compression`] still awaits a repack. If so, the call
+    /// also ends the cleaner's backoff early.
     pub(crate) fn request(&self, record: &PartitionRecord, segment: &SegmentRecord) -> bool {
         let is_pending = is_candidate(record, segment) && !self.passed.lock().contains(&segment.id);
         self.is_awaited.fetch_or(is_pending, Ordering::Relaxed);
@@ -107,7 +108,7 @@ impl Repacker {
         self.shared.is_awaited.swap(false, Ordering::Relaxed)
     }
 
-    /// Repacks the segments that are due, of the partitions in turn. Returns whether any is left.
+    /// Repacks due segments, taking the partitions in turn. Returns whether work may be left.
     pub(super) async fn round(&mut self) -> bool {
         let core = self.core.clone();
         if self.queue.is_empty() {
@@ -139,7 +140,8 @@ impl Repacker {
         true
     }
 
-    /// Enqueues the partitions that have candidates, and forgets what is gone or led elsewhere.
+    /// Enqueues the partitions that have candidates, and drops the state of partitions that this
+    /// node no longer leads.
     fn survey(&mut self) {
         let (image, led) = (self.core.image(), self.core.led_partitions());
         let queued: BTreeSet<PartitionId> = self.queue.iter().copied().collect();
@@ -153,7 +155,11 @@ impl Repacker {
                 continue;
             }
             let mut is_due = false;
-            for segment in record.segments.iter().filter(|it| is_candidate(record, it)) {
+            for segment in record
+                .segments
+                .iter()
+                .filter(|segment| is_candidate(record, segment))
+            {
                 match known.contains(&segment.id) {
                     true => passed.extend([segment.id]),
                     false => is_due = true,
@@ -167,8 +173,8 @@ impl Repacker {
         (*known, self.retries) = (passed, retries);
     }
 
-    /// The newest segment that can be repacked now. Older ones are nearer to their deletion, and to an
-    /// upload that waits no longer.
+    /// Returns the newest segment that can be repacked now. An older segment is closer to deletion,
+    /// and to an upload that stops waiting.
     fn due(&self, id: PartitionId) -> Option<(Partition, SegmentId, RepackOptions)> {
         let (core, image) = (&self.core, self.core.image());
         let retry = self.retries.get(&id);
@@ -188,16 +194,16 @@ impl Repacker {
             .saturating_sub(core.config.storage.low_space_bytes);
         let replaceable = core.replication.replaceable(id);
         let passed = self.shared.passed.lock();
-        let segment = record.segments.iter().rev().find(|it| {
-            is_candidate(record, it)
-                && it.bytes <= room
-                && replaceable.contains(&it.id)
-                && !passed.contains(&it.id)
+        let segment = record.segments.iter().rev().find(|segment| {
+            is_candidate(record, segment)
+                && segment.bytes <= room
+                && replaceable.contains(&segment.id)
+                && !passed.contains(&segment.id)
         })?;
         Some((partition, segment.id, options))
     }
 
-    /// `false` if the result could not be committed.
+    /// Repacks one segment. Returns false if the result could not be committed.
     async fn repack(
         &self,
         partition: &Partition,

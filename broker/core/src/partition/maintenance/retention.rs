@@ -1,7 +1,8 @@
 //! Total retention: `retention.ms`, `retention.bytes` and the log start, over local and tiered segments.
 //!
-//! It sends no request to the store, but waits until the uploader has found the store not ahead of the
-//! metadata. The uploader trims the manifest once the log start has moved.
+//! Retention sends no request to the store, but waits until the uploader has confirmed that the
+//! store is not ahead of the metadata. The uploader trims the manifest once the log start has
+//! moved.
 
 use mainstem_log::Partition;
 use mainstem_metadata::{ApplyError, Command, PartitionRecord, ProposeError};
@@ -10,7 +11,7 @@ use mainstem_record::{Offset, SegmentId};
 use super::spans::{self, Limits, Span};
 use crate::core::Core;
 
-/// Why records were not deleted.
+/// An error in deleting records.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DeleteError {
     #[error(transparent)]
@@ -22,7 +23,7 @@ pub(super) enum DeleteError {
 // === impl Core ===
 
 impl Core {
-    /// One round, by time and size.
+    /// Applies retention by time and by size once to all led partitions.
     pub(crate) async fn apply_retention(&self) {
         for partition in self.led_partitions() {
             if self.is_store_ahead(partition.id()) {
@@ -42,8 +43,9 @@ impl Core {
         }
     }
 
-    /// Seals an active segment that is far larger than `retention.bytes` by itself, so that the cleaner can
-    /// trim it. A tiered topic's oversized segment instead leaves the disk once the store has it.
+    /// Seals an active segment that alone is far larger than `retention.bytes`, so that the cleaner
+    /// can trim the segment. A tiered topic's oversized segment is instead removed from the disk
+    /// after the upload.
     async fn shrink_if_oversized(&self, partition: &Partition) {
         let (image, id) = (self.image(), partition.id());
         let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
@@ -54,27 +56,31 @@ impl Core {
             return;
         }
         let active = spans::of_log(partition.segments()).pop();
-        if let Some(active) = active.filter(|it| spans::excess(&[*it], limits).is_some()) {
+        if let Some(active) = active.filter(|span| spans::excess(&[*span], limits).is_some()) {
             self.seal(partition, active).await;
         }
         if !topic.is_tiered() {
             return;
         }
         let all = spans::of_all_replicas(record, partition.segments());
-        // In every round: a release does not outlast the leader.
+        // The release is repeated in every round, because a release does not survive a change of
+        // leader.
         let (_, kept) = all.split_at(spans::expired(&all, limits, &self.env.timeline()));
-        if let Some(oldest) = kept.first().filter(|it| it.end.is_some())
+        if let Some(oldest) = kept.first().filter(|span| span.end.is_some())
             && spans::excess(kept, limits).is_some()
         {
             self.release_local(id, oldest.base);
         }
     }
 
-    /// The newest span that time, size or the log start have passed, with all before it.
+    /// Returns the newest span that has expired by time, size or the log start. All earlier spans
+    /// have expired too.
     fn last_expired(&self, partition: &Partition) -> Option<Span> {
-        // Read before the image, whose configs are then at least as new as those that were checked.
+        // The flag is read before the image, whose configs are then at least as new as the checked
+        // configs.
         let is_checked = self.is_store_checked(partition.id());
-        // Read before the image: a segment leaves the log only after it has left the metadata.
+        // The segments are read before the image, because a segment leaves the log only after
+        // leaving the metadata.
         let segments = partition.segments();
         let (image, id) = (self.image(), partition.id());
         let (topic, record) = (image.topic_by_id(id.topic)?, image.partition(id)?);
@@ -95,7 +101,8 @@ impl Core {
         spans.get(count.checked_sub(1)?).copied()
     }
 
-    /// Seals `span` if it is the active segment. Returns its end, unless that has failed.
+    /// Seals `span` if the span is the active segment. Returns the span's end, or `None` if the
+    /// roll failed.
     pub(super) async fn seal(&self, partition: &Partition, span: Span) -> Option<Offset> {
         if span.end.is_some() {
             return span.end;
@@ -104,7 +111,7 @@ impl Core {
             let mut segments = partition.segments().into_iter();
             segments.find(|segment| segment.base == span.base)
         };
-        // A failure is logged, and it is tried again at the next check.
+        // A failed roll is logged, and retried at the next check.
         let id = partition.id();
         if self.roll(id, find()?.id).await.is_ok() {
             return find()?.end;
@@ -119,7 +126,8 @@ impl Core {
         None
     }
 
-    /// Deletes the records below `end`, where a segment begins or ends. Returns whether that succeeded.
+    /// Deletes the records below `end`, which must be a segment boundary. Returns whether the
+    /// deletion succeeded.
     pub(super) async fn delete_below(&self, partition: &Partition, end: Offset) -> bool {
         match self.try_delete_below(partition, end).await {
             Ok(()) => return true,
@@ -184,6 +192,7 @@ impl Core {
 
 fn segments_below(record: &PartitionRecord, end: Offset) -> Vec<SegmentId> {
     let segments = record.segments.iter();
-    let below = segments.take_while(|segment| segment.end.is_some_and(|it| it <= end));
+    let below =
+        segments.take_while(|segment| segment.end.is_some_and(|segment_end| segment_end <= end));
     below.map(|segment| segment.id).collect()
 }

@@ -1,4 +1,5 @@
-//! The decisions of retention, on the sizes and ages of segments. Pure.
+//! Decides which segments retention removes, from the sizes and ages of the segments. This module
+//! does no I/O.
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
@@ -13,27 +14,28 @@ use super::dated;
 /// A smaller excess is not worth a roll and a rewrite.
 const EXCESS_BYTES_MIN: u64 = 64 << 10;
 
-/// Records that retention removes together: a segment, or several that only the store has.
+/// A range of records that retention removes together: one segment, or several segments that only
+/// the store has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     pub(crate) base: Offset,
     /// `None` for the active segment.
     pub(crate) end: Option<Offset>,
     pub(crate) bytes: u64,
-    /// The time from which it ages; `None` if that is unknown.
+    /// The time from which the span's age is counted. `None` if the time is unknown.
     pub(crate) newest_ms: Option<i64>,
 }
 
-/// How much of a partition is kept. A negative limit is none.
+/// The retention limits of a partition. A negative limit means unlimited.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
     pub(crate) ms: i64,
     pub(crate) bytes: i64,
-    /// What ends at or below it is not kept.
+    /// Spans that end at or below this offset are removed.
     pub(crate) start: Offset,
 }
 
-/// The spans of the segments that the log has.
+/// Returns one span for each segment that the log knows.
 pub(crate) fn of_log(segments: Vec<SegmentInfo>) -> Vec<Span> {
     let spans = dated(segments).into_iter().map(|segment| Span {
         base: segment.base,
@@ -44,44 +46,47 @@ pub(crate) fn of_log(segments: Vec<SegmentInfo>) -> Vec<Span> {
     spans.collect()
 }
 
-/// As [`of_log`], with the sizes that `record` has for the segments that only other brokers hold.
+/// Like [`of_log`], but takes the sizes of locally missing segments from `record`.
 pub(super) fn of_all_replicas(
     record: &PartitionRecord,
     mut segments: Vec<SegmentInfo>,
 ) -> Vec<Span> {
     for sealed in record.segments.iter() {
-        let found = segments.binary_search_by_key(&sealed.base, |it| it.base);
+        let found = segments.binary_search_by_key(&sealed.base, |segment| segment.base);
         let here = found.ok().and_then(|index| segments.get_mut(index));
-        if let Some(here) = here.filter(|it| it.id == sealed.id && !it.held) {
+        if let Some(here) = here.filter(|segment| segment.id == sealed.id && !segment.held) {
             here.bytes = sealed.bytes;
         }
     }
     of_log(segments)
 }
 
-/// One span for each segment in the chain of `record`. The log's `segments`, which may be behind or ahead
-/// of it, add what the metadata lacks.
+/// Returns one span for each segment in the chain of `record`. The log's `segments`, which may be
+/// behind or ahead of the metadata, supply the sizes and times that the metadata lacks.
 pub(crate) fn of_chain(record: &PartitionRecord, segments: Vec<SegmentInfo>) -> Vec<Span> {
     let local = of_log(segments);
     let spans = record.segments.iter().map(|segment| {
         let found = local.binary_search_by_key(&segment.base, |span| span.base);
         let local = found.ok().and_then(|index| local.get(index));
-        let stamped = Some(segment.max_timestamp).filter(|it| *it > TimestampMs::NONE);
+        let stamped =
+            Some(segment.max_timestamp).filter(|timestamp| *timestamp > TimestampMs::NONE);
         Span {
             base: segment.base,
             end: segment.end,
             bytes: segment.bytes.max(local.map_or(0, |span| span.bytes)),
-            newest_ms: stamped.map(|it| it.0).or_else(|| local?.newest_ms),
+            newest_ms: stamped
+                .map(|timestamp| timestamp.0)
+                .or_else(|| local?.newest_ms),
         }
     });
     spans.collect()
 }
 
-/// How many of the oldest spans are past the limits. The active segment counts only by its age, and must
-/// be sealed before it can be removed.
+/// Returns how many of the oldest spans are past the limits. The active segment expires only by
+/// age, and must be sealed before removal.
 ///
-/// As in Kafka, a span is removed for size only if those after it still reach the limit. So its own size,
-/// and that of older ones, need not be known.
+/// As in Kafka, a span is removed for size only if the later spans still reach the limit. So the
+/// sizes of that span and of older spans need not be known.
 pub(crate) fn expired(spans: &[Span], limits: Limits, time: &Timeline) -> usize {
     let mut after: u64 = spans.iter().map(|span| span.bytes).sum();
     let is_expired = |span: &&Span| {
@@ -97,15 +102,17 @@ pub(crate) fn expired(spans: &[Span], limits: Limits, time: &Timeline) -> usize 
     spans.iter().take_while(is_expired).count()
 }
 
-/// The bytes above the size limit, if they are more than the limit itself. Then the oldest segment is too
-/// large to wait for as a whole, and rewriting what stays of it costs less than it frees.
+/// Returns the bytes above the size limit, if that excess is larger than the limit itself. The
+/// oldest segment is then too large to wait until it expires as a whole, and rewriting the
+/// segment's rest costs less than the trim frees.
 pub(super) fn excess(spans: &[Span], limits: Limits) -> Option<u64> {
     let limit = u64::try_from(limits.bytes).ok()?;
     let bytes: u64 = spans.iter().map(|span| span.bytes).sum();
-    Some(bytes.saturating_sub(limit)).filter(|it| *it > limit.max(EXCESS_BYTES_MIN))
+    Some(bytes.saturating_sub(limit)).filter(|excess| *excess > limit.max(EXCESS_BYTES_MIN))
 }
 
-/// How many spans of each partition are to be removed to free `bytes`, the oldest of all first.
+/// Returns how many spans of each partition must be removed to free `bytes`. The oldest spans
+/// across all partitions are removed first.
 pub(crate) fn oldest_first(partitions: &[Vec<Span>], mut bytes: u64) -> Vec<usize> {
     let next = |partition: usize, place: usize| {
         let span = partitions.get(partition)?.get(place)?;
@@ -113,7 +120,9 @@ pub(crate) fn oldest_first(partitions: &[Vec<Span>], mut bytes: u64) -> Vec<usiz
         is_removable.then_some(Reverse((span.newest_ms, partition, span.bytes)))
     };
     let mut counts = vec![0; partitions.len()];
-    let mut oldest: BinaryHeap<_> = (0..partitions.len()).filter_map(|it| next(it, 0)).collect();
+    let mut oldest: BinaryHeap<_> = (0..partitions.len())
+        .filter_map(|partition| next(partition, 0))
+        .collect();
     while bytes > 0
         && let Some(Reverse((_, partition, freed))) = oldest.pop()
         && let Some(count) = counts.get_mut(partition)
@@ -128,7 +137,7 @@ pub(crate) fn oldest_first(partitions: &[Vec<Span>], mut bytes: u64) -> Vec<usiz
 // === impl Limits ===
 
 impl Limits {
-    /// `retention.*` and the log start.
+    /// Returns the limits of total retention: `retention.*` and the log start.
     pub(super) fn total(config: &TopicConfig, log_start: Offset) -> Self {
         let applied = |limit| if config.cleanup.delete { limit } else { -1 };
         Self {

@@ -1,5 +1,6 @@
-//! Trimming the oldest segment of a partition that is far above its `retention.bytes`, or above its part of the
-//! disk share. The cleaner runs it, because a partition's segments are replaced one at a time.
+//! Trims the oldest segment of a partition that is far above `retention.bytes`, or above the
+//! partition's part of the disk share. Trims run on the cleaner's task, because a partition's
+//! segments must be replaced one at a time.
 
 use mainstem_log::{CompactError, Partition, Replacement};
 use mainstem_metadata::DiskFault;
@@ -11,24 +12,24 @@ use super::{
 };
 use crate::core::Core;
 
-/// A sealed segment, and how many of its bytes may go.
+/// A planned trim: a sealed segment, and the number of bytes to remove.
 #[derive(Clone, Copy)]
 pub(super) struct Trim {
     segment: SegmentId,
     excess: u64,
-    /// What stays at least.
+    /// The minimum number of the segment's bytes that remain.
     kept: u64,
     /// The highest offset that may become the log start.
     start_max: Offset,
     is_held: bool,
-    /// What the disk share has asked for, unless `retention.bytes` is the cause.
+    /// The disk share's request. `None` if `retention.bytes` is the cause.
     share: Option<ShareTrim>,
 }
 
 // === impl Core ===
 
 impl Core {
-    /// What is to be trimmed of a partition now: for the `share` if there is one, and else for
+    /// Returns the trim that a partition needs now: for `share` if that is set, and otherwise for
     /// `retention.bytes`. Whole segments are left to retention.
     pub(super) fn due_trim(&self, partition: &Partition, share: Option<ShareTrim>) -> Option<Trim> {
         let (image, id) = (self.image(), partition.id());
@@ -56,14 +57,15 @@ impl Core {
             .first()?
             .bytes
             .checked_sub(excess)
-            .filter(|it| *it > 0)?;
-        // Nobody could read what follows an open transaction yet, so the trim waits for its end. But on a
-        // full disk no marker can end it.
+            .filter(|bytes| *bytes > 0)?;
+        // No consumer could read the records after an open transaction yet, so the trim waits for
+        // the transaction's end. The exception is a full disk, on which no marker can end the
+        // transaction.
         let replicas = record.active()?.replicas.iter();
-        let faults = replicas.map(|it| image.disk_fault(*it));
+        let faults = replicas.map(|broker| image.disk_fault(*broker));
         let is_full = faults
             .chain([self.replication.disk_fault()])
-            .any(|it| it == Some(DiskFault::Full));
+            .any(|fault| fault == Some(DiskFault::Full));
         let ends = partition.ends();
         let start_max = if is_full {
             ends.log_end
@@ -81,8 +83,9 @@ impl Core {
         })
     }
 
-    /// Whether enough brokers hold the segment, this one among them. A leader that has taken over from a
-    /// full disk may have to copy it first.
+    /// Whether enough brokers, including this one, hold the segment. A leader that has taken over
+    /// from a broker with a full disk may have to copy the segment first, and this call requests
+    /// that copy.
     pub(super) fn prepare_trim(&self, id: PartitionId, trim: Trim) -> bool {
         if !trim.is_held {
             self.replication.request_copy(id, trim.segment);
@@ -90,14 +93,14 @@ impl Core {
         self.replication.compactable(id) > 0
     }
 
-    /// The bytes that a trim may write. A full disk is when it matters most, so it may use the reserve, as
-    /// internal topics do.
+    /// Returns the bytes that a trim may write. A trim matters most on a full disk, so a trim may
+    /// use the reserve, as internal topics do.
     pub(super) fn room_for_trim(&self) -> std::io::Result<u64> {
         let available = self.env.fs.space(&self.config.data_dir)?.available;
         Ok(available.saturating_sub(self.config.storage.low_space_bytes / 4))
     }
 
-    /// Returns the bytes that it has freed, if the segment was replaced.
+    /// Trims a segment. Returns the freed bytes, or `None` if the segment was not replaced.
     pub(super) async fn trim(
         &self,
         partition: &Partition,
@@ -122,10 +125,12 @@ impl Core {
             partition.discard_replacement(new.new).await;
             return Ok(None);
         }
-        let old = before.partition(id).and_then(|it| it.segments.front());
+        let old = before
+            .partition(id)
+            .and_then(|record| record.segments.front());
         let compaction = old.and_then(|old| old.compaction.as_ref());
         let new = Replacement {
-            clean_end: compaction.map_or(new.clean_end, |it| it.clean_end),
+            clean_end: compaction.map_or(new.clean_end, |compaction| compaction.clean_end),
             ..new
         };
         let is_replaced = self.commit_replacement(partition, &new, &before).await;

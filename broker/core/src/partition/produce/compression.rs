@@ -15,7 +15,8 @@ pub(super) fn check_size(batch: &[u8], config: &TopicConfig) -> Result<(), Produ
     }
 }
 
-/// Names the limit that applies: the topic's, or the broker's where that is lower.
+/// Builds the error for an oversized batch. The message names the topic's limit, or the broker's if
+/// that is lower.
 fn too_large(which: &str, config: &TopicConfig) -> ProduceError {
     let message = match config.batch_bytes_max() {
         BATCH_BYTES_MAX => format!(
@@ -30,8 +31,9 @@ fn too_large(which: &str, config: &TopicConfig) -> ProduceError {
 // === impl Core ===
 
 impl Core {
-    /// A validated batch in the topic's codec. As in Kafka, a batch that has that codec stays as it
-    /// is, whatever its level, and any other must fit `max.message.bytes` again afterwards.
+    /// Returns a validated batch in the topic's codec. As in Kafka, a batch that already has that
+    /// codec is unchanged, whatever the compression level. Any other batch must fit
+    /// `max.message.bytes` again after recompression.
     pub(super) async fn recompressed(
         &self,
         batch: Bytes,
@@ -45,7 +47,7 @@ impl Core {
         }
         let is_uncompressed = target.codec == Codec::None;
         let limit = match is_uncompressed {
-            // Stops before it has allocated what would be rejected.
+            // Decompression stops before allocating a batch that would be rejected.
             true => config.batch_bytes_max(),
             false => self.config.storage.decompressed_batch_bytes_max,
         };

@@ -1,4 +1,4 @@
-//! Produce: what a batch must be to enter a partition's log.
+//! Serves Produce: validates a batch and appends the batch to a partition's log.
 
 mod compression;
 mod record_errors;
@@ -37,64 +37,65 @@ pub(crate) use rejections::Rejections;
 use rejections::Turn;
 pub use transactional::Verified;
 
-/// Up to how many bytes of records, decompressed, a batch is checked on the connection's own task.
+/// The maximum decompressed size of the records of a batch that is validated on the connection's
+/// own task.
 const INLINE_BYTES_MAX: usize = TURN_BYTES;
 
-/// When a produce counts as done.
+/// The point at which a produce is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acks {
-    /// Nobody waits (acks=0).
+    /// The producer does not wait (acks=0).
     None,
-    /// Written by the leader (acks=1).
+    /// The leader has written the batch (acks=1).
     Leader,
-    /// As durable as the topic says (acks=all).
+    /// The batch is as durable as the topic's configs require (acks=all).
     All,
 }
 
-/// Why a batch was refused.
+/// The rejection of a batch.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{code}")]
 pub struct ProduceError {
-    /// Kafka's code.
     pub code: ErrorCode,
-    /// For people.
+    /// A human-readable explanation.
     pub message: Option<String>,
-    /// Index in the batch and reason, where single records are at fault (KIP-467).
+    /// The index in the batch and the reason for each invalid record (KIP-467).
     pub record_errors: Vec<(i32, &'static str)>,
     /// The first offset that the partition still has, or -1.
     pub log_start: Offset,
 }
 
-/// Where a batch landed.
+/// The position of an appended batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Produced {
-    /// Offset of the first record.
+    /// The offset of the first record.
     pub base_offset: Offset,
-    /// The broker's time if the topic asks for it, else none.
+    /// The broker's time if the topic uses `LogAppendTime`, and otherwise [`TimestampMs::NONE`].
     pub log_append_time: TimestampMs,
     /// The first offset that the partition still has.
     pub log_start: Offset,
 }
 
-/// Completes when the batch is as safe as asked. The place in the order is taken already.
+/// A future that completes when a batch is as durable as the producer has requested. The batch's
+/// position in the partition's order is already fixed.
 pub struct ProduceTicket {
     ticket: AppendTicket,
     core: Arc<Core>,
     partition: PartitionId,
-    /// Of the segment that it went to.
+    /// The leader epoch of the segment that took the batch.
     epoch: LeaderEpoch,
-    /// Whether other replicas must have it first.
+    /// Whether other replicas must have the batch before the acknowledgement.
     replicated: bool,
-    /// What an earlier batch of its producer was refused with that has not come again yet.
+    /// The rejection of an earlier batch of the same producer that has not been sent again yet.
     earlier: Option<ErrorCode>,
-    /// A final rejection, while it is made sure that it is this node's to give.
+    /// A final rejection, while this node confirms that it is still the leader.
     rejection: Option<BoxFuture<'static, ProduceError>>,
 }
 
 // === impl ProduceError ===
 
 impl ProduceError {
-    /// A rejection of the whole batch.
+    /// Creates a rejection of the whole batch.
     pub fn with_message(code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             message: Some(message.into()),
@@ -149,13 +150,13 @@ impl From<BatchError> for ProduceError {
 // === impl ProduceTicket ===
 
 impl ProduceTicket {
-    /// Whether the batch waits for other replicas: then the client's own time limit holds.
+    /// Whether the batch waits for other replicas. If so, the client's own timeout applies.
     pub fn is_replicated(&self) -> bool {
         self.replicated
     }
 
-    /// What it is called that the batch is not as safe as asked in time. It may be one day: whoever
-    /// sends it again must be an idempotent producer, or live with duplicates.
+    /// Returns the error code for a batch that has not become durable in time. The batch may still
+    /// become durable, so a producer that retries must be idempotent or accept duplicates.
     pub fn timed_out(&self) -> ErrorCode {
         let (in_sync, needed) = self.core.in_sync(self.partition);
         match self.replicated && in_sync < needed {
@@ -192,8 +193,9 @@ impl Future for ProduceTicket {
                 if error.code == ErrorCode::OutOfOrderSequenceNumber
                     && let Some(code) = self.earlier
                 {
-                    // The gap is of our making. Told of it, librdkafka begins a new epoch, in which
-                    // what it sends again is not known as a repeat.
+                    // This broker has caused the gap in the sequence. After an out-of-order error,
+                    // librdkafka would begin a new epoch, in which resent batches are not
+                    // recognised as duplicates.
                     return Poll::Ready(Err(code.into()));
                 }
                 if error.code.is_retriable() || self.core.replica_count(self.partition) <= 1 {
@@ -208,7 +210,7 @@ impl Future for ProduceTicket {
             }
         };
         if appended.base_offset < Offset::ZERO {
-            // The producer takes it as a success of which no offset is known.
+            // The producer treats this code as a success with an unknown offset.
             return Poll::Ready(Err(ErrorCode::DuplicateSequenceNumber.into()));
         }
         Poll::Ready(Ok(Produced {
@@ -222,11 +224,11 @@ impl Future for ProduceTicket {
 // === impl Core ===
 
 impl Core {
-    /// Appends one batch. The returned future only waits for room; when it is done, the batch has
-    /// its place in the partition's order and the ticket tells the rest.
+    /// Appends one batch. The call only waits for room in the log's queue. When the call returns,
+    /// the batch's position in the partition's order is fixed, and the ticket reports the outcome.
     ///
-    /// `batch` must not share its memory with a much larger frame for long: the log's tail cache
-    /// keeps what it appends.
+    /// `batch` must not share memory with a much larger frame for long, because the log's tail
+    /// cache keeps appended batches.
     ///
     /// A transactional batch needs `verified`.
     pub async fn produce(
@@ -260,7 +262,8 @@ impl Core {
             self.rejections.note(turn, rejected, now);
         }
         enqueued.map_err(|error| match error.code {
-            // The coordinator's rejection, not the log's.
+            // This rejection comes from the coordinator and not from the log, so no log start is
+            // added.
             ErrorCode::InvalidProducerEpoch => error,
             _ => error.with_log_start(self, id),
         })
@@ -315,9 +318,10 @@ impl Core {
         })
     }
 
-    /// A final refusal of the log of a partition that this node led in `epoch`. A leader that was cut off
-    /// does not know at once that others lead: it would refuse, by what it remembers, what follows on their
-    /// records.
+    /// Confirms a final rejection by the log of a partition that this node led in `epoch`. Returns
+    /// NOT_LEADER_OR_FOLLOWER instead unless this node still leads. An isolated leader does not
+    /// notice a new leader at once, and its stale producer state would reject batches that follow
+    /// the new leader's records.
     async fn confirmed(
         &self,
         error: ProduceError,
@@ -333,7 +337,7 @@ impl Core {
         }
     }
 
-    /// Refuses what could not be acknowledged now, before it is appended.
+    /// Rejects a batch before the append if too few replicas are in sync to acknowledge the batch.
     fn check_in_sync(&self, id: PartitionId, config: &TopicConfig) -> Result<(), ErrorCode> {
         let (in_sync, needed) = self.in_sync(id);
         match in_sync < needed || self.lacks_brokers(id, needed, config) {
@@ -342,11 +346,12 @@ impl Core {
         }
     }
 
-    /// Whether the topic asks for more in-sync replicas than its open segment was placed on, and there are no
-    /// brokers for another one. Where there are, the next segment begins soon, and this one goes on until then.
+    /// Whether the topic requires more in-sync replicas than the open segment was placed on, and
+    /// too few brokers are live for a new segment. With enough brokers, the next segment begins
+    /// soon, and the open segment accepts batches until then.
     fn lacks_brokers(&self, id: PartitionId, needed: usize, config: &TopicConfig) -> bool {
         let count = |number: i32| usize::try_from(number).unwrap_or(1);
-        // Nearly always the segment has what is configured.
+        // The segment nearly always has the configured minimum.
         if count(config.min_insync_replicas) <= needed {
             return false;
         }
@@ -358,10 +363,12 @@ impl Core {
         wanted > needed && live_brokers(&image).count() < wanted
     }
 
-    /// What Kafka checks of a batch, in its order: size, shape and checksum, marks that are not the
-    /// producer's to set, every record (also compressed ones: what consumers could not read must
-    /// not enter the log), timestamps, keys. Returns the batch as it was
-    /// sent, but for a wrong max timestamp, which look-ups and retention rely on.
+    /// Validates a batch in Kafka's order: size, format and checksum, attributes that a producer
+    /// must not set, every record, timestamps, and keys. Compressed records are checked too,
+    /// because records that consumers cannot read must not enter the log.
+    ///
+    /// Returns the batch unchanged, except that a wrong max timestamp is corrected, because
+    /// look-ups and retention rely on that field.
     pub async fn checked_batch(
         &self,
         batch: Bytes,
@@ -371,10 +378,10 @@ impl Core {
         let header = validate(&batch)?;
         check_marks(&header)?;
         let summary = self.read_records(&batch, validate_records).await;
-        // The connection is charged for the bytes that it has sent.
+        // The connection has already been charged for the bytes that it has sent.
         let body_bytes = summary
             .as_ref()
-            .map_or(INLINE_BYTES_MAX, |it| it.body_bytes);
+            .map_or(INLINE_BYTES_MAX, |summary| summary.body_bytes);
         charge_work(body_bytes.saturating_sub(batch.len())).await;
         let summary = summary?;
         let rules = RecordRules::of(config, self.env.wall_ms());
@@ -395,8 +402,8 @@ impl Core {
         Ok(corrected.freeze())
     }
 
-    /// Walks all records. More than [`INLINE_BYTES_MAX`] of them are walked off the async workers: a
-    /// few KiB can hold a hundred MiB.
+    /// Runs `walk` over all records. Records of more than [`INLINE_BYTES_MAX`] bytes are walked off
+    /// the async workers, because a few compressed KiB can hold a hundred MiB.
     async fn read_records<T: Send + 'static>(
         &self,
         batch: &Bytes,
@@ -416,7 +423,8 @@ impl Core {
     }
 }
 
-/// Marks that only the broker may set.
+/// Rejects a batch with header fields that only the broker may set, or with inconsistent producer
+/// fields.
 fn check_marks(header: &BatchHeader) -> Result<(), ProduceError> {
     let attributes = header.attributes;
     let reason = if header.base_offset != Offset::ZERO {

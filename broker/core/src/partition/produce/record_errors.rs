@@ -1,4 +1,5 @@
-//! The rules of a topic for single records, and which records of a batch break them (KIP-467).
+//! Checks each record against the topic's rules, and lists the records of a batch that break a rule
+//! (KIP-467).
 
 use std::ops::RangeInclusive;
 
@@ -10,11 +11,11 @@ use mainstem_record::{
 use super::ProduceError;
 use crate::error_code::ErrorCode;
 
-/// The most records that a response blames: librdkafka's `batch.num.messages`. A few compressed
-/// bytes can hold millions.
+/// The maximum number of invalid records that a response lists, which equals librdkafka's
+/// `batch.num.messages`. A few compressed bytes can hold millions of records.
 pub const RECORD_ERRORS_MAX: usize = 10_000;
 
-/// What each record must meet.
+/// The rules that each record must meet.
 #[derive(Debug, Clone)]
 pub(super) struct RecordRules {
     needs_key: bool,
@@ -45,7 +46,7 @@ impl RecordRules {
             && self.timestamps.contains(&summary.max_timestamp.0)
     }
 
-    /// The rejection of a batch, if any of its records breaks a rule.
+    /// Returns the rejection of a batch, or `None` if no record breaks a rule.
     pub(super) fn blame(
         &self,
         batch: &[u8],

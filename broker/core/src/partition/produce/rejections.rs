@@ -1,10 +1,10 @@
-//! Idempotent batches that were rejected a moment ago, and are to be sent again.
+//! Tracks recently rejected idempotent batches, which the producer will send again.
 //!
-//! A producer sends the next batches before the first is answered. The log keeps those of a producer that
-//! it knows in order; one that it does not know may begin with any sequence. If its first batch were
-//! rejected, since the partition had no leader yet or too few replicas in sync, and the second one
-//! taken, the first could never be stored any more. These are rejections that the log never sees:
-//! it looks after its own (decision 0045).
+//! A producer sends further batches before the first is answered. The log keeps the batches of a
+//! known producer in order, but an unknown producer may begin with any sequence. Suppose that the
+//! first batch is rejected, because the partition has no leader yet or too few in-sync replicas. If
+//! the second batch were then accepted, the first could never be stored. This module covers only
+//! rejections that the log never sees, because the log tracks its own (decision 0045).
 
 use std::{
     collections::HashMap,
@@ -17,14 +17,15 @@ use parking_lot::Mutex;
 
 use crate::error_code::ErrorCode;
 
-/// How long later batches wait for one that was rejected: clients try again after a second at most.
-/// After that, a later batch is rejected once and takes its place, so a client that gave it up goes on.
+/// The time for which later batches are held back behind a rejected batch. Clients retry within a
+/// second. After this time, a later batch is rejected once and replaces the entry, so a client that
+/// has abandoned the first batch can continue.
 const KEPT: Duration = Duration::from_secs(10);
 
-/// Rejected batches that are remembered; of further ones the log alone sees to the order.
+/// The maximum number of tracked rejections. Beyond this limit, only the log enforces the order.
 const REJECTIONS_MAX: usize = 10_000;
 
-/// Who sends to where.
+/// The partition and the producer that a sequence belongs to.
 type Stream = (PartitionId, ProducerId, ProducerEpoch);
 
 #[derive(Debug, Clone, Copy)]
@@ -37,12 +38,13 @@ struct Rejection {
 /// The first rejected batch of each producer and partition.
 #[derive(Debug, Default)]
 pub(crate) struct Rejections {
-    /// Whether there are any: nearly always there are none, and nobody waits for another then.
+    /// Whether the map has entries. The map is nearly always empty, and this flag then avoids the
+    /// lock.
     any: AtomicBool,
     map: Mutex<HashMap<Stream, Rejection>>,
 }
 
-/// A batch in the order of its producer.
+/// The position of a batch in a producer's sequence.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Turn {
     stream: Stream,
@@ -52,7 +54,7 @@ pub(super) struct Turn {
 // === impl Turn ===
 
 impl Turn {
-    /// `None` for a batch without a producer, which has no order.
+    /// Returns `None` for a batch without a producer id, because such a batch has no sequence.
     pub(super) fn of(partition: PartitionId, batch: &[u8]) -> Option<Self> {
         let header = BatchHeader::parse(batch).ok()?;
         header.has_producer().then_some(Self {
@@ -69,7 +71,8 @@ impl Turn {
 // === impl Rejections ===
 
 impl Rejections {
-    /// What an earlier batch of the producer was rejected with that was not sent again yet.
+    /// Returns the rejection of an earlier batch of the same producer that has not been sent again
+    /// yet.
     pub(super) fn before(&self, turn: Turn) -> Option<ErrorCode> {
         if !self.any.load(Ordering::Acquire) {
             return None;
@@ -80,14 +83,14 @@ impl Rejections {
         waits.then_some(before.code)
     }
 
-    /// Takes note of how the batch has fared: `rejected` if it is to be sent again.
+    /// Records the outcome of a batch. `rejected` is set if the producer must send the batch again.
     pub(super) fn note(&self, turn: Turn, rejected: Option<ErrorCode>, now: Duration) {
         if rejected.is_none() && !self.any.load(Ordering::Acquire) {
             return;
         }
         let mut rejections = self.map.lock();
         let first = rejections.get(&turn.stream);
-        if first.is_some_and(|it| it.until > now && turn.sequence.is_after(it.sequence)) {
+        if first.is_some_and(|first| first.until > now && turn.sequence.is_after(first.sequence)) {
             return;
         }
         let Some(code) = rejected else {

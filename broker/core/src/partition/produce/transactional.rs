@@ -1,5 +1,6 @@
-//! Transactional batches: a partition accepts them only while it is in the producer's transaction.
-//! Otherwise no marker would follow, and the last stable offset would never advance.
+//! Verifies transactional batches. A partition accepts such a batch only while the partition is in
+//! the producer's transaction. Otherwise no marker would follow, and the last stable offset would
+//! never advance.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,21 +10,22 @@ use mainstem_record::{BatchHeader, PartitionId, PartitionIndex};
 use super::ProduceError;
 use crate::{Core, ErrorCode, Producer, TopicRef, TransactionRef};
 
-/// Which partitions are in a transaction, for the batches of one request.
+/// The partitions of one request that are verified to be in the producer's transaction.
 #[derive(Debug)]
 pub struct Verified {
     producer: Producer,
-    /// With the guard that the append needs, which it does not in transaction version 2.
+    /// The result for each partition, with the guard that the append needs. Transaction version 2
+    /// needs no guard.
     partitions: BTreeMap<PartitionId, Result<Option<VerificationGuard>, ProduceError>>,
 }
 
-/// What a producer is told when the coordinator does not confirm its partitions.
+/// Returns the error for a producer whose partitions the coordinator has not confirmed.
 fn rejection(code: ErrorCode) -> ProduceError {
     match code {
         ErrorCode::TransactionAbortable => {
             ProduceError::with_message(code, "the partition was not added to the transaction")
         }
-        // Every client sends the batch again after this one, without a metadata refresh.
+        // After this code, every client resends the batch without a metadata refresh.
         code if code.is_retriable() => ProduceError::with_message(
             ErrorCode::NotEnoughReplicas,
             format!("failed to verify the transaction with its coordinator: {code}"),
@@ -35,8 +37,9 @@ fn rejection(code: ErrorCode) -> ProduceError {
 // === impl Core ===
 
 impl Core {
-    /// What the partitions know of the transaction, and those of them that have no record of it yet.
-    /// The coordinator must confirm the latter.
+    /// Starts verifying that `targets` are in the transaction. Returns the state of all partitions,
+    /// and the partitions that have no record of the transaction yet. The coordinator must confirm
+    /// the latter.
     pub async fn begin_verification(
         self: &Arc<Self>,
         transaction: TransactionRef<'_>,
@@ -47,7 +50,7 @@ impl Core {
         let mut first = Vec::new();
         for (topic, index) in targets {
             let topic = self.topic_to_produce(topic, *index).await;
-            // The produce fails for the same reason.
+            // The produce will fail for the same reason.
             let Some(topic) = topic.ok().filter(|topic| !topic.is_brokers_own()) else {
                 continue;
             };
@@ -56,8 +59,13 @@ impl Core {
                 index: *index,
             };
             let partition = self.partition_to_produce(id).await;
-            let guard = partition.map(|it| it.verification_guard(producer.id, producer.epoch));
-            first.extend(guard.ok().filter(|it| !it.is_open()).map(|it| (id, it)));
+            let guard = partition.map(|log| log.verification_guard(producer.id, producer.epoch));
+            first.extend(
+                guard
+                    .ok()
+                    .filter(|guard| !guard.is_open())
+                    .map(|guard| (id, guard)),
+            );
             let guard = guard.map(|guard| (!transaction.adds).then_some(guard));
             partitions.insert(id, guard.map_err(ProduceError::from));
         }
@@ -79,12 +87,12 @@ impl Verified {
         self.partitions.keys().copied()
     }
 
-    /// The coordinator has not confirmed this partition.
+    /// Rejects a partition that the coordinator has not confirmed.
     pub fn reject(&mut self, id: PartitionId, code: ErrorCode) {
         self.partitions.insert(id, Err(rejection(code)));
     }
 
-    /// The guard with which a transactional batch is appended.
+    /// Returns the guard for the append of a transactional batch.
     pub(super) fn guard(
         &self,
         id: PartitionId,
@@ -96,7 +104,7 @@ impl Verified {
                 "the transactional batches of a request must have one producer id and epoch",
             ));
         }
-        // Its topic has appeared since the verification.
+        // A partition is missing if the topic has appeared since the verification.
         let unverified = || Err(ErrorCode::NotLeaderOrFollower.into());
         self.partitions
             .get(&id)

@@ -1,15 +1,16 @@
-//! Appends to a partition that another node leads, or may lead before they are stored.
+//! Forwards appends to a partition that another node leads, or may lead before the appends are
+//! stored.
 //!
-//! All of this node's appends to one partition wait in one forwarding queue. Its [`worker`] enqueues
-//! them on the log while this node leads, and otherwise sends them to the leader in batches
-//! ([`remote`]). In both cases it does not wait for one outcome before the next append: those in
-//! flight form an [`AppendChain`], so none is stored behind one that failed.
+//! All of this node's appends to one partition wait in one forwarding queue. The queue's [`worker`]
+//! enqueues the appends on the log while this node leads, and otherwise sends batches to the leader
+//! ([`remote`]). In both cases the worker does not wait for one outcome before the next append. The
+//! appends in flight form an [`AppendChain`], so no append is stored after a failed one.
 //!
-//! What may not have been appended is retried, at the current leader, before anything behind it. So
-//! the order holds across a failover. A batch may be appended twice if its response was lost: a publish
-//! of QoS 1 may repeat, one of QoS 2 is deduplicated by its identity or by a [`search`], and records of an
-//! internal topic are the latest values from the only writer of their keys, which nothing of the same writer
-//! can have overtaken.
+//! An append with an unknown outcome is retried at the current leader, before any later append. So
+//! the order holds across a failover. A batch may be appended twice if the response was lost. A QoS
+//! 1 publish may then be duplicated. A QoS 2 publish is deduplicated by identity or by a
+//! [`search`]. A record of an internal topic is harmless to repeat: the record is the latest value
+//! from the key's only writer, and no later record of that writer can have overtaken the retry.
 
 mod remote;
 mod search;
@@ -30,42 +31,43 @@ use super::{
 };
 use crate::core::Core;
 
-/// Appends to one partition that are not answered.
+/// The maximum number of unanswered appends to one partition.
 const WAITING_MAX: usize = 4096;
-/// Bytes of those appends.
+/// The maximum total size of the unanswered appends to one partition.
 const WAITING_BYTES_MAX: usize = 4 << 20;
-/// For how long publishes are rejected after all that waited was given up: by then their clients have
-/// heard of it, and send them again before anything newer.
+/// The time for which publishes are rejected after the whole queue has failed. By then the clients
+/// have seen the failure, and resend the failed publishes before newer ones.
 const CALM: Duration = Duration::from_millis(250);
 
-/// The queue of appends to one partition. Ends with the node, or with the partition.
+/// The forwarding queue of one partition. The queue ends when the node stops or the partition is
+/// deleted.
 pub struct Forwarder {
     id: PartitionId,
     inbox: Mutex<Inbox>,
-    /// The inbox is no longer empty.
+    /// Notified when the inbox is no longer empty.
     arrived: Notify,
-    /// Room for appends that are not answered.
+    /// The free capacity for unanswered appends, in bytes.
     room: Arc<Semaphore>,
     env: Env,
 }
 
-/// What the worker has not taken yet.
+/// The appends that the worker has not taken yet.
 #[derive(Default)]
 struct Inbox {
     waiting: VecDeque<Waiting>,
-    /// When all that waited was last given up, and why.
+    /// The time and the error of the last failure of the whole queue.
     given_up: Option<(Duration, AppendError)>,
-    /// The worker has ended.
+    /// True once the worker has ended.
     is_closed: bool,
 }
 
 /// One append in the queue.
 struct Waiting {
     item: Item,
-    /// That of its writer, which breaks if the queue gives this append up.
+    /// The writer's chain, which breaks if the queue fails this append.
     chain: Option<AppendChain>,
     reply: oneshot::Sender<Outcome>,
-    /// Held until it is answered.
+    /// The append's share of the queue's capacity, held until the append is answered.
     _room: OwnedSemaphorePermit,
 }
 
@@ -89,18 +91,18 @@ impl Forwarder {
         self.id
     }
 
-    /// Whether anything waits.
+    /// Whether any append is unanswered.
     pub(crate) fn is_busy(&self) -> bool {
         self.room.available_permits() < WAITING_BYTES_MAX
     }
 
-    /// Waits until all that is in the queue is answered. Later appends wait meanwhile.
+    /// Waits until all queued appends are answered. Later appends wait meanwhile.
     pub(crate) async fn drain(&self) {
         let all = u32::try_from(WAITING_BYTES_MAX).unwrap_or(u32::MAX);
         drop(self.room.acquire_many(all).await);
     }
 
-    /// Enqueues `item`; waits for room.
+    /// Enqueues `item`, and returns a receiver for the outcome. Waits while the queue is full.
     pub async fn append(
         &self,
         item: Item,
@@ -111,7 +113,7 @@ impl Forwarder {
         let room = room.map_err(|_| AppendError::NotLeader)?;
         let calm = match &item.payload {
             Payload::Record { .. } | Payload::Burst { .. } => CALM,
-            // Of an internal topic: the writer of what was given up begins anew.
+            // An internal topic needs no pause, because the writer of a failed record starts again.
             Payload::Records(_) => Duration::ZERO,
         };
         let (reply, receiver) = oneshot::channel();
@@ -119,11 +121,11 @@ impl Forwarder {
         if inbox.is_closed {
             return Err(AppendError::NotLeader);
         }
-        // What was before it in the queue is gone, perhaps of the same client.
+        // Earlier appends in the queue have just failed, and may have come from the same client.
         if let Some((_, error)) = inbox.given_up.filter(|(at, _)| began < *at + calm) {
             return Err(error);
         }
-        // Its writer has not seen that failure yet, however long ago it was.
+        // The writer has not seen the chain's failure yet, however old the failure is.
         if let Some(error) = chain.as_ref().and_then(AppendChain::failure) {
             return Err(error);
         }
@@ -142,8 +144,8 @@ impl Forwarder {
     }
 }
 
-/// The room that an append takes. The minimum bounds their number; one that is longer than the queue
-/// takes all of it.
+/// Returns the capacity that an append takes. The minimum cost bounds the number of appends. An
+/// append that is larger than the queue takes the whole capacity.
 fn cost(item: &Item) -> u32 {
     let bytes = item.size_bytes();
     let bytes = bytes.clamp(WAITING_BYTES_MAX / WAITING_MAX, WAITING_BYTES_MAX);
@@ -164,7 +166,7 @@ impl Waiting {
         if let (Some(chain), Err(error)) = (self.chain, outcome) {
             chain.fail(error);
         }
-        // The caller may have gone, and the append stands.
+        // The append stays valid even if the caller has gone.
         let _ = self.reply.send(outcome);
     }
 }

@@ -1,6 +1,6 @@
 //! The batches of a forwarding queue that are in flight to another node.
 //!
-//! Responses are settled in order. The first failure ends the pipeline: its unanswered appends
+//! Responses are settled in order. The first failure ends the pipeline, and all unanswered appends
 //! return to the front of the queue. The leader's side is in [`crate::routing::sequence`].
 
 use std::{
@@ -29,17 +29,17 @@ use crate::routing::{
     wire::{ITEMS_MAX, decode_outcomes, encode_batch},
 };
 
-/// Batches of one partition that are in flight.
+/// The maximum number of batches of one partition in flight.
 const CALLS_MAX: u32 = 4;
-/// The least time between two batches in flight. Over a shorter round trip, waiting for the response
-/// costs little and gives larger batches.
+/// The minimum time between two batches in flight. With a shorter round trip, waiting for the
+/// response costs little and gives larger batches.
 const SPACING_MIN: Duration = Duration::from_millis(1);
-/// Calls to a leader that only the first batch of a pipeline may use, so that a few paused partitions
-/// do not take them all.
+/// The number of calls to a leader that only the first batch of a pipeline may use, so that a few
+/// paused partitions cannot take all calls.
 const FIRST_CALLS_RESERVED: usize = FORWARDED_CALLS_MAX / 2;
 /// A batch is closed at this size.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// How long the leader may take for a batch.
+/// The timeout for the leader's response to a batch.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Response = Result<Bytes, CallError>;
@@ -48,7 +48,7 @@ type Response = Result<Bytes, CallError>;
 #[derive(Default)]
 pub(super) struct Pipeline {
     calls: VecDeque<Call>,
-    /// How long the last answered batch took.
+    /// The round-trip time of the last answered batch.
     round_trip: Duration,
 }
 
@@ -73,8 +73,9 @@ impl Pipeline {
         self.calls.drain(..).flat_map(|call| call.appends)
     }
 
-    /// Spreads the batches over a round trip. Sent back to back, they would also be answered together,
-    /// and an append behind them would wait as long as behind a single one.
+    /// Returns the interval that spreads the batches over one round trip. Batches that are sent
+    /// back to back are also answered together, and the next append would wait as long as behind a
+    /// single batch.
     fn spacing(&self) -> Duration {
         (self.round_trip / CALLS_MAX).max(SPACING_MIN)
     }
@@ -83,7 +84,7 @@ impl Pipeline {
 // === impl Worker ===
 
 impl Worker {
-    /// Sends a batch while none is in flight.
+    /// Sends the first batch of a pipeline. No batch may be in flight.
     pub(super) async fn start_pipeline(&mut self, leader: BrokerId) -> WorkerStep {
         let core = self.core.clone();
         let Some(access) = core.access().filter(|_| !core.stop.is_cancelled()) else {
@@ -103,7 +104,7 @@ impl Worker {
         self.send(access, leader, credit)
     }
 
-    /// Sends a batch behind those in flight, if its turn has come.
+    /// Sends another batch behind the batches in flight, if the spacing and the call limits allow.
     pub(super) fn extend_pipeline(&mut self) -> WorkerStep {
         let core = self.core.clone();
         let (Some(access), Some(last)) = (core.access(), self.pipeline.calls.back()) else {
@@ -170,7 +171,7 @@ impl Worker {
         WorkerStep::Wait((!self.queue.is_empty()).then(|| self.pipeline.spacing()))
     }
 
-    /// Drives all calls, and settles the first once it has its response.
+    /// Polls all calls, and settles the oldest call once the response has arrived.
     pub(super) fn poll_responses(&mut self, context: &mut Context<'_>) -> Poll<WorkerStep> {
         let calls = &mut self.pipeline.calls;
         for call in calls.iter_mut() {
@@ -188,7 +189,7 @@ impl Worker {
         Poll::Pending
     }
 
-    /// Answers the appends of a call, up to the first that is to be retried.
+    /// Answers the appends of a call, up to the first append that must be retried.
     fn settle(&mut self, call: Call, body: &[u8]) -> WorkerStep {
         let mut appends = VecDeque::from(call.appends);
         let Some(outcomes) = decode_outcomes(body).filter(|all| all.len() == appends.len()) else {
@@ -222,7 +223,8 @@ impl Worker {
             %error,
             "failed to forward appends; retrying"
         );
-        // If this batch was not enqueued, the leader enqueues none of its successors.
+        // If this batch was not enqueued, the leader enqueues no later batch of the pipeline
+        // either.
         let unknown = error.is_outcome_unknown().then_some(AppendError::NotLeader);
         self.requeue(call.appends.into(), unknown);
         match error {
@@ -231,8 +233,9 @@ impl Worker {
         }
     }
 
-    /// Returns `first` and all that is in flight behind it to the front of the queue. With `unknown` they
-    /// may be stored, so those without an acknowledgement fail with it: their promise is at most once.
+    /// Returns `first` and all later appends in flight to the front of the queue. If `unknown` is
+    /// set, the appends may already be stored. Unacknowledged appends then fail with that error,
+    /// because their guarantee is at most once.
     fn requeue(&mut self, first: VecDeque<Waiting>, unknown: Option<AppendError>) {
         let behind = self.queue.len();
         for waiting in first.into_iter().chain(self.pipeline.abandon()).rev() {

@@ -1,8 +1,10 @@
-//! The search for QoS 2 publishes that are retried, in a partition that may have evicted their sessions.
+//! Searches the log for retried QoS 2 publishes, in a partition that may have evicted the
+//! publishers' sessions.
 //!
-//! Such a partition would store them again. So before each retry the worker asks the leader, and if
-//! that has evicted sessions, reads the log from the oldest of them on. The queue waits meanwhile.
-//! The retry carries how far that has got, and fails for the moment if an eviction has overtaken the search.
+//! Such a partition would store the publishes again. So before each retry the worker asks the
+//! leader. If the leader has evicted sessions, the worker reads the log from the oldest retried
+//! publish on, while the queue waits. The retry carries the offset that the search has reached, and
+//! fails transiently if an eviction has overtaken the search.
 
 use std::collections::HashSet;
 
@@ -13,7 +15,8 @@ use mainstem_record::{Offset, TimestampMs};
 use super::{Waiting, worker::Worker};
 use crate::routing::wire::Payload;
 
-/// By how much the clock of a leader that stamps records may be behind this node's.
+/// The maximum time by which the clock of a leader that stamps records may be behind this node's
+/// clock.
 const CLOCK_SKEW_MS: i64 = 5000;
 
 /// The outcome of a publish that the search has found.
@@ -28,7 +31,8 @@ const FOUND: Appended = Appended {
 // === impl Waiting ===
 
 impl Waiting {
-    /// Its identity and where it may be, if it is a QoS 2 publish that may be stored already.
+    /// Returns the identity and the search state of a QoS 2 publish that may already be stored.
+    /// Returns `None` for any other append.
     fn in_doubt(&self) -> Option<(Qos2Id, Doubt)> {
         match &self.item.payload {
             Payload::Record { qos2, .. } => qos2.zip(self.item.doubt),
@@ -40,7 +44,7 @@ impl Waiting {
 // === impl Worker ===
 
 impl Worker {
-    /// The first `count` appends of the queue may be stored already.
+    /// Marks the QoS 2 publishes among the first `count` queued appends as possibly stored.
     pub(super) fn mark_retry(&mut self, count: usize) {
         if self.core.image().feature_level < FeatureLevel::V3 {
             return;
@@ -61,8 +65,9 @@ impl Worker {
         }
     }
 
-    /// Answers the publishes that are stored and that the leader may not recognise. `None` if that cannot
-    /// be told now. No batch may be in flight to another node.
+    /// Answers the retried publishes that are already stored and that the leader may not recognise.
+    /// Returns `None` if the search cannot be completed now. No batch may be in flight to another
+    /// node.
     pub(super) async fn answer_stored(&mut self) -> Option<()> {
         let (core, id) = (self.core.clone(), self.forwarder.id);
         let doubts = self.queue.iter().filter_map(Waiting::in_doubt);
@@ -85,7 +90,7 @@ impl Worker {
         Some(())
     }
 
-    /// Where the search goes on, if a publish is still in doubt.
+    /// Returns the offset at which the search continues, or `None` if no publish is in doubt.
     fn searched_to(&self) -> Option<Offset> {
         let doubts = self.queue.iter().filter_map(Waiting::in_doubt);
         doubts.map(|(_, doubt)| doubt.searched_to).min()
@@ -93,7 +98,8 @@ impl Worker {
 
     /// Applies one read of the search, which ends before `next`.
     fn note_found(&mut self, found: &[Qos2Id], next: Offset) {
-        // An earlier connection may have stored it, under a lower epoch.
+        // The epoch is ignored, because an earlier connection may have stored the publish under a
+        // lower epoch.
         let key = |id: &Qos2Id| (id.session, id.sequence);
         let found: HashSet<_> = found.iter().map(key).collect();
         for mut waiting in std::mem::take(&mut self.queue) {

@@ -1,4 +1,5 @@
-//! The task of a forwarding queue: it finds the leader, retries, and gives up.
+//! The task of a forwarding queue. The task finds the leader, retries appends, and fails the queue
+//! if no append makes progress.
 
 use std::{
     collections::VecDeque,
@@ -17,11 +18,11 @@ use crate::{
     routing::{AccessTicket, Enqueued, FollowUp, Leader},
 };
 
-/// For how long appends are retried while none is answered: longer than a failover takes.
+/// The time for which appends are retried without any answer. A failover takes less time.
 const TRIED_FOR: Duration = Duration::from_secs(20);
-/// The pause before the leader is looked for again.
+/// The pause before the leader is looked up again.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often a queue frees spare memory, and checks whether its partition still exists.
+/// The interval at which a queue frees spare memory, and checks whether the partition still exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An append that is enqueued in a partition that this node leads.
@@ -34,26 +35,27 @@ struct InFlight {
 pub(super) struct Worker {
     pub(super) core: Arc<Core>,
     pub(super) forwarder: Arc<Forwarder>,
-    /// What is not in flight; in front what must be retried.
+    /// The appends that are not in flight, with retries at the front.
     pub(super) queue: VecDeque<Waiting>,
-    /// What is in flight in this node's log, all of it in `chain`.
+    /// The appends in flight in this node's log, which all belong to `chain`.
     in_flight: VecDeque<InFlight>,
     chain: AppendChain,
-    /// What is in flight to another node. This or `in_flight` is empty.
+    /// The batches in flight to another node. Either this pipeline or `in_flight` is empty.
     pub(super) pipeline: Pipeline,
-    /// When an append was last answered, or came to an empty queue.
+    /// The time at which an append was last answered, or arrived at an empty queue.
     pub(super) progressed_at: Duration,
-    /// Until when it fails the appends whose guards cannot be checked, without trying them.
+    /// The time until which appends whose guards cannot be checked are failed without an attempt.
     sheds_until: Option<Duration>,
-    /// Whether the queue may have QoS 2 publishes that are stored already.
+    /// Whether the queue may hold QoS 2 publishes that are already stored.
     pub(super) has_doubts: bool,
 }
 
-/// What a worker does next.
+/// The next step of a worker.
 pub(super) enum WorkerStep {
-    /// Dispatches what waits.
+    /// Dispatches the queued appends.
     Go,
-    /// Waits for an outcome, or for an append if none waits; at most so long.
+    /// Waits for an outcome, or for an append if the queue is empty. The value is an optional
+    /// timeout.
     Wait(Option<Duration>),
     /// Retries after a pause.
     Pause,
@@ -159,7 +161,7 @@ impl Worker {
         }
     }
 
-    /// Puts what waits in flight, as far as the order allows.
+    /// Puts queued appends in flight, as far as the order allows.
     async fn dispatch(&mut self) -> WorkerStep {
         self.take_inbox();
         if self.queue.is_empty() {
@@ -183,7 +185,7 @@ impl Worker {
         }
         match self.core.leader(self.forwarder.id) {
             Leader::Here(_) if self.chain.failure().is_none() => self.enqueue_locally().await,
-            // They may have to be retried, before what is behind them.
+            // The appends in flight may need a retry, which must precede the queued appends.
             _ if !self.in_flight.is_empty() => {
                 self.give_up_if_late();
                 WorkerStep::Wait(Some(PAUSE))
@@ -212,7 +214,7 @@ impl Worker {
             let Enqueued { ticket, follow_up } = append;
             match ticket {
                 Err(error) => waiting.answer(Err(error)),
-                // Nobody waits for it, and it leaves its room to others.
+                // No caller waits for this append, so the append's capacity is released at once.
                 Ok(_) if matches!(waiting.item.ack, Ack::None) => {}
                 Ok(ticket) => self.in_flight.push_back(InFlight {
                     waiting,
@@ -224,7 +226,7 @@ impl Worker {
         WorkerStep::Wait(None)
     }
 
-    /// Answers the appends in flight that are decided, in order.
+    /// Answers the completed appends in flight, in order.
     fn poll_outcomes(&mut self, context: &mut Context<'_>) -> Poll<WorkerStep> {
         if !self.pipeline.is_empty() {
             return self.poll_responses(context);
@@ -249,7 +251,8 @@ impl Worker {
                 waiting, follow_up, ..
             }) = self.in_flight.pop_front()
             {
-                // What is done with a retained one may take long, and needs no room in the queue.
+                // The follow-up of a retained publish may take long, and needs no capacity in the
+                // queue.
                 self.core.finish(outcome, follow_up, waiting.reply);
             }
             next = Poll::Ready(WorkerStep::Go);
@@ -257,16 +260,17 @@ impl Worker {
         next
     }
 
-    /// The first append has failed with a transient `error`, and all are back in the queue.
+    /// Handles a transient `error` of the first append. All appends are already back in the queue.
     pub(super) fn failed(&mut self, error: AppendError) -> WorkerStep {
-        // A full disk can last. Clients hear of it at once, and hold their publishes back.
+        // A disk can stay full for long. Clients get the error at once, and hold their publishes
+        // back.
         if error == AppendError::NoSpace {
             self.give_up(error);
         }
         WorkerStep::Pause
     }
 
-    /// What nobody waits for does not wait for a log that takes no appends.
+    /// Fails the unacknowledged appends, which do not wait for a log that accepts no appends.
     fn shed_unacknowledged(&mut self) {
         for waiting in std::mem::take(&mut self.queue) {
             match waiting.item.ack {
@@ -276,8 +280,8 @@ impl Worker {
         }
     }
 
-    /// Fails the appends that the leader may not admit during an outage, which would hold up all others,
-    /// and the appends behind them in their chains.
+    /// Fails the appends whose guards the leader may be unable to check during an outage, because
+    /// these appends would block all others. Later appends of the same chains fail too.
     fn shed_unverifiable(&mut self) {
         let Some(appender) = self.core.appender() else {
             return;
@@ -303,14 +307,14 @@ impl Worker {
         }
     }
 
-    /// Fails all appends. Those behind the first may be of the same client, and must not be stored before
-    /// what that client sends again.
+    /// Fails all appends. Later appends may come from the same client as the first, and must not be
+    /// stored before that client's retry.
     fn give_up(&mut self, error: AppendError) {
-        // Held until their chains are broken.
+        // The lock is held until the chains of all failed appends are broken.
         let mut inbox = self.forwarder.inbox.lock();
         inbox.given_up = Some((self.core.env.now(), error));
         let untaken = std::mem::take(&mut inbox.waiting);
-        let in_flight = self.in_flight.drain(..).map(|it| it.waiting);
+        let in_flight = self.in_flight.drain(..).map(|append| append.waiting);
         let all = in_flight.chain(self.pipeline.abandon());
         for waiting in all.chain(self.queue.drain(..)).chain(untaken) {
             waiting.answer(Err(error));
@@ -319,7 +323,7 @@ impl Worker {
 }
 
 impl Drop for Worker {
-    /// Also when the task is dropped unfinished, no append may wait for it.
+    /// Closes the inbox, so that no append waits for a task that was dropped unfinished.
     fn drop(&mut self) {
         let mut inbox = self.forwarder.inbox.lock();
         inbox.is_closed = true;

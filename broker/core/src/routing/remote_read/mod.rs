@@ -1,9 +1,10 @@
-//! Remote reads: records that are missing locally, from the brokers that have them or from the store.
+//! Remote reads: fetches locally missing records from other brokers or from the store.
 //!
-//! Whoever leads a partition need not hold the older segments of its chain: the replicas of the next
-//! segment may be any brokers (seal protocol R31), and what is sealed is read from whoever is complete
-//! (R32), or else from the object store ([`super::stored`]). So all who read a partition of this node read it by [`Core::read_replica`], and look up
-//! times by [`Core::find_timestamp`] and [`Core::max_timestamp`].
+//! A partition's leader need not hold the older segments of the chain, because the replicas of the
+//! next segment may be any brokers (seal protocol R31). A sealed segment is read from any complete
+//! replica (R32), or else from the object store ([`super::stored`]). So every reader of a local
+//! partition uses [`Core::read_replica`], and looks up times with [`Core::find_timestamp`] and
+//! [`Core::max_timestamp`].
 
 mod time;
 
@@ -20,18 +21,19 @@ use super::{
 };
 use crate::{Isolation, calls::Code, core::Core};
 
-/// Other brokers or the store have the records, or may have them, and have not sent them.
+/// The error for records that other brokers or the store have, or may have, but have not sent.
 pub(super) const UNANSWERED: ReadError = ReadError::Io(std::io::ErrorKind::NotConnected);
 
 // === impl Core ===
 
 impl Core {
-    /// Reads what is committed of a partition: as [`Partition::read`] of the replica that is here,
-    /// and what is missing or damaged in it from other brokers or the store.
+    /// Reads committed records like [`Partition::read`] on the local replica. Locally missing or
+    /// corrupt records are read from other brokers or the store.
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if no broker that has it answers, nor the store: they may later. What is damaged
-    /// everywhere is [`ReadError::Damaged`], once a rebuild has been tried.
+    /// [`ReadError::NotHeld`] if neither a broker with the records nor the store answers, in which
+    /// case a retry may succeed. [`ReadError::Damaged`] if all copies are corrupt and a rebuild has
+    /// been tried.
     pub(crate) async fn read_replica(
         &self,
         here: &Partition,
@@ -41,7 +43,8 @@ impl Core {
             .await
     }
 
-    /// As [`Core::read_replica`]; for `read_committed` as [`Partition::read_committed`].
+    /// Like [`Core::read_replica`], at an isolation level. `read_committed` behaves like
+    /// [`Partition::read_committed`].
     pub async fn read_replica_isolated(
         &self,
         here: &Partition,
@@ -56,13 +59,15 @@ impl Core {
         loop {
             let found = match isolation.read(here, ahead).await {
                 Err(local_error) if is_missing_locally(&local_error) => {
-                    // Asked first, because the rebuild may end during the remote read.
+                    // The rebuild is checked first, because the rebuild may end during the remote
+                    // read.
                     let awaits_rebuild = matches!(
                         local_error,
                         ReadError::Damaged { segment, .. }
                             if self.replication.awaits_rebuild(here.id(), segment)
                     );
-                    // Boxed: it is rare, and would enlarge the future of every read.
+                    // The future is boxed, because this rare case would enlarge the future of every
+                    // read.
                     let remote = Box::pin(self.read_missing(here, ahead, isolation)).await;
                     remote.map_err(|error| match worse(local_error, error) {
                         ReadError::Damaged { .. } if awaits_rebuild => {
@@ -82,7 +87,8 @@ impl Core {
                 let has_batch = |passed: &Chunk| !passed.batches.is_empty();
                 return Ok(passed.filter(has_batch).unwrap_or(chunk));
             }
-            // What follows may be held by others, so the log has not looked for it.
+            // The log has not searched past the gap, because other brokers may hold the next
+            // records.
             if chunk.next >= ahead.end || !(is_gap || chunk.is_without_records()) {
                 return Ok(chunk);
             }
@@ -116,8 +122,8 @@ impl Core {
         }
     }
 
-    /// As [`Core::read_sealed`]; for `read_committed` below the last stable offset of `here`, with all
-    /// aborted transactions.
+    /// Like [`Core::read_sealed`]. A `read_committed` read stays below the last stable offset of
+    /// `here`, and lists all aborted transactions.
     pub(super) async fn read_sealed_isolated(
         &self,
         image: &Image,
@@ -137,9 +143,9 @@ impl Core {
         })
     }
 
-    /// What `read_committed` gets for a chunk whose aborted transactions are not known; `read` ends
-    /// at or below the last stable offset. A chunk with transactions is read again from a replica of
-    /// the open segment, which knows them.
+    /// Turns a chunk whose aborted transactions are unknown into a `read_committed` result. `read`
+    /// must end at or below the last stable offset. A chunk with transactions is read again from a
+    /// replica of the open segment, which knows the aborted transactions.
     pub(super) async fn decided(
         &self,
         id: PartitionId,
@@ -161,20 +167,21 @@ impl Core {
         Ok(within(chunk, &read))
     }
 
-    /// Reads from other brokers and the store: what is sealed as [`Core::read_sealed`] does, what is
-    /// open from its leader and its other replicas.
+    /// Reads from other brokers and the store. A sealed segment is read with [`Core::read_sealed`],
+    /// and the open segment from the leader or another replica.
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if nobody else has it, [`ReadError::Io`] if nobody who has it answers;
-    /// [`ReadError::Damaged`] if it is damaged wherever it is; [`ReadError::OutOfRange`],
-    /// [`ReadError::Removed`].
+    /// [`ReadError::NotHeld`] if no other node has the records, [`ReadError::Io`] if no node with
+    /// the records answers, and [`ReadError::Damaged`] if all copies are corrupt.
+    /// [`ReadError::OutOfRange`] and [`ReadError::Removed`] are also possible.
     pub(super) async fn read_remote(
         &self,
         id: PartitionId,
         read: Read,
     ) -> Result<Chunk, ReadError> {
         let isolation = Isolation::ReadUncommitted;
-        // With two images, a seal between them would have neither call ask the segment's replicas.
+        // Both calls use one image. With two images and a seal in between, neither call would ask
+        // the segment's replicas.
         let image = self.image();
         match self.read_sealed(&image, id, read, isolation).await? {
             Some(Sealed::Replica(chunk) | Sealed::Store(chunk)) => Ok(chunk),
@@ -182,8 +189,8 @@ impl Core {
         }
     }
 
-    /// Reads from a broker that has all of a sealed segment, or else from the store. `None` if the
-    /// leader has to be asked: the segment is open, or tiering is off on this node.
+    /// Reads from a complete replica of a sealed segment, or else from the store. Returns `None` if
+    /// the leader must be asked, because the segment is open or tiering is off on this node.
     async fn read_sealed(
         &self,
         image: &Image,
@@ -197,15 +204,16 @@ impl Core {
             return Err(ReadError::OutOfRange { log_start, log_end });
         }
         if record.tier.is_some() && (record.tier_end()..record.local_start()).contains(&from) {
-            // A gap between the store and the chain.
+            // The offset lies in a gap between the store and the chain.
             let next = record.local_start().min(read.end).max(from);
             return Ok(Some(Sealed::Store(Chunk::empty(next))));
         }
         let mut on_brokers = None;
         if !self.is_left_to_store(id, from) {
             let segment = segment_at(record, from);
-            let lost = segment.filter(|it| !is_only_stored(record, from) && record.is_lost(it));
-            if let Some(end) = lost.and_then(|it| it.end) {
+            let lost =
+                segment.filter(|segment| !is_only_stored(record, from) && record.is_lost(segment));
+            if let Some(end) = lost.and_then(|segment| segment.end) {
                 let next = end.min(read.end).max(from);
                 return Ok(Some(Sealed::Store(Chunk::empty(next))));
             }
@@ -213,7 +221,8 @@ impl Core {
                 return Ok(None);
             }
             let found = self.replication.read_remote(id, from, read.bytes_max).await;
-            // The segment may have left the chain meanwhile, and another one have been read.
+            // The segment may have left the chain meanwhile, so the read may have returned another
+            // segment.
             let image = self.image();
             let record = image.partition(id).ok_or(ReadError::Removed)?;
             match found {
@@ -229,7 +238,7 @@ impl Core {
                     on_brokers = Some(error);
                 }
                 _ if from < record.tier_end() => {}
-                // Another image has been newer.
+                // The read has used a newer image than this node's.
                 Ok(_) | Err(ReadError::OutOfRange { .. }) => return Err(UNANSWERED),
                 Err(error) => return Err(error),
             }
@@ -258,7 +267,7 @@ impl Core {
         let me = self.node_id();
         let others = segment.replicas.iter().copied();
         let others = others.filter(|node| *node != segment.leader);
-        // The leader knows most.
+        // The leader is asked first, because the leader is the most up to date.
         let nodes = std::iter::once(segment.leader).chain(others);
         let nodes = nodes.filter(|node| *node != me);
         let bytes_max = u32::try_from(read.bytes_max).unwrap_or(u32::MAX);
@@ -268,7 +277,7 @@ impl Core {
             bytes_max: bytes_max.min(serve_reads::READ_BYTES_MAX),
             isolation,
         };
-        // Replicas that are offline, silent or behind may have it later.
+        // A replica that is offline, silent or behind may provide the records later.
         let mut may_come = false;
         let mut corrupt_ends = Vec::new();
         for node in nodes {
@@ -289,7 +298,7 @@ impl Core {
                 let log_end = answer.ends.log_end;
                 return Err(ReadError::OutOfRange { log_start, log_end });
             }
-            // One that is behind the others knows nothing of it yet.
+            // A lagging replica does not have the offset yet.
             if answer.next > read.from {
                 return Ok(answer.into_chunk());
             }
@@ -317,8 +326,9 @@ impl Core {
         own.unwrap_or(Err(not_held))
     }
 
-    /// Reads this node's copy of records that have `damage` everywhere else. If it is corrupt too, the
-    /// damage ends where the first copy is sound again. `None` if it does not have them, or not yet.
+    /// Reads this node's copy of records that have `damage` on all other nodes. If the local copy
+    /// is corrupt too, the error covers the shorter corrupt range. Returns `None` if this node does
+    /// not have the records yet.
     pub(super) async fn read_last_copy(
         &self,
         id: PartitionId,
@@ -334,7 +344,7 @@ impl Core {
         }
     }
 
-    /// `None` if there is no answer, or none that helps.
+    /// Sends a read request to `node`. Returns `None` if there is no usable answer.
     pub(super) async fn ask(&self, node: BrokerId, question: ReadRequest) -> Option<Answer> {
         self.try_ask(node, question).await.ok()
     }
@@ -360,18 +370,19 @@ impl Core {
     }
 }
 
-/// Records of a sealed segment, by where they come from.
+/// The records of a sealed segment, by source.
 enum Sealed {
-    /// Aborted transactions that span segments are not listed.
+    /// Records from another replica. Aborted transactions that span segments are not listed.
     Replica(Chunk),
     Store(Chunk),
 }
 
-/// Why another node has not answered a question.
+/// The reason why another node has not answered a read request.
 enum NoAnswer {
-    /// Its replica is corrupt there, up to this offset if it says so.
+    /// The node's replica is corrupt. The value is the end of the corrupt range, if the node has
+    /// reported one.
     Corrupt(Option<Offset>),
-    /// It may answer later.
+    /// The node may answer a retry.
     Other,
 }
 
@@ -385,12 +396,13 @@ pub(crate) fn is_missing_locally(error: &ReadError) -> bool {
     matches!(error, ReadError::NotHeld { .. } | ReadError::Damaged { .. })
 }
 
-/// What to say of records that failed here with `local_error`, and on other brokers with `error`.
+/// Chooses the error for a read that failed locally with `local_error`, and on other brokers with
+/// `error`.
 fn worse(local_error: ReadError, error: ReadError) -> ReadError {
     match (&local_error, error) {
         (_, error @ (ReadError::OutOfRange { .. } | ReadError::Removed)) => error,
         (_, error @ ReadError::Damaged { .. }) => shorter_damage(local_error, error),
-        // Others have it and do not answer now. What is damaged here is not lost.
+        // Other brokers have the records but do not answer now, so the local corruption is no loss.
         (ReadError::Damaged { segment, end, .. }, ReadError::Io(_)) => ReadError::NotHeld {
             segment: *segment,
             end: Some(*end),
@@ -399,7 +411,8 @@ fn worse(local_error: ReadError, error: ReadError) -> ReadError {
     }
 }
 
-/// `second`, unless both are damage and `first` ends no later: a copy is sound again where its damage ends.
+/// Returns `first` if both errors report corruption and `first` ends no later, and otherwise
+/// `second`. The records are readable again where the shorter corrupt range ends.
 pub(super) fn shorter_damage(first: ReadError, second: ReadError) -> ReadError {
     match (first, second) {
         (ReadError::Damaged { end: one, .. }, ReadError::Damaged { end: other, .. })
@@ -411,7 +424,7 @@ pub(super) fn shorter_damage(first: ReadError, second: ReadError) -> ReadError {
     }
 }
 
-/// What to say of records that failed with `error` and that this node does not hold.
+/// Converts [`UNANSWERED`] to [`ReadError::NotHeld`], for records that this node does not hold.
 pub(super) fn not_held_if_unanswered(error: ReadError) -> ReadError {
     match error {
         UNANSWERED => ReadError::NotHeld {
@@ -422,9 +435,9 @@ pub(super) fn not_held_if_unanswered(error: ReadError) -> ReadError {
     }
 }
 
-/// What of `chunk` a read may give: it comes from somebody who knows only how much was asked for.
+/// Cuts a remote `chunk` to the limits of `read`. The sender knew only the requested size.
 fn within(chunk: Chunk, read: &Read) -> Chunk {
-    // Whoever has read further than this node knows of must not be led back.
+    // A reader that is ahead of this node's known end must not be moved back.
     let is_ahead = read.from >= read.end;
     if is_ahead || chunk.bytes > read.bytes_max && !read.at_least_one_batch {
         return Chunk::empty(read.from);
@@ -436,7 +449,8 @@ fn within(chunk: Chunk, read: &Read) -> Chunk {
     let batches = chunk.batches.into_iter().flat_map(Batches::new).flatten();
     for (header, bytes) in batches {
         if header.base_offset >= read.end {
-            // All before it was compacted away.
+            // Compaction has removed all records between the previous batch and the end of the
+            // read.
             next = read.end;
             break;
         }

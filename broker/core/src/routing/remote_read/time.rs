@@ -1,4 +1,5 @@
-//! Look-ups by time over the whole partition: the store, other brokers' segments and the local ones.
+//! Look-ups by time over a whole partition: the store, the segments of other brokers, and the local
+//! segments.
 
 use std::{ops::Range, sync::Arc};
 
@@ -12,11 +13,12 @@ use crate::{core::Core, routing::stored::is_only_stored};
 // === impl Core ===
 
 impl Core {
-    /// The first readable record with a timestamp of at least `at_least`: as
-    /// [`Partition::find_timestamp`], in segments that are not here by asking other brokers or the store.
+    /// Finds the first readable record with a timestamp of at least `at_least`, like
+    /// [`Partition::find_timestamp`]. For locally missing segments, asks other brokers or the
+    /// store.
     ///
     /// # Errors
-    /// As [`Core::read_replica`].
+    /// The same as for [`Core::read_replica`].
     pub(crate) async fn find_timestamp(
         &self,
         here: &Partition,
@@ -41,7 +43,7 @@ impl Core {
                 found => return found,
             };
             let (segment, end) = match local_error {
-                // Only what is sealed can be missing.
+                // Only a sealed segment can be missing.
                 ReadError::NotHeld {
                     segment,
                     end: Some(end),
@@ -51,8 +53,11 @@ impl Core {
                 }
                 _ => return Err(local_error),
             };
-            let base = record.segments.iter().find(|it| it.id == segment);
-            let offsets = base.map_or(from, |it| it.base.max(from))..end;
+            let base = record
+                .segments
+                .iter()
+                .find(|candidate| candidate.id == segment);
+            let offsets = base.map_or(from, |found| found.base.max(from))..end;
             match self.find_missing(id, (segment, offsets), sought).await {
                 Ok(None) => from = end,
                 Ok(found) => return Ok(found),
@@ -62,14 +67,16 @@ impl Core {
         }
     }
 
-    /// The readable record with the highest timestamp, the first of several, wherever its segment is.
+    /// Finds the first readable record with the highest timestamp, wherever the record's segment
+    /// is.
     ///
     /// # Errors
-    /// As [`Core::read_replica`].
+    /// The same as for [`Core::read_replica`].
     pub(crate) async fn max_timestamp(&self, here: &Partition) -> Result<TimeFound, ReadError> {
         let known = here.max_timestamp().await?;
         let (id, from) = (here.id(), here.ends().log_start);
-        // Loaded afterwards: a segment that the log did not have any more is below its local start.
+        // The record is loaded after the look-up, so a segment that the log no longer had is below
+        // the record's local start.
         let record = self.record_of(id)?;
         let mut best = known.here;
         let tiered_max = record.tier.as_ref().map(|tier| tier.max_timestamp);
@@ -93,7 +100,7 @@ impl Core {
         Ok(best)
     }
 
-    /// Looks among the records from `from` on that only the store has.
+    /// Searches the records from `from` on that only the store has.
     async fn find_dropped(
         &self,
         (id, record): (PartitionId, &PartitionRecord),
@@ -116,8 +123,8 @@ impl Core {
         Ok(None)
     }
 
-    /// Looks in a sealed segment of the chain that is not here: at a broker that has it, or else in the
-    /// store.
+    /// Searches a locally missing sealed segment of the chain, at a broker that has the segment, or
+    /// else in the store.
     async fn find_missing(
         &self,
         id: PartitionId,
@@ -128,7 +135,7 @@ impl Core {
         if record
             .segments
             .iter()
-            .any(|it| it.id == segment && record.is_lost(it))
+            .any(|candidate| candidate.id == segment && record.is_lost(candidate))
         {
             return Ok(None);
         }
@@ -151,19 +158,20 @@ impl Core {
     }
 }
 
-/// A sealed segment that is not here.
+/// A sealed segment that is missing locally.
 struct RemoteSegment {
     segment: SegmentId,
     base: Offset,
     end: Offset,
-    /// Its highest timestamp; [`TimestampMs::NONE`] if that is not known.
+    /// The segment's highest timestamp, or [`TimestampMs::NONE`] if unknown.
     highest: TimestampMs,
 }
 
 // === impl RemoteSegment ===
 
 impl RemoteSegment {
-    /// Of two records with the same timestamp the first counts.
+    /// Whether the segment may hold a better record than `best`. Of two records with the same
+    /// timestamp, the first wins.
     fn may_beat(&self, best: TimeFound) -> bool {
         best.is_none_or(|(offset, timestamp)| {
             let same = self.highest == timestamp && self.base < offset;
@@ -179,14 +187,15 @@ impl RemoteSegment {
     }
 }
 
-/// The record with the higher timestamp, or else the first.
+/// Returns the record with the higher timestamp, or the earlier record if the timestamps are equal.
 fn better(one: TimeFound, other: TimeFound) -> TimeFound {
     let rank =
         |(offset, timestamp): &(Offset, TimestampMs)| (*timestamp, std::cmp::Reverse(*offset));
     one.into_iter().chain(other).max_by_key(rank)
 }
 
-/// Segments with what metadata knows of them, the likeliest first.
+/// Returns `segments` with their metadata. The segments that most likely hold the highest timestamp
+/// come first.
 fn by_highest(record: &PartitionRecord, segments: &[SegmentId]) -> Vec<RemoteSegment> {
     let mut all: Vec<RemoteSegment> = segments
         .iter()

@@ -1,4 +1,4 @@
-//! The changes of a restore: the marker, the MQTT routes, and the topics.
+//! Applies a restore's changes: the store's marker, the MQTT routes, and the topics.
 
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use mainstem_metadata::{
@@ -26,7 +26,7 @@ use crate::{
 };
 
 fn outcome(topic: &Topic, restored: bool) -> TopicOutcome {
-    let tiers = topic.partitions.iter().flat_map(|it| &it.tier);
+    let tiers = topic.partitions.iter().flat_map(|record| &record.tier);
     TopicOutcome {
         topic: topic.name.clone(),
         restored,
@@ -38,7 +38,9 @@ fn outcome(topic: &Topic, restored: bool) -> TopicOutcome {
 
 fn ends_of(topic: &StoredTopic) -> Vec<Offset> {
     let partitions = topic.partitions.iter();
-    partitions.map(|it| it.manifest.end()).collect()
+    partitions
+        .map(|partition| partition.manifest.end())
+        .collect()
 }
 
 fn routes_of<'t>(topics: impl IntoIterator<Item = &'t StoredTopic>) -> Vec<MqttRoute> {
@@ -50,13 +52,13 @@ fn routes_of<'t>(topics: impl IntoIterator<Item = &'t StoredTopic>) -> Vec<MqttR
     routes::merged(&topics.collect::<Vec<_>>())
 }
 
-/// Whether the topic of `route` is among those to restore, or all are.
+/// Whether the topic of `route` is restored. A restore of all topics includes every route.
 fn is_restored(plan: &Plan, route: &MqttRoute) -> bool {
     let mut topics = plan.topics.iter();
-    !plan.is_partial || topics.any(|it| it.description.name == route.topic)
+    !plan.is_partial || topics.any(|topic| topic.description.name == route.topic)
 }
 
-/// [`check_route_order`] for what `topics` say of the routes. The first is the newest.
+/// Runs [`check_route_order`] on the routes that `topics` record. The first topic is the newest.
 fn check_versions(
     topics: &[&StoredTopic],
     image: &Image,
@@ -73,21 +75,22 @@ fn check_versions(
     check_route_order(image, &wanted, &topics, existing, is_partial)
 }
 
-/// Fails if subscribers could not tell the order of the changes of the routes after this restore.
+/// Fails if subscribers could not determine the order of the route changes after this restore.
 fn check_order(plan: &Plan, wanted: &[MqttRoute], image: &Image) -> Result<(), TopicError> {
     let mut topics: Vec<&StoredTopic> = plan.topics.iter().collect();
     check_versions(&topics, image, plan.is_partial)?;
     if !topics.is_empty() && !plan.left_out.is_empty() {
-        // A later restore would be rejected too late: this one rewrites the manifests of its topics.
+        // A later restore would be rejected too late, because this restore rewrites the manifests
+        // of the selected topics.
         topics.extend(&plan.left_out);
         topics.sort_by_key(|topic| std::cmp::Reverse(topic.origin.wall_ms));
         check_versions(&topics, image, plan.is_partial)?;
     }
     let table = &image.mqtt_routes;
-    let mut left_out = wanted
-        .iter()
-        .filter(|it| !is_restored(plan, it) && !routes::keeps_offsets(wanted, it, table.all()));
-    match left_out.find(|it| needs_offsets(wanted, it)) {
+    let mut left_out = wanted.iter().filter(|route| {
+        !is_restored(plan, route) && !routes::keeps_offsets(wanted, route, table.all())
+    });
+    match left_out.find(|route| needs_offsets(wanted, route)) {
         Some(route) => Err(rejected(format!(
             "route {} has taken MQTT topics from the selected topics, and their order would be lost; \
              add --topic {}, or restore without --topic",
@@ -99,7 +102,8 @@ fn check_order(plan: &Plan, wanted: &[MqttRoute], image: &Image) -> Result<(), T
 }
 
 impl Restore {
-    /// Fails if a route would take MQTT topics from a Kafka topic of this cluster, or lose its order.
+    /// Fails if a route would take MQTT topics from a Kafka topic of this cluster, or if the order
+    /// of route changes would be lost.
     pub(super) fn check_routes(&self, plan: &Plan) -> Result<(), TopicError> {
         let (image, mut wanted) = (self.core.image(), routes_of(&plan.topics));
         if image.feature_level >= FeatureLevel::V3 {
@@ -120,7 +124,8 @@ impl Restore {
         Ok(())
     }
 
-    /// Returns the selected topics, whether they were restored or present.
+    /// Restores the routes and topics of `plan`. Returns the selected topics, whether restored or
+    /// already present.
     pub(super) async fn commit(&self, plan: Plan) -> Result<Vec<TopicId>, TopicError> {
         let total = plan.topics.iter().map(|topic| topic.partitions.len()).sum();
         self.begin_step("restoring partitions", total);
@@ -128,11 +133,12 @@ impl Restore {
             self.core.metadata.propose(Command::MarkTierStore).await?;
         }
         self.tier.check().await.map_err(store_failed)?;
-        // Before the topics: a record's MQTT topic depends on them, and so does each new manifest.
+        // The routes come before the topics, because a record's MQTT topic and each new manifest
+        // depend on the routes.
         self.restore_routes(&plan).await?;
         let (image, mut ids) = (self.core.image(), plan.present);
         let present = ids.iter().filter_map(|id| image.topic_by_id(*id));
-        self.update(|status| status.topics = present.map(|it| outcome(it, false)).collect());
+        self.update(|status| status.topics = present.map(|topic| outcome(topic, false)).collect());
         for topic in plan.topics {
             ids.push(topic.id);
             let name = topic.description.name.clone();
@@ -167,8 +173,8 @@ impl Restore {
             }
             let described = format!("route {} to {}", route.pattern.filter(), route.topic);
             let is_taken = || {
-                let mut active = known.iter().filter(|it| it.is_active());
-                active.any(|it| it.pattern.plain() == route.pattern.plain())
+                let mut active = known.iter().filter(|other| other.is_active());
+                active.any(|other| other.pattern.plain() == route.pattern.plain())
             };
             if existing.is_none() && route.is_active() && is_taken() {
                 self.warn(format!("skipped {described}: another route has its filter"));
@@ -214,8 +220,8 @@ impl Restore {
             ..describe::origin(&self.core.env, &image)
         };
         let writes = topic.partitions.into_iter();
-        let writes = writes.map(|it| {
-            self.write_manifest(it, &description, origin.clone(), base, epoch)
+        let writes = writes.map(|partition| {
+            self.write_manifest(partition, &description, origin.clone(), base, epoch)
                 .boxed()
         });
         let writes = stream::iter(writes.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
@@ -245,8 +251,8 @@ impl Restore {
         Ok(())
     }
 
-    /// Sets the retention that a topic had from the old cluster's defaults, where this cluster's are
-    /// shorter: they would delete its history at once.
+    /// Sets the retention that a topic had from the old cluster's defaults, if this cluster's
+    /// defaults are shorter. The shorter defaults would delete the topic's history at once.
     fn keep_retention(&self, topic: &mut TopicDescription, old: Option<Retention>) {
         let Some(old) = old else { return };
         let new = Retention::of(&self.core.resolve_topic_config(&topic.configs, false));
@@ -265,8 +271,8 @@ impl Restore {
         }
     }
 
-    /// Writes the manifest that the partition continues from. It records all three jumps, so that a
-    /// later restore jumps further.
+    /// Writes the manifest that the partition continues from. The manifest records the jumps of the
+    /// offset, the epoch and the producer ids, so that a later restore jumps further.
     async fn write_manifest(
         &self,
         recovered: Recovered,
@@ -285,7 +291,7 @@ impl Restore {
         let first = gaps.next_if(|(start, _)| *start == Offset::ZERO);
         let log_start = manifest
             .log_start()
-            .max(first.map_or(Offset::ZERO, |it| it.1.base));
+            .max(first.map_or(Offset::ZERO, |gap| gap.1.base));
         (manifest.topic, manifest.restored_base) = (description.clone(), base);
         let raised = manifest.append(&[], end, epoch);
         raised.map_err(|error| rejected(error.to_string()))?;
@@ -303,7 +309,8 @@ impl Restore {
         let log_start = if is_readable {
             log_start
         } else if self.core.image().feature_level >= FeatureLevel::V3 {
-            // Not `base`: a consumer below the log start would be reset, and skip new records.
+            // The log start is not `base`, because a consumer below the log start would be reset,
+            // and would skip new records.
             log_start.max(end)
         } else {
             base
@@ -327,16 +334,18 @@ impl Restore {
         })
     }
 
-    /// If a restore at another node has created the topic first, this one's manifests may be ahead of
-    /// the commits, which would stop the uploads.
+    /// Deletes this restore's manifests if a restore at another node has created the topic first.
+    /// The manifests may be ahead of the commits, which would stop the uploads.
     async fn withdraw_unused(&self, topic: &Topic, histories: &[History]) {
         let pairs = topic
             .partitions
             .iter()
-            .zip(histories.iter().flat_map(|it| &it.tier));
+            .zip(histories.iter().flat_map(|history| &history.tier));
         let ahead = pairs.filter(|(record, tier)| tier.seq > record.tier_seq());
         let manifests = ahead.filter_map(|(_, tier)| tier.manifest.as_ref());
-        let keys: Vec<Key> = manifests.filter_map(|it| Key::parse(&it.key)).collect();
+        let keys: Vec<Key> = manifests
+            .filter_map(|manifest| Key::parse(&manifest.key))
+            .collect();
         for key in keys {
             if let Err(error) = self.store().delete(&key.to_string()).await {
                 self.warn(format!("failed to delete the unused {key}: {error}"));

@@ -1,7 +1,8 @@
-//! Topics that the cluster has created before the restore.
+//! Checks for topics that the new cluster has created before the restore.
 //!
-//! They start at offset 0, and the store does not know every topic that the old cluster had. A gap would
-//! not help them: a consumer with an old offset would still skip the records before it.
+//! Such topics start at offset 0, and the store does not know every topic that the old cluster had.
+//! Adding an offset gap later would not help: a consumer with an old offset would still skip the
+//! records before the gap.
 
 use mainstem_metadata::{FeatureLevel, Image, Topic};
 
@@ -9,27 +10,32 @@ use super::{Restore, plan::Plan, rejected};
 use crate::topics::{OFFSET_GAP, TopicError};
 
 fn lacks_gap(topic: &Topic) -> bool {
-    let mut newest = topic.partitions.iter().filter_map(|it| it.segments.last());
+    let mut newest = topic
+        .partitions
+        .iter()
+        .filter_map(|record| record.segments.last());
     !topic.internal && newest.any(|segment| segment.base.0 < OFFSET_GAP)
 }
 
-/// The names of the topics that lack a restore's gap; `None` if there are none.
+/// Returns the names of the topics that lack a restore's offset gap, or `None` if there are none.
 fn early_topics(image: &Image, counts: impl Fn(&Topic) -> bool) -> Option<String> {
     let topics = image.topics_by_id.values();
-    let early = topics.filter(|it| lacks_gap(it) && counts(it));
-    let mut names: Vec<&str> = early.map(|it| it.name.as_str()).collect();
+    let early = topics.filter(|topic| lacks_gap(topic) && counts(topic));
+    let mut names: Vec<&str> = early.map(|topic| topic.name.as_str()).collect();
     names.sort_unstable();
     (!names.is_empty()).then(|| names.join(", "))
 }
 
 impl Restore {
-    /// Rejects a take-over of all topics, if such topics would get the gap by being created after it.
+    /// Rejects a take-over of all topics if early topics exist that would get the offset gap if
+    /// created after the restore.
     pub(super) fn check_no_early_topics(&self, plan: &Plan) -> Result<(), TopicError> {
         let image = self.core.image();
         let applies =
             !plan.is_partial && !plan.topics.is_empty() && image.feature_level >= FeatureLevel::V3;
-        // The broker creates the presence topic at its start, and the restore of a backup replaces it.
-        match early_topics(&image, |it| !it.is_presence()).filter(|_| applies) {
+        // The broker creates the presence topic at startup, and the restore of a backup replaces
+        // that topic.
+        match early_topics(&image, |topic| !topic.is_presence()).filter(|_| applies) {
             None => Ok(()),
             Some(names) => Err(rejected(format!(
                 "these topics may use offsets that the old cluster has used, so its consumers would \

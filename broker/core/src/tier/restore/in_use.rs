@@ -1,8 +1,9 @@
-//! Routes that a restore must not add, because this cluster may store their MQTT topics elsewhere.
+//! Rejects restored routes whose MQTT topics this cluster may already store in other Kafka topics.
 //!
-//! A restored route has only the old cluster's offsets, and no fence. So no Kafka topic of this cluster may
-//! lose MQTT topics by it, not even an empty one. The route is committed only if no topic has been
-//! created since the check, and a node that knows a later topic also knows the route.
+//! A restored route has only the old cluster's offsets, and no fence. So the route must not take
+//! MQTT topics from any Kafka topic of this cluster, not even an empty one. The route is committed
+//! only if no topic has been created since the check, and a node that knows a later topic also
+//! knows the route.
 
 use mainstem_metadata::{
     FeatureLevel, Image, Topic,
@@ -12,10 +13,10 @@ use mainstem_metadata::{
 use super::rejected;
 use crate::topics::TopicError;
 
-/// Whether adding a route may take MQTT topics from a Kafka topic.
+/// A test of whether adding a route may take MQTT topics from a Kafka topic.
 pub type LosesTopics = fn(&Image, &MqttRoute, &Topic) -> bool;
 
-/// The first Kafka topic from which `route` may take MQTT topics, and which `counts`.
+/// Returns the first Kafka topic that `counts` accepts and from which `route` may take MQTT topics.
 fn loser<'i>(
     image: &'i Image,
     route: &MqttRoute,
@@ -38,11 +39,12 @@ fn add_command(route: &MqttRoute) -> String {
     format!("`mainstem mqtt route add --filter '{filter}' --topic {topic}{key} --from-now`")
 }
 
-/// Checks that restoring `route` takes no MQTT topics from a Kafka topic of this cluster that `counts`, and
-/// that no change is unsettled: its boundary could come to lie behind records that the route has moved.
+/// Checks that restoring `route` takes no MQTT topics from a Kafka topic of this cluster that
+/// `counts` accepts. Also checks that no route change is unsettled, because that change's boundary
+/// could end up after records that the route has moved.
 ///
 /// # Errors
-/// That topic or change, and what to do.
+/// The message names the topic or the change, and tells the operator how to proceed.
 pub fn check_restorable(
     image: &Image,
     route: &MqttRoute,
@@ -57,7 +59,7 @@ pub fn check_restorable(
         )));
     }
     let mut active = image.mqtt_routes.active();
-    if active.any(|it| it.pattern.plain() == route.pattern.plain()) {
+    if active.any(|other| other.pattern.plain() == route.pattern.plain()) {
         return Ok(());
     }
     let Some(loser) = loser(image, route, loses_topics, counts) else {

@@ -1,12 +1,14 @@
 //! `mainstem tier restore`: creates the topics that the store has and the cluster lacks (decision 0069).
 //!
-//! 1. [`plan`] reads the store, and with [`early`] and [`in_use`] checks what can reject the restore. It changes nothing.
-//! 2. [`owner`] watches the store, and rejects the restore if the cluster that owns it still runs.
-//! 3. [`commit`] takes over `store.json`, plans again, and restores the MQTT [`routes`] and each topic.
+//! 1. [`plan`] reads the store, and runs the checks of [`early`] and [`in_use`]. This step changes
+//!    nothing.
+//! 2. [`owner`] watches the store, and rejects the restore if the owning cluster still runs.
+//! 3. [`commit`] takes over `store.json`, plans again, and restores the MQTT [`routes`] and each
+//!    topic.
 //! 4. [`serve`] waits until the nodes and the partitions' leaders have caught up.
 //!
-//! Every step may be repeated. A restore can outlast an admin connection, so it runs as a task whose
-//! status the caller polls.
+//! Every step may be repeated. A restore can outlast an admin connection, so the restore runs as a
+//! task whose status the caller polls.
 
 mod commit;
 mod early;
@@ -37,47 +39,48 @@ use crate::{
     topics::TopicError,
 };
 
-/// Partitions that are read or written at once.
+/// The number of partitions that are read or written concurrently.
 const PARTITIONS_AT_ONCE: usize = 16;
 
-/// How far a partition's `seq` jumps, so that the old cluster finds the store ahead of it, and the sweep
-/// can tell the old cluster's objects.
+/// The jump of a partition's `seq` in a restore. The jump makes the old cluster find the store
+/// ahead of its metadata, and lets the sweep recognise the old cluster's objects.
 pub(super) const SEQ_GAP: u64 = 1 << 32;
 
-/// Warnings of one restore that are kept for the caller. The log has all.
+/// The maximum number of warnings of one restore that are kept for the caller. The log has all
+/// warnings.
 const WARNINGS_MAX: usize = 1000;
 
 /// The state of a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreStatus {
-    /// Tells it from other restores.
+    /// A random id that distinguishes this restore from others.
     pub id: String,
-    /// What it is doing; `None` once it has ended.
+    /// The current step. `None` once the restore has ended.
     pub step: Option<String>,
-    /// Partitions that have passed this step.
+    /// The number of partitions that have passed the current step.
     pub done: usize,
-    /// Partitions that have to.
+    /// The number of partitions that must pass the current step.
     pub total: usize,
-    /// The topics so far.
+    /// The topics that have been handled so far.
     pub topics: Vec<TopicOutcome>,
-    /// What was left out or changed.
+    /// Descriptions of everything that was skipped or changed.
     pub warnings: Vec<String>,
-    /// Why it has failed.
+    /// The reason for the failure. `None` unless the restore has failed.
     pub error: Option<String>,
 }
 
-/// A topic of the store that the cluster has.
+/// A topic of the store that the cluster has after the restore.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TopicOutcome {
-    /// Its name.
+    /// The topic's name.
     pub topic: String,
-    /// Whether this restore has created it.
+    /// Whether this restore has created the topic.
     pub restored: bool,
-    /// Its partitions.
+    /// The number of partitions.
     pub partitions: usize,
-    /// Its replication factor.
+    /// The replication factor.
     pub replicas: i16,
-    /// Bytes of its tiered segments.
+    /// The total size of the topic's tiered segments.
     pub tier_bytes: u64,
 }
 
@@ -96,11 +99,11 @@ struct Restore {
     loses_topics: LosesTopics,
 }
 
-/// Starts a restore of the named topics, or of all if there is no name. With `force`, it takes the store
-/// over without watching for an owner that still runs.
+/// Starts a restore of the named topics, or of all topics if `names` is empty. With `force`, the
+/// restore takes the store over without watching for an owner that still runs.
 ///
 /// # Errors
-/// Tiered storage is off, or a restore is running at this node.
+/// Fails if tiered storage is off, or if a restore is already running at this node.
 pub fn start_restore(
     core: &Arc<Core>,
     _: Permit<op::Alter, Cluster>,
@@ -157,7 +160,7 @@ impl Restore {
             if let Some(before) = plan.of_owner.as_ref().filter(|_| !force) {
                 self.check_no_early_topics(&plan)?;
                 self.check_owner_gone(before).await?;
-                // Clients may have created some during the watch.
+                // Clients may have created topics during the watch.
                 self.check_no_early_topics(&plan)?;
             }
             self.check_routes(&plan)?;

@@ -1,7 +1,8 @@
-//! Restores that would lose the order of the changes of the routes. Pure.
+//! Rejects restores that would lose the order of route changes. This module does no I/O.
 //!
-//! Offsets order the changes, unless these block each other. Then versions decide, and a restore gives new
-//! ones. Changes can block each other only if a later one holds back records that an older one waits for.
+//! Offsets order the route changes, unless two changes block each other. Versions then decide, but
+//! a restore assigns new versions. Two changes can block each other only if the later one holds
+//! back records that the older one waits for.
 
 use std::ops::Range;
 
@@ -17,22 +18,21 @@ use crate::topics::TopicError;
 /// A Kafka topic of the cluster that a restore comes from.
 #[derive(Debug)]
 pub struct SourceTopic<'a> {
-    /// Its name.
     pub name: &'a str,
-    /// Its id.
     pub id: TopicId,
-    /// Where the records of each partition end.
+    /// The end offset of each partition.
     pub ends: Vec<Offset>,
 }
 
-/// A change, as [`restore_order`] lists it.
+/// A route change, as [`restore_order`] lists changes.
 type Step<'s> = (usize, &'s MqttRoute, RestoreStep);
 
-/// Checks that the changes of the routes of `source` keep their order of versions, if they could block each
-/// other. `existing` has the version at which this cluster has added the route with an index, if it has.
+/// Checks that the route changes of `source` keep their order of versions, if the changes could
+/// block each other. `existing` maps the index of a route to the version at which this cluster has
+/// added the route, if any.
 ///
 /// # Errors
-/// A route that could be blocked, and what to do.
+/// The message names a route that could be blocked, and tells the operator how to proceed.
 pub fn check_route_order(
     image: &Image,
     source: &[MqttRoute],
@@ -50,15 +50,19 @@ pub fn check_route_order(
             return Some(added);
         }
         let mut table = image.mqtt_routes.with_closures();
-        let own = table.find(|it| it.added.version == added)?;
-        // Until a removal is restored, it has the version of the addition.
-        Some(own.last_change().version).filter(|it| *it != added)
+        let own = table.find(|route| route.added.version == added)?;
+        // Until a removal is restored, the removal has the version of the addition.
+        Some(own.last_change().version).filter(|version| *version != added)
     };
     let versions: Vec<_> = steps.iter().map(version_here).collect();
     if keeps_order(&versions, is_partial) {
         return Ok(());
     }
-    let crossed = || topics.iter().find_map(|it| crossing(source, &steps, it));
+    let crossed = || {
+        topics
+            .iter()
+            .find_map(|topic| crossing(source, &steps, topic))
+    };
     match leading_back(source).or_else(crossed) {
         Some(route) => Err(rejected(format!(
             "the changes around the route {} to {} keep their order only if all routes come back \
@@ -70,13 +74,15 @@ pub fn check_route_order(
     }
 }
 
-/// Whether changes with these versions stay in order. Those without one follow, unless some are left out.
+/// Whether changes with these versions stay in order. Changes without a version come last, which is
+/// safe only if the restore is not partial.
 fn keeps_order(versions: &[Option<u64>], is_partial: bool) -> bool {
-    versions.is_sorted_by_key(|it| it.unwrap_or(u64::MAX))
+    versions.is_sorted_by_key(|version| version.unwrap_or(u64::MAX))
         && !(is_partial && versions.contains(&None))
 }
 
-/// A route with a change that holds `topic` back below the offset of an older one, as concurrent changes can.
+/// Finds a route with a change that holds `topic` back below the offset of an older change, as
+/// concurrent changes can.
 fn crossing<'s>(
     source: &[MqttRoute],
     steps: &[Step<'s>],
@@ -91,10 +97,13 @@ fn crossing<'s>(
         };
         let offsets = boundary.offsets.get(&topic.id);
         let offset = |at: usize| {
-            let found = offsets.and_then(|it| it.get(at));
+            let found = offsets.and_then(|offsets| offsets.get(at));
             found.copied().unwrap_or(Offset::ZERO)
         };
-        let is_below = awaited.iter().enumerate().any(|(at, it)| offset(at) < *it);
+        let is_below = awaited
+            .iter()
+            .enumerate()
+            .any(|(at, highest)| offset(at) < *highest);
         if is_below && (is_own || (!is_addition && shares(source, route, topic.name))) {
             return Some(route);
         }
@@ -111,22 +120,26 @@ fn crossing<'s>(
 fn shares(source: &[MqttRoute], route: &MqttRoute, name: &str) -> bool {
     let plain = route.pattern.plain();
     let level = plain.split_once('/').map_or(plain, |(level, _)| level);
-    let mut into_it = source.iter().filter(|it| it.topic == name);
+    let mut into_it = source.iter().filter(|other| other.topic == name);
     name == CLOSURE_TOPIC
         || ["+", "#", name].contains(&level)
-        || into_it.any(|it| overlap(it, route))
+        || into_it.any(|other| overlap(other, route))
 }
 
-/// A route that leads back into a Kafka topic. It needs no offsets, which a restore of other topics lacks.
+/// Finds a route that leads back into a Kafka topic. This check needs no offsets, which a restore
+/// of other topics lacks.
 ///
-/// A removal has no offsets for a topic that an overlapping route reaches only later, and so holds all of it
-/// back. If an older change waits for that topic, only versions order the two.
+/// A removal has no offsets for a topic that an overlapping route reaches only later, and so holds
+/// back that whole topic. If an older change waits for that topic, only versions order the two
+/// changes.
 fn leading_back(wanted: &[MqttRoute]) -> Option<&MqttRoute> {
     wanted.iter().find(|route| {
-        let removed = wanted.iter().filter(|it| !it.is_active());
-        let removed = removed.filter(|it| it.topic != route.topic && overlap(it, route));
-        let versions = removed.map(|it| it.last_change().version);
-        let last = versions.filter(|it| *it < route.added.version).max();
+        let removed = wanted.iter().filter(|other| !other.is_active());
+        let removed = removed.filter(|other| other.topic != route.topic && overlap(other, route));
+        let versions = removed.map(|other| other.last_change().version);
+        let last = versions
+            .filter(|version| *version < route.added.version)
+            .max();
         route.topic != CLOSURE_TOPIC
             && last.is_some_and(|last| has_lost(wanted, &route.topic, 0..last))
     })
@@ -158,8 +171,9 @@ fn overlap(one: &MqttRoute, other: &MqttRoute) -> bool {
     levels.all(|(ours, theirs)| ours == theirs || ours == "+" || theirs == "+")
 }
 
-/// Whether the active `route` needs the offsets that it had in the old cluster, because its topic has lost MQTT
-/// topics since. With the later ones that an operator's route gets, the two changes could block each other.
+/// Whether the active `route` needs its offsets from the old cluster, because the route's topic has
+/// lost MQTT topics since. With the later offsets that an operator's route gets, the two changes
+/// could block each other.
 pub(super) fn needs_offsets(wanted: &[MqttRoute], route: &MqttRoute) -> bool {
     let later = route.added.version.saturating_add(1)..u64::MAX;
     !route.added.offsets.is_empty() && has_lost(wanted, &route.topic, later)

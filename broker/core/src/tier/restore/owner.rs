@@ -1,8 +1,9 @@
-//! Whether the store's owner still runs.
+//! Detects whether the cluster that owns the store still runs.
 //!
-//! A restore that would take the store over writes the probe `restore.json`. Every node of the owner looks
-//! for it, and objects by deleting it. So an idle owner writes nothing, a full store does not silence it,
-//! and no clocks are compared. An owner of release 0.2.0 shows only by the objects that it adds.
+//! A restore that would take the store over writes the probe `restore.json`. Every node of the
+//! owner looks for the probe, and objects by deleting the probe. So an idle owner writes nothing,
+//! an owner with a full store can still answer, and no clocks are compared. An owner of release
+//! 0.2.0 is detected only by newly added objects.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,22 +17,26 @@ use crate::{
     topics::TopicError,
 };
 
-/// How long a restore waits for a sign of the owner.
+/// The time that a restore waits for a sign of the owner.
 const WATCH: Duration = Duration::from_secs(30);
-/// How often it looks whether its probe is gone.
+/// The interval at which a restore checks whether the probe is gone.
 const WATCH_PAUSE: Duration = Duration::from_millis(500);
-/// How often the owner's nodes look for a probe: several times in a watch, since a request may fail.
+/// The interval at which the owner's nodes look for a probe. A watch spans several intervals,
+/// because a request may fail.
 const ANSWER_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The newest object of each partition.
 pub(super) type NewestKeys = BTreeMap<PartitionId, Key>;
 
 pub(super) fn newest_keys(listings: &BTreeMap<PartitionId, Listing>) -> NewestKeys {
-    let newest = listings.values().filter_map(|it| it.objects.keys().last());
+    let newest = listings
+        .values()
+        .filter_map(|listing| listing.objects.keys().last());
     newest.map(|key| (key.partition, *key)).collect()
 }
 
-/// Deletes the probes of restores while this cluster owns the store. It needs no metadata quorum.
+/// Deletes the probes of restores while this cluster owns the store. The task needs no metadata
+/// quorum.
 pub(in crate::tier) async fn answer_probes(core: Arc<Core>, tier: Arc<Tier>) {
     let rounds = async {
         loop {
@@ -47,12 +52,12 @@ pub(in crate::tier) async fn answer_probes(core: Arc<Core>, tier: Arc<Tier>) {
 async fn answer(core: &Core, tier: &Tier) -> Result<(), StoreError> {
     let (image, store) = (core.image(), &**tier.unchecked_store());
     let me = image.brokers.get(&core.node_id());
-    // A store that has lost its marker is still this cluster's.
+    // A store that has lost the marker still belongs to this cluster.
     let is_unmarked = matches!(
         tier.store(),
         Err(TierDown::Missing | TierDown::Marker(MarkerError::Corrupt))
     ) && image.tier.store_marked;
-    if me.is_some_and(|it| it.roles.gateway) || !(is_unmarked || tier.store().is_ok()) {
+    if me.is_some_and(|node| node.roles.gateway) || !(is_unmarked || tier.store().is_ok()) {
         return Ok(());
     }
     let cluster_id = match Marker::read_probe(store).await {
@@ -67,7 +72,8 @@ async fn answer(core: &Core, tier: &Tier) -> Result<(), StoreError> {
             "another cluster tries to take the store of tiered storage over; rejecting its restore"
         );
     } else if is_unmarked {
-        // This cluster's own restore is watching. Otherwise it has taken over, and left the probe.
+        // This cluster's own restore is watching. If the store had the marker, that restore would
+        // have taken over and left the probe behind.
         return Ok(());
     }
     store.delete(Marker::PROBE_KEY).await

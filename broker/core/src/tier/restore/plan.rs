@@ -1,4 +1,4 @@
-//! Which topics a restore creates. Only reads.
+//! Plans which topics a restore creates. This module only reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,27 +22,29 @@ use crate::{
     topics::{TopicError, configs::validate, limits, restored_base, restored_epoch},
 };
 
-/// How far producer ids jump: the old cluster may have assigned more since its last manifest.
+/// The jump of producer ids in a restore. The old cluster may have assigned more ids since its last
+/// manifest.
 const PRODUCER_ID_GAP: i64 = 1 << 32;
 
 type Listings = BTreeMap<PartitionId, Listing>;
 
-/// What a restore is going to do.
+/// The changes that a restore will make.
 pub(super) struct Plan {
     /// Whether `store.json` must be written.
     pub(super) takes_over: bool,
-    /// What the store had, if it is taken over from another cluster, which may still run.
+    /// The newest objects in the store, if the store is taken over from another cluster that may
+    /// still run.
     pub(super) of_owner: Option<NewestKeys>,
     /// Whether topics were selected by name.
     pub(super) is_partial: bool,
     /// The topics to create, the most recently written first.
     pub(super) topics: Vec<StoredTopic>,
-    /// Those that a later restore may create.
+    /// The unselected topics, which a later restore may create.
     pub(super) left_out: Vec<StoredTopic>,
     /// The selected topics that the cluster has already.
     pub(super) present: Vec<TopicId>,
     pub(super) first_producer_id: i64,
-    /// Where their partitions continue.
+    /// The offset at which the restored partitions continue.
     pub(super) base: Offset,
     pub(super) epoch: LeaderEpoch,
 }
@@ -50,11 +52,11 @@ pub(super) struct Plan {
 /// A topic that only the store has.
 pub(super) struct StoredTopic {
     pub(super) id: TopicId,
-    /// From its newest manifest.
+    /// The description in the topic's newest manifest.
     pub(super) description: TopicDescription,
     pub(super) details: Details,
     pub(super) origin: Origin,
-    /// By index.
+    /// The partitions, ordered by index.
     pub(super) partitions: Vec<Recovered>,
 }
 
@@ -66,23 +68,31 @@ fn is_newer(one: &Origin, other: &Origin) -> bool {
     }
 }
 
-/// Drops the topics that no restore creates: a namesake is newer, or has been restored.
+/// Drops the topics that no restore creates, because a topic of the same name is newer or has been
+/// restored.
 fn drop_replaced(topics: &mut Vec<StoredTopic>, is_restored: impl Fn(&str) -> bool) {
     let is_replaced = |topic: &&StoredTopic| {
         let name = &topic.description.name;
-        let mut namesakes = topics.iter().filter(|it| it.description.name == *name);
-        is_restored(name) || namesakes.any(|it| is_newer(&it.origin, &topic.origin))
+        let mut namesakes = topics
+            .iter()
+            .filter(|other| other.description.name == *name);
+        is_restored(name) || namesakes.any(|other| is_newer(&other.origin, &topic.origin))
     };
-    let replaced: BTreeSet<TopicId> = topics.iter().filter(is_replaced).map(|it| it.id).collect();
+    let replaced: BTreeSet<TopicId> = topics
+        .iter()
+        .filter(is_replaced)
+        .map(|topic| topic.id)
+        .collect();
     topics.retain(|topic| !replaced.contains(&topic.id));
 }
 
-/// Rejects a cluster whose own topics have moved on in the store: it is the one that was replaced.
+/// Rejects a cluster whose own topics another cluster has continued in the store. Such a cluster
+/// has been replaced.
 fn check_not_replaced(image: &Image, listings: &Listings) -> Result<(), TopicError> {
     for (id, listing) in listings {
         let next = image
             .partition(*id)
-            .map(|it| it.tier_seq().saturating_add(1));
+            .map(|record| record.tier_seq().saturating_add(1));
         if next.is_some() && listing.newest_seq() > next {
             return Err(rejected(format!(
                 "another cluster has continued partition {} in the store: restore into a new cluster",
@@ -93,10 +103,13 @@ fn check_not_replaced(image: &Image, listings: &Listings) -> Result<(), TopicErr
     Ok(())
 }
 
-/// Rejects a store that has none of the cluster's own manifests. With a marker in it, all history would
-/// count as damaged, and MQTT sessions would skip it.
+/// Rejects a store that has none of the cluster's own manifests. If that store got a marker, all
+/// tiered history would count as corrupt, and MQTT sessions would skip the history.
 fn check_not_mistaken(image: &Image, listings: &Listings) -> Result<(), TopicError> {
-    let records = image.topics_by_id.values().flat_map(|it| &it.partitions);
+    let records = image
+        .topics_by_id
+        .values()
+        .flat_map(|topic| &topic.partitions);
     let keys = records.filter_map(|record| Key::parse(&record.manifest()?.key));
     let keys: Vec<Key> = keys.collect();
     let is_listed = |key: &Key| {
@@ -115,8 +128,10 @@ fn check_not_mistaken(image: &Image, listings: &Listings) -> Result<(), TopicErr
 /// The offset and the leader epoch at which all partitions continue.
 fn start_above(topics: &[StoredTopic], now_ms: i64) -> (Offset, LeaderEpoch) {
     let partitions = || topics.iter().flat_map(|topic| &topic.partitions);
-    let offset = partitions().map(|it| it.reached).max();
-    let epoch = partitions().map(|it| it.manifest.epoch()).max();
+    let offset = partitions().map(|partition| partition.reached).max();
+    let epoch = partitions()
+        .map(|partition| partition.manifest.epoch())
+        .max();
     let written_ms = topics.iter().map(|topic| topic.origin.wall_ms).max();
     let written_ms = written_ms.unwrap_or(now_ms);
     (
@@ -135,7 +150,8 @@ impl Restore {
         };
         let listed = list_partitions(self.store(), Key::TOPICS_PREFIX).await;
         let mut listings = listed.map_err(store_failed)?;
-        // After the listing, so that the image has every commit of this cluster that precedes it.
+        // The barrier follows the listing, so that the image has every commit of this cluster that
+        // precedes the listing.
         self.core.metadata.barrier().await?;
         let image = self.core.image();
         if Command::MarkTierStore.feature_level() > image.feature_level {
@@ -143,8 +159,8 @@ impl Restore {
         }
         let takes_over = marker
             .as_ref()
-            .is_none_or(|it| it.cluster_id != image.cluster_id);
-        // Without a marker, the topics say whose store it is.
+            .is_none_or(|marker| marker.cluster_id != image.cluster_id);
+        // Without a marker, the topic ids show which cluster owns the store.
         let is_ours = |id: &PartitionId| image.topic_by_id(id.topic).is_some();
         let has_owner = marker.is_some() || !(listings.is_empty() || listings.keys().any(is_ours));
         let of_owner = (takes_over && has_owner).then(|| newest_keys(&listings));
@@ -156,25 +172,29 @@ impl Restore {
         let ids: BTreeSet<TopicId> = listings.keys().map(|id| id.topic).collect();
         let present = ids.iter().filter_map(|id| image.topic_by_id(*id));
         let present = present.filter(|topic| is_selected(&topic.name));
-        let present: BTreeMap<String, TopicId> =
-            present.map(|it| (it.name.clone(), it.id)).collect();
+        let present: BTreeMap<String, TopicId> = present
+            .map(|topic| (topic.name.clone(), topic.id))
+            .collect();
         listings.retain(|id, _| {
             image.topic_by_id(id.topic).is_none() && !image.tier.deleted_topics.contains(&id.topic)
         });
         let topics = self.read_topics(listings).await?;
         let manifests = topics.iter().flat_map(|topic| &topic.partitions);
         let assigned = manifests
-            .map(|it| it.manifest.origin.next_producer_id)
+            .map(|partition| partition.manifest.origin.next_producer_id)
             .max();
         let (base, epoch) = start_above(&topics, self.core.env.wall_ms());
         let (topics, mut left_out): (Vec<_>, Vec<_>) = topics
             .into_iter()
             .partition(|topic| is_selected(&topic.description.name));
         drop_replaced(&mut left_out, |name| {
-            image.topic(name).is_some_and(|it| ids.contains(&it.id))
+            image
+                .topic(name)
+                .is_some_and(|topic| ids.contains(&topic.id))
         });
         let topics = self.newest_of_each_name(topics, &present);
-        let stored: BTreeSet<&String> = topics.iter().map(|it| &it.description.name).collect();
+        let stored: BTreeSet<&String> =
+            topics.iter().map(|topic| &topic.description.name).collect();
         let is_unknown = |name: &&String| !stored.contains(name) && !present.contains_key(*name);
         if let Some(name) = names.iter().find(is_unknown) {
             return Err(rejected(format!("the store has no topic named {name}")));
@@ -193,10 +213,12 @@ impl Restore {
         })
     }
 
-    /// The topics that have a readable manifest.
+    /// Reads the topics that have a readable manifest.
     async fn read_topics(&self, mut listings: Listings) -> Result<Vec<StoredTopic>, TopicError> {
-        // Of a deleted topic, the manifests are deleted first.
-        let with_manifest = listings.iter().filter(|it| it.1.newest_seq().is_some());
+        // A topic's deletion removes the manifests first.
+        let with_manifest = listings
+            .iter()
+            .filter(|listed| listed.1.newest_seq().is_some());
         let alive: BTreeSet<TopicId> = with_manifest.map(|(id, _)| id.topic).collect();
         let all: BTreeSet<TopicId> = listings.keys().map(|id| id.topic).collect();
         for id in all.difference(&alive) {
@@ -207,7 +229,7 @@ impl Restore {
         self.begin_step("reading manifests", listings.len());
         let reads = listings
             .into_iter()
-            .map(|(id, it)| self.read_partition(id, it).boxed());
+            .map(|(id, listing)| self.read_partition(id, listing).boxed());
         let reads = stream::iter(reads.collect::<Vec<_>>()).buffered(PARTITIONS_AT_ONCE);
         let partitions: Vec<Recovered> = reads.try_collect().await?;
         let mut by_topic: BTreeMap<TopicId, Vec<Recovered>> = BTreeMap::new();
@@ -238,8 +260,8 @@ impl Restore {
         recovered.map_err(store_failed)
     }
 
-    /// A name is in the store twice if its topic was deleted and created again before the old prefix was
-    /// emptied. The older objects are left alone.
+    /// Keeps the newest topic of each name. A name is in the store twice if a topic was deleted and
+    /// created again before the old prefix was emptied. The older objects are left alone.
     fn newest_of_each_name(
         &self,
         topics: Vec<StoredTopic>,
@@ -299,7 +321,8 @@ impl Restore {
 // === impl StoredTopic ===
 
 impl StoredTopic {
-    /// `None` if no partition has a description. `found` is in the order of the indexes.
+    /// Assembles a topic from `found`, which is ordered by index. Returns `None` if no partition
+    /// has a description.
     fn new(id: TopicId, found: Vec<Recovered>) -> Option<Self> {
         let manifests = found.iter().map(|partition| &partition.manifest);
         let newest = manifests
@@ -320,7 +343,7 @@ impl StoredTopic {
         let partitions = (0..description.partitions).map(|index| {
             let (topic, index) = (id, PartitionIndex(index));
             let partition = PartitionId { topic, index };
-            let stored = found.next_if(|it| it.manifest.partition == partition);
+            let stored = found.next_if(|next| next.manifest.partition == partition);
             stored.unwrap_or_else(|| Manifest::new(partition, TopicDescription::default()).into())
         });
         Some(Self {

@@ -1,15 +1,15 @@
-//! The MQTT routes that a restore adds. Pure.
+//! Computes the MQTT routes that a restore adds. This module does no I/O.
 //!
-//! Each topic's manifest has the whole table as of its last commit, with that topic's offsets. The newest
-//! table decides which routes there are. Where an older one lacks a change, all records that its topic
-//! has in the store precede that change.
+//! Each topic's manifest has the whole route table as of the last commit, with that topic's
+//! offsets. The newest table decides which routes exist. If an older table lacks a change, all
+//! stored records of that table's topic precede the change.
 
 use std::sync::Arc;
 
 use mainstem_metadata::mqtt_routes::{Boundary, CLOSURE_TOPIC, MqttRoute};
 use mainstem_record::{Offset, TopicId};
 
-/// What a topic's newest manifest says of the routes.
+/// The routes that a topic's newest manifest records.
 pub(super) struct TopicRoutes<'a> {
     pub(super) id: TopicId,
     pub(super) routes: &'a [MqttRoute],
@@ -21,18 +21,21 @@ fn is_same(one: &MqttRoute, other: &MqttRoute) -> bool {
     one.pattern == other.pattern && one.topic == other.topic
 }
 
-/// The route of `table` that `wanted[at]` is. A route may have been removed and added again.
+/// Returns the route of `table` that corresponds to `wanted[at]`. A route may have been removed and
+/// added again.
 fn counterpart<'a>(
     wanted: &[MqttRoute],
     at: usize,
     table: impl Iterator<Item = &'a MqttRoute>,
 ) -> Option<&'a MqttRoute> {
     let route = wanted.get(at)?;
-    let earlier = wanted.iter().take(at).filter(|it| is_same(it, route));
-    table.filter(|it| is_same(it, route)).nth(earlier.count())
+    let earlier = wanted.iter().take(at).filter(|other| is_same(other, route));
+    table
+        .filter(|other| is_same(other, route))
+        .nth(earlier.count())
 }
 
-/// One table with the offsets of all `topics`, of which the first is the newest.
+/// Builds one route table with the offsets of all `topics`. The first topic is the newest.
 pub(super) fn merged(topics: &[TopicRoutes<'_>]) -> Vec<MqttRoute> {
     let newest = topics.first().map_or(&[][..], |newest| newest.routes);
     let mut table = newest.to_vec();
@@ -48,39 +51,47 @@ pub(super) fn merged(topics: &[TopicRoutes<'_>]) -> Vec<MqttRoute> {
     table
 }
 
-/// The version of the cluster's route that `wanted[at]` is, if an earlier restore or the operator has
-/// added it.
+/// Returns the version of the cluster's route that corresponds to `wanted[at]`, if an earlier
+/// restore or the operator has added that route.
 pub(super) fn existing(wanted: &[MqttRoute], at: usize, table: &[Arc<MqttRoute>]) -> Option<u64> {
     let is_active = wanted.get(at)?.is_active();
     let mut table = table.iter().map(|route| &**route);
     let found = match is_active {
-        true => table.find(|it| it.is_active() && wanted.get(at).is_some_and(|w| is_same(it, w))),
-        false => counterpart(wanted, at, table.filter(|it| !it.is_active())),
+        true => table
+            .find(|route| route.is_active() && wanted.get(at).is_some_and(|w| is_same(route, w))),
+        false => counterpart(wanted, at, table.filter(|route| !route.is_active())),
     };
     found.map(|route| route.added.version)
 }
 
-/// Whether a restore of only some topics keeps their offsets in `route`, which leads into another topic.
-/// Their next manifests would lack them, so no later restore could order the records of the two.
+/// Whether a partial restore keeps the selected topics' offsets in `route`, which leads into
+/// another topic. Otherwise the next manifests would lack these offsets, and no later restore could
+/// order the records of the two topics.
 ///
-/// An active route must be in `table` already: a publish would create its topic, and take that name. Equal
-/// routes are kept together, because they are told apart by counting.
+/// An active route must already be in `table`, because a publish would create the route's topic,
+/// and take that name. Equal routes are kept together, because only their position in the table
+/// distinguishes them.
 pub(super) fn keeps_offsets(
     wanted: &[MqttRoute],
     route: &MqttRoute,
     table: &[Arc<MqttRoute>],
 ) -> bool {
-    let has_offsets =
-        |it: &MqttRoute| !it.added.offsets.is_empty() || !it.last_change().offsets.is_empty();
-    let is_present = || table.iter().any(|it| it.is_active() && is_same(it, route));
+    let has_offsets = |other: &MqttRoute| {
+        !other.added.offsets.is_empty() || !other.last_change().offsets.is_empty()
+    };
+    let is_present = || {
+        table
+            .iter()
+            .any(|other| other.is_active() && is_same(other, route))
+    };
     wanted
         .iter()
-        .any(|it| is_same(it, route) && has_offsets(it))
+        .any(|other| is_same(other, route) && has_offsets(other))
         && (!route.is_active() || route.topic == CLOSURE_TOPIC || is_present())
 }
 
 impl TopicRoutes<'_> {
-    /// Gives `boundary` this topic's offsets, from what its own table has of that change.
+    /// Sets this topic's offsets in `boundary`. `own` is the same change in the topic's own table.
     fn set_offsets(&self, boundary: &mut Boundary, own: Option<&Boundary>) {
         let offsets = match own.map(|own| (own.offsets.get(&self.id), own.is_settled)) {
             Some((Some(offsets), _)) => offsets.clone(),

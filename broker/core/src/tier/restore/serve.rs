@@ -1,5 +1,5 @@
-//! Waits until restored topics are served. Left alone, a node would notice the new `store.json` only
-//! after its back-off.
+//! Waits until the restored topics are served. Each node is asked to check the store, because a
+//! node would otherwise notice the new `store.json` only after a backoff.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::{
     topics::{TopicError, partition_ids},
 };
 
-/// How long each partition is given to get a leader.
+/// The time that each partition has to get a leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const LEADER_PAUSE: Duration = Duration::from_millis(50);
 
@@ -27,7 +27,9 @@ impl Restore {
         let partitions: Vec<PartitionId> = partitions.collect();
         self.begin_step("waiting for leaders", partitions.len());
         let others = peers::live_others(&self.core, &image).into_iter();
-        let asked: Vec<_> = others.map(|it| self.ask(it.id, image.version)).collect();
+        let asked: Vec<_> = others
+            .map(|node| self.ask(node.id, image.version))
+            .collect();
         join_all(asked).await;
         for id in partitions {
             let led = async {

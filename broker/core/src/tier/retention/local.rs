@@ -1,4 +1,4 @@
-//! Local retention: dropping the segments that the store has.
+//! Local retention: drops the local copies of segments that the store has.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,36 +11,41 @@ use crate::{
     tier::upload::{Catalog, Failure, NextRun, SEGMENTS_MAX, View, Worker, is_on_a_broker, round},
 };
 
-/// How often the size of a partition is compared with `local.retention.bytes` while it grows.
+/// The interval at which a growing partition's size is compared with `local.retention.bytes`.
 const GROWTH_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a pack counts as sound after it was read, while its segments are about to be dropped.
+/// The time for which a verified pack counts as intact while the pack's segments are about to be
+/// dropped.
 const VERIFIED_FOR: Duration = Duration::from_secs(60);
-/// One drop ends with the segment that takes it to so many bytes, so that reading them delays no upload long.
+/// The size limit of one drop, so that verifying the segments does not delay uploads for long. The
+/// segment that reaches the limit is the drop's last.
 const DROP_BYTES: u64 = 256 << 20;
 
-/// What a worker remembers for local retention.
+/// A worker's state for local retention.
 #[derive(Default)]
 pub(in crate::tier) struct LocalState {
     /// The log end at the last turn.
     log_end: Option<Offset>,
-    /// Records with old timestamps are past `local.retention.ms` at once, so only one segment a round is
-    /// sealed for it.
+    /// The earliest time of the next seal. Records with old timestamps are past
+    /// `local.retention.ms` at once, so local retention seals only one segment a round.
     seal_not_before: Duration,
-    /// When segments were read from the store, by pack and position. A turn that has nothing to drop
-    /// forgets them.
+    /// The time at which each segment was verified in the store, by pack and position. A turn with
+    /// nothing to drop clears the map.
     verified: BTreeMap<(Key, u64), Duration>,
 }
 
 impl LocalState {
     pub(in crate::tier) fn note_verified(&mut self, entries: &[Entry], now: Duration) {
-        let places = entries.iter().map(|it| ((it.pack, it.position), now));
+        let places = entries
+            .iter()
+            .map(|entry| ((entry.pack, entry.position), now));
         self.verified.extend(places);
     }
 }
 
 impl Worker {
-    /// The newest segment that should leave the disk, with all before it, whether the store has them or not.
+    /// Returns the newest segment that should leave the disk, whether or not the store has that
+    /// segment. All earlier segments should leave too.
     pub(in crate::tier) fn last_unwanted(&self, view: &View) -> Option<Span> {
         let spans = spans::of_chain(&view.record, view.partition.segments());
         let local = view.config.local_retention();
@@ -78,7 +83,9 @@ impl Worker {
             self.seal_active(view).await;
         }
         let droppable = view.record.droppable().take(SEGMENTS_MAX);
-        let mut segments: Vec<_> = droppable.take_while(|it| it.base <= last.base).collect();
+        let mut segments: Vec<_> = droppable
+            .take_while(|segment| segment.base <= last.base)
+            .collect();
         let Some(wanted) = segments.last().and_then(|segment| segment.end) else {
             self.local.verified.clear();
             return Ok(idle);
@@ -112,7 +119,7 @@ impl Worker {
             && let Some(active) = view.record.active()
         {
             self.local.seal_not_before = now.saturating_add(round(&self.core.config));
-            // A failure is logged, and it is tried again in the next round.
+            // A failed roll is logged, and retried in the next round.
             let _ = self.core.roll(self.id, active.id).await;
         }
     }
@@ -148,7 +155,7 @@ impl Worker {
             segments: segments.iter().map(|segment| segment.id).collect(),
         };
         match self.core.metadata.propose(command).await {
-            // Total retention has deleted some of them.
+            // Total retention has deleted some of the segments.
             Err(ProposeError::Apply(ApplyError::StaleSegment { .. })) => {
                 return Err(Failure::Stale);
             }
@@ -162,8 +169,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Reads the store's copy of `segments` against its digests, unless that has only just been done: it
-    /// is about to be the last one.
+    /// Verifies the store's copy of `segments` against the digests, because that copy is about to
+    /// be the only one. Recently verified segments are skipped.
     async fn verify(
         &mut self,
         view: &View,
@@ -193,7 +200,7 @@ impl Worker {
             }
             let _turn = self.tier.verify_turn().await;
             match verify_pack(env, store, pack).await {
-                // One wrong read is no proof of damage.
+                // One bad read does not prove corruption.
                 Err(ObjectError::Damaged { .. }) => verify_pack(env, store, pack).await?,
                 verified => verified?,
             }
@@ -202,8 +209,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Checks that a reader would find `segments` in the store: the manifest is intact and lists them, and
-    /// their packs are there and long enough.
+    /// Checks that a reader would find `segments` in the store: the manifest is intact and lists
+    /// the segments, and the packs exist and are long enough.
     async fn look(
         &self,
         view: &View,
@@ -211,7 +218,7 @@ impl Worker {
         segments: &[&SegmentRecord],
     ) -> Result<(), Failure> {
         let (record, store) = (&*view.record, &*self.store);
-        let is_readable = |it: &SegmentRecord| it.end > Some(record.log_start);
+        let is_readable = |segment: &SegmentRecord| segment.end > Some(record.log_start);
         let mut tiered = segments.to_vec();
         tiered.retain(|segment| record.is_tiered(segment) && is_readable(segment));
         let (Some(first), Some(last)) = (tiered.first(), tiered.last()) else {
@@ -224,15 +231,17 @@ impl Worker {
         let entries = catalog.entries_in(offsets, store).await?;
         if !entries
             .iter()
-            .map(|it| it.id)
-            .eq(tiered.iter().map(|it| it.id))
+            .map(|entry| entry.id)
+            .eq(tiered.iter().map(|segment| segment.id))
         {
             let why = format!("the manifest lacks a segment from offset {} on", first.base);
             return Err(Failure::Local(why));
         }
         let known = self.handle.state.lock().suspects.clone();
-        let local = entries.iter().filter(|it| is_on_a_broker(record, it));
-        let ends: BTreeMap<Key, u64> = local.map(|it| (it.pack, it.pack_range().end)).collect();
+        let local = entries.iter().filter(|entry| is_on_a_broker(record, entry));
+        let ends: BTreeMap<Key, u64> = local
+            .map(|entry| (entry.pack, entry.pack_range().end))
+            .collect();
         for (key, end) in ends {
             if known.contains(&key) {
                 return Err(Failure::Stale);

@@ -1,8 +1,8 @@
 //! Retention of tiered partitions.
 //!
-//! *Local* retention ([`local`]) takes segments that the store has off the brokers' disks, and deletes no
-//! record. *Total* retention (`partition::maintenance`) moves the log start; this module tells it what only
-//! the store has.
+//! *Local* retention ([`local`]) removes tiered segments from the brokers' disks, and deletes no
+//! record. *Total* retention (`partition::maintenance`) moves the log start, and learns from this
+//! module which records only the store has.
 
 mod local;
 mod space;
@@ -13,9 +13,9 @@ use mainstem_record::{Offset, PartitionId, TimestampMs};
 pub(super) use self::{local::LocalState, space::watch_space};
 use crate::{core::Core, partition::maintenance::spans::Span};
 
-/// The spans that make up the offsets from `start` to `end`, from what is known of the manifest. The rest
-/// is one span, as young as `newest`. A page that reaches past `end` is part of that rest, so that no byte
-/// counts twice.
+/// Returns spans that cover the offsets from `start` to `end`, using the known part of the
+/// manifest. The rest is one span with the timestamp `newest`. A page that reaches past `end` is
+/// part of that rest, so that no byte counts twice.
 fn cover(history: &[Span], (start, end): (Offset, Offset), newest: TimestampMs) -> Vec<Span> {
     let is_within = |span: &&Span| span.end > Some(start) && span.end <= Some(end);
     let mut spans: Vec<Span> = history.iter().filter(is_within).copied().collect();
@@ -32,8 +32,8 @@ fn cover(history: &[Span], (start, end): (Offset, Offset), newest: TimestampMs) 
 }
 
 impl Core {
-    /// What only the store has of a partition, oldest first. If the manifest is not loaded, all of it is
-    /// one span.
+    /// Returns the spans of a partition that only the store has, oldest first. If the manifest is
+    /// not loaded, the result is a single span.
     pub(crate) fn spans_only_in_store(
         &self,
         id: PartitionId,
@@ -52,7 +52,7 @@ impl Core {
         self.tier().is_some_and(|tier| tier.uploads.is_ahead(id))
     }
 
-    /// Whether this leader has listed the store, and found that the metadata lacks nothing of it.
+    /// Whether this leader has listed the store, and found the store not ahead of the metadata.
     pub(crate) fn is_store_checked(&self, id: PartitionId) -> bool {
         self.tier().is_some_and(|tier| tier.uploads.is_checked(id))
     }

@@ -1,17 +1,19 @@
-//! Freeing a disk that is low on space of tiered segments, whatever their local retention.
+//! Frees a disk that is low on space by dropping tiered segments, regardless of local retention.
 
 use std::{sync::Arc, time::Duration};
 
 use crate::{core::Core, partition::maintenance::spans, tier::upload::round};
 
-/// How often the free space is read, unless a round is shorter.
+/// The interval between two reads of the free space, unless a round is shorter.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Segments are dropped below this multiple of `mainstem.low.space.bytes`, so before appends are rejected.
+/// Segments are dropped when the free space is below this multiple of `mainstem.low.space.bytes`,
+/// and so before appends are rejected.
 const MARGIN: u64 = 2;
 
-/// Has the oldest sealed segments of the tiered partitions on this node's disk dropped, as a leader and as
-/// a follower. The leader uploads first those that the store lacks, and all replicas drop them.
+/// Requests a drop of the oldest sealed segments of the tiered partitions on this node's disk,
+/// whether this node leads or follows. The leader first uploads any segment that the store lacks,
+/// and then all replicas drop the segments.
 pub(in crate::tier) async fn watch_space(core: Arc<Core>) {
     let wanted = core.config.storage.low_space_bytes.saturating_mul(MARGIN);
     loop {
@@ -27,10 +29,10 @@ pub(in crate::tier) async fn watch_space(core: Arc<Core>) {
 fn release_oldest(core: &Core, bytes: u64) {
     let image = core.image();
     let mut partitions = core.replication.all_held();
-    partitions.retain(|it| {
+    partitions.retain(|partition| {
         image
-            .topic_by_id(it.id().topic)
-            .is_some_and(|it| it.is_tiered())
+            .topic_by_id(partition.id().topic)
+            .is_some_and(|topic| topic.is_tiered())
     });
     let chains = partitions.iter().map(|partition| {
         let mut segments = partition.segments();

@@ -1,8 +1,10 @@
-//! Whether the store is ahead of the metadata, as after a data directory is put back from a copy.
+//! Detects that the store is ahead of the metadata, as happens after a data directory is restored
+//! from a copy.
 //!
-//! A writer of commit `n + 1` has seen commit `n`. So objects two ahead of a fresh image come from metadata
-//! that this cluster has lost, or from a cluster that was restored from its store. Objects of the next commit
-//! may also be what an interrupted upload has left, so their content decides.
+//! The writer of commit `n + 1` has seen commit `n`. So objects that are two commits ahead of a
+//! fresh image come from metadata that this cluster has lost, or from a cluster that was restored
+//! from this store. Objects of the next commit may also be leftovers of an interrupted upload, so
+//! the content of those objects decides.
 
 use std::collections::BTreeSet;
 
@@ -15,21 +17,24 @@ use crate::tier::{
     upload::{Failure, View, Worker},
 };
 
-/// Whether the metadata has sealed exactly this segment, has repacked its offsets, or has deleted them. A
-/// segment whose upload has timed out can be in the store, and be repacked before the next attempt.
+/// Whether the metadata has sealed exactly this segment, or has repacked or deleted the segment's
+/// offsets. A segment whose upload has timed out can be in the store, and be repacked before the
+/// next attempt.
 fn is_known(record: &PartitionRecord, entry: &Entry) -> bool {
     let digest = entry.digest.to_be_bytes();
     entry.end <= record.log_start
         || record.segments.iter().any(|segment| {
             let is_same = (segment.id, segment.end) == (entry.id, Some(entry.end))
-                && segment.digest.is_none_or(|it| it == digest);
+                && segment
+                    .digest
+                    .is_none_or(|sealed_digest| sealed_digest == digest);
             let covers = segment.base <= entry.base && segment.end >= Some(entry.end);
             is_same || (covers && segment.compaction.is_some())
         })
 }
 
 impl Worker {
-    /// Fails if `survey` shows that the store is ahead, or if it cannot tell yet.
+    /// Fails if `survey` shows that the store is ahead, or if that cannot be decided yet.
     pub(super) async fn check_not_ahead(
         &mut self,
         view: &View,
@@ -66,18 +71,24 @@ impl Worker {
         Err(Failure::Ahead { committed, found })
     }
 
-    /// Whether the objects of the next commit were written under metadata that `view` lacks. The metadata
-    /// goes back only with a restart, so a leader asks this only before its first write.
+    /// Whether the objects of the next commit were written under metadata that `view` lacks. The
+    /// metadata can go back only with a restart, so a leader checks this only before the first
+    /// write.
     async fn is_next_commit_lost(&mut self, view: &View, survey: &Survey) -> Result<bool, Failure> {
         if !self.sweep.is_store_unknown() {
             return Ok(false);
         }
         let record = &*view.record;
-        // A manifest is deleted only after its successor was committed.
-        let named = record.manifest().and_then(|it| Key::parse(&it.key));
+        // A manifest is deleted only after the next manifest was committed.
+        let named = record
+            .manifest()
+            .and_then(|manifest| Key::parse(&manifest.key));
         let is_replaced = named.is_some_and(|key| !survey.has_manifest(key));
-        let catalog = self.catalog.clone().filter(|it| it.object.is_some());
-        let committed = catalog.as_ref().map(|it| &it.manifest.topic);
+        let catalog = self
+            .catalog
+            .clone()
+            .filter(|catalog| catalog.object.is_some());
+        let committed = catalog.as_ref().map(|catalog| &catalog.manifest.topic);
         for (key, bytes) in survey.next_commit() {
             if self.sweep.explained.contains(&key) {
                 continue;
@@ -91,7 +102,11 @@ impl Worker {
                     change = lost_change(&now, committed, &next.topic);
                     is_lost =
                         is_replaced || next.log_start() > record.log_start || change.is_some();
-                    entries.extend(next.entries().iter().filter(|it| it.pack.seq == key.seq));
+                    entries.extend(
+                        next.entries()
+                            .iter()
+                            .filter(|entry| entry.pack.seq == key.seq),
+                    );
                 }),
             };
             self.sweep.lost_change = change;

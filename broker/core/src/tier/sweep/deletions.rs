@@ -1,4 +1,4 @@
-//! The objects of a partition that wait to be deleted.
+//! The queue of a partition's objects that wait for deletion.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,13 +12,13 @@ use mainstem_tier::{Key, Kind, Store, StoreError};
 use super::survey::{Name, ORPHANS_MAX};
 use crate::tier::upload::{Failure, NextRun, View, Worker};
 
-/// Objects that are deleted at once.
+/// The maximum number of objects that are deleted concurrently.
 const BATCH_MAX: usize = 16;
-/// Objects that wait. A later sweep finds the rest.
+/// The maximum number of queued objects. A later sweep finds the rest.
 const WAITING_MAX: usize = 2 * ORPHANS_MAX;
 
-/// Objects that no manifest will name, by the time at which they are deleted. It is lost with the
-/// leadership, and the next leader's sweep finds them again.
+/// The objects that no manifest will name again, ordered by deletion time. The queue is lost with
+/// the leadership, and the next leader's sweep finds the objects again.
 #[derive(Default)]
 pub(in crate::tier) struct Deletions {
     by_time: BTreeSet<(Duration, Name)>,
@@ -27,8 +27,8 @@ pub(in crate::tier) struct Deletions {
     held: BTreeMap<Name, (Offset, Duration)>,
 }
 
-/// The first of `names` that may be deleted at once. They are of one kind, so that a manifest is gone
-/// before what it names.
+/// Returns the first of `names` that may be deleted concurrently. A batch holds one kind of object,
+/// so that a manifest is deleted before the objects that the manifest names.
 pub(super) fn batch<'a>(names: impl Iterator<Item = &'a Name>) -> Vec<Name> {
     let mut names = names.take(BATCH_MAX).peekable();
     let kind = names.peek().map(|first| first.kind);
@@ -44,7 +44,8 @@ pub(super) async fn delete(store: &dyn Store, batch: &[Name]) -> Result<(), Stor
 // === impl Deletions ===
 
 impl Deletions {
-    /// An object that waits already keeps its time.
+    /// Queues `names` for deletion at `due`. An object that is already queued keeps the earlier
+    /// entry.
     pub(in crate::tier) fn extend(
         &mut self,
         due: Duration,
@@ -57,8 +58,9 @@ impl Deletions {
         }
     }
 
-    /// Adds what a sweep has found while the sealed segments below `untiered` were not all tiered. A pack
-    /// may have the last good copy of one of them, so it stays until they are.
+    /// Queues the orphans that a sweep has found. `untiered` is set if some sealed segments below
+    /// that offset were not tiered yet. An orphan pack may hold the last good copy of such a
+    /// segment, so packs stay until those segments are tiered.
     pub(super) fn add_orphans(
         &mut self,
         due: Duration,

@@ -1,8 +1,9 @@
-//! The packs that a restore has taken over from another cluster.
+//! Protects corrupt packs that a restore has taken over from another cluster.
 //!
-//! A restore reads a pack that no manifest names only up to its first corrupt header. The records after
-//! it may be sound, and no broker has them, so the sweep leaves such a pack to the operator. That holds too
-//! when retention releases the segments that were restored from it.
+//! A restore reads a pack that no manifest names only up to the first corrupt header. The records
+//! after that header may be intact, and no broker has a copy, so the sweep leaves such a pack to
+//! the operator. The pack also stays when retention releases the segments that were restored from
+//! the pack.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +15,12 @@ use crate::tier::restore::SEQ_GAP;
 /// The packs in a listing that were written before the partition's last restore.
 pub(super) struct Inherited {
     committed: u64,
-    /// With their sizes.
+    /// The keys and sizes of the packs.
     packs: Vec<(Key, u64)>,
 }
 
-/// Whether `key` is such a pack. Only a restore takes `seq` past a multiple of the gap.
+/// Whether `key` is a pack from before the last restore. Only a restore takes `seq` past a multiple
+/// of the gap.
 pub(super) fn is_inherited(key: Key, committed: u64) -> bool {
     key.kind == Kind::Pack && key.seq / SEQ_GAP < committed / SEQ_GAP
 }

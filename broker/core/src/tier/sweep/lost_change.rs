@@ -1,7 +1,8 @@
-//! What an uncommitted manifest describes of its topic, and the metadata lacks. Pure.
+//! Finds a change of a topic that an uncommitted manifest describes and the metadata lacks. This
+//! module does no I/O.
 //!
-//! The metadata may have changed since an interrupted commit, so only what that commit was to change counts.
-//! A change that the operator has repeated is no longer lost.
+//! The metadata may have changed since an interrupted commit, so only the changes of that commit
+//! count. A change that the operator has repeated is no longer lost.
 
 use std::collections::BTreeSet;
 
@@ -16,15 +17,17 @@ pub(super) fn lost_change(
     committed: Option<&TopicDescription>,
     next: &TopicDescription,
 ) -> Option<String> {
-    if next.configs != now.configs && committed.is_none_or(|it| it.configs != next.configs) {
+    if next.configs != now.configs
+        && committed.is_none_or(|committed| committed.configs != next.configs)
+    {
         return Some(format!("the configs {:?}", next.configs));
     }
     if next.partitions > now.partitions {
         return Some(format!("{} partitions", next.partitions));
     }
-    // The factor may grow step by step while brokers join.
+    // The replication factor may grow step by step while brokers join.
     let (factor, current) = (next.replication_factor, now.replication_factor);
-    let former = committed.map_or(0, |it| it.replication_factor);
+    let former = committed.map_or(0, |committed| committed.replication_factor);
     if factor > former.max(current) || factor < former.min(current) {
         return Some(format!("the replication factor {factor}"));
     }
@@ -40,26 +43,32 @@ fn lost_detail(now: &Details, committed: Option<&Details>, next: &Details) -> Op
     // The configs do not show a change of the default.
     if let Some(retention) = next.retention
         && next.retention != now.retention
-        && next.retention != committed.and_then(|it| it.retention)
+        && next.retention != committed.and_then(|committed| committed.retention)
     {
         let (ms, bytes) = (retention.ms, retention.bytes);
         return Some(format!("retention.ms={ms} and retention.bytes={bytes}"));
     }
-    let former = committed.iter().flat_map(|it| &it.overflow_levels);
+    let former = committed
+        .iter()
+        .flat_map(|committed| &committed.overflow_levels);
     let known: BTreeSet<&String> = former.chain(&now.overflow_levels).collect();
-    if let Some(level) = next.overflow_levels.iter().find(|it| !known.contains(it)) {
+    if let Some(level) = next
+        .overflow_levels
+        .iter()
+        .find(|level| !known.contains(level))
+    {
         return Some(format!("the first MQTT level {level:?}"));
     }
-    let former = committed.iter().flat_map(|it| &it.routes);
-    let former: BTreeSet<u64> = former.map(|it| it.added.version).collect();
+    let former = committed.iter().flat_map(|committed| &committed.routes);
+    let former: BTreeSet<u64> = former.map(|route| route.added.version).collect();
     let mut routes = next.routes.iter();
-    let route = routes.find(|it| is_route_lost(&now.routes, &former, it))?;
+    let route = routes.find(|route| is_route_lost(&now.routes, &former, route))?;
     let verb = if route.is_active() { "add" } else { "remove" };
     let (filter, topic) = (route.pattern.filter(), &route.topic);
     Some(format!("mqtt route {verb} of {filter} to {topic}"))
 }
 
-/// How far a route has come. That only grows.
+/// Returns the stage of a route's lifecycle. The stage only grows.
 fn stage(route: &MqttRoute) -> (bool, bool) {
     (!route.is_active(), route.last_change().is_settled)
 }
@@ -68,14 +77,16 @@ fn stage(route: &MqttRoute) -> (bool, bool) {
 fn is_route_lost(now: &[MqttRoute], former: &BTreeSet<u64>, route: &MqttRoute) -> bool {
     let mut now = now.iter();
     if former.contains(&route.added.version) {
-        // If it is absent, it was removed and then forgotten.
-        return now.any(|it| it.added.version == route.added.version && stage(it) < stage(route));
+        // A route that is absent from `now` was removed and then forgotten.
+        return now.any(|current| {
+            current.added.version == route.added.version && stage(current) < stage(route)
+        });
     }
-    !now.any(|it| {
-        it.pattern == route.pattern
-            && it.topic == route.topic
-            && !former.contains(&it.added.version)
-            && stage(it) >= stage(route)
+    !now.any(|current| {
+        current.pattern == route.pattern
+            && current.topic == route.topic
+            && !former.contains(&current.added.version)
+            && stage(current) >= stage(route)
     })
 }
 

@@ -1,7 +1,8 @@
-//! Deleting objects: those that a commit has released, orphans, and those of deleted topics.
+//! Deletes objects from the store: objects that a commit has released, orphans, and the objects of
+//! deleted topics.
 //!
-//! The leader of a partition lists its objects when it takes over, after an upload has failed, and every
-//! `mainstem.tier.sweep.interval.ms`. [`survey`] says what each object is.
+//! A partition's leader lists the partition's objects after taking over, after a failed upload, and
+//! every `mainstem.tier.sweep.interval.ms`. [`survey`] classifies each object.
 
 mod ahead;
 mod deletions;
@@ -22,26 +23,28 @@ use self::{
 };
 use super::upload::{Catalog, Failure, NextRun, View, Worker, round};
 
-/// What a worker remembers for the sweep.
+/// A worker's state for the sweep.
 #[derive(Default)]
 pub(super) struct SweepState {
-    /// When the next sweep is due; `None` until a listing has shown that the store is not ahead.
+    /// The time of the next sweep. `None` until a listing has shown that the store is not ahead.
     due: Option<Duration>,
-    /// Tiering was turned off, so no reader needs what the next sweep finds.
+    /// True if tiering was turned off, so that no reader needs the objects that the next sweep
+    /// finds.
     is_turned_off: bool,
-    /// The store has objects of this `seq`, which was not committed.
+    /// An uncommitted `seq` of which the store has objects.
     leftovers: Option<u64>,
-    /// Objects of the next `seq` that an interrupted upload explains. A retry does not read them again.
+    /// The objects of the next `seq` that an interrupted upload explains. A retry skips these
+    /// objects.
     explained: BTreeSet<Key>,
-    /// What a manifest of the next `seq` describes and the metadata lacks, for the log.
+    /// For the log, a change that a manifest of the next `seq` describes and the metadata lacks.
     lost_change: Option<String>,
-    /// The tier end before it was taken back. The segments below it are uploaded again at once.
+    /// The tier end before a rewind. The segments below this offset are uploaded again at once.
     rewound_from: Option<Offset>,
-    /// Until when readers may need the released packs that are left to the sweep.
+    /// The time until which readers may need the released packs that are left to the sweep.
     needed_until: Duration,
 }
 
-/// Calls `visit` with the name and the size of each of our objects under `prefix`.
+/// Calls `visit` with the name and the size of each Mainstem object under `prefix`.
 async fn list(
     store: &dyn Store,
     prefix: &str,
@@ -70,12 +73,13 @@ impl SweepState {
         self.due.is_none()
     }
 
-    /// Whether commit `seq + 1` is needed to make orphans of what an interrupted upload has left.
+    /// Whether commit `seq + 1` is needed to turn the leftovers of an interrupted upload into
+    /// orphans.
     pub(super) fn has_leftovers(&self, seq: u64) -> bool {
         self.leftovers > Some(seq)
     }
 
-    /// The manifest has changed, and not by this worker.
+    /// Resets the state after the manifest was changed by something other than this worker.
     pub(super) fn start_over(&mut self, is_turned_off: bool) {
         *self = Self {
             is_turned_off,
@@ -99,14 +103,14 @@ impl Worker {
         Duration::from_millis(self.core.config.tier.sweep_interval_ms)
     }
 
-    /// Brings the next sweep forward to the next round, as there may be orphans.
+    /// Brings the next sweep forward to the next round, because there may be orphans.
     pub(super) fn sweep_soon(&mut self) {
         let soon = self.core.env.now().saturating_add(round(&self.core.config));
         self.sweep.due = self.sweep.due.map(|due| due.min(soon));
     }
 
-    /// Queues what the commit of `seq` has released. Packs from before a restore are left to the sweep,
-    /// which reads their headers first.
+    /// Queues the deletion of the objects that the commit of `seq` has released. Packs from before
+    /// a restore are left to the sweep, which first reads the packs' headers.
     pub(super) fn delete_released(&mut self, seq: u64, mut released: BTreeSet<Key>) {
         let due = self.core.env.now().saturating_add(self.delete_delay());
         let count = released.len();
@@ -136,8 +140,8 @@ impl Worker {
         }
     }
 
-    /// Lists the partition's objects, and queues the orphans for deletion. Returns what is wrong if the
-    /// manifest or one of its pages is corrupt: nothing is an orphan then.
+    /// Lists the partition's objects, and queues the orphans for deletion. If the manifest or a
+    /// page is corrupt, no object counts as an orphan, and the call returns that error.
     pub(super) async fn survey(&mut self, view: &View) -> Result<Option<ObjectError>, Failure> {
         let (named, damage) = match self.named().await {
             Err(error @ ObjectError::Unavailable(_)) => return Err(error.into()),
@@ -163,7 +167,7 @@ impl Worker {
         for error in &flawed {
             self.confirm_damage(view, error).await?;
         }
-        // A new leader does not know since when the former one has waited to delete an object.
+        // A new leader does not know how long the previous leader has already delayed a deletion.
         let is_first = self.sweep.is_store_unknown() && !self.sweep.is_turned_off;
         let delay = match is_first {
             true => self.delete_delay().min(self.sweep_interval()),
@@ -189,15 +193,15 @@ impl Worker {
         Ok(damage)
     }
 
-    /// Every object that the committed manifest names, itself included, read from the store if it is there;
-    /// `None` if the manifest is not loaded.
+    /// Returns the keys of the committed manifest and of every object that the manifest names,
+    /// reading pages from the store. Returns `None` if the manifest is not loaded.
     async fn named(&self) -> Result<Option<BTreeSet<Key>>, ObjectError> {
         let Some(catalog) = &self.catalog else {
             return Ok(None);
         };
         let mut named = catalog.manifest.keys(&*self.store).await?;
         if let Some((key, digest)) = catalog.object {
-            // A new leader has only just loaded it.
+            // A new leader has only just loaded the manifest, and need not verify it again.
             if !self.sweep.is_store_unknown() {
                 Manifest::load(&*self.store, key, Some(digest)).await?;
             }

@@ -1,4 +1,4 @@
-//! What the objects in a listing of a partition are. Pure.
+//! Classifies the objects in a listing of a partition. This module does no I/O.
 //!
 //! | `seq` of an object        | the manifest names it | it does not |
 //! |---------------------------|-----------------------|-------------|
@@ -10,12 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mainstem_tier::{Key, Kind};
 
-/// Orphans that one sweep deletes; the next one follows within a round if there are more.
+/// The maximum number of orphans that one sweep deletes. If there are more, the next sweep follows
+/// within a round.
 pub(super) const ORPHANS_MAX: usize = 10_000;
-/// Missing objects that one sweep reports. The newest count, since brokers may still have their segments.
+/// The maximum number of missing objects that one sweep reports. The newest are reported, because
+/// brokers may still have those segments.
 const MISSING_MAX: usize = 16;
 
-/// One of our objects, or a temporary file of one. Manifests sort first.
+/// The name of a Mainstem object, or of an object's temporary file. Manifests sort first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::tier) struct Name {
     pub(super) kind: Kind,
@@ -23,7 +25,7 @@ pub(in crate::tier) struct Name {
     pub(super) text: String,
 }
 
-/// The first [`ORPHANS_MAX`] names of a listing, in their order.
+/// The first [`ORPHANS_MAX`] names of a listing, in sort order.
 #[derive(Default)]
 pub(super) struct Orphans {
     pub(super) names: BTreeSet<Name>,
@@ -33,10 +35,11 @@ pub(super) struct Orphans {
 /// A listing, compared with the committed manifest.
 pub(super) struct Survey {
     committed: u64,
-    /// What the manifest names; `None` if that is unknown.
+    /// The objects that the manifest names. `None` if unknown.
     named: Option<BTreeSet<Key>>,
     seen: BTreeSet<Key>,
-    /// The manifests of the committed `seq` and all objects of the next one, with their sizes.
+    /// The keys and sizes of the manifests of the committed `seq`, and of all objects of the next
+    /// `seq`.
     newest: BTreeMap<Key, u64>,
     highest: u64,
     orphans: Orphans,
@@ -45,7 +48,7 @@ pub(super) struct Survey {
 // === impl Name ===
 
 impl Name {
-    /// `None` for a name that is not ours.
+    /// Parses a name. Returns `None` if the object is not Mainstem's.
     pub(super) fn parse(text: String) -> Option<Self> {
         let Key { kind, seq, .. } = Key::parse(&text).or_else(|| Key::parse_temporary(&text))?;
         Some(Self { kind, seq, text })
@@ -104,7 +107,7 @@ impl Survey {
         }
     }
 
-    /// The highest `seq`, if it is two or more above the committed one.
+    /// Returns the highest listed `seq`, if that is two or more above the committed one.
     pub(super) fn ahead(&self) -> Option<u64> {
         Some(self.highest).filter(|highest| *highest > self.committed.saturating_add(1))
     }
@@ -114,18 +117,21 @@ impl Survey {
         self.newest.contains_key(&key)
     }
 
-    /// The complete objects of the next `seq`, with their sizes.
+    /// Returns the keys and sizes of the complete objects of the next `seq`.
     pub(super) fn next_commit(&self) -> Vec<(Key, u64)> {
-        let next = self.newest.iter().filter(|it| it.0.seq > self.committed);
+        let next = self
+            .newest
+            .iter()
+            .filter(|object| object.0.seq > self.committed);
         next.map(|(key, bytes)| (*key, *bytes)).collect()
     }
 
-    /// The `seq` that must be committed before all unnamed objects are orphans.
+    /// Returns the `seq` that must be committed before all unnamed objects are orphans.
     pub(super) fn leftovers(&self) -> Option<u64> {
         Some(self.highest).filter(|highest| *highest > self.committed)
     }
 
-    /// Objects that are named and were not listed.
+    /// Returns objects that the manifest names and the listing lacks.
     pub(super) fn missing(&self) -> impl Iterator<Item = Key> {
         let named = self.named.iter().flatten().rev().copied();
         named
@@ -133,7 +139,7 @@ impl Survey {
             .take(MISSING_MAX)
     }
 
-    /// Whether it has kept all orphans.
+    /// Whether all orphans fit within [`ORPHANS_MAX`].
     pub(super) fn is_complete(&self) -> bool {
         !self.orphans.has_more
     }

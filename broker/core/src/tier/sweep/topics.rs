@@ -1,7 +1,8 @@
-//! The objects of deleted topics, which the controller deletes.
+//! The controller's task that deletes the objects of deleted topics.
 //!
-//! An upload that was in flight when its topic was deleted may still create an object. So the id stays in
-//! the metadata until its prefix is found empty a sweep interval after it was emptied.
+//! An upload that was in flight during a topic's deletion may still create an object. So the
+//! topic's id stays in the metadata until the prefix is still empty one sweep interval after being
+//! emptied.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -22,11 +23,11 @@ use crate::{
     },
 };
 
-/// What the controller knows of a deleted topic. A new controller starts over.
+/// The controller's progress with a deleted topic. A new controller starts over.
 #[derive(Default)]
 struct Progress {
     due: Duration,
-    /// The prefix was empty a sweep interval before `due`.
+    /// True if the prefix was empty one sweep interval before `due`.
     was_emptied: bool,
     backoff: Backoff,
 }
@@ -52,7 +53,7 @@ pub(in crate::tier) async fn empty_deleted_topics(core: Arc<Core>, tier: Arc<Tie
             }
             next = next.min(progress.due);
         }
-        // Of all changes of the metadata, only one of the deleted topics matters.
+        // The only metadata change that matters is a change of the deleted topics.
         let deletion = changes.wait_for(|_| !core.image().tier.deleted_topics.ptr_eq(&deleted));
         let is_closed = tokio::select! {
             biased;
@@ -66,7 +67,7 @@ pub(in crate::tier) async fn empty_deleted_topics(core: Arc<Core>, tier: Arc<Tie
     }
 }
 
-/// Returns the pause until the topic's next visit.
+/// Deletes the objects of a deleted topic. Returns the pause until the topic's next visit.
 async fn visit(core: &Core, tier: &Tier, id: TopicId, progress: &mut Progress) -> Duration {
     let config = &core.config.tier;
     let visited = async {
@@ -104,7 +105,8 @@ async fn objects_of(tier: &Tier, id: TopicId) -> Result<Orphans, Failure> {
     Ok(doomed)
 }
 
-/// All manifests go first, so that a restore never brings back a topic that lacks packs.
+/// Deletes the objects. All manifests go first, so that a restore never brings back a topic that
+/// lacks packs.
 async fn delete_all(tier: &Tier, mut doomed: Orphans) -> Result<(), Failure> {
     while !doomed.names.is_empty() {
         let batch = batch(doomed.names.iter());

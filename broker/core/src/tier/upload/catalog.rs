@@ -1,4 +1,4 @@
-//! The committed manifest in the leader's memory, so that a round needs no request.
+//! Caches the committed manifest in the leader's memory, so that a round needs no request.
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
@@ -12,10 +12,11 @@ use crate::{partition::maintenance::spans::Span, tier::describe::describe};
 /// A partition's manifest as of one commit.
 pub(in crate::tier) struct Catalog {
     pub(in crate::tier) seq: u64,
-    /// The manifest's key and digest; `None` if the metadata names none.
+    /// The manifest's key and digest. `None` if the metadata names no manifest.
     pub(in crate::tier) object: Option<(Key, u128)>,
     pub(in crate::tier) manifest: Manifest,
-    /// The log start that it was trimmed to. A corrupt page keeps the manifest's own below it.
+    /// The log start that the manifest was trimmed to. A corrupt page can keep the manifest's own
+    /// log start lower.
     pub(super) trimmed_to: Offset,
 }
 
@@ -29,7 +30,8 @@ fn committed_object(record: &PartitionRecord) -> Result<Option<(Key, u128)>, Obj
     Ok(Some((key, u128::from_be_bytes(*digest))))
 }
 
-/// The spans of a manifest: each segment of its `first_page`, if that is loaded, and each later page as one.
+/// Returns the spans of a manifest: one for each segment of `first_page`, if that page is loaded,
+/// one for each later page, and one for each unpaged entry.
 fn spans(manifest: &Manifest, first_page: &[Entry]) -> Arc<[Span]> {
     let of_entry = |entry: &Entry| Span {
         base: entry.base,
@@ -53,12 +55,13 @@ fn spans(manifest: &Manifest, first_page: &[Entry]) -> Arc<[Span]> {
 // === impl Catalog ===
 
 impl Catalog {
-    /// A manifest without entries that ends at `end`, in place of the one that `view` names.
+    /// Creates a manifest without entries that ends at `end`, to replace the manifest that `view`
+    /// names.
     pub(super) fn empty(worker: &Worker, view: &View, end: Offset) -> Self {
         let mut manifest =
             Manifest::new(worker.id, describe(&view.image, &view.topic, &view.config));
         if end > Offset::ZERO {
-            // Nothing precedes that it could overlap.
+            // The append cannot fail, because an empty manifest has nothing to overlap.
             let _ = manifest.append(&[], end, view.record.epoch());
         }
         Self {
@@ -69,7 +72,7 @@ impl Catalog {
         }
     }
 
-    /// The entries that overlap `offsets`. Loads only the pages that do.
+    /// Returns the entries that overlap `offsets`. Loads only the overlapping pages.
     pub(in crate::tier) async fn entries_in(
         &self,
         offsets: Range<Offset>,
@@ -87,8 +90,9 @@ impl Catalog {
         Ok(entries)
     }
 
-    /// The manifest without what ends at or below `log_start`, and the pages and packs that this releases.
-    /// A corrupt page stays until the log start has passed all of it, and its packs are left to the sweep.
+    /// Returns the manifest without the segments that end at or below `log_start`, and the pages
+    /// and packs that the trim releases. A corrupt page stays until the log start has passed the
+    /// whole page, and that page's packs are left to the sweep.
     pub(super) async fn trimmed(
         &self,
         log_start: Offset,
@@ -108,7 +112,8 @@ impl Catalog {
         }
         let paged = manifest.pages().first().map(|page| page.base);
         let first_kept = paged.or_else(|| Some(manifest.entries().first()?.base));
-        // A pack holds neighbours, but after a restore the entries of two packs may alternate.
+        // A pack holds neighbouring segments, but after a restore the entries of two packs may
+        // alternate.
         let far = manifest
             .pages()
             .get(1 + SEGMENTS_MAX.div_ceil(PAGE_ENTRIES));
@@ -132,7 +137,7 @@ impl Catalog {
 // === impl Worker ===
 
 impl Worker {
-    /// Loads the manifest that `view` names, unless it is loaded.
+    /// Loads the manifest that `view` names, unless that manifest is already loaded.
     pub(super) async fn load_catalog(&mut self, view: &View) -> Result<(), ObjectError> {
         if self.catalog_of(view).is_ok() {
             return Ok(());
@@ -158,7 +163,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Makes a committed manifest the current one, and shows it to total retention.
+    /// Makes a committed manifest the current one, and publishes the manifest's spans to total
+    /// retention.
     pub(super) async fn adopt(&mut self, catalog: Catalog) {
         let catalog = self.catalog.insert(Arc::new(catalog)).clone();
         let mut first_page = Vec::new();
@@ -168,7 +174,7 @@ impl Worker {
                 .as_ref()
                 .is_none_or(|(key, _)| *key != summary.key)
             {
-                // Without it, retention takes the page as one span until the next commit.
+                // If the load fails, retention treats the page as one span until the next commit.
                 let loaded = self.store.page(summary).await.ok();
                 self.first_page = loaded.map(|entries| (summary.key, entries));
             }

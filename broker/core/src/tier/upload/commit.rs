@@ -1,4 +1,4 @@
-//! Committing a manifest, and settling a commit whose outcome is unknown.
+//! Commits a manifest, and settles a commit whose outcome is unknown.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,15 +10,16 @@ use prometheus::{IntCounter, IntCounterVec, Opts, Registry};
 use super::{Catalog, Failure, NextRun, View, Worker};
 use crate::tier::describe::{describe, origin};
 
-/// What a commit does, besides trimming the manifest and describing the topic anew.
+/// The change that a commit makes, in addition to trimming the manifest and updating the topic's
+/// description.
 pub(super) enum Change {
     Keep,
     Append {
-        /// Of packs that were read back.
+        /// The entries of packs that were uploaded and read back.
         entries: Vec<Entry>,
         epoch: LeaderEpoch,
     },
-    /// To the segment at `base`, after which the tier ends at `end`.
+    /// Rewinds to the segment at `base`, after which the tier ends at `end`.
     Rewind {
         base: Offset,
         end: Offset,
@@ -29,11 +30,11 @@ pub(super) enum Change {
 pub(super) struct Proposal {
     commit: CommitTier,
     catalog: Catalog,
-    /// What the manifest before it names and this one does not, that manifest included.
+    /// The previous manifest, and the objects that only the previous manifest names.
     released: BTreeSet<Key>,
 }
 
-/// How proposals ended.
+/// The counters of proposals, by outcome.
 #[derive(Clone)]
 pub(super) struct CommitMetrics {
     committed: IntCounter,
@@ -62,8 +63,8 @@ impl CommitMetrics {
 // === impl Worker ===
 
 impl Worker {
-    /// Commits a manifest without new segments, if the current one is missing or out of date, or if objects
-    /// of the next `seq` have to be passed.
+    /// Commits a manifest without new segments, if the current manifest is missing or outdated, or
+    /// if leftovers of the next `seq` must become orphans.
     pub(super) async fn refresh(
         &mut self,
         view: &View,
@@ -85,10 +86,10 @@ impl Worker {
         Ok(NextRun::Now)
     }
 
-    /// Writes the successor of `base` and commits it.
+    /// Writes and commits the successor of `base`.
     pub(super) async fn commit(&mut self, base: &Catalog, change: Change) -> Result<(), Failure> {
         let written = self.write_manifest(base, change).await;
-        // The manifest or a page may be there all the same.
+        // Even after a failed write, the manifest or a page may be in the store.
         self.in_doubt = Some(written.inspect_err(|_| self.sweep_soon())?);
         self.settle().await
     }
@@ -104,7 +105,7 @@ impl Worker {
         let (mut manifest, mut released) = base.trimmed(log_start, store).await?;
         released.extend(base.object.map(|(key, _)| key));
         manifest.topic = describe(&view.image, &view.topic, &view.config);
-        // A log start that has passed new segments meanwhile is left to the next commit.
+        // If the log start has passed new segments meanwhile, the next commit trims those segments.
         let mut trimmed_to = log_start;
         let change = match change {
             Change::Keep => TierChange::Keep,
@@ -117,7 +118,8 @@ impl Worker {
                 appended.map_err(|overlap| Failure::Local(overlap.to_string()))?;
                 TierChange::Append(entries.iter().map(|entry| entry.id).collect())
             }
-            // The packs that this releases are left to the sweep, which keeps them until they are replaced.
+            // The released packs are left to the sweep, which keeps a pack until the pack's
+            // segments are uploaded again.
             Change::Rewind { base, end } => {
                 manifest.truncate(end, store).await?;
                 TierChange::Rewind(base)
@@ -151,9 +153,10 @@ impl Worker {
         })
     }
 
-    /// Proposes the commit in doubt, again if need be: its `seq` lets it apply only once. The image says
-    /// whether it did. Objects of a rejected commit are left to the sweep, since an earlier copy of the
-    /// proposal may still apply until another commit has taken its `seq`.
+    /// Proposes the commit in doubt, and reads the outcome from the image. Repeating a proposal is
+    /// safe, because the `seq` lets a commit apply only once. The objects of a rejected commit are
+    /// left to the sweep, because an earlier copy of the proposal may still apply until another
+    /// commit has taken the `seq`.
     pub(super) async fn settle(&mut self) -> Result<(), Failure> {
         let Some(proposal) = self.in_doubt.take() else {
             return Ok(());
@@ -162,7 +165,9 @@ impl Worker {
         let answer = self.core.metadata.propose(Command::CommitTier { commit });
         let answer = answer.await;
         let image = self.core.image();
-        let current = image.partition(self.id).and_then(|it| it.manifest());
+        let current = image
+            .partition(self.id)
+            .and_then(|record| record.manifest());
         match answer {
             _ if current == Some(&proposal.commit.manifest) => {
                 self.metrics.committed.inc();
@@ -170,7 +175,7 @@ impl Worker {
                 self.adopt(proposal.catalog).await;
                 Ok(())
             }
-            // Tiering was turned off at once.
+            // The commit has applied, but tiering was turned off right afterwards.
             Ok(_) => Err(Failure::Stale),
             Err(ProposeError::Apply(error)) => {
                 self.metrics.rejected.inc();
@@ -185,7 +190,7 @@ impl Worker {
         }
     }
 
-    /// How long a released object stays, for the readers of the manifest that named it.
+    /// Returns the time for which a released object stays, for readers of the previous manifest.
     pub(in crate::tier) fn delete_delay(&self) -> Duration {
         let image = self.core.image();
         let topic = image.topic_by_id(self.id.topic);

@@ -1,17 +1,19 @@
-//! The uploader: what the leader of a tiered partition writes to the store, and deletes from it.
+//! The uploader, with which the leader of a tiered partition writes objects to the store and
+//! deletes objects.
 //!
-//! [`scheduler`] runs one [`worker`] for each such partition that this node leads. The worker is the only
-//! part of the node that commits manifests of its partition, and does so one at a time. It also carries out
-//! local retention ([`super::retention`]) and the sweep ([`super::sweep`]).
+//! [`scheduler`] runs one [`worker`] for each tiered partition that this node leads. The worker is
+//! the only part of the node that commits the partition's manifests, and commits one at a time. The
+//! worker also carries out local retention ([`super::retention`]) and the sweep ([`super::sweep`]).
 //!
 //! ```text
 //! put pack ─> read it back ─> put and read back the manifest ─> CommitTier ─> verify ─> DropLocal
 //! ```
 //!
-//! Safety rests on the metadata alone: a commit needs the next `seq`, and every key carries the `seq` that
-//! it was written for. So an object that the manifest of that `seq` or of a later one does not name is never
-//! named again, and any node may delete it at any time, even one that has lost the leadership. Metadata that
-//! went back in time breaks that argument, so a leader first makes sure that the store is not ahead.
+//! Safety rests on the metadata alone: a commit needs the next `seq`, and every key carries the
+//! `seq` that the object was written for. So an object that the manifest of that `seq` or of a
+//! later one does not name is never named again. Any node may delete such an object at any time,
+//! even a node that has lost the leadership. Metadata that went back in time breaks this argument,
+//! so a leader first makes sure that the store is not ahead.
 
 mod catalog;
 mod commit;
@@ -53,20 +55,24 @@ use crate::{
     partition::maintenance::{repack::Repacks, spans::Span},
 };
 
-/// Packs that a node uploads at once. Each holds one part of a multipart upload in memory.
+/// The maximum number of packs that a node uploads concurrently. Each upload holds one part of a
+/// multipart upload in memory.
 const PACKS_IN_FLIGHT_MAX: usize = 6;
-/// Packs that a node reads at once before it drops their segments. Each holds one request in memory.
+/// The maximum number of packs that a node verifies concurrently before dropping segments. Each
+/// verification holds one response in memory.
 const VERIFIES_IN_FLIGHT_MAX: usize = 4;
-/// Partitions of a node that do any other work in the store at once.
+/// The maximum number of a node's partitions that do any other work in the store concurrently.
 const OTHERS_IN_FLIGHT_MAX: usize = 32;
-/// Objects of a partition that are reported as corrupt and not yet dealt with. A reader reports more again.
+/// The maximum number of a partition's objects that are reported as corrupt and not yet handled. A
+/// reader reports further objects again later.
 const SUSPECTS_MAX: usize = 64;
-/// The first pause after a failure, and while a worker waits for something that does not wake it.
+/// The first pause after a failure, and while a worker polls for a condition that sends no wake-up.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 
-/// What the workers of a node share.
+/// The state that the upload workers of a node share.
 pub struct Uploads {
-    /// First come, first served, and taken anew for each commit: a backlog starves no other partition.
+    /// The permits for pack uploads. The semaphore is fair and is acquired again for each commit,
+    /// so one partition's backlog starves no other partition.
     packs: Semaphore,
     verifies: Semaphore,
     others: Semaphore,
@@ -77,13 +83,14 @@ pub struct Uploads {
     local_reader: OnceLock<Weak<dyn LocalReader>>,
 }
 
-/// A part of the broker that should never have to wait for the store: the retained messages.
+/// A part of the broker that should never have to wait for the store, namely the retained messages.
 pub trait LocalReader: Send + Sync {
-    /// The offset from which it may still read a partition, if any. It tries to get to `wanted`.
+    /// Returns the offset from which the reader may still read a partition, if any. The reader also
+    /// tries to advance to `wanted`.
     fn needs_from(&self, id: PartitionId, wanted: Offset) -> Option<Offset>;
 }
 
-/// What a worker shares with the rest of the node.
+/// The state that a worker shares with the rest of the node.
 pub(super) struct Handle {
     wake: Notify,
     stop: CancellationToken,
@@ -94,21 +101,21 @@ pub(super) struct Handle {
 pub(super) struct HandleState {
     /// Objects that were found corrupt or missing.
     pub(super) suspects: BTreeSet<Key>,
-    /// A disk needs the space of the segments that begin at or below it.
+    /// A disk needs the space of the segments that begin at or below this offset.
     pub(super) released: Option<Offset>,
-    /// The last listing has shown that the store is ahead of the metadata.
+    /// True if the last listing has shown that the store is ahead of the metadata.
     pub(super) is_ahead: bool,
-    /// A listing has shown that it is not.
+    /// True once a listing has shown that the store is not ahead.
     pub(super) is_checked: bool,
     /// The tiered segments for total retention, as of the last manifest that was loaded.
     history: Arc<[Span]>,
 }
 
-/// A pause that doubles.
+/// An exponential backoff.
 #[derive(Default)]
 pub(super) struct Backoff(Duration);
 
-/// Starts the uploader, if tiering is on. The broker's [`LocalReader`] is set by then.
+/// Starts the uploader, if tiering is on. The broker's [`LocalReader`] must already be set.
 pub(crate) fn start(core: &Arc<Core>) -> Result<(), prometheus::Error> {
     let Some(tier) = core.tier() else {
         return Ok(());
@@ -170,7 +177,7 @@ impl Uploads {
         }
     }
 
-    /// Only the first counts.
+    /// Installs the local reader. Only the first call has an effect.
     pub fn set_local_reader(&self, reader: Weak<dyn LocalReader>) {
         self.local_reader.get_or_init(|| reader);
     }
@@ -180,33 +187,41 @@ impl Uploads {
         self.local_reader.get()?.upgrade()?.needs_from(id, wanted)
     }
 
-    /// What this node knows of a partition's manifest; empty unless it leads it and has loaded one.
+    /// Returns the spans of a partition's manifest. The result is empty unless this node leads the
+    /// partition and has loaded a manifest.
     pub(super) fn history(&self, id: PartitionId) -> Arc<[Span]> {
         let handle = self.handle(id);
-        handle.map_or_else(Arc::default, |it| it.state.lock().history.clone())
+        handle.map_or_else(Arc::default, |handle| handle.state.lock().history.clone())
     }
 
-    /// The partitions that this node leads, in order, without those for which the store is ahead.
+    /// Returns the partitions that this node leads, in order, except those for which the store is
+    /// ahead.
     pub(super) fn led(&self) -> Vec<PartitionId> {
         let workers = self.workers.lock();
-        let led = workers.iter().filter(|it| !it.1.state.lock().is_ahead);
+        let led = workers
+            .iter()
+            .filter(|worker| !worker.1.state.lock().is_ahead);
         led.map(|(id, _)| *id).collect()
     }
 
     /// Whether this node leads the partition, and has found the store ahead of the metadata.
     pub(super) fn is_ahead(&self, id: PartitionId) -> bool {
-        self.handle(id).is_some_and(|it| it.state.lock().is_ahead)
+        self.handle(id)
+            .is_some_and(|handle| handle.state.lock().is_ahead)
     }
 
     /// Whether this node leads the partition, and has found the store not ahead of the metadata.
     pub(super) fn is_checked(&self, id: PartitionId) -> bool {
-        self.handle(id).is_some_and(|it| it.state.lock().is_checked)
+        self.handle(id)
+            .is_some_and(|handle| handle.state.lock().is_checked)
     }
 
-    /// How many of the partitions that this node leads have found the store ahead of the metadata.
+    /// Returns the number of led partitions for which the store is ahead of the metadata.
     pub(super) fn count_ahead(&self) -> u64 {
         let workers = self.workers.lock();
-        let ahead = workers.values().filter(|it| it.state.lock().is_ahead);
+        let ahead = workers
+            .values()
+            .filter(|handle| handle.state.lock().is_ahead);
         ahead.count() as u64
     }
 
@@ -218,7 +233,7 @@ impl Uploads {
 // === impl Handle ===
 
 impl Handle {
-    /// Has the worker deal with an object that is corrupt or missing.
+    /// Reports a corrupt or missing object to the worker.
     pub(super) fn suspect(&self, key: Key) {
         let suspects = &mut self.state.lock().suspects;
         if suspects.len() < SUSPECTS_MAX && suspects.insert(key) {
@@ -238,7 +253,7 @@ impl Handle {
 // === impl Backoff ===
 
 impl Backoff {
-    /// The next pause.
+    /// Returns the next pause, which doubles up to `max`.
     pub(super) fn next(&mut self, max: Duration) -> Duration {
         self.0 = self.0.saturating_mul(2).max(PAUSE_MIN).min(max);
         self.0

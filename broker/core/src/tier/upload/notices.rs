@@ -1,9 +1,11 @@
-//! What any node tells the leader of a tiered partition. Sent from feature level 2.
+//! The notices that any node sends to the leader of a tiered partition. Nodes send notices from
+//! feature level 2.
 //!
 //! ```text
 //! TIER_UPLOAD call  version, (partition, 1, key | partition, 2, offset)s   -> nothing
 //! ```
-//! A notice that is lost is repeated by its cause: a reader that retries, a disk that stays full.
+//! A lost notice is not resent, because the cause repeats the notice: a reader retries, or a disk
+//! stays full.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,11 +35,11 @@ const VERSION: u8 = 1;
 const KIND_DAMAGED: u8 = 1;
 const KIND_RELEASE: u8 = 2;
 
-/// Notices that wait to be sent.
+/// The maximum number of unsent notices.
 const NOTICES_MAX: usize = 4096;
-/// How long a leader may take to answer.
+/// The timeout for a leader's answer.
 const CALL_LIMIT: Duration = Duration::from_secs(2);
-/// The least time between two calls to a leader, unless a round is shorter.
+/// The minimum time between two calls to a leader, unless a round is shorter.
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,7 +50,7 @@ enum Notice {
     Release(Offset),
 }
 
-/// The notices that wait to be sent.
+/// The unsent notices.
 #[derive(Default)]
 pub(super) struct Outbox {
     notices: Mutex<BTreeSet<(PartitionId, Notice)>>,
@@ -68,7 +70,7 @@ async fn reply(core: Weak<Core>, call: Incoming) -> Reply {
     Ok(Bytes::new())
 }
 
-/// Delivers the outbox.
+/// Sends the notices in the outbox to the partitions' leaders.
 pub(super) async fn forward(core: Arc<Core>, tier: Arc<Tier>) {
     let outbox = &tier.uploads.outbox;
     loop {
@@ -76,7 +78,10 @@ pub(super) async fn forward(core: Arc<Core>, tier: Arc<Tier>) {
         let (image, notices) = (core.image(), std::mem::take(&mut *outbox.notices.lock()));
         let mut by_leader = BTreeMap::<BrokerId, Vec<_>>::new();
         for (id, notice) in notices {
-            if let Some(leader) = image.partition(id).and_then(|it| leader_of(&image, it)) {
+            if let Some(leader) = image
+                .partition(id)
+                .and_then(|record| leader_of(&image, record))
+            {
                 by_leader.entry(leader).or_default().push((id, notice));
             }
         }
@@ -134,13 +139,14 @@ fn decode(body: &[u8]) -> Option<Vec<(PartitionId, Notice)>> {
 // === impl Core ===
 
 impl Core {
-    /// Reports that an object is corrupt or missing. The partition's leader uploads again what brokers
-    /// still have of it. Does not wait, and may be repeated.
+    /// Reports that an object is corrupt or missing. The partition's leader then uploads again the
+    /// object's segments that brokers still have. The call does not wait, and may be repeated.
     pub(crate) fn report_tier_damage(&self, key: Key) {
         self.notify_uploader(key.partition, Notice::Damaged(key));
     }
 
-    /// Has the segments of a tiered partition that begin at or below `through` uploaded and dropped.
+    /// Asks the leader to upload and drop the segments of a tiered partition that begin at or below
+    /// `through`.
     pub(crate) fn release_local(&self, id: PartitionId, through: Offset) {
         self.notify_uploader(id, Notice::Release(through));
     }

@@ -1,4 +1,4 @@
-//! Uploading the packs that are due.
+//! Uploads the packs that are due.
 
 use futures_util::{FutureExt, future::join_all};
 use mainstem_config::TierUrl;
@@ -13,27 +13,28 @@ use super::{
 };
 use crate::partition::maintenance::repack;
 
-/// How long after its seal a segment waits for its repack, at most.
+/// The longest time after a seal that a segment's upload waits for a repack.
 const REPACK_WAIT_MS: i64 = 60_000;
 
 /// The segments of a pack.
 type Pack<'a> = Vec<&'a SegmentRecord>;
 
-/// The time at which a segment was sealed, at the latest: when the next one that is held here was created.
+/// Returns an upper bound for the time at which a segment was sealed: the creation time of the next
+/// local segment.
 fn sealed_ms(later: &[SegmentInfo]) -> Option<i64> {
     let next = later.iter().find(|segment| segment.held);
     next.map(|segment| segment.created_wall_ms)
 }
 
 impl Worker {
-    /// Uploads and verifies the packs that are due, and commits them together.
+    /// Uploads and verifies the packs that are due, and adds all of them in one commit.
     pub(super) async fn upload(&mut self, view: &View) -> Result<NextRun, Failure> {
         if let Err(next) = self.choose(view) {
             return next;
         }
         let tier = self.tier.clone();
         let _turn = tier.uploads.packs.acquire().await;
-        // More may have been sealed during the wait.
+        // More segments may have been sealed during the wait.
         tier.store()?;
         let view = self.view()?;
         let catalog = self.catalog_of(&view)?;
@@ -41,7 +42,7 @@ impl Worker {
             Ok(packs) => packs,
             Err(next) => return next,
         };
-        // A backlog takes only the turns that no other partition waits for.
+        // A backlog takes only the permits that no other partition waits for.
         let spare = (1..packs.len()).map_while(|_| tier.uploads.packs.try_acquire().ok());
         let spare: Vec<_> = spare.collect();
         packs.truncate(1 + spare.len());
@@ -62,7 +63,8 @@ impl Worker {
         failure.map_or(Ok(NextRun::Now), Err)
     }
 
-    /// Uploads and verifies packs at once. Returns the entries of those before the first failure.
+    /// Uploads and verifies packs concurrently. Returns the entries of the packs before the first
+    /// failure, and that failure.
     async fn put_packs(
         &mut self,
         view: &View,
@@ -81,7 +83,7 @@ impl Worker {
             match result {
                 Ok(verified) => entries.extend(verified),
                 Err(failure) => {
-                    // No manifest will name them.
+                    // No manifest will name the failed pack or the later ones.
                     let unused = keys.split_off(place);
                     self.deletions.extend(self.core.env.now(), unused);
                     self.sweep_soon();
@@ -92,7 +94,7 @@ impl Worker {
         (entries, None)
     }
 
-    /// The packs that are due, or else the result of this turn.
+    /// Returns the packs that are due. If there are none, the error holds the result of this turn.
     fn choose<'a>(&self, view: &'a View) -> Result<Vec<Pack<'a>>, Result<NextRun, Failure>> {
         let mut untiered: Vec<_> = view.record.untiered().take(SEGMENTS_MAX).collect();
         let is_enabled = view.topic.is_tiered() && !view.config.remote_log_copy_disable;
@@ -130,12 +132,14 @@ impl Worker {
         let is_repacked = repack::compression(&view.image, &view.config).is_some();
         let released = self.handle.state.lock().released;
         let waiting = untiered.iter().map(|segment| {
-            let place = local.partition_point(|it| it.base <= segment.base);
+            let place = local.partition_point(|info| info.base <= segment.base);
             let (until, later) = local.split_at(place);
-            let here = until.last().filter(|it| it.id == segment.id && it.held);
-            let end = here.and_then(|it| it.end);
+            let here = until
+                .last()
+                .filter(|info| info.id == segment.id && info.held);
+            let end = here.and_then(|info| info.end);
             // The log may not have opened the next segment yet.
-            let age_ms = sealed_ms(later).map_or(0, |it| now_ms.saturating_sub(it));
+            let age_ms = sealed_ms(later).map_or(0, |sealed_ms| now_ms.saturating_sub(sealed_ms));
             let awaits_repack = is_repacked
                 && (0..REPACK_WAIT_MS).contains(&age_ms)
                 && Some(segment.base) > released
@@ -143,7 +147,7 @@ impl Worker {
             Waiting {
                 bytes: segment.bytes,
                 is_ready: !awaits_repack && end.is_some_and(|end| end <= stable_end),
-                is_damaged: damages.iter().any(|it| it.segment == segment.id),
+                is_damaged: damages.iter().any(|damage| damage.segment == segment.id),
                 is_urgent: Some(segment.base) <= unwanted
                     || Some(segment.base) < self.sweep.rewound_from()
                     || sealed_ms(later).is_none_or(is_overdue),
@@ -152,7 +156,8 @@ impl Worker {
         waiting.collect()
     }
 
-    /// The default store shares the disk of the log, and must leave the metadata its reserve.
+    /// Checks that the disk has room for a pack. The default store shares the log's disk, and must
+    /// leave the metadata's reserve free.
     fn check_room(&self, segments: &[&SegmentRecord]) -> Result<(), Failure> {
         let config = &self.core.config;
         if config.tier.url != TierUrl::Default {

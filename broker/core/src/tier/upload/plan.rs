@@ -1,35 +1,40 @@
-//! Which segments make the next packs, and whether they are due. Pure.
+//! Chooses the segments of the next packs, and decides whether those packs are due. This module
+//! does no I/O.
 
-/// Packs of one commit. They are uploaded at once, since one stream may be slower than a producer.
+/// The maximum number of packs in one commit. The packs are uploaded concurrently, because one
+/// stream may be slower than a producer.
 const PACKS_MAX: usize = 4;
 
-/// Segments of one commit, and of one `DropLocal`: it bounds the size of the metadata commands.
+/// The maximum number of segments in one commit or one `DropLocal`, which bounds the size of the
+/// metadata commands.
 pub(in crate::tier) const SEGMENTS_MAX: usize = 1024;
 
 /// A sealed segment that the store lacks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Waiting {
     pub(super) bytes: u64,
-    /// It is held here, ends at or below the last stable offset, and waits for no repack.
+    /// True if the segment is local, ends at or below the last stable offset, and waits for no
+    /// repack.
     pub(super) is_ready: bool,
-    /// The local copy is known to be corrupt.
+    /// True if the local copy is known to be corrupt.
     pub(super) is_damaged: bool,
-    /// It has waited `pack.wait.ms`, or local retention wants it gone.
+    /// True if the segment has waited `pack.wait.ms`, or if local retention wants to drop the
+    /// segment.
     pub(super) is_urgent: bool,
 }
 
-/// What to upload next.
+/// The next uploads of a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Plan {
-    /// Packs of so many of the oldest segments each.
+    /// The packs to upload. Each value is a pack's number of segments, oldest first.
     Packs(Vec<usize>),
-    /// A pack is due, but some of its segments are not ready.
+    /// A pack is due, but some of the pack's segments are not ready.
     Blocked,
-    /// Too little has waited too briefly.
+    /// The waiting segments neither fill a pack nor are urgent.
     Wait,
 }
 
-/// `waiting` is oldest first.
+/// Plans the next packs. `waiting` is ordered oldest first.
 pub(super) fn plan(waiting: &[Waiting], pack_bytes: u64) -> Plan {
     let mut rest = waiting.get(..SEGMENTS_MAX).unwrap_or(waiting);
     let mut counts = Vec::new();
@@ -46,7 +51,8 @@ pub(super) fn plan(waiting: &[Waiting], pack_bytes: u64) -> Plan {
     Plan::Packs(counts)
 }
 
-/// The segments of the first pack, which ends with the one that takes it to `pack_bytes`.
+/// Returns the number of segments in the first pack. The segment that reaches `pack_bytes` is the
+/// pack's last.
 fn next_pack(waiting: &[Waiting], pack_bytes: u64) -> Result<usize, Plan> {
     let mut bytes = 0;
     let fitting = waiting.iter().take_while(|segment| {
@@ -56,8 +62,11 @@ fn next_pack(waiting: &[Waiting], pack_bytes: u64) -> Result<usize, Plan> {
     });
     let pack = waiting.get(..fitting.count()).unwrap_or_default();
     let is_full = bytes >= pack_bytes || pack.len() == SEGMENTS_MAX;
-    // A corrupt segment is tried only as the first of a pack, so that it keeps no older one back.
-    let joins = |(place, it): &(usize, &Waiting)| it.is_ready && (*place == 0 || !it.is_damaged);
+    // A corrupt segment is tried only as the first of a pack, so that the failure holds back no
+    // older segment.
+    let joins = |(place, segment): &(usize, &Waiting)| {
+        segment.is_ready && (*place == 0 || !segment.is_damaged)
+    };
     let ready = pack.iter().enumerate().take_while(joins).count();
     let first_urgent = pack.iter().position(|segment| segment.is_urgent);
     match first_urgent {

@@ -1,4 +1,4 @@
-//! Replacing objects that are corrupt or missing, as far as the brokers still have their content.
+//! Replaces corrupt or missing objects, as far as the brokers still have the content.
 //!
 //! | object   | what the leader does |
 //! |----------|----------------------|
@@ -18,10 +18,11 @@ pub(in crate::tier) fn is_on_a_broker(record: &PartitionRecord, entry: &Entry) -
     let chain = &record.segments;
     let found = chain.binary_search_by(|segment| segment.base.cmp(&entry.base));
     let segment = found.ok().and_then(|place| chain.get(place));
-    entry.end > record.log_start && segment.is_some_and(|it| !it.complete.is_empty())
+    entry.end > record.log_start && segment.is_some_and(|segment| !segment.complete.is_empty())
 }
 
-/// The rewind that removes from `manifest` all that begins at `offset` or later, if the metadata allows it.
+/// Returns the rewind that removes all segments from `offset` on from the manifest, or `None` if
+/// the metadata does not allow that rewind.
 fn rewind_to(record: &PartitionRecord, offset: Offset) -> Option<Change> {
     let readable = offset.max(record.log_start);
     let mut segments = record.segments.iter();
@@ -32,7 +33,7 @@ fn rewind_to(record: &PartitionRecord, offset: Offset) -> Option<Change> {
 }
 
 impl Worker {
-    /// Deals with the newest of the objects that were reported.
+    /// Handles the newest object that was reported as corrupt or missing.
     pub(super) async fn repair(
         &mut self,
         view: &View,
@@ -50,7 +51,8 @@ impl Worker {
         Ok(NextRun::Now)
     }
 
-    /// `None` if the object is no longer named, or if nothing can be done.
+    /// Returns the change that replaces the object `key`. Returns `None` if the manifest no longer
+    /// names the object, or if no repair is possible.
     async fn remedy(
         &self,
         view: &View,
@@ -82,32 +84,34 @@ impl Worker {
                     entries => entries?,
                 };
                 let mut entries = entries.iter();
-                let first = entries.find(|it| it.pack == key && is_on_a_broker(record, it));
+                let first =
+                    entries.find(|entry| entry.pack == key && is_on_a_broker(record, entry));
                 first.map(|entry| entry.base)
             }
         };
-        let is_given_up = |it: &Damage| {
-            it.partition == self.id
-                && from.is_some_and(|from| from <= it.base)
-                && it.base < record.tier_end()
+        let is_given_up = |damage: &Damage| {
+            damage.partition == self.id
+                && from.is_some_and(|from| from <= damage.base)
+                && damage.base < record.tier_end()
         };
         if let Some(damage) = self.core.log.damages().into_iter().find(is_given_up) {
-            // The object stays named, so that its sound parts are served, and reported.
+            // The manifest keeps naming the object, so that the intact parts are served, and the
+            // object stays reported.
             let why = format!("{key}: waiting for the repair of a local copy: {damage}");
             return Err(Failure::Local(why));
         }
         let change = from.and_then(|from| rewind_to(record, from));
         if key.kind == Kind::Pack && from.is_some() && change.is_none() {
-            // It stays reported, which keeps its segments on the brokers.
+            // The pack stays reported, which keeps the pack's segments on the brokers.
             let why = format!("{key}: a later segment is only in the store");
             return Err(Failure::Local(why));
         }
         Ok(change)
     }
 
-    /// Replaces a committed manifest that cannot be loaded by an empty one, if brokers have all readable
-    /// records. Otherwise the partition uploads, drops and sweeps nothing until the object is put back, or
-    /// until the log start has passed what only the store has.
+    /// Replaces an unloadable committed manifest with an empty one, if brokers have all readable
+    /// records. Otherwise the partition uploads, drops and sweeps nothing until the object is put
+    /// back, or until the log start has passed the records that only the store has.
     pub(super) async fn start_over(
         &mut self,
         view: &View,

@@ -60,7 +60,8 @@ fn stop_former(workers: &mut BTreeMap<PartitionId, Arc<Handle>>, image: &Image, 
     });
 }
 
-/// The partitions that `me` leads, that may have objects, and whose worker has something new to look at.
+/// Returns the partitions that `me` leads, that may have objects, and that have changed between the
+/// two images.
 fn changed(before: &Image, image: &Image, me: Member) -> Vec<PartitionId> {
     let has_same_routes = Arc::ptr_eq(&before.mqtt_routes, &image.mqtt_routes);
     let mut changed = Vec::new();
@@ -79,7 +80,7 @@ fn changed(before: &Image, image: &Image, me: Member) -> Vec<PartitionId> {
         let mut old = old
             .filter(is_alike)
             .into_iter()
-            .flat_map(|it| &it.partitions);
+            .flat_map(|old| &old.partitions);
         for (record, index) in topic.partitions.iter().zip(0..) {
             let is_same = old.next().is_some_and(|old| Arc::ptr_eq(old, record));
             if !is_same && leads(record, me) {

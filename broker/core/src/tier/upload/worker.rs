@@ -1,7 +1,9 @@
-//! The task of one partition: it goes through its duties whenever it is woken, and once a round.
+//! The upload task of one partition, which runs through its duties when woken, and at least once a
+//! round.
 //!
-//! A duty that has nothing to do sends no request. One that fails backs off by itself, so a store that
-//! rejects deletions still takes uploads, and a corrupt local segment does not keep older ones on the disk.
+//! A duty with nothing to do sends no request. Each duty has a separate backoff, so a store that
+//! rejects deletions still takes uploads, and a corrupt local segment does not keep older segments
+//! on the disk.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +29,7 @@ use crate::{
     },
 };
 
-/// Failures of a duty in a row before its partition counts as degraded.
+/// The number of consecutive failures of a duty after which the partition counts as degraded.
 const FAILURES_DEGRADED: u32 = 3;
 
 /// The uploader of one partition, for one unbroken leadership.
@@ -38,11 +40,11 @@ pub(in crate::tier) struct Worker {
     pub(in crate::tier) id: PartitionId,
     pub(in crate::tier) handle: Arc<Handle>,
     pub(super) metrics: CommitMetrics,
-    /// The committed manifest; `None` until it is loaded.
+    /// The committed manifest. `None` until loaded.
     pub(in crate::tier) catalog: Option<Arc<Catalog>>,
-    /// Its oldest page, which total retention reaches next.
+    /// The manifest's oldest page, which total retention reaches next.
     pub(super) first_page: Option<(Key, Arc<[Entry]>)>,
-    /// A commit whose outcome is unknown. Nothing else is done until it is settled.
+    /// A commit whose outcome is unknown. The worker does nothing else until the commit is settled.
     pub(super) in_doubt: Option<Proposal>,
     pub(in crate::tier) local: LocalState,
     pub(in crate::tier) sweep: SweepState,
@@ -52,7 +54,7 @@ pub(in crate::tier) struct Worker {
     retries: [Retry; DUTIES.len()],
 }
 
-/// The partition in one image.
+/// A partition as one metadata image shows it.
 pub(in crate::tier) struct View {
     pub(in crate::tier) image: Arc<Image>,
     pub(in crate::tier) topic: Arc<Topic>,
@@ -61,18 +63,18 @@ pub(in crate::tier) struct View {
     pub(in crate::tier) partition: Partition,
 }
 
-/// When a duty wants its next turn, unless the worker is woken before.
+/// The time of a duty's next turn, unless the worker is woken earlier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::tier) enum NextRun {
-    /// It did something, and there may be more.
+    /// The duty has done some work, and there may be more.
     Now,
-    /// It waits for something that does not wake the worker.
+    /// The duty waits for a condition that does not wake the worker, and so polls.
     Soon,
     After(Duration),
     Round,
 }
 
-/// Why a duty was not done.
+/// The reason why a duty was not completed.
 #[derive(Debug, thiserror::Error)]
 pub(in crate::tier) enum Failure {
     /// The metadata has changed meanwhile.
@@ -105,7 +107,7 @@ enum Duty {
     Delete,
 }
 
-/// In the order of a pass. The others need [`Duty::Prepare`].
+/// The duties, in the order of a pass. All other duties depend on [`Duty::Prepare`].
 const DUTIES: [Duty; 7] = [
     Duty::Prepare,
     Duty::Repair,
@@ -132,7 +134,7 @@ impl From<StoreError> for Failure {
 // === impl Duty ===
 
 impl Duty {
-    /// Completes "failed to".
+    /// The duty's name, phrased to follow "failed to".
     fn name(self) -> &'static str {
         match self {
             Self::Prepare => "start uploading",
@@ -174,7 +176,7 @@ impl Worker {
         }
     }
 
-    /// Works until it is stopped. What it leaves undone is found by the next leader's sweep.
+    /// Runs the worker until stopped. The next leader's sweep finds any unfinished work.
     pub(super) async fn run(mut self) {
         let stop = self.handle.stop.clone();
         stop.run_until_cancelled(self.work()).await;
@@ -259,8 +261,8 @@ impl Worker {
             _ if !view.topic.is_tiered() => return Ok(NextRun::Round),
             Duty::Repair => self.repair(&view, &catalog).boxed(),
             Duty::Drop => self.apply_local_retention(&view, &catalog).boxed(),
-            // The first commit has no records, so a store with records is two ahead of metadata that has
-            // no manifest, whatever its retention has deleted.
+            // No records are uploaded before the first commit. So a store with records is always
+            // two commits ahead of metadata without a manifest, whatever retention has deleted.
             Duty::Upload if catalog.object.is_none() => return Ok(NextRun::Round),
             Duty::Upload => self.upload(&view).boxed(),
             Duty::Prepare | Duty::Refresh => self.refresh(&view, &catalog).boxed(),
@@ -268,7 +270,7 @@ impl Worker {
         turn.await
     }
 
-    /// Returns the pause before the duty is tried again.
+    /// Records and logs a failure. Returns the pause before the duty is retried.
     fn note_failure(&mut self, duty: Duty, failure: &Failure) -> Duration {
         let retry = &mut self.retries[duty as usize];
         let max = Duration::from_millis(self.core.config.tier.retry_backoff_ms_max);
@@ -319,7 +321,7 @@ impl Worker {
         Ok(NextRun::Now)
     }
 
-    /// The partition in the newest image, if it is open here.
+    /// Returns the partition in the newest image. Fails unless the partition is open on this node.
     pub(in crate::tier) fn view(&self) -> Result<View, Failure> {
         let image = self.core.image();
         let view = || {
@@ -335,7 +337,7 @@ impl Worker {
         view().ok_or(Failure::Stale)
     }
 
-    /// The manifest that `view` names, if it is loaded.
+    /// Returns the manifest that `view` names. Fails unless that manifest is loaded.
     pub(super) fn catalog_of(&self, view: &View) -> Result<Arc<Catalog>, Failure> {
         let catalog = self.catalog.clone();
         let current = catalog.filter(|catalog| catalog.seq == view.record.tier_seq());
@@ -378,7 +380,7 @@ impl Tier {
         self.uploads.others.acquire().await.ok()
     }
 
-    /// Waits until this node may read one more pack before it drops its segments.
+    /// Waits until this node may verify one more pack before dropping the pack's segments.
     pub(in crate::tier) async fn verify_turn(&self) -> Option<SemaphorePermit<'_>> {
         self.uploads.verifies.acquire().await.ok()
     }

@@ -1,4 +1,5 @@
-//! IncrementalAlterConfigs and AlterConfigs: each changes one layer, all or nothing.
+//! Serves IncrementalAlterConfigs and AlterConfigs. Each request changes one layer of configs
+//! atomically.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +31,7 @@ const PRODUCER_EXPIRY_MS: &str = "producer.id.expiration.ms";
 /// A change of one config.
 type Op = (String, AlterOp, Option<String>);
 
-/// What happens to a layer.
+/// The configs that a request sets and deletes in one layer.
 #[derive(Default)]
 struct Changes {
     set: BTreeMap<String, String>,
@@ -65,8 +66,8 @@ impl Core {
         }
     }
 
-    /// Replaces all configs of a resource: those that are not named are removed from its layer. Other
-    /// layers stay as they are.
+    /// Replaces all configs of a resource. Configs that the request omits are removed from the
+    /// resource's layer, and other layers are unchanged.
     pub async fn replace_configs(
         self: &Arc<Self>,
         permit: Permit<op::AlterConfigs, &ConfigResource>,
@@ -84,7 +85,10 @@ impl Core {
             ConfigResource::Group(name) => image.group_configs.get(name),
             ConfigResource::BrokerLogger(_) => None,
         };
-        let mut omitted: BTreeSet<&String> = layer.into_iter().flat_map(|it| it.keys()).collect();
+        let mut omitted: BTreeSet<&String> = layer
+            .into_iter()
+            .flat_map(|configs| configs.keys())
+            .collect();
         for (name, _) in &configs {
             omitted.remove(name);
         }
@@ -135,9 +139,9 @@ impl Core {
         check_feature_level(image, &set)?;
         let topic = topic?;
         self.check_tiering(Some(&topic), &after)?;
-        // Without a policy of its own, the topic would inherit the brokers' default.
+        // Without an explicit policy, the topic would inherit the brokers' default.
         let policy = after.get(CLEANUP_POLICY);
-        let is_compact = policy.is_some_and(|it| it.trim() == "compact");
+        let is_compact = policy.is_some_and(|policy| policy.trim() == "compact");
         if topic.is_brokers_own() && !is_compact && policy != topic.configs.get(CLEANUP_POLICY) {
             let message = format!(
                 "the cleanup.policy of internal topic '{name}' must stay compact: it holds state \
@@ -146,14 +150,15 @@ impl Core {
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
         }
         if let Some((name, value)) = disk_share::exemption(self, &topic, &set, &after) {
-            delete.retain(|it| *it != name);
+            delete.retain(|deleted| *deleted != name);
             set.insert(name, value);
         }
         let topic = topic.id;
         Ok(Command::AlterTopicConfigs { topic, set, delete })
     }
 
-    /// `None` if there is nothing to change.
+    /// Builds the command that changes broker configs. Returns `None` if there is nothing to
+    /// change.
     fn broker_command(
         &self,
         image: &Image,
@@ -161,7 +166,8 @@ impl Core {
         ops: Vec<Op>,
     ) -> Result<Option<Command>, TopicError> {
         if scope != Scope::Cluster && ops.iter().any(|(name, ..)| name == MIN_INSYNC_CONFIG) {
-            // Leader, followers and controller must agree on it. Kafka has the same rule.
+            // The leader, the followers and the controller must agree on this value. Kafka has the
+            // same rule.
             let message = "min.insync.replicas cannot be altered for one broker: set it for the \
                            topic or as the cluster default";
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
@@ -178,7 +184,8 @@ impl Core {
             dynamic.cloned().or_else(|| self.config.value_of(name))
         })?;
         if scope != Scope::Cluster && set.contains_key(PRODUCER_EXPIRY_MS) {
-            // A replica that expires a producer early would store its retry again as the next leader.
+            // A replica that expires a producer early would, as the next leader, store that
+            // producer's retry again.
             let message = "producer.id.expiration.ms cannot be altered for one broker: set it as \
                            the cluster default";
             return Err(TopicError::new(ErrorCode::InvalidConfig, message));
@@ -212,7 +219,8 @@ impl Core {
             }
             return Ok((!is_idle).then_some(command));
         }
-        // Metadata does not know the configuration file, whose value is the default.
+        // The metadata does not know the configuration file, so the file's value is stored in place
+        // of a deletion.
         if let Some(at) = delete.iter().position(|name| name == MIN_INSYNC_CONFIG)
             && let Some(configured) = self.config.topic.changed_value_of(MIN_INSYNC_CONFIG)
         {
@@ -221,8 +229,8 @@ impl Core {
         Ok(Some(Command::AlterBrokerConfigs { set, delete }))
     }
 
-    /// Commits a change of configs and tells the log, also if the caller goes away in between: a
-    /// flush policy that is in the metadata must be in force.
+    /// Commits a change of configs and waits for the log to apply the change, even if the caller is
+    /// cancelled. A flush policy in the metadata must be in force.
     async fn commit(self: &Arc<Self>, command: Command) -> Result<(), TopicError> {
         let core = self.clone();
         let alter = async move {
@@ -245,8 +253,8 @@ impl Core {
 // === impl Changes ===
 
 impl Changes {
-    /// `key_of` looks a name up, and `present` is the value that a list operation starts from. The
-    /// names and values to set are not validated yet.
+    /// Converts `ops` to changes. `key_of` looks up a name, and `present` returns the value that a
+    /// list operation starts from. The names and values to set are not validated yet.
     fn of(
         ops: Vec<Op>,
         key_of: fn(&str) -> Option<&'static TopicKey>,
@@ -262,7 +270,7 @@ impl Changes {
                 {
                     changes.delete.push(name);
                 }
-                // As in Kafka, deleting what cannot be set succeeds.
+                // As in Kafka, deleting a config that cannot be set succeeds.
                 (AlterOp::Delete, None) => {}
                 (AlterOp::Set, _) => {
                     changes.set.insert(name, value);
@@ -282,7 +290,7 @@ impl Changes {
     }
 }
 
-/// Each key once, and a value wherever one is needed.
+/// Checks that no key appears twice, and that every operation except a deletion has a value.
 fn check_ops(ops: &[Op]) -> Result<(), TopicError> {
     let mut seen = BTreeSet::new();
     for (name, op, value) in ops {
@@ -298,7 +306,8 @@ fn check_ops(ops: &[Op]) -> Result<(), TopicError> {
     Ok(())
 }
 
-/// Kafka answers INVALID_REQUEST for a broker where it answers INVALID_CONFIG for a topic.
+/// Validates the value of a broker config. Kafka answers INVALID_REQUEST for a broker in the cases
+/// that are INVALID_CONFIG for a topic.
 fn check_broker_value(image: &Image, name: &str, value: &str) -> Result<(), TopicError> {
     let invalid = |message| TopicError::new(ErrorCode::InvalidRequest, message);
     if THROTTLE_KEYS.contains(&name) {
@@ -327,8 +336,8 @@ fn check_broker_value(image: &Image, name: &str, value: &str) -> Result<(), Topi
     check_feature_level(image, &as_topic)
 }
 
-/// Kafka's broker key has another range than `retention.ms`: 0 is invalid, and every negative value
-/// means no limit.
+/// Validates and normalizes `log.retention.ms`. Kafka's broker key has a different range than
+/// `retention.ms`: 0 is invalid, and every negative value means no limit.
 fn normalize_retention(value: &mut String) -> Result<(), TopicError> {
     match value.trim().parse::<i64>() {
         Ok(0) => {

@@ -1,6 +1,7 @@
-//! Broker configs that Kafka's tools read and that are no keys here: they follow from ours.
+//! Broker configs that Kafka's tools read and that Mainstem derives from its own keys.
 //!
-//! None has a dynamic source, because tools send such entries back with AlterConfigs.
+//! No derived config has a dynamic source, because tools send dynamic entries back with
+//! AlterConfigs.
 
 use mainstem_config::ConfigKind;
 use mainstem_metadata::Image;
@@ -11,14 +12,14 @@ use crate::Core;
 /// The release of the `metadata.version` that ApiVersions reports.
 const KAFKA_VERSION: &str = "4.0-IV3";
 const HOUR_MS: u64 = 3_600_000;
-/// Kafka's keys in hours, each with its key in milliseconds.
+/// Kafka's keys in hours, each with the corresponding key in milliseconds.
 const IN_HOURS: [(&str, &str); 3] = [
     ("log.retention.hours", "log.retention.ms"),
     ("log.roll.hours", "log.roll.ms"),
     ("log.roll.jitter.hours", "log.roll.jitter.ms"),
 ];
 
-/// The key in milliseconds, if `name` is one in hours.
+/// Returns the corresponding key in milliseconds, if `name` is a key in hours.
 pub(super) fn in_milliseconds(name: &str) -> Option<&'static str> {
     let mut keys = IN_HOURS.into_iter();
     keys.find_map(|(hours, ms)| (hours == name).then_some(ms))
@@ -86,7 +87,7 @@ fn listener(name: &str, address: &dyn std::fmt::Display) -> String {
     format!("{}://{address}", name.to_ascii_uppercase())
 }
 
-/// -1 is no limit.
+/// Converts milliseconds to hours, rounding up. A negative value becomes -1, which means no limit.
 fn hours(ms: i64) -> i32 {
     u64::try_from(ms).map_or(-1, |ms| {
         i32::try_from(ms.div_ceil(HOUR_MS)).unwrap_or(i32::MAX)

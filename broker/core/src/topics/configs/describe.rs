@@ -1,4 +1,5 @@
-//! DescribeConfigs: each value in force, and the layers that it was chosen from.
+//! Serves DescribeConfigs: reports each effective value, and the layers that the value was chosen
+//! from.
 
 use std::collections::BTreeMap;
 
@@ -16,24 +17,25 @@ use crate::{
     topics::{TopicError, check_name},
 };
 
-/// Kafka's names of our keys, which its tools read: the name, our key and Kafka's type.
+/// Kafka's aliases of Mainstem's keys, which Kafka's tools read. Each entry is the alias,
+/// Mainstem's key and Kafka's type.
 const ALIASES: [(&str, &str, ConfigKind); 3] = [
     ("broker.id", "node.id", ConfigKind::Int),
     ("log.dir", "data.dir", ConfigKind::List),
     ("log.dirs", "data.dir", ConfigKind::List),
 ];
 
-/// Kafka's number of a value that has no type.
+/// Kafka's type code for a value without a type.
 const KIND_UNKNOWN: i8 = 0;
 
-/// A setting in one layer: the key's name there, its value and the layer.
+/// A setting in one layer: the key's name in that layer, the value and the layer.
 type Synonym = (String, Option<String>, ConfigSource);
 
 // === impl Core ===
 
 impl Core {
-    /// All configs of a resource, or those of `keys` that exist. The cluster default has only those
-    /// that were set.
+    /// Describes all configs of a resource, or only the existing configs among `keys`. The cluster
+    /// default lists only the configs that were set.
     pub fn describe_configs(
         &self,
         permit: Permit<op::DescribeConfigs, &ConfigResource>,
@@ -67,7 +69,7 @@ impl Core {
         Ok(entries)
     }
 
-    /// Every config of a topic with these overrides, on this broker.
+    /// Describes every config of a topic with these overrides, on this broker.
     pub(crate) fn topic_config_entries(
         &self,
         overrides: &BTreeMap<String, String>,
@@ -129,7 +131,8 @@ impl Core {
         entries.chain(self.derived_entries(image)).collect()
     }
 
-    /// Tools create topics with the number that they read, so -1 is shown as what it stands for now.
+    /// Replaces a replication factor of -1 with the number that -1 currently stands for. Tools
+    /// create topics with the number that they read.
     fn resolve_adaptive_factor(&self, image: &Image, entry: &mut ConfigEntry) {
         let replicas = self.usual_replicas(image, TopicOrigin::Internal);
         let layers = entry.synonyms.iter_mut().map(|(_, value, _)| value);
@@ -140,7 +143,7 @@ impl Core {
         }
     }
 
-    /// The layers that have a value for a broker key, the one in force first.
+    /// Returns the layers that have a value for a broker key, with the effective layer first.
     pub(super) fn broker_synonyms(&self, image: &Image, key: &BrokerKey) -> Vec<Synonym> {
         let own = image.per_broker_configs.get(&self.node_id());
         let own = own.and_then(|configs| configs.get(key.name));
@@ -159,7 +162,7 @@ impl Core {
     }
 }
 
-/// What was set for all brokers, whatever this one has of its own.
+/// Describes the configs that were set for all brokers, regardless of this broker's own overrides.
 fn cluster_entries(image: &Image) -> Vec<ConfigEntry> {
     let entries = image.broker_configs.iter().filter_map(|(name, text)| {
         let value = topic_key_of_synonym(name).map_or(Some(text.clone()), |of_topics| {
@@ -222,7 +225,8 @@ pub(super) fn source_of(synonyms: &[Synonym]) -> ConfigSource {
     first.map_or(ConfigSource::Default, |(_, _, source)| *source)
 }
 
-/// A value as Kafka prints it. Tools that reconcile configs compare it with what they have set.
+/// Formats a value as Kafka does. Tools that reconcile configs compare this text with the value
+/// that they have set.
 fn shown(kind: ConfigKind, value: Option<String>, synonyms: &[Synonym]) -> Option<String> {
     match (kind, synonyms.first()) {
         (ConfigKind::List, Some((_, Some(list), source))) if *source != ConfigSource::Default => {
@@ -233,7 +237,7 @@ fn shown(kind: ConfigKind, value: Option<String>, synonyms: &[Synonym]) -> Optio
     }
 }
 
-/// The items in the order in which they were set, without blanks and repetitions.
+/// Formats a list as Java does: the items in the original order, without blanks and duplicates.
 fn java_list(list: &str) -> String {
     let mut seen = std::collections::BTreeSet::new();
     let items = list.split(',').map(str::trim);
@@ -241,7 +245,8 @@ fn java_list(list: &str) -> String {
     items.join(",")
 }
 
-/// `Double.toString`, which has an exponent below 10^-3 and from 10^7 on.
+/// Formats a number like Java's `Double.toString`, which uses an exponent below 10^-3 and from 10^7
+/// on.
 fn java_double(text: String) -> String {
     match text.parse::<f64>() {
         Ok(number) if number.is_normal() && !(1e-3..1e7).contains(&number) => {

@@ -1,4 +1,4 @@
-//! Describing and changing the configs of one group.
+//! Describes and changes the configs of one group.
 
 use mainstem_config::{ConfigKind, GroupConfig, broker_key};
 use mainstem_metadata::{Command, GROUP_CONFIGS_MAX, GROUP_NAME_BYTES_MAX, Image};
@@ -19,7 +19,7 @@ use crate::{
 // === impl Core ===
 
 impl Core {
-    /// Every config of a group, on this broker.
+    /// Describes every config of a group, on this broker.
     pub(super) fn group_entries(
         &self,
         image: &Image,
@@ -48,11 +48,11 @@ impl Core {
         });
         let words = WORD_KEYS.iter().map(|key| {
             let own = image.group_config(group, key.name);
-            let set = own.map(|it| (it, ConfigSource::DynamicGroup));
+            let set = own.map(|value| (value, ConfigSource::DynamicGroup));
             let default = (key.default, ConfigSource::Default);
             let (value, source) = set.unwrap_or(default);
             let synonym =
-                |(it, source): (&str, _)| (key.name.to_owned(), Some(it.to_owned()), source);
+                |(value, source): (&str, _)| (key.name.to_owned(), Some(value.to_owned()), source);
             ConfigEntry {
                 name: key.name.to_owned(),
                 value: Some(value.to_owned()),
@@ -69,7 +69,7 @@ impl Core {
         Ok(entries)
     }
 
-    /// The command that changes a group's configs.
+    /// Builds the command that changes a group's configs.
     pub(super) fn group_command(
         &self,
         image: &Image,
@@ -130,7 +130,8 @@ impl Core {
     }
 }
 
-/// The value as it is stored, or what is allowed instead. `None` if there is no such config.
+/// Returns the value in stored form, or an error that describes the allowed values. Returns `None`
+/// if there is no such config.
 fn normalize(config: &GroupConfig, name: &str, text: &str) -> Option<Result<String, String>> {
     if let Some(key) = WORD_KEYS.iter().find(|key| key.name == name) {
         return Some((key.normalize)(text).ok_or_else(|| key.allowed.to_owned()));

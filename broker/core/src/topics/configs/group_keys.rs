@@ -1,4 +1,5 @@
-//! The configs of one group. They are in the metadata, and need not belong to a group that exists.
+//! The config keys of a group. A group's configs are stored in the metadata, even if the group does
+//! not exist.
 
 use std::ops::RangeInclusive;
 
@@ -6,18 +7,18 @@ use mainstem_config::GroupConfig;
 
 use super::share;
 
-/// A config of a group: an integer within bounds of the broker.
+/// An integer config of a group, whose bounds come from the broker's configuration.
 pub struct GroupKey {
-    /// Its name in Kafka's config APIs.
+    /// The key's name in Kafka's config APIs.
     pub name: &'static str,
-    /// The broker config that is its default.
+    /// The broker config that provides the default.
     pub(crate) broker_key: &'static str,
     pub(crate) doc: &'static str,
     pub(crate) default: fn(&GroupConfig) -> i32,
     pub(crate) bounds: fn(&GroupConfig) -> RangeInclusive<i32>,
 }
 
-/// How often a member of a consumer group sends a heartbeat.
+/// The interval between the heartbeats of a consumer group's member.
 pub const HEARTBEAT_INTERVAL: GroupKey = GroupKey {
     name: "consumer.heartbeat.interval.ms",
     broker_key: "group.consumer.heartbeat.interval.ms",
@@ -26,7 +27,7 @@ pub const HEARTBEAT_INTERVAL: GroupKey = GroupKey {
     bounds: |config| config.consumer_heartbeat_ms_min..=config.consumer_heartbeat_ms_max,
 };
 
-/// How long a member of a consumer group may be silent.
+/// The time for which a member of a consumer group may send no heartbeat.
 pub const SESSION_TIMEOUT: GroupKey = GroupKey {
     name: "consumer.session.timeout.ms",
     broker_key: "group.consumer.session.timeout.ms",
@@ -36,7 +37,7 @@ pub const SESSION_TIMEOUT: GroupKey = GroupKey {
     bounds: |config| config.consumer_session_ms_min..=config.consumer_session_ms_max,
 };
 
-/// All configs of a group that are integers.
+/// All integer configs of a group.
 pub(crate) const GROUP_KEYS: [GroupKey; 7] = [
     HEARTBEAT_INTERVAL,
     SESSION_TIMEOUT,
@@ -50,7 +51,8 @@ pub(crate) const GROUP_KEYS: [GroupKey; 7] = [
 // === impl GroupKey ===
 
 impl GroupKey {
-    /// The value for a group that has set `own`. The bounds may have changed since it was set.
+    /// Returns the effective value for a group whose override is `own`. The override is clamped,
+    /// because the bounds may have changed since.
     pub fn in_force(&self, config: &GroupConfig, own: Option<&str>) -> i32 {
         let bounds = (self.bounds)(config);
         match own.and_then(|text| text.trim().parse::<i32>().ok()) {

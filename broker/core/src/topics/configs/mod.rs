@@ -1,8 +1,8 @@
 //! Configs of topics, brokers and groups.
 //!
-//! A topic config has the value of the first of these layers that sets it, as in Kafka: the topic,
+//! As in Kafka, a topic config takes the value of the first layer that sets the config: the topic,
 //! this broker, the cluster default, the node's configuration, the built-in default. The first
-//! three are in the metadata, and a request changes exactly one of them.
+//! three layers are in the metadata, and a request changes exactly one layer.
 
 mod alter;
 mod derived;
@@ -19,10 +19,10 @@ use mainstem_record::BrokerId;
 
 use crate::{core::Core, error_code::ErrorCode, rights::Resource, topics::TopicError};
 
-/// A topic config that Kafka accepts, and describes only where it is set.
+/// A topic config that Kafka accepts, but describes only if set.
 const INTERNAL_SEGMENT_BYTES: &str = "internal.segment.bytes";
 
-/// Whose configs.
+/// The resource whose configs a request names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigResource {
     /// A topic, by name.
@@ -46,14 +46,14 @@ impl ConfigResource {
     }
 }
 
-/// Which layer of broker configs a request names.
+/// The layer of broker configs that a request names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scope {
     Cluster,
     Broker(BrokerId),
 }
 
-/// Where a value comes from; numbers as in `DescribeConfigs`.
+/// The layer that a config's value comes from, numbered as in `DescribeConfigs`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(i8)]
 pub enum ConfigSource {
@@ -73,44 +73,43 @@ pub enum ConfigSource {
     DynamicGroup = 8,
 }
 
-/// One config as it stands.
+/// The current state of one config.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigEntry {
-    /// The key.
     pub name: String,
     /// The value in force.
     pub value: Option<String>,
-    /// Whether it can't be changed at run time.
+    /// True if the config cannot be changed at run time.
     pub read_only: bool,
-    /// Where the value comes from.
     pub source: ConfigSource,
     /// Whether the value is hidden.
     pub sensitive: bool,
-    /// Kafka's number of the value's type.
+    /// Kafka's code for the value's type.
     pub kind: i8,
     /// One line of documentation.
     pub doc: &'static str,
-    /// The same setting under the names and in the order in which it is looked up.
+    /// The setting's name, value and source in each layer, in look-up order.
     pub synonyms: Vec<(String, Option<String>, ConfigSource)>,
 }
 
-/// How a config is changed (`IncrementalAlterConfigs`).
+/// An operation on a config (`IncrementalAlterConfigs`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AlterOp {
-    /// Set it.
+    /// Sets the value.
     Set,
-    /// Back to the default.
+    /// Restores the default.
     Delete,
-    /// Add to a list.
+    /// Adds items to a list.
     Append,
-    /// Take from a list.
+    /// Removes items from a list.
     Subtract,
 }
 
 // === impl Core ===
 
 impl Core {
-    /// As in Kafka, a broker answers only for itself and for the cluster default.
+    /// Parses the name of a broker resource. As in Kafka, a broker answers only for itself and for
+    /// the cluster default.
     fn scope(&self, name: &str) -> Result<Scope, TopicError> {
         let id = self.node_id();
         if name.is_empty() {

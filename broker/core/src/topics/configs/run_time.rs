@@ -1,4 +1,4 @@
-//! The broker keys of [`RUN_TIME_KEYS`]: their check, and their value in force.
+//! Validates the broker keys of [`RUN_TIME_KEYS`], and looks up their effective values.
 
 use std::str::FromStr;
 
@@ -10,10 +10,10 @@ use crate::{BrokerError, Core, error_code::ErrorCode, topics::TopicError};
 
 const PRESENCE_ENABLE: &str = "mqtt.presence.enable";
 
-/// Checks a new value, and spells it as [`in_force`] reads it.
+/// Validates a new value, and returns the spelling that [`in_force`] parses.
 pub(super) fn normalize(image: &Image, name: &str, value: &str) -> Result<String, TopicError> {
     let reason = match broker_key(name).map(|key| key.normalize(value)) {
-        // An older node would describe the value and not apply it.
+        // An older node would describe the value without applying it.
         _ if image.feature_level < FeatureLevel::V3 => {
             "it cannot be updated dynamically until all nodes are upgraded".to_owned()
         }
@@ -33,7 +33,8 @@ pub(super) fn normalize(image: &Image, name: &str, value: &str) -> Result<String
     Err(TopicError::new(ErrorCode::InvalidRequest, message))
 }
 
-/// What a key was set to at run time for this broker or for all, or else its `configured` value.
+/// Returns a key's dynamic value for this broker or for all brokers, or else the `configured`
+/// value.
 pub(crate) fn in_force<T: FromStr>(image: &Image, node: BrokerId, name: &str, configured: T) -> T {
     debug_assert!(RUN_TIME_KEYS.contains(&name), "{name} is read-only");
     let dynamic = image.dynamic_config(node, name);
@@ -43,7 +44,8 @@ pub(crate) fn in_force<T: FromStr>(image: &Image, node: BrokerId, name: &str, co
 }
 
 impl Core {
-    /// The value of one of [`RUN_TIME_KEYS`] at this node, whose configuration has `configured`.
+    /// Returns the effective value of one of [`RUN_TIME_KEYS`] at this node. `configured` is the
+    /// value in the node's configuration.
     pub fn in_force<T: FromStr>(&self, name: &str, configured: T) -> T {
         in_force(&self.image(), self.node_id(), name, configured)
     }

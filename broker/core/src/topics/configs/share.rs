@@ -15,7 +15,7 @@ pub(super) const DELIVERIES: GroupKey = GroupKey {
     bounds: |config| config.share_deliveries_min..=config.share_deliveries_max,
 };
 
-/// How often a member of a share group sends a heartbeat.
+/// The interval between the heartbeats of a share group's member.
 pub const HEARTBEAT_INTERVAL: GroupKey = GroupKey {
     name: "share.heartbeat.interval.ms",
     broker_key: "group.share.heartbeat.interval.ms",
@@ -40,7 +40,7 @@ pub(super) const LOCK_DURATION: GroupKey = GroupKey {
     bounds: |config| config.share_lock_ms_min..=config.share_lock_ms_max,
 };
 
-/// How long a member of a share group may be silent.
+/// The time for which a member of a share group may send no heartbeat.
 pub const SESSION_TIMEOUT: GroupKey = GroupKey {
     name: "share.session.timeout.ms",
     broker_key: "group.share.session.timeout.ms",
@@ -56,7 +56,7 @@ pub(super) struct WordKey {
     pub(super) kind: ConfigKind,
     pub(super) default: &'static str,
     pub(super) allowed: &'static str,
-    /// The value as it is stored; `None` if it is not allowed.
+    /// Returns the value in stored form, or `None` if the value is not allowed.
     pub(super) normalize: fn(&str) -> Option<String>,
 }
 
@@ -86,12 +86,14 @@ const RENEW: WordKey = WordKey {
     kind: ConfigKind::Boolean,
     default: "true",
     allowed: "true or false",
-    normalize: |text| Some(text.to_ascii_lowercase()).filter(|it| it == "true" || it == "false"),
+    normalize: |text| {
+        Some(text.to_ascii_lowercase()).filter(|word| word == "true" || word == "false")
+    },
 };
 
 pub(super) const WORD_KEYS: [WordKey; 3] = [OFFSET_RESET, ISOLATION, RENEW];
 
-/// Where a share group starts in a partition for which it has no start offset.
+/// The position at which a share group starts in a partition without a stored start offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OffsetReset {
     /// At the end.
@@ -102,7 +104,7 @@ pub enum OffsetReset {
     ByDuration(Duration),
 }
 
-/// The configs by which one share group gets its records.
+/// The configs that control the delivery of one share group's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareSettings {
     /// `share.record.lock.duration.ms`.
@@ -156,7 +158,8 @@ impl OffsetReset {
     }
 }
 
-/// `PnDTnHnMn.nS` of ISO 8601, in either case. Each part is optional, but one is required.
+/// Parses `PnDTnHnMn.nS` of ISO 8601, in upper or lower case. Each part is optional, but at least
+/// one is required.
 fn iso_duration(text: &str) -> Option<Duration> {
     let text = text.strip_prefix(['P', 'p'])?;
     let (date, time) = match text.split_once(['T', 't']) {
@@ -169,7 +172,8 @@ fn iso_duration(text: &str) -> Option<Duration> {
     date.checked_add(sum_of_parts(time, &[('h', 3600), ('m', 60), ('s', 1)])?)
 }
 
-/// `units` has the letter and the seconds of each unit, in the order in which they may appear.
+/// Sums the parts of a duration. `units` has the letter and the seconds of each unit, in the order
+/// in which the units may appear.
 fn sum_of_parts(mut text: &str, units: &[(char, u32)]) -> Option<Duration> {
     let mut sum = Duration::ZERO;
     for &(letter, seconds) in units {
@@ -177,7 +181,7 @@ fn sum_of_parts(mut text: &str, units: &[(char, u32)]) -> Option<Duration> {
             continue;
         };
         let is_allowed = |c: char| c.is_ascii_digit() || (c == '.' && seconds == 1);
-        let number = Some(number).filter(|it| it.chars().all(is_allowed))?;
+        let number = Some(number).filter(|number| number.chars().all(is_allowed))?;
         let part = Duration::try_from_secs_f64(number.parse().ok()?).ok()?;
         sum = sum.checked_add(part.checked_mul(seconds)?)?;
         text = rest;

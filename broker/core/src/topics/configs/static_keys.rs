@@ -1,5 +1,5 @@
-//! Answers to changes of keys that Kafka can change at run time, and that only the node's configuration
-//! sets here.
+//! Answers requests for keys that Kafka can change at run time, but that only the node's
+//! configuration sets in Mainstem.
 
 use std::path::Path;
 
@@ -10,18 +10,20 @@ use crate::{error_code::ErrorCode, topics::TopicError};
 
 const STORES: [&str; 2] = ["ssl.keystore.location", "ssl.truststore.location"];
 
-/// `KEY` of `listener.name.NAME.KEY`. All Kafka listeners of a node share these settings, so the name
-/// does not matter.
+/// Returns the `KEY` of `listener.name.NAME.KEY`. All Kafka listeners of a node share these
+/// settings, so the name does not matter.
 fn listener_key(name: &str) -> Option<&str> {
     let (_, key) = name.strip_prefix("listener.name.")?.split_once('.')?;
     Some(key)
 }
 
-/// Whether this sets a listener's keystore or truststore to the path in use, which has Kafka read it again.
-/// That leaves nothing to do: the node reads its TLS files every few seconds.
+/// Whether the request sets a listener's keystore or truststore to the path in use, which makes
+/// Kafka reload the file. Such a request needs no action, because the node reads its TLS files
+/// every few seconds.
 ///
 /// # Errors
-/// It names another path, which would let a Kafka admin have any file of the node read, or all brokers.
+/// Fails if the request addresses all brokers, or names another path. Another path would let a
+/// Kafka admin make the node read any file.
 pub(super) fn is_reload(
     config: &Config,
     scope: Scope,
@@ -45,7 +47,8 @@ pub(super) fn is_reload(
     Err(TopicError::new(ErrorCode::InvalidRequest, message))
 }
 
-/// Why a name that is not dynamic cannot be set, with the key of the node's configuration if it has one.
+/// Builds the message for a config that is not dynamic. The message names the key of the node's
+/// configuration, if there is one.
 pub(super) fn rejection(name: &str) -> String {
     let ours = match name {
         "listeners" => Some("kafka.listen or kafka.listeners"),

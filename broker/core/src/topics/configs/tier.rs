@@ -1,4 +1,5 @@
-//! The rules for the configs of tiered topics. They are Kafka's, and bind only a topic that is tiered.
+//! Validates the configs of tiered topics. The rules are Kafka's, and apply only to a topic that is
+//! tiered.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,8 @@ fn invalid(message: impl Into<String>) -> Result<(), TopicError> {
 // === impl Core ===
 
 impl Core {
-    /// Whether `mainstem.tier.new.topics` applies to a topic that does not say.
+    /// Whether `mainstem.tier.new.topics` tiers a new topic that does not set
+    /// `remote.storage.enable`.
     pub(in crate::topics) fn tiers_new_topic(&self, image: &Image, new: &NewTopic) -> bool {
         self.config.tier.new_topics
             && image.feature_level >= FeatureLevel::V2
@@ -32,7 +34,8 @@ impl Core {
                 .compact
     }
 
-    /// Checks the valid configs that a topic is to have. `before` is `None` for a new one.
+    /// Checks a topic's future `configs`, whose values are already valid, against the tiering
+    /// rules. `before` is `None` for a new topic.
     pub(in crate::topics) fn check_tiering(
         &self,
         before: Option<&Topic>,
@@ -47,7 +50,7 @@ impl Core {
                 false => Ok(()),
             };
         }
-        // A topic that is tiered already can still have its retention changed.
+        // The retention of an already tiered topic can still be changed.
         if !was_tiered && !self.config.tier.enable {
             return invalid(
                 "tiered storage is disabled on this broker: remote.storage.enable needs \
@@ -64,8 +67,8 @@ impl Core {
     }
 }
 
-/// A broker's default is not checked, and is capped instead: it must not keep a topic from having a
-/// short retention.
+/// Checks a topic's own local retention against total retention. A broker's default is capped and
+/// not checked, because the default must not prevent a short retention.
 fn check_local_retention(
     config: &TopicConfig,
     own: &BTreeMap<String, String>,
@@ -102,7 +105,7 @@ pub(super) fn check_default_cleanup(image: &Image, policy: &str) -> Result<(), T
     if !policy.split(',').any(|word| word.trim() == "compact") {
         return Ok(());
     }
-    // The caller may have no right to know the topic, so it is not named.
+    // The message does not name the topic, because the caller may have no right to see that name.
     match tiered_topics(image).any(|topic| !topic.configs.contains_key("cleanup.policy")) {
         true => invalid(
             "log.cleanup.policy would compact tiered topics: set cleanup.policy=delete on them first",

@@ -1,4 +1,4 @@
-//! Which values of topic configs may be stored in the metadata.
+//! Validates the values of topic configs before the values are stored in the metadata.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use mainstem_metadata::{
 use super::INTERNAL_SEGMENT_BYTES;
 use crate::{error_code::ErrorCode, topics::TopicError};
 
-/// Checks configs of a topic as a whole; the message names every fault.
+/// Validates a topic's configs as a whole. The error's message names every fault.
 pub(crate) fn check_values(configs: &BTreeMap<String, String>) -> Result<(), TopicError> {
     let mut all = configs.iter();
     if let Some((name, _)) = all.find(|(_, value)| value.len() > CONFIG_VALUE_BYTES_MAX) {
@@ -27,7 +27,8 @@ pub(crate) fn check_values(configs: &BTreeMap<String, String>) -> Result<(), Top
     })
 }
 
-/// Rejects valid configs that some node of the cluster cannot read: it would apply the default instead.
+/// Rejects valid configs that some node of the cluster cannot read, because that node would apply
+/// the default instead.
 pub(crate) fn check_feature_level(
     image: &Image,
     configs: &BTreeMap<String, String>,
@@ -42,7 +43,7 @@ pub(crate) fn check_feature_level(
     }
 }
 
-/// The lowest level whose nodes can read a valid value.
+/// Returns the lowest feature level whose nodes can read a valid value.
 fn feature_level(name: &str, value: &str) -> FeatureLevel {
     let number = || value.parse::<i64>().unwrap_or_default();
     let is_pair = |item: &str| {
