@@ -1,9 +1,9 @@
-//! What packs, manifests and pages share: their frame, their fields and their errors.
+//! The frame, the fields and the errors that packs, manifests and pages share.
 //!
 //! ```text
 //! magic [4]  version u32  body  crc32c u32
 //! ```
-//! Numbers are little-endian, and the checksum covers everything before it.
+//! Numbers are little-endian, and the checksum covers all preceding bytes.
 
 use std::ops::{Deref, DerefMut, Range};
 
@@ -19,37 +19,38 @@ use crate::{
 
 const VERSION: u32 = 1;
 
-/// Bytes of a frame without its body.
+/// The size of a frame without the body.
 pub(crate) const FRAME_BYTES: usize = 12;
 
-/// Bytes of an encoded [`Key`].
+/// The size of an encoded [`Key`].
 pub(crate) const KEY_BYTES: usize = 16 + 4 + 8 + 16;
 
-/// The highest offset or sequence number that is read, so that sums of them cannot overflow.
+/// The highest offset or sequence number that is accepted, so that sums of such numbers cannot
+/// overflow.
 pub(crate) const NUMBER_MAX: i64 = 1 << 62;
 
-/// What is wrong with an object.
+/// A defect of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Flaw {
-    /// The store answers that it does not exist.
+    /// The store answers that the object does not exist.
     #[error("missing")]
     Missing,
-    /// It ends too early.
+    /// The object ends too early.
     #[error("truncated")]
     Truncated,
-    /// Another version of Mainstem wrote it.
+    /// Another version of Mainstem wrote the object.
     #[error("unsupported format version {0}: this version reads only {VERSION}")]
     Version(u32),
-    /// Its own checksum is wrong.
+    /// The object's own checksum is wrong.
     #[error("checksum mismatch")]
     Checksum,
-    /// It does not have the digest that the metadata or the manifest records.
+    /// The object does not have the digest that the metadata or the manifest records.
     #[error("digest mismatch")]
     Digest,
-    /// Its fields are impossible, or belong to another object.
+    /// The object's fields are invalid, or belong to another object.
     #[error("malformed")]
     Malformed,
-    /// A part of one segment of a pack is truncated or does not have its digest.
+    /// A part of one segment in a pack is truncated, or has the wrong digest.
     #[error("corrupt {part} of the segment at offset {base}")]
     Segment {
         /// The segment's first offset.
@@ -59,29 +60,24 @@ pub enum Flaw {
     },
 }
 
-/// Why an object could not be read or written.
+/// An error in reading or writing an object.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ObjectError {
-    /// The store did not answer; nothing is known of the object.
+    /// The store did not answer, so the object's state is unknown.
     #[error("{0}")]
     Unavailable(String),
-    /// The store answered, but not with what was written.
+    /// The store answered, but the object is missing or corrupt.
     #[error("{key}: {flaw}")]
-    Damaged {
-        /// The object.
-        key: Key,
-        /// What is wrong with it.
-        flaw: Flaw,
-    },
+    Damaged { key: Key, flaw: Flaw },
 }
 
-/// Reads fields off the front of a body: the common ones, and those of this format.
+/// A reader of a body's fields, which adds this format's fields to the common ones.
 pub(crate) struct Fields<'a>(fields::Fields<'a>);
 
 // === impl Flaw ===
 
 impl Flaw {
-    /// The error of an object with this flaw.
+    /// Returns the error for the object `key` with this flaw.
     pub fn of(self, key: Key) -> ObjectError {
         ObjectError::Damaged { key, flaw: self }
     }
@@ -114,8 +110,8 @@ pub(crate) async fn get(
     read.map_err(|error| ObjectError::of_request(key, error))
 }
 
-/// Reads the first `bytes_max` of an object, and decodes them. One wrong read is no proof of damage, so
-/// it is repeated.
+/// Reads and decodes the first `bytes_max` bytes of an object. One bad read does not prove
+/// corruption, so a read that fails to decode is repeated once.
 pub(crate) async fn load<T>(
     store: &dyn Store,
     key: Key,
@@ -130,7 +126,7 @@ pub(crate) async fn load<T>(
     decode(&second).map_err(|flaw| flaw.of(key))
 }
 
-/// Writes a small object, and reads it back.
+/// Writes a small object, and verifies the write by reading the object back.
 pub(crate) async fn put_verified(
     store: &dyn Store,
     key: Key,
@@ -152,7 +148,7 @@ fn magic(kind: Kind) -> [u8; 4] {
     }
 }
 
-/// A frame around what `body` writes.
+/// Builds a frame around the bytes that `body` writes.
 pub(crate) fn frame(kind: Kind, body: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     let mut out = magic(kind).to_vec();
     out.put_u32_le(VERSION);
@@ -161,7 +157,8 @@ pub(crate) fn frame(kind: Kind, body: impl FnOnce(&mut Vec<u8>)) -> Bytes {
     out.into()
 }
 
-/// What `body` reads from a frame, if it reads all of it.
+/// Checks a frame, and returns the value that `body` reads. Fails unless `body` consumes the whole
+/// body.
 pub(crate) fn unframe<T>(
     kind: Kind,
     bytes: &[u8],
@@ -194,7 +191,8 @@ pub(crate) fn put_key(out: &mut Vec<u8>, key: Key) {
     out.put_slice(key.id.as_bytes());
 }
 
-/// Writes a count or a length. What is counted fits an object of far less than 4 GiB.
+/// Writes a count or a length. The value fits into a `u32`, because an object of this format has
+/// far less than 4 GiB.
 pub(crate) fn put_count(out: &mut Vec<u8>, count: usize) {
     out.put_u32_le(u32::try_from(count).unwrap_or(u32::MAX));
 }
@@ -225,14 +223,14 @@ impl Fields<'_> {
         self.take().map(Uuid::from_bytes)
     }
 
-    /// A `u64` of at most `max`.
+    /// Reads a `u64` of at most `max`.
     pub(crate) fn up_to(&mut self, max: u64) -> Option<u64> {
-        self.u64().filter(|it| *it <= max)
+        self.u64().filter(|value| *value <= max)
     }
 
-    /// A number from 0 to [`NUMBER_MAX`].
+    /// Reads a number from 0 to [`NUMBER_MAX`].
     pub(crate) fn number(&mut self) -> Option<i64> {
-        self.i64().filter(|it| (0..=NUMBER_MAX).contains(it))
+        self.i64().filter(|value| (0..=NUMBER_MAX).contains(value))
     }
 
     pub(crate) fn offset(&mut self) -> Option<Offset> {
@@ -256,7 +254,8 @@ impl Fields<'_> {
         str::from_utf8(self.slice(length)?).ok().map(str::to_owned)
     }
 
-    /// A count and as many items. Memory grows with what is read, not with the count.
+    /// Reads a count and that many items. Memory grows with the items that are read, not with the
+    /// count.
     pub(crate) fn list<T, C: FromIterator<T>>(
         &mut self,
         mut item: impl FnMut(&mut Self) -> Option<T>,

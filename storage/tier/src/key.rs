@@ -6,8 +6,8 @@
 //! topics/<topic uuid>/<partition>/<seq, 20 digits>-<random uuid>.pack|.page|.manifest
 //! ```
 //!
-//! The directory back end writes `<key>.<16 hex digits>.tmp` first. Every other name is not ours, and
-//! is left alone.
+//! The directory back end writes `<key>.<16 hex digits>.tmp` first. Any other name does not belong
+//! to Mainstem, and is left alone.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ use mainstem_env::Env;
 use mainstem_record::{PartitionId, PartitionIndex, TopicId};
 use uuid::Uuid;
 
-/// What an object of a partition holds.
+/// The kind of a partition's object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Kind {
     /// The list of the partition's tiered segments.
@@ -26,16 +26,15 @@ pub enum Kind {
     Pack,
 }
 
-/// The name of an object of a partition; `to_string` gives the key in the store. It is never reused.
+/// The name of a partition's object. `to_string` returns the key in the store. A name is never
+/// reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Key {
-    /// The partition.
     pub partition: PartitionId,
     /// The commit that the object is written for.
     pub seq: u64,
-    /// Random, so that two writers for one commit do not overwrite each other.
+    /// A random id, so that two writers for one commit do not overwrite each other.
     pub id: Uuid,
-    /// What it holds.
     pub kind: Kind,
 }
 
@@ -57,7 +56,7 @@ impl Key {
     /// The prefix of the objects of all topics.
     pub const TOPICS_PREFIX: &'static str = "topics/";
 
-    /// A new name.
+    /// Creates a key with a new random id.
     pub fn random(env: &Env, partition: PartitionId, seq: u64, kind: Kind) -> Self {
         Self {
             partition,
@@ -81,7 +80,7 @@ impl Key {
         )
     }
 
-    /// The key that is spelled exactly as `text`; `None` for any other name.
+    /// Parses `text`. Returns `None` unless `text` is exactly the canonical spelling of a key.
     pub fn parse(text: &str) -> Option<Self> {
         let (topic, rest) = text.strip_prefix(Self::TOPICS_PREFIX)?.split_once('/')?;
         let (index, name) = rest.split_once('/')?;
@@ -100,8 +99,8 @@ impl Key {
         (key.to_string() == text).then_some(key)
     }
 
-    /// The key that `text` is a temporary file of. No manifest names such a file, so it is an orphan
-    /// as soon as the key's `seq` is committed.
+    /// Returns the key whose temporary file is named `text`. No manifest names such a file, so the
+    /// file is an orphan as soon as the key's `seq` is committed.
     pub fn parse_temporary(text: &str) -> Option<Self> {
         Self::parse(temporary_of(text)?)
     }
@@ -115,7 +114,7 @@ impl fmt::Display for Key {
     }
 }
 
-/// The name under which `key` is written before it is complete.
+/// Returns the name under which `key` is written until the object is complete.
 pub(crate) fn temporary_name(key: &str, random: u64) -> String {
     format!("{key}.{random:016x}.tmp")
 }

@@ -1,10 +1,11 @@
 //! Tiered storage: sealed segments in an object store.
 //!
-//! Like the log, this crate reads neither metadata nor the configuration. The broker decides what is
-//! uploaded, dropped and deleted.
+//! Like the log, this crate reads neither the metadata nor the configuration. The broker decides
+//! which segments are uploaded, dropped and deleted.
 //!
-//! A **pack** holds neighbouring segments. A partition's [`Manifest`] has an [`Entry`] for each tiered
-//! segment, the older ones in **pages**. `docs/internals/formats.md` specifies their bytes.
+//! A **pack** holds neighbouring segments. A partition's [`Manifest`] has an [`Entry`] for each
+//! tiered segment, and keeps the older entries in **pages**. `docs/internals/formats.md` specifies
+//! the formats.
 
 mod cache;
 mod format;

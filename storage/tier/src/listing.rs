@@ -1,4 +1,4 @@
-//! The objects of partitions, as a listing shows them.
+//! Lists the objects in the store, grouped by partition.
 
 use std::collections::BTreeMap;
 
@@ -9,23 +9,24 @@ use crate::{
     store::{Store, StoreError},
 };
 
-/// The objects of one partition. A listing is no snapshot: it may lack what was written meanwhile.
+/// The objects of one partition. A listing is not a snapshot, and may lack objects that were
+/// written meanwhile.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Listing {
-    /// Their sizes, in the order of their `seq`.
+    /// The size of each object, in the order of `seq`.
     pub objects: BTreeMap<Key, u64>,
-    /// Temporary files: the key that each was meant for, and its own name.
+    /// The temporary files, each as the intended key and the file's own name.
     pub temporary: Vec<(Key, String)>,
 }
 
 impl Listing {
-    /// The highest `seq` of a manifest.
+    /// Returns the highest `seq` of any manifest.
     pub fn newest_seq(&self) -> Option<u64> {
         let mut newest_first = self.objects.keys().rev();
         Some(newest_first.find(|key| key.kind == Kind::Manifest)?.seq)
     }
 
-    /// The manifests with that `seq`. At most one of them was committed.
+    /// Returns the manifests with the highest `seq`. At most one was committed.
     pub fn newest_manifests(&self) -> Vec<Key> {
         let newest = self.newest_seq();
         let keys = self.objects.keys().copied();
@@ -34,7 +35,7 @@ impl Listing {
     }
 }
 
-/// Lists our objects under `prefix`, by partition. Other names are left out.
+/// Lists Mainstem's objects under `prefix`, by partition. Other names are omitted.
 pub async fn list_partitions(
     store: &dyn Store,
     prefix: &str,

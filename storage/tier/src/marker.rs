@@ -1,14 +1,15 @@
-//! `store.json`, which says whose store this is, and `restore.json`, which says who wants to take it over.
+//! The marker `store.json`, which names the cluster that owns the store, and the probe
+//! `restore.json`, which names a cluster that wants to take the store over.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::store::{Store, StoreError};
 
-/// The layout and the formats of objects that this version writes.
+/// The version of the layout and of the object formats that this release writes.
 const FORMAT: u32 = 1;
 
-/// Bytes of the largest marker that is read; ours has about 50.
+/// The maximum size of a marker that is read. A real marker has about 50 bytes.
 const BYTES_MAX: u64 = 4096;
 
 /// The contents of `store.json`.
@@ -19,7 +20,7 @@ pub struct Marker {
     pub cluster_id: String,
 }
 
-/// Why the marker cannot be read.
+/// An error in reading the marker.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MarkerError {
     /// The store does not answer.
@@ -28,7 +29,7 @@ pub enum MarkerError {
     /// The object is not a marker.
     #[error("store.json is corrupt")]
     Corrupt,
-    /// Another version wrote it.
+    /// Another version of Mainstem wrote the marker.
     #[error("store.json has format {0}, and this version reads only format {FORMAT}")]
     Format(u32),
 }
@@ -36,14 +37,14 @@ pub enum MarkerError {
 // === impl Marker ===
 
 impl Marker {
-    /// Its key.
+    /// The marker's key.
     pub const KEY: &'static str = "store.json";
 
-    /// The key of the probe: the marker of a cluster that wants to take the store over. An owner that
-    /// still runs deletes it.
+    /// The key of the probe, which is the marker of a cluster that wants to take the store over. An
+    /// owner that still runs deletes the probe.
     pub const PROBE_KEY: &'static str = "restore.json";
 
-    /// The marker of a cluster.
+    /// Creates the marker of a cluster.
     pub fn new(cluster_id: &str) -> Self {
         Self {
             format: FORMAT,
@@ -51,12 +52,12 @@ impl Marker {
         }
     }
 
-    /// Reads it; `None` if the store answers that it has none.
+    /// Reads the marker. Returns `None` if the store answers that there is none.
     pub async fn read(store: &dyn Store) -> Result<Option<Self>, MarkerError> {
         Self::read_at(store, Self::KEY).await
     }
 
-    /// As [`Self::read`], of the probe.
+    /// Like [`Self::read`], but reads the probe.
     pub async fn read_probe(store: &dyn Store) -> Result<Option<Self>, MarkerError> {
         Self::read_at(store, Self::PROBE_KEY).await
     }
@@ -69,17 +70,18 @@ impl Marker {
         }
     }
 
-    /// Writes it, over any other.
+    /// Writes the marker, replacing any existing one.
     pub async fn write(&self, store: &dyn Store) -> Result<(), StoreError> {
         store.put(Self::KEY, self.encode()).await
     }
 
-    /// Writes it unless there is one, if the store can tell. Read it afterwards to learn the owner.
+    /// Writes the marker unless one exists, if the store supports conditional writes. Read the
+    /// marker afterwards to learn the owner.
     pub async fn claim(&self, store: &dyn Store) -> Result<(), StoreError> {
         store.put_if_absent(Self::KEY, self.encode()).await
     }
 
-    /// Writes it as the probe, over any other.
+    /// Writes this marker as the probe, replacing any existing probe.
     pub async fn write_probe(&self, store: &dyn Store) -> Result<(), StoreError> {
         store.put(Self::PROBE_KEY, self.encode()).await
     }

@@ -12,16 +12,16 @@ const SECONDS: [f64; 10] = [0.001, 0.005, 0.025, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0,
 /// A kind of request to the store.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Op {
-    /// A whole object, or the end of one.
+    /// The write of a whole object, or the completion of an upload.
     Put,
-    /// A part of a large object.
+    /// The write of one part of a large object.
     PutPart,
     Get,
     List,
     Delete,
 }
 
-/// How a request ended.
+/// The outcome of a request.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Outcome {
     Ok,
@@ -39,7 +39,7 @@ const OUTCOMES: [&str; 4] = ["ok", "not_found", "error", "timeout"];
 pub struct TierMetrics {
     /// Whether the store may be used.
     pub up: IntGauge,
-    /// Partitions for which the store is ahead of the metadata.
+    /// The number of partitions for which the store is ahead of the metadata.
     pub ahead: IntGauge,
     /// Tiered bytes, by topic.
     pub bytes: IntGaugeVec,
@@ -71,7 +71,7 @@ fn registered<M: Collector + Clone + 'static>(
 // === impl TierMetrics ===
 
 impl TierMetrics {
-    /// Registers them, with every series that has no topic at 0.
+    /// Registers the metrics. Every series without a topic label starts at 0.
     pub fn register(registry: &Registry) -> prometheus::Result<Self> {
         let gauge = |name, help| registered(registry, IntGauge::new(name, help));
         let counter = |name, help| registered(registry, IntCounter::new(name, help));

@@ -1,4 +1,4 @@
-//! What a restore takes of a partition, from the store alone.
+//! Recovers a partition's tiered history for a restore, from the store alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,20 +17,22 @@ use crate::{
 /// The tiered history of a partition.
 #[derive(Clone, Debug)]
 pub struct Recovered {
-    /// It ends with its last entry. Its topic has no name if no manifest was readable.
+    /// The recovered manifest, which ends with the last entry. The topic has no name if no manifest
+    /// was readable.
     pub manifest: Manifest,
     /// The highest offset that a manifest mentions.
     pub reached: Offset,
     /// The highest `seq` of any object.
     pub seq: u64,
-    /// Where offsets jump: the offset at which each gap begins, and the entry after it. The first gap
-    /// may begin at 0.
+    /// The gaps in the offsets, each as the gap's first offset and the entry after the gap. The
+    /// first gap may begin at 0.
     pub gaps: Vec<(Offset, Entry)>,
-    /// The objects that are damaged or missing. Batches are rarely read, so there may be more.
+    /// The objects that were found corrupt or missing. Recovery rarely reads batches, so there may
+    /// be more.
     pub flaws: Vec<ObjectError>,
 }
 
-/// A partition of which the store has nothing.
+/// The history of a partition that has no objects in the store.
 impl From<Manifest> for Recovered {
     fn from(manifest: Manifest) -> Self {
         Self {
@@ -43,13 +45,14 @@ impl From<Manifest> for Recovered {
     }
 }
 
-/// Takes the manifest with the highest `seq`, and of several the one that lacks the fewest packs. If
-/// none of them is readable with all its pages, the entries come from the headers of the packs:
-/// otherwise the sweep would delete the packs that no readable manifest names. For the same reason, it
-/// adds the segments that packs have beyond the manifest's end.
+/// Recovers a partition from the manifest with the highest `seq`. Of several such manifests, the
+/// one that lacks the fewest packs wins. If none is readable with all pages, the entries come from
+/// the headers of the packs, because the sweep would otherwise delete the packs that no readable
+/// manifest names. For the same reason, segments that packs hold beyond the manifest's end are
+/// added.
 ///
 /// # Errors
-/// The store does not answer, or an object has a format that this version cannot read.
+/// Fails if the store does not answer, or if an object has a format that this version cannot read.
 pub async fn recover_partition(
     env: &Env,
     store: &dyn Store,
@@ -82,7 +85,7 @@ pub async fn recover_partition(
     manifest.truncate(end, store).await?;
     let ends = [Offset::ZERO]
         .into_iter()
-        .chain(entries.iter().map(|it| it.end));
+        .chain(entries.iter().map(|entry| entry.end));
     let neighbours = ends.zip(entries.iter().copied());
     Ok(Recovered {
         manifest,
@@ -93,7 +96,8 @@ pub async fn recover_partition(
     })
 }
 
-/// What was read; `None` if it is damaged, which is noted.
+/// Returns the value that was read. For a corrupt or missing object, adds the error to `flaws` and
+/// returns `None`.
 fn unless_damaged<T>(
     read: Result<T, ObjectError>,
     flaws: &mut Vec<ObjectError>,
@@ -113,11 +117,15 @@ fn missing_packs(entries: &[Entry], listing: &Listing) -> Vec<ObjectError> {
     let mut packs: Vec<Key> = entries.iter().map(|entry| entry.pack).collect();
     packs.dedup();
     packs.retain(|pack| !listing.objects.contains_key(pack));
-    packs.into_iter().map(|it| Flaw::Missing.of(it)).collect()
+    packs
+        .into_iter()
+        .map(|pack| Flaw::Missing.of(pack))
+        .collect()
 }
 
-/// The packs that may have segments after `entries`, with their sizes: an upload has not got to its
-/// manifest, that manifest is lost, or the tier end was taken back.
+/// Returns the keys and sizes of the packs that may hold segments after `entries`. Such packs exist
+/// if an upload did not reach the manifest, if that manifest is lost, or if the tier end was
+/// rewound.
 fn packs_beyond(entries: &[Entry], listing: &Listing) -> Vec<(Key, u64)> {
     let named: BTreeSet<Key> = entries.iter().map(|entry| entry.pack).collect();
     let goes_on = |key: Key, bytes: u64| {
@@ -131,7 +139,8 @@ fn packs_beyond(entries: &[Entry], listing: &Listing) -> Vec<(Key, u64)> {
         .collect()
 }
 
-/// A manifest of all packs, with what the newest readable manifest says of the rest.
+/// Builds a manifest from the headers of all packs. The other fields come from the newest readable
+/// manifest.
 async fn rebuild(
     env: &Env,
     store: &dyn Store,
@@ -139,7 +148,12 @@ async fn rebuild(
     listing: &Listing,
     flaws: &mut Vec<ObjectError>,
 ) -> Result<(Vec<Entry>, Manifest), ObjectError> {
-    let of_kind = |kind| listing.objects.iter().filter(move |it| it.0.kind == kind);
+    let of_kind = |kind| {
+        listing
+            .objects
+            .iter()
+            .filter(move |object| object.0.kind == kind)
+    };
     let mut manifest = Manifest::new(partition, TopicDescription::default());
     let manifests: Vec<Key> = of_kind(Kind::Manifest).map(|(key, _)| *key).collect();
     for key in manifests.into_iter().rev() {
@@ -149,12 +163,15 @@ async fn rebuild(
         }
     }
     manifest.truncate(Offset::ZERO, store).await?;
-    let packs: Vec<(Key, u64)> = of_kind(Kind::Pack).map(|(key, it)| (*key, *it)).collect();
+    let packs: Vec<(Key, u64)> = of_kind(Kind::Pack)
+        .map(|(key, bytes)| (*key, *bytes))
+        .collect();
     let entries = append_packs(env, store, packs, &mut manifest, flaws).await?;
     Ok((entries, manifest))
 }
 
-/// Appends the segments that `packs` have from the manifest's end on, and returns them.
+/// Appends the segments that `packs` hold from the manifest's end on, and returns the appended
+/// entries.
 async fn append_packs(
     env: &Env,
     store: &dyn Store,

@@ -1,9 +1,10 @@
-//! Checking a whole store without the metadata, while nodes may be using it.
+//! Verifies a whole store without the metadata, while nodes may be using the store.
 //!
-//! Of each partition, the manifests with the highest `seq` are checked with all that they name, as a
-//! restore would use them. A live cluster deletes an object only after it has committed a manifest
-//! without it. So a flaw is damage only if a later listing shows the same newest manifests; otherwise
-//! the new ones are checked, without reading again what was sound.
+//! For each partition, the manifests with the highest `seq` are verified with all objects that they
+//! name, as a restore would use them. A live cluster deletes an object only after committing a
+//! manifest without that object. So a flaw counts as corruption only if a later listing shows the
+//! same newest manifests. Otherwise the new manifests are verified, without reading intact segments
+//! again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,36 +24,36 @@ use crate::{
     store::Store,
 };
 
-/// How often a partition is checked while it has both flaws and new commits. What is flawed in the last
-/// two rounds is damage.
+/// The maximum number of rounds for a partition that has both flaws and new commits. An object that
+/// is flawed in the last two rounds counts as corrupt.
 const ROUNDS_MAX: usize = 8;
 
 /// A deletion that is in progress deletes some object within this time.
 const DELETION_PAUSE: Duration = Duration::from_secs(2);
 
-/// What [`verify_store`] has found.
+/// The findings of [`verify_store`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Damaged and missing objects by key, with the first flaw of each.
+    /// The corrupt and missing objects by key, each with the first flaw.
     pub damage: BTreeMap<String, String>,
-    /// Objects that no manifest will ever name. The sweep deletes them.
+    /// The objects that no manifest will ever name, which the sweep deletes.
     pub orphans: BTreeSet<String>,
-    /// How much was checked.
+    /// The amount of data that was verified.
     pub progress: Progress,
 }
 
-/// How far [`verify_store`] is.
+/// The progress of [`verify_store`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Partitions that are checked.
+    /// The number of verified partitions.
     pub partitions: usize,
-    /// Partitions in the store.
+    /// The number of partitions in the store.
     pub partitions_total: usize,
-    /// Segments that were read.
+    /// The number of segments that were read.
     pub segments: u64,
-    /// Bytes of packs that were read.
+    /// The bytes of packs that were read.
     pub bytes: u64,
-    /// Bytes of all objects at the start.
+    /// The total size of all objects at the start.
     pub bytes_total: u64,
 }
 
@@ -66,20 +67,21 @@ struct Verifier<'a, F> {
     store: &'a dyn Store,
     report: Report,
     on_progress: F,
-    /// The segments of the current partition that were sound, by pack and position.
+    /// The intact segments of the current partition, by pack and position.
     sound: BTreeSet<(Key, u64)>,
 }
 
-/// What one pass over a partition has found.
+/// The findings of one pass over a partition.
 #[derive(Default)]
 struct Round {
     flaws: BTreeMap<Key, String>,
     named: BTreeSet<Key>,
-    /// A manifest or a page is unreadable, so `named` is incomplete.
+    /// True if a manifest or a page is unreadable, so that `named` is incomplete.
     is_partial: bool,
 }
 
-/// Reads every object that the newest manifests name, and checks it against its digests. Changes nothing.
+/// Reads every object that the newest manifests name, and verifies each against the digests.
+/// Changes nothing.
 pub async fn verify_store(
     env: &Env,
     store: &dyn Store,
@@ -94,7 +96,9 @@ pub async fn verify_store(
     };
     let partitions = verifier.list(Key::TOPICS_PREFIX).await?;
     verifier.check_marker(!partitions.is_empty()).await?;
-    let sizes = partitions.values().flat_map(|it| it.objects.values());
+    let sizes = partitions
+        .values()
+        .flat_map(|listing| listing.objects.values());
     verifier.report.progress.bytes_total = sizes.sum();
     verifier.report.progress.partitions_total = partitions.len();
     for (id, listing) in partitions {
@@ -153,8 +157,9 @@ impl<F: FnMut(Progress)> Verifier<'_, F> {
         Ok(())
     }
 
-    /// Objects of two commits show that the first was made, and so had a manifest. That is no damage
-    /// while they are being deleted.
+    /// Checks a partition without a manifest. Objects of two commits show that the first commit was
+    /// made, and so had a manifest. The missing manifest is not corruption while the objects are
+    /// being deleted.
     async fn check_without_manifest(
         &mut self,
         id: PartitionId,
@@ -184,7 +189,7 @@ impl<F: FnMut(Progress)> Verifier<'_, F> {
         let unnamed = listing
             .objects
             .keys()
-            .filter(|it| !round.named.contains(it));
+            .filter(|key| !round.named.contains(key));
         let unnamed = unnamed.filter(|key| key.seq <= newest).map(Key::to_string);
         let temporary = listing.temporary.iter().filter(|(key, _)| key.seq < newest);
         let orphans = unnamed.chain(temporary.map(|(_, name)| name.clone()));
@@ -234,7 +239,7 @@ impl<F: FnMut(Progress)> Verifier<'_, F> {
 }
 
 impl Round {
-    /// What was read; `None` if it has a flaw, which is noted.
+    /// Returns the value that was read. For a flawed object, records the flaw and returns `None`.
     fn note<T>(&mut self, read: Result<T, ObjectError>) -> Result<Option<T>, VerifyError> {
         match read {
             Ok(value) => Ok(Some(value)),

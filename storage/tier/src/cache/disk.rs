@@ -1,8 +1,8 @@
-//! The cache's files: one for each download.
+//! The disk layer of the cache, with one file for each download.
 //!
-//! The list of files is in memory only, and no file is synced. Room is made in that list. One writer
-//! then deletes and writes in the same order, so the directory never exceeds the capacity and no
-//! reader waits for either.
+//! The list of files is in memory only, and no file is synced. Eviction happens in that list. One
+//! writer then deletes and writes files in the same order, so the directory never exceeds the
+//! capacity, and no reader waits for a deletion or a write.
 
 use std::{
     collections::VecDeque,
@@ -23,20 +23,21 @@ use super::{
     lru::{Lru, Place},
 };
 
-/// Bytes that wait for the writer. A download beyond that is not written.
+/// The maximum number of bytes that wait for the writer. A download beyond this limit is not
+/// written.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
-/// The cache shares its disk with the log, and writing it is the largest cost of a download. What
-/// arrives faster than this is not written.
+/// The maximum write rate. The cache shares a disk with the log, and the write is the largest cost
+/// of a download. Downloads beyond this rate are not written.
 const WRITE_BYTES_PER_SECOND: u64 = 128 << 20;
-/// Writes may be so far ahead of that rate.
+/// The time by which writes may run ahead of [`WRITE_BYTES_PER_SECOND`].
 const WRITE_BURST: Duration = Duration::from_secs(1);
-/// A file counts as a multiple of this, which also bounds the number of files.
+/// A file's cost is rounded up to a multiple of this size, which also bounds the number of files.
 const FILE_UNIT_BYTES: u64 = 16 << 10;
-/// How long nothing is written after the disk has failed or was found full.
+/// The time for which nothing is written after the disk has failed or was found full.
 const PAUSE: Duration = Duration::from_secs(10);
-/// Reads of files in flight.
+/// The maximum number of file reads in flight.
 const READS_MAX: usize = 8;
-/// After this time the store is read instead.
+/// The timeout of a file read, after which the store is read instead.
 const READ_LIMIT: Duration = Duration::from_secs(2);
 /// Only files with this suffix are deleted.
 const SUFFIX: &str = ".cached";
@@ -61,7 +62,7 @@ struct State {
     pace: WritePace,
 }
 
-/// When the writes so far would end at [`WRITE_BYTES_PER_SECOND`].
+/// The time at which the writes so far would end at [`WRITE_BYTES_PER_SECOND`].
 #[derive(Default)]
 struct WritePace(Duration);
 
@@ -69,7 +70,7 @@ struct WritePace(Duration);
 struct CachedFile {
     number: u64,
     bytes: u64,
-    /// Its content, until that is written.
+    /// The file's content. `None` once written.
     pending: Option<Bytes>,
 }
 
@@ -107,7 +108,7 @@ impl WritePace {
 // === impl Disk ===
 
 impl Disk {
-    /// Empties the directory in the background.
+    /// Creates the disk cache, and empties the directory in the background.
     pub(super) fn start(env: Env, options: &CacheOptions, size: IntGauge) -> Arc<Self> {
         let state = State {
             files: Lru::new(options.bytes_max),
@@ -130,7 +131,7 @@ impl Disk {
         disk
     }
 
-    /// How many bytes it can hold; 0 while it writes nothing.
+    /// Returns the capacity in bytes, or 0 while the cache accepts no writes.
     pub(super) fn capacity(&self) -> u64 {
         let state = self.state.lock();
         match state.accepts_writes(self.env.now()) {
@@ -143,7 +144,7 @@ impl Disk {
         self.state.lock().files.contains(place)
     }
 
-    /// Stores a download, if it fits. Returns at once.
+    /// Stores a download if there is room. The call does not wait for the write.
     pub(super) fn insert(self: &Arc<Self>, start: Place, content: Bytes) {
         let bytes = content.len() as u64;
         let cost = bytes.next_multiple_of(FILE_UNIT_BYTES);
@@ -180,7 +181,8 @@ impl Disk {
         self.wake_writer();
     }
 
-    /// Up to `bytes_max` bytes from `place` on, unchecked; `None` if they cannot be read.
+    /// Reads up to `bytes_max` bytes from `place` on, without verification. Returns `None` if the
+    /// bytes cannot be read.
     pub(super) async fn read(&self, place: Place, bytes_max: u64) -> Option<Bytes> {
         let (offset, file) = {
             let mut state = self.state.lock();
@@ -235,7 +237,7 @@ impl Disk {
         self.env.tasks.blocking("tier-cache-write", work);
     }
 
-    /// Blocks.
+    /// Runs all queued jobs. This call blocks.
     fn write_all(&self) {
         while let Some(job) = self.next_job() {
             let done = match job {
@@ -272,7 +274,11 @@ impl Disk {
         let file = fs.open(&self.path(number), OpenMode::Truncate)?;
         file.write_all_vectored_at(&[IoSlice::new(content)], 0)?;
         let mut state = self.state.lock();
-        if let Some(file) = state.files.peek_mut(start).filter(|it| it.number == number) {
+        if let Some(file) = state
+            .files
+            .peek_mut(start)
+            .filter(|cached| cached.number == number)
+        {
             file.pending = None;
         }
         Ok(())
@@ -286,7 +292,7 @@ impl Disk {
         own.try_for_each(|entry| ignore_missing(fs.remove_file(&self.dir.join(&entry.name))))
     }
 
-    /// Gives up all files, which also leaves their space to the log.
+    /// Pauses writing after an error, and drops all files, which also leaves the space to the log.
     fn pause(&self, error: &io::Error) {
         tracing::warn!(
             %error, dir = %self.dir.display(),
@@ -300,7 +306,7 @@ impl Disk {
             state.paused_until = Some(self.env.now() + PAUSE);
             self.report_size(state);
         }
-        // It is cleared again before the next write.
+        // If this fails, the directory is cleared again before the next write.
         let _ = self.clear();
     }
 

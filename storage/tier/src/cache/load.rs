@@ -1,4 +1,4 @@
-//! One load into memory: from a file of the cache or from the store, and checked.
+//! Loads one range into memory, from a cache file or from the store, and verifies the range.
 
 use std::{ops::Range, sync::Arc};
 
@@ -14,19 +14,19 @@ type Check = Arc<dyn Fn(Bytes) -> Option<Checked> + Send + Sync>;
 pub(super) struct Load {
     key: Key,
     range: Range<u64>,
-    /// Where the second download ends, if the first one is wrong.
+    /// The end of the second download, which is made if the first fails verification.
     retry_end: u64,
-    /// How many chunks it counts as among the downloads in flight.
+    /// The number of chunks that this load counts as among the downloads in flight.
     pub(super) weight: u32,
     check: Check,
 }
 
-/// What was loaded.
+/// The verified result of a load.
 #[derive(Clone)]
 pub(super) struct Checked {
-    /// The part of the range that is right, from its start on. It is not empty.
+    /// The verified prefix of the range, which is never empty.
     pub(super) bytes: Bytes,
-    /// The value and its size in memory, unless these are chunks.
+    /// The parsed value and the value's size in memory. `None` for chunks.
     pub(super) parsed: Option<(Parsed, usize)>,
 }
 
@@ -68,7 +68,7 @@ impl Load {
         };
         let chunks = match key.kind {
             Kind::Pack => (range.end - range.start).div_ceil(CHUNK_BYTES),
-            // Their range is only a limit.
+            // The range of a manifest or a page is only an upper limit.
             Kind::Manifest | Kind::Page => 1,
         };
         Self {
@@ -100,7 +100,7 @@ impl Cache {
             return Ok(checked);
         }
         self.disk.discard(start);
-        // It is never closed.
+        // The semaphore is never closed.
         let _permits = self.downloads.acquire_many(load.weight).await;
         let key = load.key.to_string();
         for end in [load.range.end, load.retry_end] {

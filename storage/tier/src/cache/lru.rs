@@ -1,4 +1,4 @@
-//! Byte ranges of objects, in the order of their last use.
+//! A least-recently-used map of the byte ranges of objects.
 
 use std::collections::BTreeMap;
 
@@ -7,17 +7,17 @@ use crate::Key;
 /// A position in an object.
 pub(super) type Place = (Key, u64);
 
-/// Values for ranges that do not overlap, bounded by the sum of their costs.
+/// Values for non-overlapping ranges. The sum of the values' costs is bounded.
 pub(super) struct Lru<V> {
     capacity: u64,
     used: u64,
     slots: BTreeMap<Place, Slot<V>>,
-    /// The first is evicted first.
+    /// The ranges in eviction order.
     order: BTreeMap<Rank, Place>,
     ticks: u64,
 }
 
-/// Whether it is still wanted, and when it was used.
+/// A range's eviction rank: whether the range is still wanted, and the tick of the last use.
 type Rank = (bool, u64);
 
 struct Slot<V> {
@@ -27,7 +27,8 @@ struct Slot<V> {
     rank: Rank,
 }
 
-/// The start and the value of the range that holds `place`. `bytes` gives a value's length.
+/// Returns the start and the value of the range that holds `place`. `bytes` returns a value's
+/// length.
 pub(super) fn covering<V>(
     ranges: &BTreeMap<Place, V>,
     place: Place,
@@ -59,23 +60,24 @@ impl<V> Lru<V> {
         self.used
     }
 
-    /// Whether a range holds `place`. This is no use of it.
+    /// Whether a range holds `place`. The call does not count as a use.
     pub(super) fn contains(&self, place: Place) -> bool {
         self.start_of(place).is_some()
     }
 
-    /// The start and the value of the range that holds `place`, which becomes the last to be evicted.
+    /// Returns the start and the value of the range that holds `place`, and makes that range the
+    /// last to be evicted.
     pub(super) fn get(&mut self, place: Place) -> Option<(u64, &V)> {
         let start = self.start_of(place)?;
         Some((start.1, self.rank(start, true)?))
     }
 
-    /// The value of the range that begins at `start`. This is no use of it.
+    /// Returns the value of the range that begins at `start`. The call does not count as a use.
     pub(super) fn peek_mut(&mut self, start: Place) -> Option<&mut V> {
         self.slots.get_mut(&start).map(|slot| &mut slot.value)
     }
 
-    /// Has the range that ends at `end` evicted before all that are still wanted.
+    /// Marks the range that ends at `end` for eviction before all ranges that are still wanted.
     pub(super) fn demote(&mut self, end: Place) {
         let before = end
             .1
@@ -86,7 +88,7 @@ impl<V> Lru<V> {
         }
     }
 
-    /// Adds a range of `bytes` and returns the values that it evicts. One that costs more than the
+    /// Adds a range of `bytes`, and returns the evicted values. A range that costs more than the
     /// capacity is kept alone.
     pub(super) fn insert(&mut self, start: Place, bytes: u64, cost: u64, value: V) -> Vec<V> {
         let mut evicted = Vec::from_iter(self.remove(start));

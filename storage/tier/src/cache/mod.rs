@@ -1,8 +1,9 @@
 //! The read cache: chunks of packs, and parsed manifests, pages, indexes and dictionaries.
 //!
-//! A look-up tries memory, the loads in flight, the cache's files and the store, in that order. A load
-//! is a task of its own: it serves all who wait for it, and goes on when they are gone. Bytes are
-//! checked whenever they enter memory, from the store or from a file, and never again while they stay.
+//! A look-up tries memory, the loads in flight, the cache's files and the store, in that order.
+//! Each load is a separate task, which serves all waiting readers and continues after the readers
+//! have gone. Bytes are verified whenever they enter memory, from the store or from a file, and
+//! never while in memory.
 
 mod disk;
 mod load;
@@ -26,44 +27,49 @@ use self::{
 };
 use crate::{Key, Store};
 
-/// The most chunks of one request.
+/// The maximum number of chunks in one request.
 pub(crate) const REQUEST_CHUNKS_MAX: usize = 8;
-/// Chunks in memory take as much as the cache's files may, within these bounds.
+/// The bounds on the size of the chunks in memory. Within these bounds, the size equals the limit
+/// of the cache's files.
 const CHUNKS_BYTES: Range<u64> = 32 << 20..128 << 20;
-/// Parsed manifests, pages, indexes and dictionaries in memory. A larger one is kept alone.
+/// The maximum total size of the parsed manifests, pages, indexes and dictionaries in memory. A
+/// larger item is kept alone.
 const PARSED_BYTES_MAX: u64 = 64 << 20;
-/// What the bookkeeping of an item in memory counts as.
+/// The cost of the bookkeeping of one item in memory.
 const ITEM_BYTES: u64 = 1 << 10;
-/// Chunks that are being downloaded; a smaller request counts as one. More requests wait.
+/// The maximum number of chunks in download. A smaller request counts as one chunk, and further
+/// requests wait.
 const DOWNLOAD_CHUNKS_MAX: u32 = 64;
-/// Nothing is read ahead while so many chunks are being loaded: the rest is for readers that wait.
+/// The number of loading chunks at which read-ahead stops. The remaining capacity is for waiting
+/// readers.
 const READ_AHEAD_CHUNKS_MAX: u32 = 48;
-/// Loads that are in flight or wait for their turn. A reader that needs another one fails.
+/// The maximum number of loads that are in flight or queued. A reader that needs another load
+/// fails.
 const LOADS_MAX: usize = 4096;
-/// How long a corrupt range is not requested again.
+/// The time for which a corrupt range is not requested again.
 const CORRUPT_MEMORY: Duration = Duration::from_secs(2);
 
-/// Where the cache keeps its files, and how many.
+/// The location and the size limits of the cache's files.
 #[derive(Clone, Debug)]
 pub struct CacheOptions {
-    /// The directory. It is created, and emptied at start.
+    /// The directory, which is created and emptied at start.
     pub dir: PathBuf,
-    /// The most bytes of files.
+    /// The maximum total size of the files.
     pub bytes_max: u64,
-    /// The cache leaves so much of its disk free.
+    /// The free space that the cache leaves on the disk.
     pub free_bytes_min: u64,
 }
 
-/// Why a range of an object cannot be read.
+/// The reason why a range of an object cannot be read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
-    /// The store is down or slow, or too many downloads wait for it.
+    /// The store is down or slow, or too many downloads are waiting.
     #[error("{0}")]
     Unavailable(String),
     /// The store has no such object.
     #[error("the object is missing")]
     Missing,
-    /// Two downloads in a row were wrong.
+    /// Two consecutive downloads have failed verification.
     #[error("the object is corrupt")]
     Corrupt,
 }
@@ -73,7 +79,7 @@ pub(crate) trait Digests: Send + Sync + 'static {
     fn is_chunk(&self, number: usize, bytes: &[u8]) -> bool;
 }
 
-/// The batches of one segment in a pack, cut into chunks from their first byte on.
+/// The batches of one segment in a pack, divided into chunks from the first byte on.
 #[derive(Clone)]
 pub(crate) struct Chunked {
     pub(crate) pack: Key,
@@ -96,7 +102,8 @@ struct State {
     loads: BTreeMap<Place, InFlight>,
     /// The sum of [`Load::weight`] of `loads`.
     loading_chunks: u32,
-    /// The ranges that were wrong twice, and until when they are not requested.
+    /// The ranges that failed verification twice, each with the time until which the range is not
+    /// requested.
     corrupt: BTreeMap<Place, Duration>,
 }
 
@@ -108,12 +115,13 @@ struct InFlight {
     outcome: watch::Receiver<Outcome>,
 }
 
-/// What a look-up that has missed memory waits for.
+/// The load that a look-up waits for after a miss in memory.
 struct Pending {
-    /// Where the load begins.
+    /// The position at which the load begins.
     start: u64,
     outcome: watch::Receiver<Outcome>,
-    /// The load, if it is new. It is started after the lock is released.
+    /// A new load, which is started after the lock is released. `None` if the load was already in
+    /// flight.
     new: Option<(Load, watch::Sender<Outcome>)>,
 }
 
@@ -124,7 +132,8 @@ impl Chunked {
         (self.range.end - self.range.start).div_ceil(CHUNK_BYTES) as usize
     }
 
-    /// Where a chunk begins; the end of the range beyond the last one.
+    /// Returns the position at which a chunk begins, or the end of the range for a number beyond
+    /// the last chunk.
     fn place(&self, number: usize) -> Place {
         let position = self.range.start + number as u64 * CHUNK_BYTES;
         (self.pack, position.min(self.range.end))
@@ -134,7 +143,7 @@ impl Chunked {
 // === impl Cache ===
 
 impl Cache {
-    /// `size` is set to the bytes of its files.
+    /// Creates the cache, which keeps the gauge `size` at the total size of the cache's files.
     pub(crate) fn start(
         env: Env,
         store: Arc<dyn Store>,
@@ -160,14 +169,14 @@ impl Cache {
         })
     }
 
-    /// How many chunks it can hold at present.
+    /// Returns the number of chunks that the cache can hold at present.
     pub(crate) fn room(&self) -> usize {
         let memory = self.state.lock().chunks.capacity();
         usize::try_from(memory.max(self.disk.capacity()) / CHUNK_BYTES).unwrap_or(usize::MAX)
     }
 
-    /// A chunk, and those that follow it in the same buffer. If it has to be downloaded, the request
-    /// is for up to `window` chunks.
+    /// Returns a chunk, together with the later chunks in the same buffer. If the chunk must be
+    /// downloaded, the request covers up to `window` chunks.
     pub(crate) async fn chunks(
         self: &Arc<Self>,
         of: &Chunked,
@@ -190,7 +199,7 @@ impl Cache {
                 self.join(&mut state, place, plan)?
             };
             let start = pending.start;
-            // A load ends at its first wrong chunk, which says nothing of the later ones.
+            // A load ends at the first corrupt chunk, which says nothing about the later chunks.
             match self.wait(pending).await {
                 Ok(checked) => match rest(start, &checked.bytes) {
                     Some(bytes) => return Ok(bytes),
@@ -202,14 +211,14 @@ impl Cache {
         }
     }
 
-    /// Whether a chunk can be had without waiting for the store.
+    /// Whether a chunk is available without waiting for the store.
     pub(crate) fn has(&self, of: &Chunked, number: usize) -> bool {
         let place = of.place(number);
         self.state.lock().chunks.contains(place) || self.disk.contains(place)
     }
 
-    /// Starts requests of up to `window` chunks for those of `numbers` that it lacks, as far as the
-    /// limit on downloads allows.
+    /// Starts requests of up to `window` chunks for the uncached chunks among `numbers`, as far as
+    /// the limit on downloads allows.
     pub(crate) fn read_ahead(self: &Arc<Self>, of: &Chunked, numbers: Range<usize>, window: usize) {
         for number in numbers.start..numbers.end.min(of.count()) {
             let place = of.place(number);
@@ -231,14 +240,15 @@ impl Cache {
         }
     }
 
-    /// Notes that a sequential reader is done with what precedes a chunk. That leaves memory before
-    /// anything that was read ahead.
+    /// Notes that a sequential reader has finished the chunks before `number`. Those chunks leave
+    /// memory before any chunk that was read ahead.
     pub(crate) fn passed(&self, of: &Chunked, number: usize) {
         self.state.lock().chunks.demote(of.place(number));
     }
 
-    /// A range of an object, parsed. `parse` checks the bytes and returns the value with its size in
-    /// memory; it runs off the async workers. The object may end before the range does.
+    /// Returns a parsed range of an object. `parse` runs off the async workers, verifies the bytes,
+    /// and returns the value with the value's size in memory. The object may end before the range
+    /// does.
     pub(crate) async fn parsed<T: Send + Sync + 'static>(
         self: &Arc<Self>,
         key: Key,
@@ -263,7 +273,8 @@ impl Cache {
             || self.disk.contains(place)
     }
 
-    /// The load for a chunk that is neither in memory nor in flight. It overlaps nothing that is known.
+    /// Plans the load of a chunk that is neither in memory nor in flight. The load overlaps no
+    /// cached or loading chunk.
     fn plan(&self, state: &State, of: &Chunked, number: usize, window: usize) -> Load {
         let limit = match self.disk.contains(of.place(number)) {
             true => number + 1,
@@ -273,7 +284,8 @@ impl Cache {
         Load::chunks(of, number..known.unwrap_or(limit))
     }
 
-    /// The load that is in flight for `place`, or else the one that `plan` returns.
+    /// Returns the load that is in flight for `place`, or else registers the load that `plan`
+    /// returns.
     fn join(
         &self,
         state: &mut State,
@@ -330,7 +342,7 @@ impl Cache {
 
     fn finish(&self, load: &Load, outcome: &Result<Checked, Fault>) {
         let start = load.start();
-        // Freed after the lock is released.
+        // The evicted values are freed after the lock is released.
         let (_chunks, _parsed);
         let mut state = self.state.lock();
         state.loads.remove(&start);

@@ -1,4 +1,4 @@
-//! The bytes of a manifest; `docs/internals/formats.md` has the layout.
+//! Encodes and decodes a manifest. `docs/internals/formats.md` has the layout.
 
 use bytes::{BufMut, Bytes};
 use mainstem_record::LeaderEpoch;
@@ -11,11 +11,13 @@ use crate::{
     key::{Key, Kind},
 };
 
-/// The largest manifest. Its summaries then cover more than 100 million segments.
+/// The maximum size of a manifest. The page summaries of such a manifest cover more than 100
+/// million segments.
 pub const MANIFEST_BYTES_MAX: u64 = 64 << 20;
 
 impl Manifest {
-    /// Parses the object `key`, after checking it against the `digest` that the metadata has, if any.
+    /// Parses the object `key`. If the metadata has a `digest`, the bytes are first checked against
+    /// that digest.
     pub fn decode(key: Key, bytes: &[u8], digest: Option<u128>) -> Result<Self, Flaw> {
         if bytes.len() as u64 > MANIFEST_BYTES_MAX {
             return Err(Flaw::Malformed);
@@ -41,7 +43,7 @@ impl Manifest {
         })
     }
 
-    /// The bytes of the object `key`.
+    /// Encodes the manifest as the object `key`.
     pub fn encode(&self, key: Key) -> Bytes {
         frame(Kind::Manifest, |out| {
             put_key(out, key);
@@ -60,9 +62,13 @@ impl Manifest {
     }
 
     fn is_in_order(&self, key: Key) -> bool {
-        let is_ours = |it: &PageSummary| it.key.partition == key.partition && it.key.seq <= key.seq;
+        let is_ours =
+            |page: &PageSummary| page.key.partition == key.partition && page.key.seq <= key.seq;
         let paged = self.pages.iter().flat_map(|page| [page.base, page.end]);
-        let listed = self.entries.iter().flat_map(|it| [it.base, it.end]);
+        let listed = self
+            .entries
+            .iter()
+            .flat_map(|entry| [entry.base, entry.end]);
         paged.chain(listed).chain([self.end]).is_sorted()
             && self.pages.iter().all(is_ours)
             && are_in_order(&self.entries, key)

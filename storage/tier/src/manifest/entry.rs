@@ -1,4 +1,4 @@
-//! What a manifest says of one segment.
+//! A manifest's entry for one segment.
 
 use std::ops::Range;
 
@@ -11,84 +11,84 @@ use crate::{
     key::{Key, Kind},
 };
 
-/// Bytes of an encoded [`Entry`].
+/// The size of an encoded [`Entry`].
 const ENTRY_BYTES: usize = 16 + 8 + 8 + 4 + 8 + 8 + KEY_BYTES + 8 + 3 * (8 + 16);
 
-/// Bytes of the header that precedes each segment in a pack: its entry, in a frame.
+/// The size of the header that precedes each segment in a pack. The header is the segment's entry
+/// in a frame.
 pub(crate) const HEADER_BYTES: u64 = (FRAME_BYTES + ENTRY_BYTES) as u64;
 
-/// The largest segment, index and dictionary, as the log limits them.
+/// The maximum sizes of a segment, an index and a dictionary, which equal the log's limits.
 pub(crate) const SEGMENT_BYTES_MAX: u64 = u32::MAX as u64;
 const INDEX_BYTES_MAX: u64 = 512 << 20;
 const DICTIONARY_BYTES_MAX: u64 = 64 << 20;
 
-/// The highest position in a pack; S3 limits an object to 5 TiB.
+/// The highest position in a pack. S3 limits an object to 5 TiB.
 const POSITION_MAX: u64 = 1 << 48;
 
-/// A segment in the store. It is never empty.
+/// A segment in the store. Such a segment is never empty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its identity.
     pub id: SegmentId,
-    /// Its first offset.
+    /// The segment's first offset.
     pub base: Offset,
-    /// The offset after its last record.
+    /// The offset after the segment's last record.
     pub end: Offset,
-    /// The leader epoch of its batches; in a compacted segment that of the last ones.
+    /// The leader epoch of the batches. In a compacted segment, the epoch of the last batches.
     pub epoch: LeaderEpoch,
-    /// Its highest timestamp; [`TimestampMs::NONE`] if it has none.
+    /// The highest timestamp, or [`TimestampMs::NONE`] if the segment has none.
     pub max_timestamp: TimestampMs,
-    /// The time from which it ages: its highest timestamp, or else its last write.
+    /// The time from which the segment ages: the highest timestamp, or else the last write.
     pub newest_ms: i64,
-    /// The pack that holds it.
+    /// The pack that holds the segment.
     pub pack: Key,
-    /// Where its header begins in the pack.
+    /// The position of the segment's header in the pack.
     pub position: u64,
-    /// The size of its batches.
+    /// The size of the batches.
     pub bytes: u64,
-    /// Their digest, as in the metadata.
+    /// The digest of the batches, as in the metadata.
     pub digest: u128,
-    /// Its index, which follows the batches.
+    /// The segment's index, which follows the batches.
     pub index: Part,
-    /// Its dictionary, which follows the index; of 0 bytes if it has none.
+    /// The segment's dictionary, which follows the index. The size is 0 if there is no dictionary.
     pub dictionary: Part,
 }
 
 /// The size and the digest of an index or a dictionary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// Its size.
     pub bytes: u64,
-    /// Its XXH3-128.
+    /// The XXH3-128 of the part.
     pub digest: u128,
 }
 
 // === impl Entry ===
 
 impl Entry {
-    /// Where its batches are in the pack. Chunks count from the start of this range.
+    /// Returns the range of the batches in the pack. Chunks count from the start of this range.
     pub fn log_range(&self) -> Range<u64> {
         let start = self.position + HEADER_BYTES;
         start..start + self.bytes
     }
 
-    /// Where its index is in the pack.
+    /// Returns the range of the index in the pack.
     pub fn index_range(&self) -> Range<u64> {
         let start = self.log_range().end;
         start..start + self.index.bytes
     }
 
-    /// Where its dictionary is in the pack, if it has one.
+    /// Returns the range of the dictionary in the pack, or `None` if the segment has no dictionary.
     pub fn dictionary_range(&self) -> Option<Range<u64>> {
         Some(self.index_range().end..self.pack_range().end).filter(|range| !range.is_empty())
     }
 
-    /// Where all of it is in the pack, its header included.
+    /// Returns the range of the whole segment in the pack, including the header.
     pub fn pack_range(&self) -> Range<u64> {
         self.position..self.index_range().end + self.dictionary.bytes
     }
 
-    /// Checks the bytes of [`Entry::index_range`] against their digest. Hashes them.
+    /// Hashes the bytes of [`Entry::index_range`], and checks the result against the index's
+    /// digest.
     pub fn check_index(&self, bytes: &[u8]) -> Result<(), Flaw> {
         match Part::of(bytes) == self.index {
             true => Ok(()),
@@ -96,8 +96,8 @@ impl Entry {
         }
     }
 
-    /// Checks and parses the bytes of [`Entry::index_range`]. The digests of its chunks are then those
-    /// of [`Entry::digest`].
+    /// Checks and parses the bytes of [`Entry::index_range`]. On success, the index's chunk digests
+    /// belong to the batches with [`Entry::digest`].
     pub fn parse_index(&self, bytes: &[u8]) -> Result<SegmentIndex, Flaw> {
         self.check_index(bytes)?;
         let is_ours = |index: &SegmentIndex| {
@@ -156,10 +156,11 @@ impl Entry {
     }
 }
 
-/// Whether entries follow each other without overlap, in packs of the partition of `holder` that were
-/// written no later than it.
+/// Whether `entries` follow each other without overlap, and lie in packs of the partition of
+/// `holder` that were written no later than `holder`.
 pub(crate) fn are_in_order(entries: &[Entry], holder: Key) -> bool {
-    let is_ours = |it: &Entry| it.pack.partition == holder.partition && it.pack.seq <= holder.seq;
+    let is_ours =
+        |listed: &Entry| listed.pack.partition == holder.partition && listed.pack.seq <= holder.seq;
     entries.iter().all(is_ours) && entries.is_sorted_by(|one, next| one.end <= next.base)
 }
 

@@ -1,8 +1,9 @@
-//! The manifest of a partition: which segments the store has, and all that a restore needs.
+//! The manifest of a partition, which lists the segments in the store and records everything that a
+//! restore needs.
 //!
-//! A manifest is immutable in the store. A commit loads the current one, changes it in memory, and
-//! writes it under a new key. It lists its newest entries itself and older ones in pages, so a commit
-//! writes about 110 bytes for each 256 segments of history.
+//! A manifest is immutable in the store. A commit loads the current manifest, changes the copy in
+//! memory, and writes the result under a new key. A manifest lists the newest entries itself and
+//! older entries in pages, so a commit writes about 110 bytes for each 256 segments of history.
 
 mod codec;
 pub(crate) mod entry;
@@ -27,18 +28,18 @@ use crate::{
     store::Store,
 };
 
-/// What the store has of a partition. Offsets may jump between entries, and between the last one and
-/// [`Manifest::end`].
+/// The list of a partition's tiered segments. Offsets may jump between entries, and between the
+/// last entry and [`Manifest::end`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
-    /// The partition.
     pub partition: PartitionId,
-    /// Its topic, as of this manifest.
+    /// The partition's topic, as of this manifest.
     pub topic: TopicDescription,
-    /// Who wrote it, and when. [`Manifest::write`] sets it.
+    /// The writer and the time of the write. [`Manifest::write`] sets this field.
     pub origin: Origin,
-    /// The offset at which the latest restore continued the partition; 0 if there was none. The next
-    /// restore continues above it, even if nothing was tiered in between.
+    /// The offset at which the latest restore continued the partition, or 0 if there was no
+    /// restore. The next restore continues above this offset, even if nothing was tiered in
+    /// between.
     pub restored_base: Offset,
     log_start: Offset,
     end: Offset,
@@ -47,57 +48,53 @@ pub struct Manifest {
     entries: Vec<Entry>,
 }
 
-/// What a restore needs to create a topic again.
+/// The description from which a restore creates a topic again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TopicDescription {
-    /// Its name.
     pub name: String,
-    /// How many partitions it has.
+    /// The number of partitions.
     pub partitions: i32,
-    /// Its replication factor.
     pub replication_factor: i16,
-    /// The configs that are set.
+    /// The topic's explicit configs.
     pub configs: BTreeMap<String, String>,
-    /// What else the broker keeps, such as MQTT routes, as JSON.
+    /// The broker's further state, such as MQTT routes, as JSON.
     pub details: String,
 }
 
-/// The cluster that wrote a manifest, at that moment.
+/// The state of the cluster that wrote a manifest, at the time of the write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Origin {
-    /// Its id.
     pub cluster_id: String,
-    /// The version of its metadata, which orders the manifests of one cluster.
+    /// The version of the cluster's metadata, which orders the manifests of one cluster.
     pub metadata_version: u64,
-    /// Its wall clock, which orders those of different clusters.
+    /// The cluster's wall clock, which orders the manifests of different clusters.
     pub wall_ms: i64,
-    /// The first producer id that it had not assigned.
+    /// The first producer id that the cluster had not assigned.
     pub next_producer_id: i64,
 }
 
-/// A manifest in the store.
+/// A manifest that has been written to the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Written {
-    /// Its key.
     pub key: Key,
-    /// Its XXH3-128.
+    /// The XXH3-128 of the object.
     pub digest: u128,
-    /// Its size.
+    /// The size of the object.
     pub bytes: u64,
 }
 
-/// Entries do not follow the manifest's end.
+/// The error for appended entries that do not follow the manifest's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("segments overlap: expected an offset of at least {expected}, found {found}")]
 pub struct Overlap {
-    /// The end of what precedes.
+    /// The end of the preceding entries.
     pub expected: Offset,
-    /// The offset that is below it.
+    /// The offset that is below `expected`.
     pub found: Offset,
 }
 
 impl Manifest {
-    /// A manifest without entries, which ends at 0.
+    /// Creates a manifest without entries, which ends at 0.
     pub fn new(partition: PartitionId, topic: TopicDescription) -> Self {
         Self {
             partition,
@@ -112,7 +109,8 @@ impl Manifest {
         }
     }
 
-    /// Reads one from the store, and checks it against the `digest` that the metadata has, if any.
+    /// Reads a manifest from the store. If the metadata has a `digest`, the object is checked
+    /// against that digest.
     pub async fn load(
         store: &dyn Store,
         key: Key,
@@ -122,7 +120,7 @@ impl Manifest {
         format::load(store, key, MANIFEST_BYTES_MAX, decode).await
     }
 
-    /// The partition's log start when it was last trimmed. It may be above [`Manifest::end`].
+    /// The partition's log start at the last trim. The value may be above [`Manifest::end`].
     pub fn log_start(&self) -> Offset {
         self.log_start
     }
@@ -137,37 +135,39 @@ impl Manifest {
         self.epoch
     }
 
-    /// The summaries of its pages, oldest first.
+    /// The summaries of the pages, oldest first.
     pub fn pages(&self) -> &[PageSummary] {
         &self.pages
     }
 
-    /// The entries that follow its pages, oldest first.
+    /// The entries that follow the pages, oldest first.
     pub fn entries(&self) -> &[Entry] {
         &self.entries
     }
 
-    /// How many segments it lists.
+    /// Returns the number of listed segments.
     pub fn segments(&self) -> u64 {
         let paged = self.pages.iter().map(|page| u64::from(page.segments));
         paged.sum::<u64>() + self.entries.len() as u64
     }
 
-    /// The size of their batches.
+    /// Returns the total size of the batches of all listed segments.
     pub fn bytes(&self) -> u64 {
         let paged = self.pages.iter().map(|page| page.bytes);
-        paged.chain(self.entries.iter().map(|it| it.bytes)).sum()
+        paged
+            .chain(self.entries.iter().map(|entry| entry.bytes))
+            .sum()
     }
 
-    /// Their highest [`Entry::newest_ms`], which no timestamp exceeds; [`TimestampMs::NONE`] without
-    /// entries.
+    /// Returns the highest [`Entry::newest_ms`], which no timestamp exceeds. Returns
+    /// [`TimestampMs::NONE`] if there are no entries.
     pub fn newest(&self) -> TimestampMs {
         let paged = self.pages.iter().map(|page| page.newest_ms);
         let all = paged.chain(self.entries.iter().map(|entry| entry.newest_ms));
         all.max().map_or(TimestampMs::NONE, TimestampMs)
     }
 
-    /// Bytes of memory, about.
+    /// Estimates the manifest's size in memory.
     pub fn size_bytes(&self) -> usize {
         let configs = self.topic.configs.iter();
         let configs: usize = configs.map(|(name, value)| name.len() + value.len()).sum();
@@ -175,8 +175,9 @@ impl Manifest {
         size_of::<Self>() + lists + configs + self.topic.details.len()
     }
 
-    /// Adds the entries of a pack. `end` and `epoch` are those of the last segment that is tiered with
-    /// them, which has no entry if it is empty. Changes nothing on an error.
+    /// Adds the entries of a pack. `end` and `epoch` belong to the last segment that is tiered with
+    /// the pack, which has no entry if that segment is empty. An error leaves the manifest
+    /// unchanged.
     pub fn append(
         &mut self,
         entries: &[Entry],
@@ -196,8 +197,8 @@ impl Manifest {
         Ok(())
     }
 
-    /// Raises the log start, and removes the entries that end at or below it. Loads at most one page,
-    /// and changes nothing on an error.
+    /// Raises the log start, and removes the entries that end at or below `log_start`. Loads at
+    /// most one page. An error leaves the manifest unchanged.
     pub async fn trim<P: PageSource + ?Sized>(
         &mut self,
         log_start: Offset,
@@ -218,8 +219,8 @@ impl Manifest {
         Ok(())
     }
 
-    /// Takes the end back, and removes the entries that end above it. Loads at most one page, and
-    /// changes nothing on an error.
+    /// Moves the end back to `end`, and removes the entries that end above `end`. Loads at most one
+    /// page. An error leaves the manifest unchanged.
     pub async fn truncate<P: PageSource + ?Sized>(
         &mut self,
         end: Offset,
@@ -235,7 +236,7 @@ impl Manifest {
         Ok(())
     }
 
-    /// All its entries, oldest first. Loads every page.
+    /// Returns all entries, oldest first. Loads every page.
     pub async fn all_entries<P: PageSource + ?Sized>(
         &self,
         source: &P,
@@ -248,7 +249,7 @@ impl Manifest {
         Ok(all)
     }
 
-    /// Every page and pack that it names. Loads every page.
+    /// Returns the keys of every page and pack that the manifest names. Loads every page.
     pub async fn keys<P: PageSource + ?Sized>(
         &self,
         source: &P,
@@ -262,8 +263,8 @@ impl Manifest {
         Ok(keys)
     }
 
-    /// Writes it for commit `seq` under a new key, after moving older entries to new pages. Every
-    /// object is read back. Changes nothing in memory on an error.
+    /// Writes the manifest for commit `seq` under a new key, after moving older entries to new
+    /// pages. Every object is read back. An error leaves the manifest in memory unchanged.
     pub async fn write(
         &mut self,
         env: &Env,

@@ -1,4 +1,4 @@
-//! Pages: older entries of a manifest, which keeps one summary for each page.
+//! Pages, which hold the older entries of a manifest. The manifest keeps one summary for each page.
 
 use std::sync::Arc;
 
@@ -12,41 +12,41 @@ use crate::{
     store::Store,
 };
 
-/// Entries of a page.
+/// The number of entries in a page.
 pub const PAGE_ENTRIES: usize = 256;
 
-/// The largest page that is read; a full one has 44 KiB.
+/// The maximum size of a page that is read. A full page has 44 KiB.
 const PAGE_BYTES_MAX: u64 = 64 << 10;
 
-/// What a manifest says of a page.
+/// A manifest's summary of a page.
 ///
-/// A page is never rewritten. Once its first entries are trimmed, the summary covers only the rest.
+/// A page is never rewritten. Once the first entries are trimmed, the summary covers only the rest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageSummary {
-    /// The page.
     pub key: Key,
-    /// Its size and digest.
+    /// The size and digest of the page's object.
     pub object: Part,
-    /// The first offset of its entries.
+    /// The first offset of the covered entries.
     pub base: Offset,
-    /// The offset after them.
+    /// The offset after the covered entries.
     pub end: Offset,
-    /// How many they are.
+    /// The number of covered entries.
     pub segments: u32,
-    /// The size of their batches.
+    /// The total size of the covered entries' batches.
     pub bytes: u64,
-    /// Their highest timestamp.
+    /// The highest timestamp of the covered entries.
     pub max_timestamp: TimestampMs,
-    /// Their highest [`Entry::newest_ms`].
+    /// The highest [`Entry::newest_ms`] of the covered entries.
     pub newest_ms: i64,
 }
 
-/// Loads pages: the store itself, or a cache in front of it.
+/// A source of pages: the store itself, or a cache in front of the store.
 pub trait PageSource: Sync {
-    /// Why a page cannot be loaded.
+    /// The error of a failed load.
     type Error;
 
-    /// What [`PageSummary::decode`] returns for the page. It may be cached by the page's key.
+    /// Loads a page, and returns the result of [`PageSummary::decode`]. The result may be cached by
+    /// the page's key.
     fn page(
         &self,
         summary: &PageSummary,
@@ -65,7 +65,7 @@ impl PageSource for dyn Store + '_ {
 // === impl PageSummary ===
 
 impl PageSummary {
-    /// The summary of `entries` of a page; `None` if there are none.
+    /// Builds the summary of a page's `entries`. Returns `None` if `entries` is empty.
     pub fn of(key: Key, object: Part, entries: &[Entry]) -> Option<Self> {
         Some(Self {
             key,
@@ -79,19 +79,20 @@ impl PageSummary {
         })
     }
 
-    /// Checks the page against its digest, and returns all its entries, trimmed ones too.
+    /// Checks the page against the summary's digest, and returns all entries, including trimmed
+    /// ones.
     pub fn decode(&self, bytes: &[u8]) -> Result<Arc<[Entry]>, Flaw> {
         if Part::of(bytes) != self.object {
             return Err(Flaw::Digest);
         }
-        let entries: Vec<Entry> = unframe(Kind::Page, bytes, |it| it.list(Entry::decode))?;
+        let entries: Vec<Entry> = unframe(Kind::Page, bytes, |fields| fields.list(Entry::decode))?;
         let is_sound = entries.len() <= PAGE_ENTRIES
             && are_in_order(&entries, self.key)
             && Self::of(self.key, self.object, self.covered(&entries)) == Some(*self);
         is_sound.then(|| entries.into()).ok_or(Flaw::Malformed)
     }
 
-    /// Those of the page's entries that are not trimmed.
+    /// Returns the page's entries that are not trimmed.
     pub fn covered<'a>(&self, page: &'a [Entry]) -> &'a [Entry] {
         let trimmed = page.partition_point(|entry| entry.base < self.base);
         page.get(trimmed..).unwrap_or_default()
@@ -127,7 +128,7 @@ impl PageSummary {
     }
 }
 
-/// The bytes of a page.
+/// Encodes a page.
 pub(super) fn encode(entries: &[Entry]) -> Bytes {
     frame(Kind::Page, |out| put_entries(out, entries))
 }

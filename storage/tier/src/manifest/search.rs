@@ -1,7 +1,8 @@
-//! Finding entries by offset and by time.
+//! Finds a manifest's entries by offset and by time.
 //!
-//! Each search takes the offset `from` at which records begin to count, and ignores the entries that
-//! end at or below it. It loads one page at most, and one more if `from` is inside a page.
+//! Each search takes the offset `from` at which records begin to count, and ignores the entries
+//! that end at or below `from`. A search loads at most one page, and one more if `from` is inside a
+//! page.
 
 use mainstem_record::{Offset, TimestampMs};
 
@@ -14,7 +15,7 @@ pub(super) fn ending_above(entries: &[Entry], offset: Offset) -> &[Entry] {
 }
 
 impl Manifest {
-    /// The entry that holds `from`, or else the next one.
+    /// Returns the entry that holds `from`, or else the next entry.
     pub async fn at<P: PageSource + ?Sized>(
         &self,
         from: Offset,
@@ -23,8 +24,9 @@ impl Manifest {
         self.at_time(TimestampMs(i64::MIN), from, source).await
     }
 
-    /// The first entry with a timestamp of at least `at_least`. If it holds `from`, that record may be
-    /// below `from`: the caller then continues at the entry's end.
+    /// Returns the first entry with a timestamp of at least `at_least`. If that entry holds `from`,
+    /// the matching record may be below `from`, and the caller must then continue at the entry's
+    /// end.
     pub async fn at_time<P: PageSource + ?Sized>(
         &self,
         at_least: TimestampMs,
@@ -33,7 +35,9 @@ impl Manifest {
     ) -> Result<Option<Entry>, P::Error> {
         let first_of = |entries: &[Entry]| {
             let mut entries = ending_above(entries, from).iter();
-            entries.find(|it| it.max_timestamp >= at_least).copied()
+            entries
+                .find(|entry| entry.max_timestamp >= at_least)
+                .copied()
         };
         for summary in self.pages_above(from) {
             if summary.max_timestamp >= at_least
@@ -45,14 +49,19 @@ impl Manifest {
         Ok(first_of(&self.entries))
     }
 
-    /// The entries that may hold the first record with the highest timestamp, oldest first: one, or two
-    /// if the highest timestamp of the first may be below `from`.
+    /// Returns the entries that may hold the first record with the highest timestamp, oldest first.
+    /// There are two only if the first entry's highest timestamp may belong to a record below
+    /// `from`.
     pub async fn highest<P: PageSource + ?Sized>(
         &self,
         from: Offset,
         source: &P,
     ) -> Result<Vec<Entry>, P::Error> {
-        let first_run = match self.pages_above(from).first().filter(|it| it.base < from) {
+        let first_run = match self
+            .pages_above(from)
+            .first()
+            .filter(|page| page.base < from)
+        {
             Some(first) => ending_above(first.covered(&source.page(first).await?), from).to_vec(),
             None => Vec::new(),
         };
@@ -60,7 +69,9 @@ impl Manifest {
         let whole_pages = self.pages.iter().filter(|page| page.base >= from);
         let whole = listed().filter(|entry| entry.base >= from);
         let whole = whole.map(|entry| entry.max_timestamp);
-        let top = whole.chain(whole_pages.map(|it| it.max_timestamp)).max();
+        let top = whole
+            .chain(whole_pages.map(|page| page.max_timestamp))
+            .max();
         let partial = listed().next().filter(|entry| entry.base < from);
         let mut found: Vec<Entry> = Vec::new();
         found.extend(partial.filter(|entry| Some(entry.max_timestamp) >= top));

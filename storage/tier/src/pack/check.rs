@@ -1,4 +1,4 @@
-//! Reading a pack back, against the digests of its entries.
+//! Reads a pack back, and verifies the pack against the digests of its entries.
 
 use std::collections::VecDeque;
 
@@ -12,12 +12,14 @@ use crate::{
     store::Store,
 };
 
-/// Bytes of one request, which bounds the memory of a check.
+/// The size of one request, which bounds the memory of a check.
 const READ_BYTES: u64 = 16 << 20;
 
-/// Checks the bytes of adjacent segments of a pack, in pieces of any size. Sans-I/O.
+/// Verifies the bytes of adjacent segments of a pack, fed in pieces of any size. The check does no
+/// I/O.
 pub struct PackCheck {
-    /// The parts that are not complete. The first has the size that it still lacks.
+    /// The parts that are not complete yet. The size of the first part is the number of bytes still
+    /// missing.
     parts: VecDeque<Expected>,
     batches: SegmentHasher,
     other: Box<XxHash3_128>,
@@ -30,7 +32,7 @@ struct Expected {
 }
 
 impl PackCheck {
-    /// Expects the bytes from the first entry's position on.
+    /// Creates a check that expects the bytes from the first entry's position on.
     pub fn new(entries: &[Entry]) -> Self {
         let parts = entries.iter().flat_map(|entry| {
             let (bytes, digest) = (entry.bytes, entry.digest);
@@ -47,13 +49,13 @@ impl PackCheck {
             })
         });
         Self {
-            parts: parts.filter(|it| it.part.bytes > 0).collect(),
+            parts: parts.filter(|expected| expected.part.bytes > 0).collect(),
             batches: SegmentHasher::default(),
             other: Box::default(),
         }
     }
 
-    /// Hashes the next bytes. Those after the last entry are ignored.
+    /// Hashes the next bytes. Bytes after the last entry are ignored.
     pub fn update(&mut self, mut bytes: &[u8]) -> Result<(), Flaw> {
         while let Some(expected) = self.parts.front_mut().filter(|_| !bytes.is_empty()) {
             let lacking = usize::try_from(expected.part.bytes).unwrap_or(usize::MAX);
@@ -85,8 +87,8 @@ impl PackCheck {
     }
 }
 
-/// Reads all bytes of `entries` from their packs, and checks them off the async workers. Stops at the
-/// first flaw.
+/// Reads all bytes of `entries` from the packs, and verifies the bytes off the async workers. Stops
+/// at the first flaw.
 pub async fn verify_pack(
     env: &Env,
     store: &dyn Store,

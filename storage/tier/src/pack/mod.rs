@@ -25,7 +25,7 @@ use crate::{
 };
 
 impl Entry {
-    /// The header that precedes the segment in its pack.
+    /// Encodes the header that precedes the segment in the pack.
     pub fn header(&self) -> Bytes {
         frame(Kind::Pack, |out| self.encode(out))
     }
@@ -34,12 +34,14 @@ impl Entry {
     pub fn from_header(pack: Key, position: u64, bytes: &[u8]) -> Result<Self, Flaw> {
         let header = bytes.get(..HEADER_BYTES as usize).ok_or(Flaw::Truncated)?;
         let is_here = |entry: &Self| (entry.pack, entry.position) == (pack, position);
-        unframe(Kind::Pack, header, |it| Self::decode(it).filter(is_here))
+        unframe(Kind::Pack, header, |fields| {
+            Self::decode(fields).filter(is_here)
+        })
     }
 }
 
-/// Adds the entries of a pack of `bytes` to `entries`, from its headers, up to the first flaw. Takes one
-/// request for each.
+/// Reads the headers of a pack of `bytes` bytes, up to the first flaw, and adds the entries to
+/// `entries`. Each entry takes one request.
 pub async fn read_entries(
     store: &dyn Store,
     pack: Key,
@@ -49,7 +51,7 @@ pub async fn read_entries(
     let mut position = 0;
     while position < bytes {
         let entry = match read_header(store, pack, position).await {
-            // One wrong read must not cost the rest of the pack.
+            // One bad read must not lose the rest of the pack.
             Err(ObjectError::Damaged { .. }) => read_header(store, pack, position).await?,
             read => read?,
         };

@@ -1,4 +1,4 @@
-//! Writing a pack from sealed segments of the log.
+//! Writes a pack from sealed segments of the log.
 
 use bytes::Bytes;
 use mainstem_env::Env;
@@ -11,17 +11,16 @@ use crate::{
     store::{Store, StoreError, Upload},
 };
 
-/// A sealed segment that is not empty, as the metadata knows it.
+/// A non-empty sealed segment, as the metadata records it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PackSegment {
-    /// Its identity.
     pub id: SegmentId,
-    /// Its digest. Where the metadata has none, that of the local index stands in: it was computed as
-    /// the batches were appended.
+    /// The segment's digest. If the metadata has none, the digest in the local index is used, which
+    /// was computed as the batches were appended.
     pub digest: Option<u128>,
 }
 
-/// Why a pack was not written.
+/// An error in writing a pack.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PackError {
     /// A segment cannot be read from the log; see [`Partition::export`].
@@ -30,16 +29,17 @@ pub enum PackError {
     /// The local segment is not the one that was sealed.
     #[error("local segment {0} does not have the digest that the metadata records")]
     Digest(SegmentId),
-    /// The store failed. The pack may exist all the same.
+    /// The store failed. The pack may exist nevertheless.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Streams segments of `partition` into the new object `key`, and returns their entries. Every chunk is
-/// checked as it is read; [`crate::verify_pack`] checks what the store has made of it.
+/// Streams segments of `partition` into the new object `key`, and returns the segments' entries.
+/// Every chunk is verified when read from the log, and [`crate::verify_pack`] verifies the stored
+/// result.
 ///
-/// `throttle` is awaited with the size of each piece before it is written. Besides the store's buffer,
-/// this holds one chunk and one segment's index and dictionary.
+/// `throttle` is awaited with the size of each piece before the piece is written. Besides the
+/// store's buffer, the call holds one chunk and one segment's index and dictionary in memory.
 pub async fn write_pack<F: Future<Output = ()>>(
     env: &Env,
     store: &dyn Store,
@@ -85,7 +85,7 @@ impl<T: FnMut(u64) -> F, F: Future<Output = ()>> Writer<T> {
         let export = partition.export(segment.id).await?;
         if segment
             .digest
-            .is_some_and(|it| it != export.index().digest())
+            .is_some_and(|sealed| sealed != export.index().digest())
         {
             return Err(PackError::Digest(segment.id));
         }

@@ -11,8 +11,8 @@ use crate::Entry;
 const PAGE_BYTES: u64 = 256 << 10;
 
 impl Reader {
-    /// A range of a segment's dictionary, cut off at its end. The bytes are not checked: each part of a
-    /// seekable dictionary has a checksum of its own.
+    /// Reads a range of a segment's dictionary, cut off at the dictionary's end. The bytes are not
+    /// verified, because each part of a seekable dictionary has a separate checksum.
     pub async fn read_dictionary(
         &self,
         entry: &Entry,

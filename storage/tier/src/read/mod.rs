@@ -1,7 +1,8 @@
-//! Reading a partition from the store: the manifest, one index, then chunks, all through the cache.
+//! Reads a partition from the store: first the manifest, then one index, then chunks, all through
+//! the cache.
 //!
-//! It reports what it finds. Whether a missing object is damage or the work of retention is for the
-//! caller to decide, from the metadata.
+//! The reader only reports failures. The caller decides from the metadata whether a missing object
+//! is corruption or the result of retention.
 
 mod dictionary;
 mod segment;
@@ -29,10 +30,10 @@ use crate::{
     cache::{Cache, CacheOptions, Chunked, Fault},
 };
 
-/// Small segments that are read ahead of a sequential reader.
+/// The maximum number of small segments that are read ahead of a sequential reader.
 const SEGMENTS_AHEAD_MAX: usize = 8;
 
-/// Reads tiered records. A node has one. Cheap to clone.
+/// A node's reader of tiered records. Cheap to clone.
 #[derive(Clone)]
 pub struct Reader {
     env: Env,
@@ -40,10 +41,10 @@ pub struct Reader {
     streams: Arc<Mutex<Streams>>,
 }
 
-/// What the store has of a partition, according to the metadata.
+/// The tiered part of a partition, according to the metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tiered {
-    /// The key of its manifest.
+    /// The key of the manifest.
     pub manifest: Key,
     /// The digest of the manifest.
     pub digest: u128,
@@ -51,32 +52,31 @@ pub struct Tiered {
     pub end: Offset,
 }
 
-/// Why records cannot be read.
+/// The failure of a read of tiered records.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {fault}")]
 pub struct Failure {
     /// The object that was needed.
     pub key: Key,
-    /// What is wrong with it.
     pub fault: Fault,
-    /// The first offset after those that it affects.
+    /// The first offset after the records that the fault affects.
     pub end: Offset,
 }
 
-/// What the dictionary of a tiered segment says.
+/// The result of a look-up in the dictionary of a tiered segment.
 #[derive(Clone, Debug)]
 pub enum Lookup {
-    /// Up to the end of these, only they have to be read.
+    /// Only these batches must be read, up to [`Hits::end`].
     Hits(Hits),
-    /// Everything has to be read up to this offset.
+    /// All records up to this offset must be read.
     All(Offset),
 }
 
-/// The batches of one tiered segment that have what was looked for.
+/// The matching batches of one tiered segment.
 #[derive(Clone, Debug)]
 pub struct Hits {
     entry: Arc<Entry>,
-    /// Byte positions, rising.
+    /// The byte positions of the batches, in ascending order.
     positions: Arc<[u32]>,
 }
 
@@ -92,7 +92,8 @@ impl Hits {
 // === impl Reader ===
 
 impl Reader {
-    /// Empties the cache's directory in the background, and keeps `cache_bytes` at its size.
+    /// Creates the reader, and empties the cache's directory in the background. The gauge
+    /// `cache_bytes` tracks the directory's size.
     pub fn start(
         env: Env,
         store: Arc<dyn Store>,
@@ -106,10 +107,11 @@ impl Reader {
         }
     }
 
-    /// Whole batches of the segment that holds `read.from`, or else begins after it, with all their
-    /// aborted transactions. Where no tiered record follows, the chunk is empty and leads past the gap.
+    /// Reads whole batches of the segment that holds `read.from`, or else of the next segment, with
+    /// all aborted transactions. If no tiered record follows, the chunk is empty and leads past the
+    /// gap.
     ///
-    /// Cancelling it cancels no download, so a repeated call gets further.
+    /// Cancelling the call cancels no download, so a repeated call gets further.
     pub fn read<'a>(&'a self, of: &'a Tiered, read: Read) -> BoxFuture<'a, Result<Chunk, Failure>> {
         Box::pin(async move {
             let end = read.end.min(of.end);
@@ -158,7 +160,8 @@ impl Reader {
         })
     }
 
-    /// Requests the first chunks of the segments in `offsets`. The reader meets any error itself.
+    /// Requests the first chunks of the segments in `offsets`. Errors are ignored, because the
+    /// reader will get the same errors.
     async fn read_ahead(self, manifest: Arc<Manifest>, mut offsets: Range<Offset>, pace: Pace) {
         let mut left = pace.ahead;
         for _ in 0..SEGMENTS_AHEAD_MAX {
@@ -175,13 +178,14 @@ impl Reader {
         }
     }
 
-    /// The segment that holds `from`, or else begins after it. Reads no pack.
+    /// Returns the segment that holds `from`, or else the next segment. Reads no pack.
     pub async fn entry_at(&self, of: &Tiered, from: Offset) -> Result<Option<Entry>, Failure> {
         self.manifest(of, from).await?.at(from, self).await
     }
 
-    /// Looks in the dictionary of the segment that holds `from`, or else begins after it. It uses only
-    /// dictionaries of the first format; see [`Reader::read_dictionary`] for seekable ones.
+    /// Looks up labels in the dictionary of the segment that holds `from`, or else of the next
+    /// segment. Only dictionaries of the first format are used. See [`Reader::read_dictionary`] for
+    /// seekable ones.
     pub async fn matching(
         &self,
         of: &Tiered,
@@ -218,8 +222,9 @@ impl Reader {
         })
     }
 
-    /// Those of `hits` that have records from `from` on, with their aborted transactions: at least one
-    /// batch, unless the chunk leads to [`Hits::end`]. Downloads only the chunks that they are in.
+    /// Reads the batches of `hits` that have records from `from` on, with the aborted transactions.
+    /// Returns at least one batch, unless the chunk leads to [`Hits::end`]. Downloads only the
+    /// chunks that hold those batches.
     pub fn read_hits<'a>(
         &'a self,
         hits: &'a Hits,
@@ -236,8 +241,9 @@ impl Reader {
         })
     }
 
-    /// `offset`, or the base of the next segment if it lies in a gap, and the leader epoch of that
-    /// segment. `None` if no tiered segment ends above it. Reads no pack.
+    /// Returns `offset`, or the base of the next segment if `offset` lies in a gap, together with
+    /// that segment's leader epoch. Returns `None` if no tiered segment ends above `offset`. Reads
+    /// no pack.
     pub fn locate<'a>(
         &'a self,
         of: &'a Tiered,
@@ -249,7 +255,7 @@ impl Reader {
         })
     }
 
-    /// The manifest, for a look-up from `from` on.
+    /// Loads the manifest for a look-up from `from` on.
     async fn manifest(&self, of: &Tiered, from: Offset) -> Result<Arc<Manifest>, Failure> {
         let Tiered {
             manifest: key,
@@ -262,7 +268,7 @@ impl Reader {
             Some((manifest, size))
         };
         let loaded = self.cache.parsed(key, 0..MANIFEST_BYTES_MAX, parse).await;
-        // What was trimmed must not pass for a gap.
+        // Trimmed records must not be mistaken for a gap.
         let covering = loaded.and_then(|manifest| match manifest.log_start() <= from {
             true => Ok(manifest),
             false => Err(Fault::Unavailable("the log start has moved".to_owned())),
@@ -306,7 +312,7 @@ impl PageSource for Reader {
     }
 }
 
-/// That nothing of a segment can be read.
+/// Builds the failure for a segment that is entirely unreadable.
 fn failure(entry: &Entry, fault: Fault) -> Failure {
     Failure {
         key: entry.pack,

@@ -1,6 +1,7 @@
-//! Reading the batches of one tiered segment through the cache.
+//! Reads the batches of one tiered segment through the cache.
 //!
-//! Chunks have passed their digests, so neither batch checksums nor offsets are checked again.
+//! The chunks have been verified against their digests, so neither batch checksums nor offsets are
+//! checked again.
 
 use std::{ops::Range, sync::Arc};
 
@@ -11,11 +12,12 @@ use mainstem_record::{BATCH_HEADER_BYTES, BatchHeader, Offset};
 use super::{Failure, streams::Pace};
 use crate::cache::{Cache, Chunked, Digests, Fault};
 
-/// One read returns no more, however much was asked for; a single batch may be larger.
+/// The maximum size of one read, regardless of the request. A single batch may be larger.
 const READ_BYTES_MAX: usize = 16 << 20;
-/// Fewer bytes are copied out of their download, so that they do not keep all of it in memory.
+/// A smaller result is copied out of the download, so that the result does not keep the whole
+/// download in memory.
 const SHARED_BYTES_MIN: usize = 512 << 10;
-/// Chunks with later hits that are requested along with the one that is read.
+/// The number of chunks with later hits that are requested along with the current chunk.
 const HIT_CHUNKS_AHEAD: usize = 2;
 
 /// A segment whose index is loaded.
@@ -25,12 +27,12 @@ pub(super) struct Segment {
     pub(super) chunked: Chunked,
 }
 
-/// Reads bytes of a segment, and holds on to the download that they are in.
+/// A reader of a segment's bytes, which keeps the current download buffered.
 pub(super) struct Cursor<'a> {
     cache: &'a Arc<Cache>,
     segment: &'a Segment,
     pub(super) pace: Pace,
-    /// Where `buffer` begins.
+    /// The position in the segment at which `buffer` begins.
     start: u64,
     buffer: Bytes,
 }
@@ -48,7 +50,7 @@ pub(super) fn chunk_of(position: u64) -> usize {
 // === impl Segment ===
 
 impl Segment {
-    /// That the batches around `position` cannot be read.
+    /// Builds the failure for the unreadable batches around `position`.
     fn failure(&self, fault: Fault, position: u64) -> Failure {
         let last = self.index.chunk_range(chunk_of(position)).end;
         let after = self.index.offset_after(last.saturating_sub(1));
@@ -74,13 +76,13 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// As [`mainstem_log::Partition::read`], from an offset of this segment. It waits for the store only
-    /// until it has one batch.
+    /// Like [`mainstem_log::Partition::read`], from an offset of this segment. The call waits for
+    /// the store only until one batch is available.
     pub(super) async fn read(&mut self, read: Read) -> Result<Chunk, Failure> {
         let index = &self.segment.index;
         let (mut position, first) = self.seek(read.from).await?;
         if first.base_offset >= read.end {
-            // All before it was compacted away.
+            // Compaction has removed all records between `read.from` and `read.end`.
             return Ok(Chunk::empty(read.end));
         }
         let mut chunk = Chunk::empty(read.from);
@@ -113,7 +115,7 @@ impl<'a> Cursor<'a> {
         Ok(chunk)
     }
 
-    /// As [`mainstem_log::Partition::read_hits`], for the batches at `positions`.
+    /// Like [`mainstem_log::Partition::read_hits`], for the batches at `positions`.
     pub(super) async fn read_hits(
         &mut self,
         positions: &[u32],
@@ -161,12 +163,13 @@ impl<'a> Cursor<'a> {
             let number = chunk_of(u64::from(*first));
             let chunked = &self.segment.chunked;
             self.cache.read_ahead(chunked, number..number + 1, 1);
-            let same = positions.partition_point(|it| chunk_of(u64::from(*it)) == number);
+            let same =
+                positions.partition_point(|position| chunk_of(u64::from(*position)) == number);
             positions = positions.get(same..).unwrap_or_default();
         }
     }
 
-    /// The batch that a reader from `from` on gets first, and its position.
+    /// Returns the position and the header of the first batch for a reader that starts at `from`.
     async fn seek(&mut self, from: Offset) -> Result<(u64, BatchHeader), Failure> {
         let index = &self.segment.index;
         let (mut position, _) = index.by_offset(from);
@@ -198,7 +201,8 @@ impl<'a> Cursor<'a> {
         self.segment.failure(Fault::Corrupt, position)
     }
 
-    /// `None` at the end of the segment, and if it would have to be downloaded.
+    /// Returns the header at `position`. Returns `None` at the end of the segment, or if the header
+    /// would need a download.
     async fn header_at_hand(&mut self, position: u64) -> Option<BatchHeader> {
         match position < self.segment.index.bytes() && self.has(position, BATCH_HEADER_BYTES) {
             true => self.header(position).await.ok(),
@@ -206,7 +210,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Whether these bytes can be had without waiting for the store.
+    /// Whether these bytes are available without waiting for the store.
     fn has(&self, position: u64, len: usize) -> bool {
         let buffered = self.buffered();
         (chunk_of(position)..=chunk_of(position + len as u64 - 1)).all(|number| {
@@ -219,7 +223,8 @@ impl<'a> Cursor<'a> {
         self.start..self.start + self.buffer.len() as u64
     }
 
-    /// `len` bytes or more from `position` on. Only what spans downloads is copied.
+    /// Returns at least `len` bytes from `position` on. The bytes are copied only if the range
+    /// spans downloads.
     async fn at_least(&mut self, position: u64, len: usize) -> Result<Bytes, Failure> {
         let end = position + len as u64;
         if end > self.segment.index.bytes() {
@@ -238,7 +243,8 @@ impl<'a> Cursor<'a> {
         Ok(joined.freeze())
     }
 
-    /// The rest of the download that holds `position`. The caller needs everything up to `end`.
+    /// Returns the rest of the download that holds `position`. The caller needs all bytes up to
+    /// `end`.
     async fn rest(&mut self, position: u64, end: u64) -> Result<Bytes, Failure> {
         if !self.buffered().contains(&position) {
             let (chunked, number) = (&self.segment.chunked, chunk_of(position));
@@ -257,8 +263,8 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// The size of the whole batches at the start of `bytes` that fit into `bytes_max` and begin below
-/// `bound`, and the offset after them.
+/// Returns the size of the whole batches at the start of `bytes` that fit into `bytes_max` and
+/// begin below `bound`, and the offset after those batches.
 fn whole_batches(bytes: &[u8], bytes_max: usize, bound: Offset) -> (usize, Offset) {
     let (mut len, mut next) = (0, bound);
     while let Some(Ok(header)) = bytes.get(len..).map(BatchHeader::parse)

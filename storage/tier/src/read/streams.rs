@@ -1,4 +1,5 @@
-//! Recognising sequential readers by their offsets, and how far to read ahead of each.
+//! Recognises sequential readers by their offsets, and decides how far to read ahead of each
+//! reader.
 
 use std::{collections::BTreeMap, ops::Range, time::Duration};
 
@@ -7,16 +8,17 @@ use mainstem_record::{Offset, PartitionId, SegmentId};
 
 use crate::cache::REQUEST_CHUNKS_MAX;
 
-/// Readers that are followed. Further ones get one chunk at a time.
+/// The maximum number of tracked readers. Further readers get one chunk at a time.
 const STREAMS_MAX: usize = 4096;
-/// A reader that pauses for so long starts again with one chunk.
+/// The pause after which a reader starts again with one chunk.
 const IDLE: Duration = Duration::from_secs(30);
-/// Requests that are started ahead of a sequential reader.
+/// The number of requests that are started ahead of a sequential reader.
 const REQUESTS_AHEAD: usize = 2;
-/// A reader is sequential after so many bytes, or when it has gone on to another segment.
+/// The number of bytes after which a reader counts as sequential. A reader that has moved on to
+/// another segment counts too.
 const SEQUENTIAL_BYTES_MIN: u64 = CHUNK_BYTES / 2;
 
-/// The last read of each reader, by where it ended.
+/// The last read of each reader, by the read's end offset.
 #[derive(Default)]
 pub(super) struct Streams {
     by_next: BTreeMap<(PartitionId, Offset), Stream>,
@@ -28,27 +30,28 @@ pub(super) struct Streams {
 pub(super) struct Stream {
     pub(super) offsets: Range<Offset>,
     pub(super) bytes: u64,
-    /// The bytes that it had read in a row before.
+    /// The bytes that the reader had read sequentially before this read.
     pub(super) run: u64,
     pub(super) segment: SegmentId,
-    /// Whether the segments after `segment` were asked for.
+    /// Whether the segments after `segment` have been requested.
     pub(super) has_looked_beyond: bool,
     pub(super) at: Duration,
 }
 
-/// How much to request for a reader.
+/// The size of a reader's requests and read-ahead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Pace {
-    /// Chunks of a request.
+    /// The number of chunks in one request.
     pub(super) window: usize,
-    /// Chunks after the one that is read which should be there or in flight.
+    /// The number of chunks after the current one that should be cached or in flight.
     pub(super) ahead: usize,
 }
 
 // === impl Streams ===
 
 impl Streams {
-    /// The reader that continues at `from`: after its last read, or within it.
+    /// Finds the reader that continues at `from`, which is at the end of that reader's last read or
+    /// within that read.
     pub(super) fn find(&mut self, id: PartitionId, from: Offset, now: Duration) -> Option<Stream> {
         if now >= self.pruned + IDLE / 4 {
             self.by_next.retain(|_, stream| now < stream.at + IDLE);
@@ -76,7 +79,7 @@ impl Streams {
 // === impl Stream ===
 
 impl Stream {
-    /// The bytes that it has read in a row when it continues at `from`.
+    /// Returns the bytes that the reader has read sequentially when continuing at `from`.
     pub(super) fn run_at(&self, from: Offset) -> u64 {
         let Range { start, end } = self.offsets;
         let (used, all) = (from.0.abs_diff(start.0), end.0.abs_diff(start.0).max(1));
@@ -88,15 +91,17 @@ impl Stream {
 // === impl Pace ===
 
 impl Pace {
-    /// For a first read.
+    /// The pace of a first read.
     pub(super) const SINGLE: Self = Self {
         window: 1,
         ahead: 0,
     };
 
-    /// For a reader that has read `run` bytes in a row, and may fill `room` chunks of the cache.
+    /// Returns the pace of a reader that has read `run` bytes sequentially, and may fill `room`
+    /// chunks of the cache.
     pub(super) fn of(run: u64, has_changed_segment: bool, room: usize) -> Self {
-        // One request is being read, and the last one ahead may begin at the end of its range.
+        // The room must also hold the request that is being read, and the last request ahead, which
+        // may begin at the end of the read-ahead range.
         let fitting = room / (REQUESTS_AHEAD + 2);
         if fitting == 0 || run < SEQUENTIAL_BYTES_MIN && !has_changed_segment {
             return Self::SINGLE;

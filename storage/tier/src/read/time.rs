@@ -1,4 +1,4 @@
-//! Looking tiered records up by their timestamp.
+//! Looks up tiered records by timestamp.
 
 use std::ops::Range;
 
@@ -12,17 +12,17 @@ use crate::{Entry, cache::Fault};
 /// A look-up by time.
 #[derive(Clone, Debug)]
 pub struct TimeSearch {
-    /// Which record.
+    /// The record to find.
     pub sought: Sought,
-    /// The records that count: from `start` on, in the segments that begin below `end`.
+    /// The range to search: the records from `start` on, in the segments that begin below `end`.
     pub offsets: Range<Offset>,
-    /// A batch that decompresses to more counts as corrupt.
+    /// The maximum decompressed size of a batch. A larger batch counts as corrupt.
     pub decompressed_bytes_max: usize,
 }
 
 impl Reader {
-    /// The sought record. That takes the manifest, one index and one chunk, unless the segment's best
-    /// record is below the start: the rest of that segment is then read.
+    /// Finds the sought record. The search normally reads the manifest, one index and one chunk. If
+    /// a segment's best record is below the start, the rest of that segment is read too.
     ///
     /// [`Sought::Highest`] considers all tiered segments from the start on, whatever the end.
     pub fn find<'a>(
@@ -96,7 +96,7 @@ impl Reader {
     }
 }
 
-/// The record with the higher timestamp, or else the `earlier` one.
+/// Returns the record with the higher timestamp, or `earlier` if the timestamps are equal.
 fn higher(earlier: TimeFound, later: TimeFound) -> TimeFound {
     match (earlier, later) {
         (Some((_, first)), Some((_, second))) if second > first => later,

@@ -1,4 +1,5 @@
-//! A directory as an object store: a key is a path, and a write is temporary file, sync, rename.
+//! A directory as an object store. A key is a path, and a write creates a temporary file, syncs it
+//! and renames it.
 
 use std::{
     io::{self, IoSlice},
@@ -17,13 +18,16 @@ use crate::{
     marker::Marker,
 };
 
-/// Calls in flight. A hanging mount holds no more threads of the pool that the log uses too.
+/// The maximum number of calls in flight, so that a hanging mount holds no more threads of the pool
+/// that the log also uses.
 const CALLS_MAX: usize = 16;
 
-/// A page of a listing ends with the directory that takes it to this many objects.
+/// The number of objects at which a page of a listing ends. The page includes the whole directory
+/// that reaches this number.
 const PAGE_OBJECTS: usize = 1000;
 
-/// A directory, which must exist: where a mount is missing, nothing is written in its place.
+/// A store in a directory. The directory must exist, so that nothing is written in place of a
+/// missing mount.
 #[derive(Clone)]
 pub struct DirectoryStore {
     env: Env,
@@ -41,7 +45,7 @@ struct Tree<'a> {
 struct DirectoryUpload {
     store: DirectoryStore,
     path: PathBuf,
-    /// `None` once it is renamed or removed.
+    /// The temporary file. `None` once renamed or removed.
     temporary: Option<PathBuf>,
     file: Arc<dyn File>,
     written: u64,
@@ -50,7 +54,7 @@ struct DirectoryUpload {
 // === impl DirectoryStore ===
 
 impl DirectoryStore {
-    /// The store in `root`, which is not accessed yet.
+    /// Creates a store in `root`, without accessing the directory.
     pub fn new(env: Env, root: &Path) -> Self {
         Self {
             env,
@@ -60,7 +64,7 @@ impl DirectoryStore {
         }
     }
 
-    /// Whether only their owner may access the files and directories that it creates.
+    /// Sets whether only the owner may access the files and directories that the store creates.
     #[must_use]
     pub fn private(mut self, is_private: bool) -> Self {
         self.is_private = is_private;
@@ -84,7 +88,7 @@ impl DirectoryStore {
         result.map_err(|error| StoreError::Unavailable(format!("{}: {error}", self.root.display())))
     }
 
-    /// No key leads out of the root.
+    /// Returns the path of `key`. Rejects a key that could lead out of the root.
     fn path(&self, key: &str) -> Result<PathBuf, StoreError> {
         match key.split('/').any(|part| matches!(part, "" | "." | "..")) {
             true => Err(StoreError::invalid_key(key)),
@@ -190,7 +194,7 @@ impl Tree<'_> {
         }
     }
 
-    /// `None` if a path does not exist and the root does.
+    /// Converts "not found" to `None`, provided that the root exists.
     fn unless_missing<T>(&self, result: io::Result<T>) -> io::Result<Option<T>> {
         match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -213,8 +217,8 @@ impl Tree<'_> {
         self.fs.open(path, OpenMode::CreateNew)
     }
 
-    /// No sweep lists the root. A write of the marker that a crash has interrupted is repeated, so each
-    /// write removes the temporary files of those before it.
+    /// Removes the temporary files of earlier writes of the marker. No sweep lists the root, but a
+    /// write that a crash has interrupted is repeated, so each write cleans up.
     fn remove_marker_leftovers(&self) -> io::Result<()> {
         let entries = self.unless_missing(self.fs.read_dir(self.root))?;
         for entry in entries.unwrap_or_default() {
@@ -225,7 +229,8 @@ impl Tree<'_> {
         Ok(())
     }
 
-    /// Syncs every directory up to the root: the writer that created one may have failed before its sync.
+    /// Renames the temporary file, and syncs every directory up to the root. The writer that
+    /// created a directory may have failed before the sync.
     fn publish(&self, temporary: &Path, path: &Path) -> io::Result<()> {
         self.fs.rename(temporary, path)?;
         let parents = path.ancestors().skip(1);
@@ -247,7 +252,8 @@ impl Tree<'_> {
         Ok(bytes.into())
     }
 
-    /// Walks directories in the order of their paths; the token is the last one that was listed.
+    /// Lists directories in the order of their paths. The token is the last directory that was
+    /// listed.
     fn list(&self, prefix: String, token: Option<&str>) -> io::Result<Page> {
         let mut page = Page::default();
         let mut pending = vec![prefix];
@@ -259,7 +265,8 @@ impl Tree<'_> {
             let entries = self.unless_missing(self.fs.read_dir(&self.root.join(&dir)))?;
             for entry in entries.unwrap_or_default().into_iter().rev() {
                 let key = format!("{dir}{}", entry.name);
-                // The root may be that of a file system, and only its owner can read `lost+found`.
+                // The root may be the root of a file system, and only the owner can read
+                // `lost+found`.
                 if entry.is_dir && key != "lost+found" {
                     pending.push(key + "/");
                 } else if !entry.is_dir && listed_up_to.is_none() {
@@ -279,7 +286,8 @@ impl Tree<'_> {
 // === impl DirectoryUpload ===
 
 impl DirectoryUpload {
-    /// A file that cannot be removed is left to the sweep.
+    /// Returns a future that removes the temporary file, if there is one. A file that cannot be
+    /// removed is left to the sweep.
     fn removal(&mut self) -> Option<impl Future<Output = ()> + use<>> {
         let (store, temporary) = (self.store.clone(), self.temporary.take()?);
         Some(async move {
@@ -292,7 +300,7 @@ impl Upload for DirectoryUpload {
     fn write(&mut self, bytes: Bytes) -> BoxFuture<'_, Result<(), StoreError>> {
         let (file, offset) = (self.file.clone(), self.written);
         self.written += bytes.len() as u64;
-        // So that the last sync is short, whatever the size of the object.
+        // Each part is synced so that the last sync is short, whatever the size of the object.
         let ends_part = self.written / PART_BYTES > offset / PART_BYTES;
         Box::pin(self.store.run(move |_| {
             file.write_all_vectored_at(&[IoSlice::new(&bytes)], offset)?;

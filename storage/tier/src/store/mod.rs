@@ -1,4 +1,4 @@
-//! What tiering needs of an object store: put, ranged get, list and delete.
+//! The interface that tiering needs of an object store: put, ranged get, list and delete.
 
 mod directory;
 mod prefixed;
@@ -17,25 +17,25 @@ pub use self::{
     timed::TimedStore,
 };
 
-/// Bytes of a part of an upload. S3 takes up to 10,000 parts of 5 MiB or more.
+/// The size of one part of an upload. S3 accepts up to 10,000 parts of 5 MiB or more.
 const PART_BYTES: u64 = 16 << 20;
 
-/// How long a request may take, apart from its data.
+/// The timeout of a request, not counting the transfer of data.
 const REQUEST_LIMIT: Duration = Duration::from_secs(15);
 
-/// What the text of a time-out begins with.
+/// The prefix of a timeout's error text.
 const TIMED_OUT: &str = "timed out after";
 
-/// An object store. Keys are relative to its root, with `/` between their parts.
+/// An object store. Keys are relative to the store's root, with `/` as the separator.
 ///
 /// A back end may repeat a request within a call. A write or a delete that has failed, or was repeated, may
 /// still take effect at any later time.
 pub trait Store: Send + Sync + 'static {
-    /// Writes a small object. It appears whole or not at all.
+    /// Writes a small object atomically.
     fn put<'a>(&'a self, key: &'a str, bytes: Bytes) -> BoxFuture<'a, Result<(), StoreError>>;
 
-    /// As [`Self::put`], but leaves an existing object as it is, if the back end can. Only a read tells
-    /// which object is there afterwards.
+    /// Like [`Self::put`], but keeps an existing object, if the back end supports that. Only a
+    /// later read shows which object is stored.
     fn put_if_absent<'a>(
         &'a self,
         key: &'a str,
@@ -44,72 +44,73 @@ pub trait Store: Send + Sync + 'static {
         self.put(key, bytes)
     }
 
-    /// Begins an object of any size.
+    /// Begins the upload of an object of any size.
     fn upload<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Box<dyn Upload>, StoreError>>;
 
-    /// Reads a range of an object: fewer bytes, or none, only if the object ends before the range does.
+    /// Reads a range of an object. The result is short or empty only if the object ends before the
+    /// range does.
     fn get<'a>(
         &'a self,
         key: &'a str,
         range: Range<u64>,
     ) -> BoxFuture<'a, Result<Bytes, StoreError>>;
 
-    /// Lists a page of the objects at any depth under `prefix`, which is empty or ends with `/`.
-    /// `token` is the [`Page::next`] of the page before.
+    /// Lists one page of the objects at any depth under `prefix`, which must be empty or end with
+    /// `/`. `token` is the [`Page::next`] of the previous page.
     fn list<'a>(
         &'a self,
         prefix: &'a str,
         token: Option<String>,
     ) -> BoxFuture<'a, Result<Page, StoreError>>;
 
-    /// Deletes an object. One that does not exist is no error.
+    /// Deletes an object. A missing object is not an error.
     fn delete<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<(), StoreError>>;
 
-    /// Removes what a prefix without objects leaves behind in the back end: its directories. An object
-    /// that is written under it at the same time may be lost.
+    /// Removes the directories that a prefix without objects leaves in the back end. An object that
+    /// is concurrently written under the prefix may be lost.
     fn prune<'a>(&'a self, _prefix: &'a str) -> BoxFuture<'a, Result<(), StoreError>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Whether every call ends by itself, even if the server hangs. [`TimedStore`] then adds no limit.
+    /// Whether every call ends by itself, even if the server hangs. If so, [`TimedStore`] adds no
+    /// timeout.
     fn has_time_limits(&self) -> bool {
         false
     }
 }
 
-/// An object that is being written. It appears whole, at [`Upload::finish`], or not at all.
+/// An object that is being written. The object appears atomically at [`Upload::finish`].
 ///
-/// After an error it must not be written or finished. Dropping it aborts it in the background.
+/// After an error, the upload must not be written to or finished. Dropping an upload aborts the
+/// upload in the background.
 pub trait Upload: Send {
-    /// Appends bytes; waits while a part is being sent.
+    /// Appends bytes. Waits while a part is being sent.
     fn write(&mut self, bytes: Bytes) -> BoxFuture<'_, Result<(), StoreError>>;
 
     /// Completes the object.
     fn finish(self: Box<Self>) -> BoxFuture<'static, Result<(), StoreError>>;
 
-    /// Frees what was written, if the store answers.
+    /// Discards the written parts, if the store answers.
     fn abort(self: Box<Self>) -> BoxFuture<'static, ()>;
 }
 
-/// Part of a listing, in no order.
+/// One page of a listing, in no particular order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// Its objects.
     pub objects: Vec<Object>,
-    /// Continues the listing; `None` on the last page.
+    /// The token that continues the listing. `None` on the last page.
     pub next: Option<String>,
 }
 
 /// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Object {
-    /// Its key.
     pub key: String,
-    /// Its size.
+    /// The object's size.
     pub bytes: u64,
 }
 
-/// Why a request to the store failed.
+/// The failure of a request to the store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     /// The store answered that there is no such object.

@@ -1,4 +1,4 @@
-//! A part of a store as a store of its own.
+//! Presents a prefix of a store as a separate store.
 
 use std::{ops::Range, sync::Arc};
 
@@ -7,14 +7,15 @@ use mainstem_env::BoxFuture;
 
 use super::{Page, Store, StoreError, Upload};
 
-/// The objects under a prefix, without it. No key reaches another object.
+/// The objects under a prefix, with the prefix removed from the keys. No key reaches an object
+/// outside the prefix.
 pub struct PrefixedStore {
     inner: Arc<dyn Store>,
     prefix: String,
 }
 
 impl PrefixedStore {
-    /// `prefix` ends with `/`.
+    /// Wraps `inner`. `prefix` must end with `/`.
     pub fn new(inner: Arc<dyn Store>, prefix: String) -> Self {
         Self { inner, prefix }
     }
@@ -56,7 +57,8 @@ impl Store for PrefixedStore {
     ) -> BoxFuture<'a, Result<Page, StoreError>> {
         Box::pin(async move {
             let mut page = self.inner.list(&self.full(prefix), token).await?;
-            page.objects.retain(|it| it.key.starts_with(&self.prefix));
+            page.objects
+                .retain(|object| object.key.starts_with(&self.prefix));
             for object in &mut page.objects {
                 object.key.replace_range(..self.prefix.len(), "");
             }

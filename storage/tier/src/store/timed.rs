@@ -1,4 +1,4 @@
-//! Metrics for the requests to any back end, and time-outs for one that has none.
+//! Adds metrics to the requests of any back end, and timeouts to a back end that has none.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -9,10 +9,11 @@ use tokio::sync::{Notify, watch};
 use super::{PART_BYTES, Page, REQUEST_LIMIT, Store, StoreError, Upload};
 use crate::metrics::{Op, Outcome, TierMetrics};
 
-/// The slowest transfer that does not time out: a part gets 79 seconds.
+/// The lowest transfer rate that does not time out. A part gets 79 seconds.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 
-/// The most bytes that count for a limit, since a range may end far beyond its object.
+/// The maximum number of bytes that extend a timeout, because a range may end far beyond the
+/// object.
 const BYTES_COUNTED_MAX: u64 = 4 * PART_BYTES;
 
 /// A store whose requests are counted, and end even if the back end hangs. Cheap to clone.
@@ -25,7 +26,7 @@ pub struct TimedStore {
 struct Timer {
     env: Env,
     metrics: TierMetrics,
-    /// Whether the back end needs our time-outs.
+    /// Whether the back end needs this wrapper's timeouts.
     is_limiting: bool,
     is_closed: watch::Sender<bool>,
     failed: Notify,
@@ -62,7 +63,8 @@ impl TimedStore {
         *self.timer.is_closed.borrow()
     }
 
-    /// Completes when a request has failed since the last call. For one caller only.
+    /// Completes when a request has failed since the last call. Only one caller may use this
+    /// function.
     pub async fn failed(&self) {
         self.timer.failed.notified().await;
     }
@@ -169,7 +171,7 @@ impl Upload for TimedUpload {
     }
 
     fn finish(self: Box<Self>) -> BoxFuture<'static, Result<(), StoreError>> {
-        // The last part is sent, and a server may take long to join many.
+        // The finish sends the last part, and a server may take long to join many parts.
         let (bytes, timer, finish) = (self.written, self.timer, self.inner.finish());
         Box::pin(async move { timer.request(Op::Put, bytes, finish).await })
     }
@@ -183,7 +185,7 @@ impl Upload for TimedUpload {
 // === impl Timer ===
 
 impl Timer {
-    /// One request that transfers up to `bytes`.
+    /// Runs and records one request that transfers up to `bytes`.
     async fn request<T>(
         &self,
         op: Op,
@@ -196,7 +198,7 @@ impl Timer {
         self.note(op, began, result)
     }
 
-    /// A step that need not send anything: it counts as a request only if it fails.
+    /// Runs a step that may send nothing. The step counts as a request only on failure.
     async fn step<T>(
         &self,
         op: Op,

@@ -1,4 +1,5 @@
-//! Sending a request: on threads of its own, with a time limit, and again after a transient failure.
+//! Sends requests to S3 on dedicated threads, with a timeout, and retries after a transient
+//! failure.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -16,51 +17,57 @@ use tokio::{
 use super::failure::Failure;
 use crate::store::{REQUEST_LIMIT, StoreError};
 
-/// Threads for TLS, checksums and copying, which would otherwise delay the sockets of clients.
+/// The number of threads for TLS, checksums and copying, which would otherwise delay the sockets of
+/// clients.
 const THREADS: usize = 2;
 
-/// A page of a listing has about 300 kB.
+/// The timeout of a listing, whose page has about 300 kB.
 const LIST_LIMIT: Duration = Duration::from_secs(60);
-/// A server may take long to join many parts.
+/// The timeout for completing a multipart upload. A server may take long to join many parts.
 const COMPLETE_LIMIT: Duration = Duration::from_secs(300);
-/// The limit of any attempt.
+/// The upper bound on the timeout of any attempt.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(3600);
 
-/// The slowest write that does not time out: 24 of them fit into 1 Mbit/s. The library does not show a
-/// write's progress, but its sockets fail when nothing is acknowledged for 30 seconds.
+/// The lowest write rate that does not time out. 24 such writes fit into 1 Mbit/s. The library does
+/// not report a write's progress, but the library's sockets fail when nothing is acknowledged for
+/// 30 seconds.
 const SLOW_BYTES_PER_SECOND_MIN: u64 = 5 << 10;
-/// The same on a fast link, where a server that does not answer is noticed sooner: a part gets 79 seconds.
+/// The lowest write rate on a fast link, where an unresponsive server is noticed sooner: a part
+/// gets 79 seconds.
 const FAST_BYTES_PER_SECOND_MIN: u64 = 256 << 10;
-/// A link is fast if its last write of at least this size sent this much in a second.
+/// A link counts as fast if the last write of at least this size sent at least this many bytes per
+/// second.
 const FAST_LINK_BYTES: u64 = 2 << 20;
 
-/// The pause before a retry doubles between these, and is shortened by up to half at random.
+/// The first and the longest pause before a retry. The pause doubles, and is shortened by up to
+/// half at random.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Attempts of a request. Their pauses add up to between 13 and 26 seconds.
+/// The maximum number of attempts of a request. The pauses add up to between 13 and 26 seconds.
 const ATTEMPTS_MAX: u32 = 12;
-/// Attempts of a request that may time out.
+/// The maximum number of a request's attempts that may time out.
 const TIMEOUTS_MAX: u32 = 2;
-/// A small request gets this many attempts, and more only until [`SMALL_RETRY_LIMIT`] after its start. So a
-/// health check reports the cause of an outage, and not its own time-out.
+/// The number of attempts that a small request always gets. Further attempts begin only within
+/// [`SMALL_RETRY_LIMIT`] of the request's start, so a health check reports the cause of an outage,
+/// and not the check's own timeout.
 const SMALL_ATTEMPTS_MIN: u32 = 3;
 const SMALL_RETRY_LIMIT: Duration = Duration::from_secs(2);
 const SMALL_BYTES_MAX: u64 = 64 << 10;
 
-/// A kind of request, with the most bytes that it transfers.
+/// A kind of request, with the maximum number of bytes that the request transfers.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Request {
-    /// It must limit the waits for its response itself.
+    /// A download, which must enforce timeouts on the response itself.
     Get(u64),
     Put(u64),
-    /// Any step of a multipart upload but its completion.
+    /// Any step of a multipart upload except the completion.
     Step(u64),
     Complete,
     List,
     Delete,
 }
 
-/// The library's client, and the runtime that its requests run on.
+/// The library's client, and the runtime that runs the requests.
 pub(super) struct Client {
     pub(super) env: Env,
     s3: AmazonS3,
@@ -82,7 +89,7 @@ impl Request {
         }
     }
 
-    /// How long one attempt may take.
+    /// Returns the timeout of one attempt.
     fn limit(self, is_link_fast: bool) -> Duration {
         let rate = match is_link_fast {
             true => FAST_BYTES_PER_SECOND_MIN,
@@ -99,7 +106,8 @@ impl Request {
         }
     }
 
-    /// Whether an attempt that ended after `took` shows a fast link; `None` if it is too small to tell.
+    /// Whether an attempt that took `took` shows a fast link. Returns `None` if the request is too
+    /// small to tell.
     fn shows_fast_link(self, took: Duration) -> Option<bool> {
         match self {
             Self::Put(bytes) | Self::Step(bytes) if bytes >= FAST_LINK_BYTES => {
@@ -132,7 +140,8 @@ impl Client {
         })
     }
 
-    /// Runs what `begin` returns, until it succeeds or is given up. Returns the last failure.
+    /// Runs the attempts that `begin` creates, until one succeeds or the retries end. Returns the
+    /// last failure.
     pub(super) async fn send<T, F>(
         &self,
         request: Request,

@@ -1,4 +1,4 @@
-//! Why a request to S3 failed, and whether it is worth repeating.
+//! Classifies the failures of requests to S3, and decides which failures are worth a retry.
 
 use std::{error::Error, time::Duration};
 
@@ -6,13 +6,13 @@ use object_store::client::HttpError;
 
 use crate::store::StoreError;
 
-/// Characters of a reason that are kept.
+/// The maximum number of characters that are kept of a reason.
 const REASON_CHARS_MAX: usize = 200;
 
-/// Statuses after which S3 expects a request to be repeated.
+/// The HTTP statuses after which S3 expects a retry.
 const TRANSIENT_STATUSES: [u16; 6] = [408, 429, 500, 502, 503, 504];
 
-/// Error codes that mean the same, and come with the status 200, 400 or 409.
+/// The error codes after which S3 expects a retry, although the status is 200, 400 or 409.
 const TRANSIENT_CODES: [&str; 8] = [
     "BadDigest",
     "ConditionalRequestConflict",
@@ -20,18 +20,19 @@ const TRANSIENT_CODES: [&str; 8] = [
     "OperationAborted",
     "RequestTimeout",
     "SlowDown",
-    // Of STS, which gives a role its keys, and of KMS.
+    // These codes come from STS, which issues a role's keys, and from KMS.
     "Throttling",
     "ThrottlingException",
 ];
 
-/// A failed request. It has no `Debug`: a response may quote the access key id and the session token.
+/// A failed request. The type has no `Debug`, because a response may quote the access key id and
+/// the session token.
 pub(super) enum Failure {
-    /// The connection could not be made, or broke. It holds the innermost error.
+    /// The connection could not be made, or broke. The text is the innermost error.
     Transport(String),
     /// The server's error response, or another error of the library.
     Other(String),
-    /// Nothing happened for this long.
+    /// The request made no progress for this long.
     TimedOut(Duration),
 }
 
@@ -56,11 +57,13 @@ impl Failure {
         !matches!(self, Self::Other(_))
             || self
                 .status()
-                .is_some_and(|it| TRANSIENT_STATUSES.contains(&it))
-            || self.code().is_some_and(|it| TRANSIENT_CODES.contains(&it))
+                .is_some_and(|status| TRANSIENT_STATUSES.contains(&status))
+            || self
+                .code()
+                .is_some_and(|code| TRANSIENT_CODES.contains(&code))
     }
 
-    /// What may be shown of it.
+    /// Converts the failure to an error that is safe to show.
     pub(super) fn shown(&self) -> StoreError {
         match self {
             Self::Transport(cause) | Self::Other(cause) => {
@@ -92,20 +95,21 @@ impl From<Failure> for StoreError {
     }
 }
 
-/// Such as `403 Forbidden`. The library gives the status only as text.
+/// Extracts the status line, such as `403 Forbidden`. The library provides the status only as text.
 fn status_line(cause: &str) -> Option<&str> {
     cause.split_once("status code: ")?.1.split(':').next()
 }
 
-/// The code in the body of an error response. The library gives the body only as text.
+/// Extracts the code from the body of an error response. The library provides the body only as
+/// text.
 fn error_code(text: &str) -> Option<&str> {
     let (code, _) = text.split_once("<Code>")?.1.split_once("</Code>")?;
     let is_word = code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric());
     is_word.then_some(code)
 }
 
-/// Of an error response only the status and the code: its body may quote the access key id and the
-/// session token.
+/// Returns a reason that is safe to show. An error response is reduced to the status and the code,
+/// because the body may quote the access key id and the session token.
 fn reason(cause: &str) -> String {
     let reason = match (status_line(cause), error_code(cause)) {
         (Some(status), Some(code)) => format!("{status} ({code})"),

@@ -26,15 +26,17 @@ use self::{
 use super::{Object, PART_BYTES, Page, REQUEST_LIMIT, Store, StoreError, Upload};
 use crate::metrics::TierMetrics;
 
-/// A prefix of a bucket. It has threads and sockets of its own, and so does not run in the simulation.
+/// A store in a prefix of a bucket. The store has its own threads and sockets, and so does not run
+/// in the simulation.
 pub struct S3Store {
     client: Arc<Client>,
-    /// Empty, or ends with a slash.
+    /// The prefix of all keys, which is empty or ends with a slash.
     prefix: String,
 }
 
 impl S3Store {
-    /// Creates the client, and sends no request. It reads the system's CA certificates, which blocks.
+    /// Creates the client, without sending a request. The call blocks while reading the system's CA
+    /// certificates.
     pub fn new(
         env: Env,
         options: S3Options<'_>,
@@ -84,7 +86,7 @@ impl Store for S3Store {
             match failure.status() {
                 // The object exists.
                 Some(304 | 412) => Ok(()),
-                // The server does not know the condition.
+                // The server does not support conditional writes.
                 Some(400 | 501) if !failure.is_transient() => self.put(key, bytes).await,
                 _ => Err(failure.shown()),
             }
@@ -114,7 +116,8 @@ impl Store for S3Store {
                 Ok(_) if range.is_empty() => Ok(Bytes::new()),
                 Ok(bytes) => Ok(bytes),
                 Err(failure) => match failure.code() {
-                    // Not every 404: a missing bucket or a proxy says nothing about the object.
+                    // Only this code means "not found". A 404 for a missing bucket, or from a
+                    // proxy, says nothing about the object.
                     Some("NoSuchKey") => Err(StoreError::NotFound),
                     Some("InvalidRange") => Ok(Bytes::new()),
                     _ => Err(failure.shown()),
@@ -129,7 +132,7 @@ impl Store for S3Store {
         token: Option<String>,
     ) -> BoxFuture<'a, Result<Page, StoreError>> {
         Box::pin(async move {
-            let prefix = Some(format!("{}{prefix}", self.prefix)).filter(|it| !it.is_empty());
+            let prefix = Some(format!("{}{prefix}", self.prefix)).filter(|full| !full.is_empty());
             let list = |s3: AmazonS3| {
                 let prefix = prefix.clone();
                 let options = PaginatedListOptions {
@@ -165,7 +168,7 @@ impl Store for S3Store {
             };
             let deleted = self.client.send(Request::Delete, delete).await;
             match deleted {
-                // Some compatible servers answer so where S3 reports success.
+                // Some compatible servers answer NoSuchKey where S3 reports success.
                 Err(failure) if failure.code() == Some("NoSuchKey") => Ok(()),
                 deleted => deleted.map_err(StoreError::from),
             }
@@ -177,7 +180,7 @@ impl Store for S3Store {
     }
 }
 
-/// Reads a range at any speed. It fails if nothing arrives for [`REQUEST_LIMIT`].
+/// Downloads a range at any speed. Fails if nothing arrives for [`REQUEST_LIMIT`].
 async fn download(env: Env, s3: AmazonS3, path: Path, range: Range<u64>) -> Result<Bytes, Failure> {
     let stalled = |_: Elapsed| Failure::TimedOut(REQUEST_LIMIT);
     let get = s3.get_opts(&path, GetOptions::new().with_range(Some(range)));

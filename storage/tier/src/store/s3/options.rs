@@ -1,4 +1,4 @@
-//! How a bucket is reached, and the library's client for it.
+//! The options for reaching a bucket, and the construction of the library's client.
 
 use object_store::{
     ClientConfigKey, RetryConfig,
@@ -8,35 +8,37 @@ use object_store::{
 use super::failure::Failure;
 use crate::store::StoreError;
 
-/// The library's own limits on a request and on connecting, above any that we set.
+/// The library's own timeouts for a request and for connecting, which are above any timeout that
+/// Mainstem sets.
 const LIBRARY_TIMEOUT: &str = "2h";
 const LIBRARY_CONNECT_TIMEOUT: &str = "30s";
 
-/// Which bucket, and how it is reached. It has no `Debug`, because of the keys.
+/// The location of a bucket, and the options for reaching the bucket. The type has no `Debug`,
+/// because of the keys.
 #[derive(Clone, Copy)]
 pub struct S3Options<'a> {
     /// The bucket, which must exist.
     pub bucket: &'a str,
-    /// The prefix of all keys, with no slash at either end; may be empty.
+    /// The prefix of all keys, with no slash at either end. May be empty.
     pub prefix: &'a str,
-    /// The server; `None` for AWS.
+    /// The server's URL. `None` for AWS.
     pub endpoint: Option<&'a str>,
     /// The bucket's region.
     pub region: &'a str,
-    /// Where credentials come from.
+    /// The source of the credentials.
     pub keys: S3Keys<'a>,
-    /// What the bucket demands of requests.
+    /// The bucket's special requirements for requests.
     pub dialect: S3Dialect<'a>,
 }
 
-/// What only some buckets demand of requests.
+/// The requirements for requests that only some buckets have.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct S3Dialect<'a> {
     /// Whether the bucket is named in the host, and not in the path.
     pub is_virtual_hosted: bool,
-    /// The server-side encryption that writes ask for: `AES256`, `aws:kms` or `aws:kms:dsse`.
+    /// The server-side encryption that writes request: `AES256`, `aws:kms` or `aws:kms:dsse`.
     pub sse_algorithm: Option<&'a str>,
-    /// The KMS key that writes ask for.
+    /// The KMS key that writes request.
     pub sse_kms_key_id: Option<&'a str>,
     /// The checksum that writes carry: `sha256` or `crc64nvme`.
     pub checksum: Option<&'a str>,
@@ -45,7 +47,7 @@ pub struct S3Dialect<'a> {
 /// The credentials for S3.
 #[derive(Clone, Copy)]
 pub enum S3Keys<'a> {
-    /// These, and no other source is asked.
+    /// Fixed keys. No other source is used.
     Static {
         /// The access key id.
         id: &'a str,
@@ -54,27 +56,30 @@ pub enum S3Keys<'a> {
         /// The session token of temporary keys.
         token: Option<&'a str>,
     },
-    /// The `AWS_*` variables; without keys there, the role of the pod, task or instance.
+    /// The `AWS_*` variables. If the variables have no keys, the role of the pod, task or instance
+    /// is used.
     Environment,
 }
 
 impl S3Options<'_> {
-    /// Sends no request. It reads the system's CA certificates, which blocks.
+    /// Builds the client, without sending a request. The call blocks while reading the system's CA
+    /// certificates.
     pub(super) fn build(&self) -> Result<AmazonS3, StoreError> {
         #[expect(
             deprecated,
             reason = "ring has no post-quantum key exchange, which we forgo"
         )]
         let provider = rustls::crypto::ring::default_provider();
-        // An error means that it is installed already.
+        // An error means that a provider is already installed.
         let _ = provider.install_default();
         let mut builder = self.builder_with_keys();
-        // Always set, so that no variable sends the records elsewhere.
+        // The endpoint is always set, so that no environment variable redirects the records.
         let endpoint = self.url();
         check_signable(&builder, &endpoint)?;
         let is_plain = endpoint.starts_with("http://");
         if is_plain {
-            // No `HTTP_PROXY` gets unencrypted records: only a proxy of our own turns that variable off.
+            // Unencrypted records must not go to an `HTTP_PROXY`. Only an explicit proxy turns that
+            // variable off, so this sets one and excludes all hosts.
             builder = builder
                 .with_proxy_url(endpoint.as_str())
                 .with_proxy_excludes("*,0.0.0.0/0,::/0");
@@ -83,7 +88,7 @@ impl S3Options<'_> {
             let key = AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates);
             builder = builder.with_config(key, "true");
         }
-        // The library does not export the type of the keys of encryption.
+        // The library does not export the type of the encryption config keys.
         for (name, value) in [
             ("aws_server_side_encryption", self.dialect.sse_algorithm),
             ("aws_sse_kms_key_id", self.dialect.sse_kms_key_id),
@@ -104,11 +109,13 @@ impl S3Options<'_> {
             .with_allow_http(is_plain)
             .with_region(self.region)
             .with_bucket_name(self.bucket)
-            // Packs have digests, and the server checks a `checksum`: signing would add only work.
+            // Packs have digests, and the server verifies a `checksum`, so signing the payload
+            // would only add work.
             .with_unsigned_payload(true)
             .with_disable_bulk_delete(true)
             .with_conditional_put(S3ConditionalPut::ETagMatch)
-            // Its retries would reuse a signature that expires, and skip `RequestTimeout` and deletes.
+            // The library's retries would reuse an expiring signature, and would skip
+            // `RequestTimeout` and deletes.
             .with_retry(RetryConfig {
                 max_retries: 0,
                 ..RetryConfig::default()
@@ -138,7 +145,7 @@ impl S3Options<'_> {
         }
     }
 
-    /// The server. It includes the bucket if that is named in the host.
+    /// Returns the server's URL, which includes the bucket if the bucket is named in the host.
     fn url(&self) -> String {
         let aws = self.aws_url("s3");
         let server = self.endpoint.unwrap_or(&aws).trim_end_matches('/');
@@ -157,7 +164,8 @@ impl S3Options<'_> {
     }
 }
 
-/// The library panics when it signs a request with a value that is no URL or does not fit into a header.
+/// Checks the endpoint and the keys in advance. The library panics when signing a request with a
+/// value that is not a URL or does not fit into a header.
 fn check_signable(builder: &AmazonS3Builder, endpoint: &str) -> Result<(), StoreError> {
     if let Err(error) = reqwest::Url::parse(endpoint) {
         return Err(StoreError::Unavailable(format!(

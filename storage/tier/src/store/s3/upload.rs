@@ -1,4 +1,5 @@
-//! An object of less than a part is one request; a larger one is a multipart upload.
+//! Uploads an object to S3. An object that is smaller than one part takes one request, and a larger
+//! object takes a multipart upload.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,13 +18,13 @@ use super::{
 };
 use crate::store::{PART_BYTES, StoreError, Upload};
 
-/// How long the abort of an upload may take. What it leaves needs a lifecycle rule.
+/// The timeout for aborting an upload. The parts that a failed abort leaves need a lifecycle rule.
 const ABORT_LIMIT: Duration = Duration::from_secs(15);
 
 pub(super) struct S3Upload {
     client: Arc<Client>,
     path: Path,
-    /// Less than a part, not sent yet.
+    /// The unsent bytes, which are fewer than one part.
     buffered: Vec<Bytes>,
     buffered_bytes: u64,
     sent_bytes: u64,
@@ -71,7 +72,7 @@ impl S3Upload {
         self.buffered.drain(..).collect()
     }
 
-    /// Begins the multipart upload, unless that has been done.
+    /// Returns the id of the multipart upload, and begins the upload if necessary.
     async fn begin(&mut self) -> Result<MultipartId, Failure> {
         if let Some(id) = &self.id {
             return Ok(id.clone());
@@ -123,7 +124,7 @@ impl S3Upload {
         };
         let completed = self.client.send(Request::Complete, complete).await;
         if let Err(failure) = completed {
-            // An attempt whose response was lost may have completed it.
+            // An attempt whose response was lost may have completed the upload.
             let is_gone = attempts > 1 && failure.code() == Some("NoSuchUpload");
             if !is_gone || self.stored_bytes().await != Some(self.sent_bytes) {
                 return Err(failure);
