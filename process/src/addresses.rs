@@ -1,4 +1,5 @@
-//! Where a node listens; ports are the real ones where 0 was asked for.
+//! The addresses that a node listens on. A listener that was configured with port 0 shows the real
+//! port.
 
 use std::net::SocketAddr;
 
@@ -8,26 +9,25 @@ use mainstem_config::HostPort;
 /// The addresses of all listeners of a node.
 #[derive(Debug, Clone)]
 pub struct Addresses {
-    /// For other nodes, if there are to be any.
+    /// The inter-node listener. `None` if the node accepts no peers.
     pub cluster: Option<SocketAddr>,
-    /// For clients, if it serves any.
+    /// The client listeners. `None` if the node serves no clients.
     pub clients: Option<ClientAddresses>,
-    /// For admin HTTP, unless it is switched off.
+    /// The admin HTTP listener. `None` if disabled.
     pub admin: Option<SocketAddr>,
 }
 
 /// The addresses of all client listeners.
 #[derive(Debug, Clone)]
 pub struct ClientAddresses {
-    /// The Kafka listeners.
     pub kafka: Vec<KafkaAddress>,
-    /// MQTT over TCP, unless it is switched off.
+    /// MQTT over TCP. `None` if disabled.
     pub mqtt: Option<SocketAddr>,
-    /// MQTT over WebSocket, unless it is switched off.
+    /// MQTT over WebSocket. `None` if disabled.
     pub mqtt_ws: Option<SocketAddr>,
-    /// MQTT over TLS, if it is switched on.
+    /// MQTT over TLS. `None` unless enabled.
     pub mqtt_tls: Option<SocketAddr>,
-    /// MQTT over secure WebSocket, if it is switched on.
+    /// MQTT over secure WebSocket. `None` unless enabled.
     pub mqtt_wss: Option<SocketAddr>,
     /// The listeners of `mqtt.listeners`.
     pub mqtt_named: Vec<MqttAddress>,
@@ -36,29 +36,29 @@ pub struct ClientAddresses {
 /// A named listener for MQTT clients.
 #[derive(Debug, Clone)]
 pub struct MqttAddress {
-    /// Its name.
+    /// The listener's name.
     pub listener: String,
     /// `tcp`, `ws`, `tls` or `wss`.
     pub transport: &'static str,
-    /// Where it listens.
+    /// The bound address.
     pub address: SocketAddr,
 }
 
 /// A listener for Kafka clients.
 #[derive(Debug, Clone)]
 pub struct KafkaAddress {
-    /// Its name.
+    /// The listener's name.
     pub listener: String,
-    /// Where it listens.
+    /// The bound address.
     pub address: SocketAddr,
-    /// What it advertises to its clients.
+    /// The address that is advertised to clients.
     pub advertised: HostPort,
 }
 
 // === impl ClientAddresses ===
 
 impl ClientAddresses {
-    /// A listener for Kafka clients by its name.
+    /// Returns the Kafka listener with the name `listener`.
     pub fn kafka(&self, listener: &str) -> Option<&KafkaAddress> {
         self.kafka.iter().find(|kafka| kafka.listener == listener)
     }

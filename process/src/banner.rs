@@ -1,4 +1,4 @@
-//! What a person sees when a node is ready.
+//! The banner that a node prints when ready.
 
 use std::fmt::Write as _;
 
@@ -43,7 +43,8 @@ fn client_rows(config: &Config, clients: &ClientAddresses) -> Vec<(String, Strin
     rows
 }
 
-/// `None` unless both protocols are served in plain text and without a login.
+/// Returns example commands, or `None` unless both protocols are served in plain text and without a
+/// login.
 fn examples(config: &Config, clients: &ClientAddresses) -> Option<String> {
     if config.security.enable || config.listener_protocol(KAFKA_LISTENER).has_tls() {
         return None;
@@ -62,7 +63,7 @@ fn examples(config: &Config, clients: &ClientAddresses) -> Option<String> {
     ))
 }
 
-/// How acknowledged data is made safe, in words.
+/// Describes the flush policy, which decides how durable acknowledged data is.
 pub fn flush_policy(config: &Config) -> String {
     let interval = || {
         format!(
@@ -87,7 +88,7 @@ pub fn flush_policy(config: &Config) -> String {
     }
 }
 
-/// What `--insecure` allows on this node; `None` without it.
+/// Describes the risk that `--insecure` allows on this node. Returns `None` without that flag.
 pub fn insecure_risk(config: &Config) -> Option<&'static str> {
     config.insecure.then_some(match config.security.enable {
         true => "passwords and data cross the network in plain text on listeners without TLS",
@@ -95,7 +96,7 @@ pub fn insecure_risk(config: &Config) -> Option<&'static str> {
     })
 }
 
-/// The banner: the listeners, the data directory, the flush policy and commands to try.
+/// Returns the banner: the listeners, the data directory, the flush policy and commands to try.
 pub fn text(config: &Config, addresses: &Addresses) -> String {
     let mut rows: Vec<(String, String)> = Vec::new();
     if config.cluster.roles.is_gateway() {

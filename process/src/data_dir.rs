@@ -1,4 +1,4 @@
-//! The data directory: held by one process at a time.
+//! Locks the data directory, which only one process may use at a time.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
@@ -20,9 +20,11 @@ pub enum DataDirError {
     OfKafka { dir: String },
 }
 
-/// Creates the directory if needed. It is this process's alone until the lock is dropped.
+/// Creates the directory if needed, and locks the directory for this process until the lock is
+/// dropped.
 pub fn lock(env: &Env, dir: &Path) -> Result<Box<dyn DirLock>, DataDirError> {
-    // The `log.dirs` of a server.properties. Kafka would not start again with our files in it.
+    // The directory may be the `log.dirs` of a server.properties. Kafka would not start again with
+    // Mainstem's files there.
     let has = |name| env.fs.exists(&dir.join(name)).unwrap_or(false);
     if has("meta.properties") && !has(LOCK_FILE) {
         let dir = dir.display().to_string();
@@ -40,8 +42,9 @@ pub fn lock(env: &Env, dir: &Path) -> Result<Box<dyn DirLock>, DataDirError> {
     })
 }
 
-/// With security the directory holds credentials, so other local users may not enter it. Its group
-/// may, if the operator has created it that way.
+/// Closes the directory to other local users, because with security the directory holds
+/// credentials. The group keeps access to a directory that the operator has created with group
+/// access.
 pub fn restrict(dir: &Path, is_new: bool) {
     let others = if is_new { 0o077 } else { 0o007 };
     let restricted = fs::metadata(dir).and_then(|metadata| {

@@ -1,11 +1,11 @@
-//! Text of unknown origin, made safe for logs and terminals.
+//! Escapes untrusted text for logs and terminals.
 
 use std::fmt::Write as _;
 
-/// What stands for a text that is left out.
+/// The placeholder for an omitted text.
 pub const HIDDEN: &str = "(hidden)";
 
-/// Whether it can end a line, start a terminal sequence, hide or reorder text.
+/// Whether `c` can end a line, start a terminal sequence, or hide or reorder text.
 fn is_unsafe(c: char) -> bool {
     c.is_control()
         || matches!(c,
@@ -13,7 +13,7 @@ fn is_unsafe(c: char) -> bool {
             | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
-/// The text on one line, with Rust's escapes for unsafe characters.
+/// Returns the text on one line, with Rust's escapes for unsafe characters.
 pub fn line(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
@@ -25,13 +25,14 @@ pub fn line(text: &str) -> String {
     out
 }
 
-/// The text in double quotes, which nothing in it can close.
+/// Returns the text in double quotes, escaped so that no part of the text can close the quotes.
 pub fn quoted(text: &str) -> String {
     let inner = text.replace('\\', "\\\\").replace('"', "\\\"");
     format!("\"{}\"", line(&inner))
 }
 
-/// The value of a `name=value` pair: bare if it is one plain word, else quoted.
+/// Formats the value of a `name=value` pair: bare if the text is one plain word, and otherwise
+/// quoted.
 pub fn value(text: &str) -> String {
     let is_special = |c: char| is_unsafe(c) || c.is_whitespace() || matches!(c, '"' | '=' | '\\');
     match text.is_empty() || text.contains(is_special) {
@@ -40,16 +41,17 @@ pub fn value(text: &str) -> String {
     }
 }
 
-/// The text up to where a URL in it may hold a secret: its query, or with an `@` all after its scheme.
+/// Cuts the text where a URL may hold a secret: at the query, or after the scheme if the URL has an
+/// `@`.
 pub fn without_url_secrets(text: &str) -> String {
     mainstem_config::without_url_secrets(text)
 }
 
-/// Serialised JSON with the same meaning, and escapes for the unsafe characters that JSON allows.
+/// Returns equivalent JSON, in which the unsafe characters that JSON allows are escaped.
 pub fn json(serialised: &str) -> String {
     let mut out = String::with_capacity(serialised.len());
     for c in serialised.chars() {
-        // Those below the space are escaped in strings already, and are layout elsewhere.
+        // Characters below the space are already escaped in strings, and are layout elsewhere.
         if c > ' ' && is_unsafe(c) {
             // Writing to a string does not fail.
             let _ = write!(out, "\\u{:04x}", u32::from(c));

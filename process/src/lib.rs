@@ -1,8 +1,8 @@
-//! The parts of a `mainstem` process that surround a node: its settings, the lock of its data directory,
-//! its logs, metrics, banner and watchdog.
+//! The parts of a `mainstem` process that surround a node: settings, the lock of the data
+//! directory, logs, metrics, the banner and the watchdog.
 //!
-//! The binary, the command line, the importer and the admin API share them. A node in the simulation
-//! has none of them.
+//! The binary, the command line, the importer and the admin API share these parts. A node in the
+//! simulation uses none.
 
 pub mod addresses;
 pub mod banner;
@@ -15,6 +15,6 @@ pub mod watchdog;
 
 use std::time::Duration;
 
-/// How long the exit waits for blocking calls, after the log and the metadata are closed. A call to the
-/// object store, on a mount or through a resolver that hangs, may never return.
+/// The longest time that the exit waits for blocking calls, after the log and the metadata are
+/// closed. A call to the object store may never return if a mount or a resolver hangs.
 pub const BLOCKED_THREADS_WAIT_MAX: Duration = Duration::from_secs(5);

@@ -1,4 +1,4 @@
-//! What the operating system says of this process, refreshed at every scrape.
+//! The operating system's statistics of this process, refreshed at every scrape.
 
 use std::sync::Arc;
 
@@ -7,17 +7,17 @@ use parking_lot::Mutex;
 use prometheus::{Counter, Gauge, IntGauge, Opts, Registry};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Files of /proc are small; more than this is not what we expect.
+/// The maximum expected size of a file in /proc. A larger file is ignored.
 const PROC_FILE_BYTES_MAX: usize = 4096;
 
-/// Linux reports times in hundredths of a second (`USER_HZ`) on every architecture we run on.
+/// Linux reports times in hundredths of a second (`USER_HZ`) on every supported architecture.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The metrics of the process: its version, uptime, CPU time, memory and open files.
+/// The metrics of the process: version, uptime, CPU time, memory and open files.
 #[derive(Clone)]
 pub struct ProcessMetrics {
     env: Env,
-    /// Locked, so that two readers do not both add the same time.
+    /// The counter is locked so that two readers do not both add the same time.
     cpu: Arc<Mutex<Counter>>,
     resident: IntGauge,
     open_files: IntGauge,
@@ -25,12 +25,12 @@ pub struct ProcessMetrics {
     started: std::time::Duration,
 }
 
-/// Of the open files that the process may have, segments may take this part; connections need the
+/// Segments may take the process's limit of open files divided by this number. Connections need the
 /// rest.
 const SEGMENTS_PART: u64 = 2;
 
-/// How many segment files may be open at a time, `wanted` at most: raises the limit of the process
-/// as far as it may itself, and stays within it.
+/// Returns how many segment files may be open at a time, which is at most `wanted`. First raises
+/// the process's soft limit of open files to the hard limit.
 pub fn open_files_max(wanted: usize) -> usize {
     let limit = getrlimit(Resource::Nofile);
     let (mut current, maximum) = (limit.current, limit.maximum);
@@ -44,7 +44,7 @@ pub fn open_files_max(wanted: usize) -> usize {
             Err(error) => tracing::warn!(%error, "failed to raise the open file limit"),
         }
     }
-    // No limit is none to us either.
+    // A process without a limit of open files has no limit for segments either.
     let room = current.map_or(u64::MAX, |files| files / SEGMENTS_PART);
     let room = usize::try_from(room).unwrap_or(usize::MAX).max(1);
     if room < wanted {
@@ -57,7 +57,8 @@ pub fn open_files_max(wanted: usize) -> usize {
     wanted.min(room)
 }
 
-/// How many files the process may open beside `segment_files`; `None` if it has no limit.
+/// Returns how many files the process may open in addition to `segment_files`, or `None` if there
+/// is no limit.
 pub fn files_left(segment_files: usize) -> Option<usize> {
     let limit = usize::try_from(getrlimit(Resource::Nofile).current?).ok()?;
     Some(limit.saturating_sub(segment_files))
@@ -100,7 +101,7 @@ impl ProcessMetrics {
         Ok(metrics)
     }
 
-    /// Reads the figures again; what can't be read keeps its last value.
+    /// Refreshes all metrics. A metric that cannot be read keeps the last value.
     pub fn refresh(&self) {
         self.uptime
             .set((self.env.now() - self.started).as_secs_f64());
@@ -111,7 +112,7 @@ impl ProcessMetrics {
         }
     }
 
-    /// Reads only CPU time and memory, which is quick however many files are open.
+    /// Refreshes only CPU time and memory, which is quick however many files are open.
     pub fn refresh_usage(&self) {
         if let Some(seconds) = cpu_seconds() {
             let cpu = self.cpu.lock();
@@ -129,8 +130,8 @@ fn proc_file(path: &str) -> Option<String> {
         .filter(|text| text.len() <= PROC_FILE_BYTES_MAX)
 }
 
-/// Fields 14 and 15 of /proc/self/stat (proc(5)); the second field may hold spaces, so counting
-/// starts after its closing parenthesis.
+/// Sums fields 14 and 15 of /proc/self/stat (proc(5)). The second field may hold spaces, so
+/// counting starts after that field's closing parenthesis.
 fn cpu_seconds() -> Option<f64> {
     let stat = proc_file("/proc/self/stat")?;
     let rest = &stat[stat.rfind(')')? + 1..];

@@ -1,4 +1,5 @@
-//! The settings of a process: paths and variables, and the configuration with its errors reported.
+//! Loads the settings of a process from paths, environment variables and the configuration file,
+//! and reports configuration errors.
 
 use std::{
     ffi::OsString,
@@ -17,7 +18,8 @@ use crate::{escape, logging};
 /// The exit code for an invalid configuration.
 pub const INVALID: u8 = 2;
 
-/// A path in which `~` is the home directory, also where the shell leaves it, as in `--config=~/a`.
+/// Returns a parser for paths that expands `~` to the home directory, even where the shell does
+/// not, as in `--config=~/a`.
 pub fn path() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().map(with_home)
 }
@@ -28,7 +30,7 @@ fn with_home(path: PathBuf) -> PathBuf {
     expanded.unwrap_or(path)
 }
 
-/// An environment variable. An empty one counts as unset.
+/// Returns an environment variable. An empty variable counts as unset.
 pub fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
@@ -38,7 +40,8 @@ pub fn config_from_environment() -> Option<PathBuf> {
     variable(CONFIG_VARIABLE).map(PathBuf::from).map(with_home)
 }
 
-/// The layers with a file, if it can be read.
+/// Loads the configuration from `sources` and the optional `file`. An unreadable file is reported
+/// in the result.
 pub fn load(file: Option<&Path>, sources: Sources) -> Loaded {
     let read = |path| load_file(path).and_then(reject_mosquitto);
     match file.map(read).transpose() {
@@ -52,7 +55,7 @@ pub fn load(file: Option<&Path>, sources: Sources) -> Loaded {
     }
 }
 
-/// Fails for a configuration file of Mosquitto, with the command that converts it.
+/// Rejects a configuration file of Mosquitto. The error names the command that converts the file.
 fn reject_mosquitto(file: FileSource) -> Result<FileSource, ConfigErrors> {
     const USUAL_OPTIONS: &str = "acl_file allow_anonymous connection include_dir listener log_dest password_file persistence pid_file";
     let is_option = |line: &str| {
@@ -81,7 +84,8 @@ fn rejection(key: &str, place: Option<&Place>, reason: String) -> ConfigErrors {
     }])
 }
 
-/// The configuration crate keeps the rules as text; the network crate knows their syntax.
+/// Validates the principal mapping rules. The configuration crate keeps the rules as text, and only
+/// the network crate knows the syntax.
 fn check_mapping_rules(mut loaded: Loaded) -> Loaded {
     const KEY: &str = "ssl.principal.mapping.rules";
     if let Ok(config) = &loaded.config

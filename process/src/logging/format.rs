@@ -1,4 +1,4 @@
-//! One line for each event. Text is escaped, so client input cannot forge a line or a field.
+//! Formats each event as one line. Text is escaped, so client input cannot forge a line or a field.
 
 use std::fmt::{self, Write as _};
 
@@ -15,9 +15,9 @@ use tracing_subscriber::fmt::{
 
 use crate::escape;
 
-/// Bytes of a message or of a field's text that are logged, before escaping.
+/// The maximum number of logged bytes of a message or of a field's text, before escaping.
 pub(super) const TEXT_BYTES_MAX: usize = 1024;
-/// What follows a text that was longer.
+/// The suffix of a truncated text.
 pub(super) const TRUNCATED: &str = "...[truncated]";
 const MESSAGE: &str = "message";
 
@@ -26,28 +26,29 @@ enum Value {
     Plain(Json),
     /// A string.
     Text(String),
-    /// What `%` or `?` wrote.
+    /// The output of `%` or `?`.
     Formatted(String),
 }
 
 #[derive(Default)]
 struct Fields(Vec<(&'static str, Value)>);
 
-/// Takes [`TEXT_BYTES_MAX`] bytes, and then fails, which ends the formatting.
+/// A writer that accepts [`TEXT_BYTES_MAX`] bytes and then fails, which ends the formatting.
 #[derive(Default)]
 struct Bounded {
     text: String,
     is_full: bool,
 }
 
-/// The line of an event, before which `suppressed` like it were left out.
+/// Formats the line of an event. `suppressed` is the number of similar events that were suppressed
+/// before this one.
 pub(super) fn event(format: LogFormat, event: &Event<'_>, suppressed: u64) -> String {
     let fields = Fields::of(event, suppressed);
     line(format, *event.metadata().level(), &fields)
 }
 
-/// The event with the keys of a JSON line. `shown` gets the name and the text of each field that has
-/// text, and returns what stands for it.
+/// Converts the event to an object with the keys of a JSON line. `shown` gets the name and the text
+/// of each text field, and returns the text to show.
 pub(super) fn object(
     event: &Event<'_>,
     suppressed: u64,
@@ -68,7 +69,7 @@ pub(super) fn object(
     json!({ "timestamp": timestamp(), "level": level, "fields": fields })
 }
 
-/// The line of an audit event, whose message is one JSON object in printable ASCII.
+/// Formats the line of an audit event, whose message is one JSON object in printable ASCII.
 pub(super) fn audit(event: &Event<'_>) -> String {
     let mut line = String::new();
     event.record(&mut |_: &Field, message: &dyn fmt::Debug| {
@@ -78,7 +79,7 @@ pub(super) fn audit(event: &Event<'_>) -> String {
     line
 }
 
-/// The line that stands for those that standard error did not take.
+/// Formats the line that reports the lines that were dropped while standard error was blocked.
 pub(super) fn dropped(format: LogFormat, lines: u64) -> String {
     let message = "dropped log lines while standard error was blocked";
     let fields = vec![
@@ -132,9 +133,11 @@ fn human(name: &str, value: &Value) -> String {
     }
 }
 
-/// Whether it is one quoted string already, as `?` writes a `str`.
+/// Whether `text` is already one quoted string, as `?` writes a `str`.
 fn is_quoted(text: &str) -> bool {
-    let inner = text.strip_prefix('"').and_then(|it| it.strip_suffix('"'));
+    let inner = text
+        .strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'));
     let Some(mut chars) = inner.map(str::chars) else {
         return false;
     };
@@ -148,7 +151,7 @@ fn is_quoted(text: &str) -> bool {
 
 fn bounded(text: fmt::Arguments<'_>) -> String {
     let mut out = Bounded::default();
-    // It fails once it is full.
+    // The write fails once the buffer is full.
     let _ = out.write_fmt(text);
     if out.is_full {
         out.text.push_str(TRUNCATED);
@@ -187,7 +190,7 @@ impl Fields {
     }
 
     fn add(&mut self, field: &Field, value: Value) {
-        // Records of the `log` crate bring their origin along in such fields.
+        // Records of the `log` crate carry their origin in `log.` fields, which are omitted.
         if !field.name().starts_with("log.") {
             self.0.push((field.name(), value));
         }

@@ -1,4 +1,5 @@
-//! The rate limit of events that clients cause: those with both the fields `client_id` and `reason`.
+//! Rate-limits the events that clients cause, which are the events with both a `client_id` and a
+//! `reason` field.
 
 use std::{
     collections::HashMap,
@@ -12,27 +13,28 @@ use mainstem_env::Clock;
 use parking_lot::Mutex;
 use tracing::{Event, callsite::Identifier, field::Field};
 
-/// Lines of one call site and reason that pass at once.
+/// The number of lines of one call site and reason that pass in a burst.
 pub(super) const BURST: u32 = 10;
-/// After those, one passes in each such time.
+/// The interval at which single lines pass after the burst.
 pub(super) const INTERVAL: Duration = Duration::from_secs(1);
-/// Reasons with a limit of their own. They are labels, and far fewer; any more share one per call site.
+/// The maximum number of reasons with a separate limit. Reasons are labels, so there are normally
+/// far fewer. Further reasons share one limit per call site.
 pub(super) const REASONS_MAX: usize = 1024;
 
 pub(super) struct Limiter {
     clock: Arc<dyn Clock>,
-    /// By call site and the hash of the reason.
+    /// The token buckets, by call site and hash of the reason.
     buckets: Mutex<HashMap<(Identifier, Option<u64>), Bucket>>,
 }
 
 #[derive(Default)]
 struct Bucket {
-    /// When the whole burst is available again.
+    /// The time at which the whole burst is available again.
     full_at: Duration,
     suppressed: u64,
 }
 
-/// Hashes what is formatted, without allocating.
+/// Hashes formatted text without allocating.
 struct TextHasher(DefaultHasher);
 
 // === impl Limiter ===
@@ -45,7 +47,8 @@ impl Limiter {
         }
     }
 
-    /// `None` if the event is suppressed; else how many like it were since the last one that passed.
+    /// Returns `None` if the event is suppressed, and otherwise the number of similar events that
+    /// were suppressed since the last one passed.
     pub(super) fn admit(&self, event: &Event<'_>) -> Option<u64> {
         let fields = event.metadata().fields();
         let Some(reason) = fields
@@ -57,7 +60,7 @@ impl Limiter {
         let mut hasher = TextHasher(DefaultHasher::new());
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
             if *field == reason {
-                // A part of the text will do.
+                // After a formatting error, a hash of part of the text is good enough.
                 let _ = write!(hasher, "{value:?}");
             }
         });

@@ -1,8 +1,8 @@
-//! Logs, for people or as JSON lines, on standard error.
+//! Writes logs to standard error, as human-readable text or as JSON lines.
 //!
-//! An event is rate-limited if a client caused it (`limit`), becomes one line in which all text is
-//! escaped and bounded (`format`), and is written by a thread of its own (`writer`). The last
-//! warnings also stay in memory (`recent`).
+//! An event that a client caused is rate-limited (`limit`). Each event becomes one line in which
+//! all text is escaped and bounded (`format`), and a dedicated thread writes the line (`writer`).
+//! The last warnings also stay in memory (`recent`).
 
 mod format;
 mod limit;
@@ -25,7 +25,8 @@ pub use self::recent::warnings;
 
 static STDERR: OnceLock<Writer> = OnceLock::new();
 
-/// Prefixes that a filter may name, with the module paths that they stand for. The first match counts.
+/// The prefixes that a filter may name, each with the module path that the prefix stands for. The
+/// first match counts.
 const ALIASES: &[(&str, &str)] = &[
     ("mainstem::admin", "mainstem_admin_api"),
     ("mainstem::data_dir", "mainstem_process::data_dir"),
@@ -110,12 +111,12 @@ pub fn start(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Which events are logged.
+/// Builds the filter that decides which events are logged.
 pub fn filter(config: &Config) -> Result<EnvFilter, String> {
-    // openraft logs as errors what is routine and handled by its caller: a peer that has not started
-    // yet, a membership change that waits for another, a call during shutdown. The metadata service
-    // logs the real failures. Who wants to read openraft's lines asks for them by name.
-    // Audit events are written at every level.
+    // openraft logs routine events as errors, although the caller handles each: a peer that has not
+    // started yet, a membership change that waits for another, a call during shutdown. The metadata
+    // service logs the real failures. An operator who wants openraft's lines must name openraft in
+    // the filter. Audit events are written at every level.
     let level = &config.log_level;
     let resolve = |directive: &str| {
         let mut aliases = ALIASES.iter();
@@ -130,8 +131,8 @@ pub fn filter(config: &Config) -> Result<EnvFilter, String> {
     .map_err(|error| format!("mainstem.log.level '{level}': {error}"))
 }
 
-/// Waits briefly until all lines are written. `false`: standard error is blocked, and a direct write
-/// to it would not return.
+/// Waits briefly until all lines are written. Returns false if standard error is blocked, in which
+/// case a direct write would not return.
 pub fn flush() -> bool {
     STDERR.get().is_none_or(Writer::flush)
 }

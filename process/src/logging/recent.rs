@@ -1,6 +1,7 @@
 //! The last warnings and errors of the process, for `mainstem debug bundle`.
 //!
-//! Those about clients are kept apart, so that a flood of them does not evict the node's own.
+//! Events about clients are kept separately, so that a flood of client events does not evict the
+//! node's own.
 
 use std::collections::VecDeque;
 
@@ -11,10 +12,10 @@ use tracing::{Event, Level};
 use super::format;
 use crate::escape;
 
-/// How many events about clients are kept, and how many others.
+/// The number of events about clients that are kept, and also the number of other events.
 const EVENTS_MAX: usize = 500;
-/// The texts that an event about a client keeps. Others may quote its request: an MQTT topic, for
-/// example, is the key of a record.
+/// The text fields that are kept of an event about a client. Other fields may quote the request: an
+/// MQTT topic, for example, is the key of a record.
 const CLIENT_TEXTS: [&str; 9] = [
     "message",
     "client_id",
@@ -34,7 +35,7 @@ struct Recent {
     of_node: VecDeque<Value>,
 }
 
-/// Keeps the event if it is a warning or an error.
+/// Keeps the event if the level is WARN or ERROR.
 pub(super) fn keep(event: &Event<'_>, suppressed: u64) {
     let metadata = event.metadata();
     if !matches!(*metadata.level(), Level::WARN | Level::ERROR) {
@@ -50,7 +51,7 @@ pub(super) fn keep(event: &Event<'_>, suppressed: u64) {
     RECENT.lock().push(is_of_client, object);
 }
 
-/// The events that are kept, oldest first, each shaped as a line of the JSON log.
+/// Returns the kept events, oldest first, each in the shape of a line of the JSON log.
 pub fn warnings() -> Vec<Value> {
     RECENT.lock().all()
 }

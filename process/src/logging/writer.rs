@@ -1,8 +1,8 @@
-//! The thread that writes log lines, so that a standard error which nobody reads cannot stop the node.
+//! The thread that writes log lines, so that an unread standard error cannot stop the node.
 //!
-//! A caller waits until its line is written, so the log is complete when the process is killed. If
-//! that takes too long, nobody waits until the queue has drained, and lines beyond its size are dropped
-//! and counted.
+//! A caller waits until the line is written, so the log is complete when the process is killed. If
+//! a write takes too long, callers stop waiting until the queue has drained, and lines beyond the
+//! queue's size are dropped and counted.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -11,14 +11,14 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::format;
 
-/// Bytes of lines that wait for a blocked output.
+/// The maximum size of the lines that wait for a blocked output.
 pub(super) const QUEUE_BYTES_MAX: usize = 4 << 20;
-/// How long a caller waits for its line.
+/// The longest time that a caller waits for a line to be written.
 const WRITE_WAIT: Duration = Duration::from_millis(200);
-/// How long the end of the process waits for the last lines.
+/// The longest time that the end of the process waits for the last lines.
 const FLUSH_WAIT: Duration = Duration::from_secs(2);
 
-/// Cheap to clone. The thread lives as long as the process.
+/// A handle to the writer thread, which lives as long as the process. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Writer(Arc<Shared>);
 
@@ -32,7 +32,8 @@ struct Shared {
 #[derive(Default)]
 struct Queue {
     text: String,
-    /// Lines that were handed in, and how many of them the thread is done with.
+    /// The number of submitted lines. `done` counts the lines that the thread has written or
+    /// dropped.
     received: u64,
     done: u64,
     dropped: u64,
@@ -67,7 +68,7 @@ impl Writer {
         }
     }
 
-    /// Whether all lines so far were written in time.
+    /// Waits for all lines so far. Returns whether the lines were written in time.
     pub(super) fn flush(&self) -> bool {
         self.0.wait(&mut self.0.queue.lock(), FLUSH_WAIT)
     }

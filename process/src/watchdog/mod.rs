@@ -1,7 +1,8 @@
 //! A thread outside the async runtime that logs stalled workers, and ends a process that cannot obey
 //! SIGTERM.
 //!
-//! Time is counted in the thread's own ticks, so a process that was suspended as a whole has not stalled.
+//! Time is counted in the thread's own ticks, so a process that was suspended as a whole does not
+//! count as stalled.
 
 #[cfg(test)]
 mod tests;
@@ -17,27 +18,28 @@ use tokio::{
 use crate::logging;
 
 const TICK: Duration = Duration::from_millis(250);
-/// How long a worker may be busy without getting anywhere.
+/// The time for which a worker may be busy without progress.
 const STALL: Duration = Duration::from_secs(10);
-/// How long a shutdown may take beyond the time that connections get.
+/// The time that a shutdown may take in addition to the drain time of connections.
 const SHUTDOWN_EXTRA: Duration = Duration::from_secs(120);
 
-/// What the watchdog tolerates.
+/// The time limits that the watchdog enforces.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
     stall: Duration,
     shutdown: Duration,
 }
 
-/// A value that changes as a worker gets on, if it has a task that must not block.
+/// A value that changes as a worker makes progress. `None` unless the worker runs a task that must
+/// not block.
 type Progress = Option<Duration>;
 
-/// The decisions, apart from threads and clocks.
+/// The watchdog's decisions, without threads and clocks.
 struct Watch {
     limits: Limits,
-    /// The last progress of each worker, and how long ago it was made.
+    /// The last progress value of each worker, and the value's age.
     workers: Vec<(Progress, Duration)>,
-    /// The workers whose stall is logged.
+    /// The number of workers whose stall has been logged.
     stalled: usize,
     since_signal: Option<Duration>,
 }
@@ -45,7 +47,7 @@ struct Watch {
 // === impl Limits ===
 
 impl Limits {
-    /// For a node whose connections get `drain` to finish.
+    /// Returns the limits for a node whose connections get `drain` to finish.
     pub fn new(drain: Duration) -> Self {
         Self {
             stall: STALL,
@@ -54,10 +56,11 @@ impl Limits {
     }
 }
 
-/// Watches the workers, and the time of a shutdown, until the process ends. From now on SIGTERM and SIGINT no
-/// longer have their default effect.
+/// Watches the workers, and the duration of a shutdown, until the process ends. After this call,
+/// SIGTERM and SIGINT no longer have the default effect.
 pub fn start(watched: Workers, limits: Limits) -> io::Result<()> {
-    // Its own, since signals and timers of the watched one are delivered by that one's workers.
+    // The watchdog needs a separate runtime, because the watched runtime's own workers deliver that
+    // runtime's signals and timers.
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let (mut terminate, mut interrupt) = {
         let _context = runtime.enter();
@@ -83,7 +86,8 @@ pub fn start(watched: Workers, limits: Limits) -> io::Result<()> {
     Ok(())
 }
 
-/// As safe as a kill, and a core dump shows where each thread stood.
+/// Aborts the process. An abort is as safe as a kill, and a core dump shows where each thread
+/// stood.
 fn abort(why: &str) -> ! {
     tracing::error!(why, "failed to shut down gracefully; aborting");
     logging::flush();
@@ -106,7 +110,7 @@ impl Watch {
         self.since_signal.get_or_insert_default();
     }
 
-    /// Logs what has changed. Returns why the process must end, if it must.
+    /// Logs changes of the workers' state. Returns a reason if the process must end.
     fn tick(&mut self, now: &[Progress]) -> Option<&'static str> {
         self.workers.resize(now.len(), Default::default());
         for ((before, age), now) in self.workers.iter_mut().zip(now) {
