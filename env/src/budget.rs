@@ -1,12 +1,13 @@
-//! Keeps one task's work from holding up the others on its worker.
+//! Keeps one task's work from delaying the other tasks on the same worker.
 
-/// After about this much work without a wait, a task lets the others run.
+/// The approximate amount of work, in bytes, after which a task that has not waited yields.
 pub const TURN_BYTES: usize = 1 << 20;
-/// What one of the 128 units of tokio's cooperative budget stands for.
+/// The bytes that one of the 128 units of tokio's cooperative budget stands for.
 const UNIT_BYTES: usize = TURN_BYTES / 128;
 
 /// Charges the current task for having copied, checked or decompressed `bytes`, and yields if that
-/// ends its turn. A task that waits now and then starts a new turn each time, and never yields here.
+/// ends the task's turn. Each wait starts a new turn, so a task that waits regularly never yields
+/// here.
 pub async fn charge_work(bytes: usize) {
     for _ in 0..bytes.min(TURN_BYTES) / UNIT_BYTES {
         tokio::task::coop::consume_budget().await;

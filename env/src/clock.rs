@@ -6,25 +6,25 @@ use crate::{BoxFuture, Timeline};
 
 /// A monotonic clock, a wall clock and timers.
 pub trait Clock: Send + Sync {
-    /// Time since an arbitrary origin; never goes back.
+    /// Returns the time since an arbitrary origin. The value never decreases.
     fn now(&self) -> Duration;
-    /// Milliseconds since the Unix epoch; may jump.
+    /// Returns the milliseconds since the Unix epoch. The value may jump.
     fn wall_ms(&self) -> i64;
     /// Completes after `duration`.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
 
-    /// The host's own wall time. It differs from [`Clock::wall_ms`] only on a node whose host disagrees with
-    /// the rest of its cluster.
+    /// Returns the host's own wall time. The value differs from [`Clock::wall_ms`] only on a node
+    /// whose host disagrees with the rest of the cluster.
     fn host_wall_ms(&self) -> i64 {
         self.wall_ms()
     }
 
-    /// [`Clock::wall_ms`], with the known steps that have led to it.
+    /// Returns [`Clock::wall_ms`], together with the known steps of the wall clock.
     fn timeline(&self) -> Timeline {
         Timeline::at(self.wall_ms())
     }
 
-    /// A line for operators that says what is wrong with the host's clock, if anything is.
+    /// Describes a fault of the host's clock for operators. Returns `None` if there is no fault.
     fn fault(&self) -> Option<String> {
         None
     }

@@ -1,12 +1,12 @@
-//! What a node takes from the outside world: file system, network, clock, timers, randomness and
-//! the spawning of tasks.
+//! A node's interface to the outside world: file system, network, clock, timers, randomness and the
+//! spawning of tasks.
 //!
-//! Everything above this crate reaches the world only through an [`Env`], so that the very crates
-//! of the binary can run in a deterministic simulation that replaces it. The real implementations
-//! ([`Env::real`]) live here too; simulated ones live with the tests that need them. No policy, no
-//! protocol and no storage logic may live here.
+//! Every higher crate reaches the world only through an [`Env`], so that the binary's own crates
+//! can run in a deterministic simulation that replaces the `Env`. The real implementations
+//! ([`Env::real`]) are in this crate, and simulated ones are with the tests. This crate must
+//! contain no policy, protocol or storage logic.
 //!
-//! All instants are a [`Duration`] since an arbitrary origin ([`Clock::now`]); wall-clock time is
+//! All instants are a [`Duration`] since an arbitrary origin ([`Clock::now`]). Wall-clock time is
 //! used only for stored timestamps ([`Clock::wall_ms`]), whose ages come from a [`Timeline`].
 
 mod budget;
@@ -39,20 +39,19 @@ pub use timer::Timer;
 pub use unfinished::{Unfinished, UnfinishedWork};
 pub use workers::{TokioWorkers, Workers};
 
-/// A boxed future, as object-safe traits return it.
+/// A boxed future, the return type of async methods in object-safe traits.
 ///
-/// So do large public functions that do not run for each record. Each crate that awaits an `async fn`
-/// compiles it again, with all that it awaits or spawns, and at that crate's optimisation level.
+/// Large public functions that do not run for each record also return this type. Otherwise each
+/// crate that awaits an `async fn` compiles the function again, with everything that the function
+/// awaits or spawns, and at that crate's optimisation level.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The outside world of one node. Cheap to clone.
 #[derive(Clone)]
 pub struct Env {
-    /// Monotonic and wall clock, and timers.
+    /// The monotonic clock, the wall clock and timers.
     pub clock: Arc<dyn Clock>,
-    /// Randomness.
     pub random: Arc<dyn Random>,
-    /// The file system.
     pub fs: Arc<dyn Fs>,
     /// Listening and connecting.
     pub net: Arc<dyn Net>,
@@ -60,7 +59,7 @@ pub struct Env {
     pub tasks: Arc<dyn Tasks>,
 }
 
-/// Why [`Env::timeout`] gave up.
+/// The error of an [`Env::timeout`] that has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("timed out")]
 pub struct Elapsed;
@@ -68,7 +67,7 @@ pub struct Elapsed;
 // === impl Env ===
 
 impl Env {
-    /// The real world: the operating system and the current tokio runtime.
+    /// Creates the real environment: the operating system and the current tokio runtime.
     pub fn real() -> Self {
         Self {
             clock: Arc::new(RealClock::new()),
@@ -79,30 +78,32 @@ impl Env {
         }
     }
 
-    /// The same world with another file system (tests, fault injection).
+    /// Returns the same environment with another file system, for tests and fault injection.
     pub fn with_fs(mut self, fs: Arc<dyn Fs>) -> Self {
         self.fs = fs;
         self
     }
 
-    /// Time since an arbitrary origin; never goes back.
+    /// Returns the time since an arbitrary origin. The value never decreases.
     #[inline]
     pub fn now(&self) -> Duration {
         self.clock.now()
     }
 
-    /// Milliseconds since the Unix epoch; may jump.
+    /// Returns the milliseconds since the Unix epoch. The value may jump.
     #[inline]
     pub fn wall_ms(&self) -> i64 {
         self.clock.wall_ms()
     }
 
-    /// The host's own wall time, which tokens and certificates follow; see [`Clock::host_wall_ms`].
+    /// Returns the host's own wall time, which tokens and certificates follow. See
+    /// [`Clock::host_wall_ms`].
     pub fn host_wall_ms(&self) -> i64 {
         self.clock.host_wall_ms()
     }
 
-    /// The present wall time with its steps, which tells the age of a stored timestamp.
+    /// Returns the current wall time with the clock's known steps, which gives the age of a stored
+    /// timestamp.
     #[inline]
     pub fn timeline(&self) -> Timeline {
         self.clock.timeline()
@@ -128,13 +129,13 @@ impl Env {
         }
     }
 
-    /// Starts an asynchronous task. `name` is for people who look at the process.
+    /// Starts an asynchronous task. `name` is a label for diagnostics.
     pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
         self.tasks.spawn(name, Box::pin(future));
     }
 
-    /// Starts a task and gives its result to whoever awaits it; an error only if the runtime
-    /// dropped the task.
+    /// Starts a task, and returns a receiver for the result. The receiver fails only if the runtime
+    /// has dropped the task.
     pub fn start<T: Send + 'static>(
         &self,
         name: &'static str,
@@ -142,7 +143,7 @@ impl Env {
     ) -> tokio::sync::oneshot::Receiver<T> {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         self.spawn(name, async move {
-            // The receiver may be gone: nobody wants the value.
+            // The send fails if the receiver is gone, and then no caller wants the value.
             let _ = sender.send(future.await);
         });
         receiver
@@ -160,21 +161,21 @@ impl Env {
         self.tasks.blocking(
             name,
             Box::new(move || {
-                // The receiver may be gone: the caller was cancelled and nobody wants the value.
+                // The send fails if the caller was cancelled, and then no caller wants the value.
                 let _ = sender.send(work());
             }),
         );
         receiver.await.ok()
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn random_u64(&self) -> u64 {
         let mut bytes = [0; 8];
         self.random.fill(&mut bytes);
         u64::from_le_bytes(bytes)
     }
 
-    /// 16 random bytes shaped as a version 4 UUID (RFC 9562).
+    /// Returns 16 random bytes in the format of a version 4 UUID (RFC 9562).
     pub fn random_uuid(&self) -> [u8; 16] {
         let mut bytes = [0; 16];
         self.random.fill(&mut bytes);

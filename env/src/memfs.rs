@@ -1,5 +1,5 @@
-//! A file system in memory, for tests that need no disk. Faults are added by the tests that want
-//! them, by wrapping.
+//! An in-memory file system, for tests that need no disk. A test that needs faults wraps this file
+//! system.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,12 +12,12 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::fs::{DirEntry, DirLock, File, Fs, OpenMode, Space};
 
-/// What [`Fs::space`] of a [`MemFs`] says in total.
+/// The total size that [`Fs::space`] reports for a [`MemFs`].
 const TOTAL_BYTES: u64 = 1 << 40;
 
 type Content = Arc<RwLock<Vec<u8>>>;
 
-/// A file system in memory. Everything counts as synced at once. Clones share the content.
+/// An in-memory file system. Every write counts as synced at once. Clones share the content.
 #[derive(Debug, Clone, Default)]
 pub struct MemFs {
     state: Arc<Mutex<State>>,

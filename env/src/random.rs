@@ -1,11 +1,11 @@
-//! Randomness.
+//! Sources of randomness.
 
 use parking_lot::Mutex;
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 
 /// A source of random bytes.
 pub trait Random: Send + Sync {
-    /// Fills `bytes`.
+    /// Fills `bytes` with random bytes.
     fn fill(&self, bytes: &mut [u8]);
 }
 
@@ -13,7 +13,7 @@ pub trait Random: Send + Sync {
 #[derive(Debug, Default)]
 pub struct RealRandom;
 
-/// A generator that repeats itself for the same seed: tests and simulation.
+/// A generator that produces the same sequence for the same seed, for tests and the simulation.
 #[derive(Debug)]
 pub struct SeededRandom(Mutex<StdRng>);
 

@@ -1,4 +1,4 @@
-//! Polling what is seldom ready only when it has asked for that.
+//! Skips the polling of a rarely ready future until that future's waker has been woken.
 
 use std::{
     sync::{
@@ -8,8 +8,8 @@ use std::{
     task::{Context, Wake, Waker},
 };
 
-/// Spares a task from polling, at each wake-up, futures that complete only once. Polling a cancellation token or
-/// a notifier takes locks that many tasks share.
+/// Spares a task from polling, at each wake-up, futures that complete only once. Polling a
+/// cancellation token or a notifier takes locks that many tasks share.
 #[derive(Default)]
 pub struct Seldom(Option<Arc<Signal>>);
 
@@ -21,15 +21,17 @@ struct Signal {
 // === impl Seldom ===
 
 impl Seldom {
-    /// Calls `poll` the first time, and again only after the waker that it got has been woken.
+    /// Calls `poll` the first time, and again only after the waker that `poll` received has been
+    /// woken. Returns `None` if `poll` was skipped.
     pub fn poll<T>(
         &mut self,
         context: &Context<'_>,
         poll: impl FnOnce(&mut Context<'_>) -> T,
     ) -> Option<T> {
-        // `will_wake` also compares the addresses of vtables, of which one task can have several.
+        // `will_wake` would also compare the addresses of vtables, and one task can have several
+        // vtables.
         self.0
-            .take_if(|it| it.task.data() != context.waker().data());
+            .take_if(|signal| signal.task.data() != context.waker().data());
         let signal = self.0.get_or_insert_with(|| {
             Arc::new(Signal {
                 is_raised: AtomicBool::new(true),

@@ -8,15 +8,16 @@ use crate::BoxFuture;
 pub trait Tasks: Send + Sync {
     /// Starts an asynchronous task.
     fn spawn(&self, name: &'static str, future: BoxFuture<'static, ()>);
-    /// Runs blocking work where it stalls no asynchronous task.
+    /// Runs blocking work on a thread that stalls no asynchronous task.
     fn blocking(&self, name: &'static str, work: Box<dyn FnOnce() + Send>);
-    /// Starts a long-lived task that may block: it has an OS thread of its own, which ends with it,
-    /// so that it stalls nobody and nobody stalls it. `number` tells those of one name apart.
+    /// Starts a long-lived task that may block. The task gets a dedicated OS thread, which ends
+    /// with the task, so the task neither stalls nor is stalled by other tasks. `number`
+    /// distinguishes tasks with the same name.
     ///
-    /// Where there are no threads to have (simulation) it is a task like others.
+    /// In the simulation, which has no threads, the task is spawned like any other.
     ///
     /// # Errors
-    /// The operating system gives no thread; the task was not started.
+    /// Fails if the operating system provides no thread. The task was then not started.
     fn dedicated(
         &self,
         name: &'static str,
@@ -26,12 +27,13 @@ pub trait Tasks: Send + Sync {
         self.spawn(name, future);
         Ok(())
     }
-    /// Starts a long-lived task that is usually quick but may block, such as one that writes to the page cache.
-    /// While it blocks, other tasks go on. A [`Scheduler`](crate::Scheduler) runs it on the thread that wakes it;
-    /// elsewhere it is [dedicated](Tasks::dedicated).
+    /// Starts a long-lived task that is usually quick but may block, such as a task that writes to
+    /// the page cache. Other tasks continue while this task blocks. A
+    /// [`Scheduler`](crate::Scheduler) runs the task on the waking thread, and other
+    /// implementations make the task [dedicated](Tasks::dedicated).
     ///
     /// # Errors
-    /// The operating system gives no thread; the task was not started.
+    /// Fails if the operating system provides no thread. The task was then not started.
     fn may_block(
         &self,
         name: &'static str,
@@ -41,11 +43,12 @@ pub trait Tasks: Send + Sync {
         self.dedicated(name, number, future)
     }
 
-    /// Says that the calling task is about to block, so that the tasks that it has woken need not wait for it.
+    /// Announces that the calling task is about to block, so that the tasks that the caller has
+    /// woken need not wait.
     fn will_block(&self) {}
 }
 
-/// The current tokio runtime.
+/// Spawns tasks on the current tokio runtime.
 #[derive(Debug, Default)]
 pub struct RealTasks;
 
@@ -68,7 +71,7 @@ impl Tasks for RealTasks {
         number: usize,
         future: BoxFuture<'static, ()>,
     ) -> io::Result<()> {
-        // Its own timers, and its own pool for what it hands off as blocking work.
+        // The thread gets separate timers, and a separate pool for blocking work.
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_time()
             .thread_name(name)

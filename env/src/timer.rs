@@ -9,8 +9,9 @@ use std::{
 
 use crate::{BoxFuture, Elapsed, Env};
 
-/// Waits for one deadline after another, such as those of a connection's reads. It keeps its running
-/// sleep unless that would fire too late, so moving a deadline further away costs nothing.
+/// A timer for one deadline after another, such as the deadlines of a connection's reads. The timer
+/// keeps the running sleep unless that sleep would fire too late, so postponing a deadline costs
+/// nothing.
 #[derive(Default)]
 pub struct Timer {
     running: Option<Running>,
@@ -24,7 +25,8 @@ struct Running {
 // === impl Timer ===
 
 impl Timer {
-    /// Runs `future` until it has waited for `limit`. One that does not wait reads no clock.
+    /// Runs `future`, and fails once the future has been pending for `limit`. A future that is
+    /// ready at once causes no clock read.
     pub async fn timeout<F: Future>(
         &mut self,
         env: &Env,
@@ -43,17 +45,17 @@ impl Timer {
         .await
     }
 
-    /// Drops the running sleep, and with it the timer's memory.
+    /// Drops the running sleep, which frees the timer's memory.
     pub fn cancel(&mut self) {
         self.running = None;
     }
 
-    /// Whether it holds a sleep.
+    /// Whether the timer holds a sleep.
     pub fn is_running(&self) -> bool {
         self.running.is_some()
     }
 
-    /// Ready when the monotonic clock has reached `deadline`.
+    /// Returns `Ready` when the monotonic clock has reached `deadline`.
     pub fn poll_until(
         &mut self,
         env: &Env,

@@ -1,4 +1,4 @@
-//! Work that later work should not overtake, although the two share no queue.
+//! Keeps later work from overtaking earlier work, although the two share no queue.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -7,7 +7,8 @@ use tokio::sync::Notify;
 
 use crate::Env;
 
-/// Tracks pieces of work, so that a task can wait for those that began before it. Cheap to clone.
+/// Tracks pieces of work, so that a task can wait for all pieces that began earlier. Cheap to
+/// clone.
 #[derive(Clone, Debug, Default)]
 pub struct Unfinished(Arc<Tracked>);
 
@@ -20,11 +21,11 @@ struct Tracked {
 #[derive(Debug, Default)]
 struct Pieces {
     next: u64,
-    /// Until when each unfinished piece is waited for, by its number.
+    /// The deadline of each unfinished piece, by the piece's number.
     deadlines: BTreeMap<u64, Duration>,
 }
 
-/// One piece of work, which is finished when this is dropped.
+/// One piece of work. Dropping this value finishes the piece.
 #[derive(Debug)]
 pub struct UnfinishedWork {
     tracked: Arc<Tracked>,
@@ -32,7 +33,8 @@ pub struct UnfinishedWork {
 }
 
 impl Unfinished {
-    /// Begins a piece of work that nobody waits for beyond `deadline`. Deadlines must not decrease.
+    /// Begins a piece of work, for which no task waits beyond `deadline`. Deadlines must not
+    /// decrease.
     pub fn begin(&self, deadline: Duration) -> UnfinishedWork {
         let mut pieces = self.0.pieces.lock();
         let number = pieces.next;

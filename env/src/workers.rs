@@ -1,4 +1,4 @@
-//! The threads that run a node's tasks: those of our [`Scheduler`], or tokio's own.
+//! The threads that run a node's tasks: either Mainstem's [`Scheduler`] or tokio's runtime.
 
 use std::{io, num::NonZeroUsize, sync::Arc, time::Duration};
 
@@ -7,16 +7,16 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::{BoxFuture, Env, RealTasks, Scheduler, Tasks};
 
-/// Either kind of worker threads. A clone is another handle to the same ones.
+/// Either kind of worker threads. A clone is another handle to the same threads.
 #[derive(Clone)]
 pub enum Workers {
-    /// Ours, which run a message to completion on one thread.
+    /// Mainstem's workers, which run a message to completion on one thread.
     Scheduler(Scheduler),
-    /// Tokio's, which steal work.
+    /// Tokio's work-stealing workers.
     Tokio(TokioWorkers),
 }
 
-/// Tokio's multi-threaded runtime. Each task that may block has a thread of its own beside it.
+/// Tokio's multi-threaded runtime. Each task that may block gets an additional, dedicated thread.
 #[derive(Clone)]
 pub struct TokioWorkers {
     handle: Handle,
@@ -27,7 +27,7 @@ pub struct TokioWorkers {
 // === impl Workers ===
 
 impl Workers {
-    /// The real world, with its tasks on these workers.
+    /// Returns the real environment, with tasks that run on these workers.
     pub fn env(&self) -> Env {
         match self {
             Self::Scheduler(scheduler) => scheduler.env(),
@@ -46,8 +46,8 @@ impl Workers {
         }
     }
 
-    /// For each worker, a value that stays the same while it is stuck in a task that must not block. `None` if it
-    /// has no such task.
+    /// Returns, for each worker, a value that stays the same while the worker is stuck in a task
+    /// that must not block. The value is `None` if the worker runs no such task.
     pub fn progress(&self) -> Vec<Option<Duration>> {
         match self {
             Self::Scheduler(scheduler) => scheduler.busy_since(),
@@ -55,7 +55,7 @@ impl Workers {
         }
     }
 
-    /// Stops the workers and drops their tasks. Waits at most `timeout` for blocked threads.
+    /// Stops the workers and drops all tasks. Waits at most `timeout` for blocked threads.
     pub fn shut_down(&self, timeout: Duration) {
         match self {
             Self::Scheduler(scheduler) => scheduler.shut_down(timeout),
@@ -72,10 +72,10 @@ impl Workers {
 // === impl TokioWorkers ===
 
 impl TokioWorkers {
-    /// Starts `count` workers. They run until [`Workers::shut_down`].
+    /// Starts `count` workers, which run until [`Workers::shut_down`].
     ///
     /// # Errors
-    /// The operating system gives no file descriptor.
+    /// Fails if the operating system provides no file descriptor.
     pub fn start(count: NonZeroUsize) -> io::Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(count.get())
@@ -88,7 +88,8 @@ impl TokioWorkers {
         })
     }
 
-    /// How long each worker that is not parked has been busy in all. A worker updates this between tasks.
+    /// Returns the total busy time of each worker, or `None` for a parked worker. A worker updates
+    /// the total between tasks.
     fn busy_durations(&self) -> Vec<Option<Duration>> {
         let metrics = self.handle.metrics();
         let busy_duration = |worker| {
@@ -100,7 +101,8 @@ impl TokioWorkers {
 }
 
 impl Tasks for TokioWorkers {
-    /// On the workers, also if the caller is a dedicated thread, whose own runtime has no sockets.
+    /// Spawns on the workers, even if the caller is a dedicated thread, whose own runtime has no
+    /// sockets.
     fn spawn(&self, _name: &'static str, future: BoxFuture<'static, ()>) {
         self.handle.spawn(future);
     }

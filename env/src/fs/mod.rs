@@ -1,7 +1,7 @@
-//! The file system.
+//! The file system interface, and the implementation on the operating system.
 //!
-//! All calls block. Writes of at most a few hundred KiB into the page cache may be made on an
-//! asynchronous task; syncs, directory operations and cold reads go through [`crate::Env::blocking`].
+//! All calls block. An asynchronous task may write up to a few hundred KiB into the page cache
+//! directly. Syncs, directory operations and cold reads go through [`crate::Env::blocking`].
 
 use std::{
     fs,
@@ -21,70 +21,70 @@ use rustix::{
     io::{ReadWriteFlags, preadv2},
 };
 
-/// The most slices that one positional vectored write takes (`IOV_MAX` on Linux).
+/// The maximum number of slices in one positional vectored write (`IOV_MAX` on Linux).
 const WRITE_SLICES_MAX: usize = 1024;
 
-/// Bytes of a page of memory, or a part of one.
+/// The smallest page size, which divides every larger page size.
 const PAGE_BYTES: u64 = 4096;
 
-/// How [`Fs::open`] opens a file.
+/// The mode in which [`Fs::open`] opens a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OpenMode {
-    /// Read an existing file.
+    /// Opens an existing file for reading.
     Read,
-    /// Read and write an existing file.
+    /// Opens an existing file for reading and writing.
     ReadWrite,
-    /// Read and write; made if it is not there, kept as it is otherwise.
+    /// Opens a file for reading and writing. Creates a missing file, and keeps existing content.
     Create,
-    /// Read and write; made new, an error if it is there.
+    /// Creates a file for reading and writing. Fails if the file exists.
     CreateNew,
-    /// Read and write; made if it is not there, emptied otherwise.
+    /// Opens a file for reading and writing. Creates a missing file, and empties an existing one.
     Truncate,
 }
 
 /// An entry of a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirEntry {
-    /// The last part of the path.
+    /// The last component of the path.
     pub name: String,
-    /// Whether it is a directory, or a link to one.
+    /// Whether the entry is a directory, or a link to a directory.
     pub is_dir: bool,
-    /// Bytes of a file; 0 for a directory.
+    /// The size of a file in bytes, or 0 for a directory.
     pub len: u64,
 }
 
-/// Space of the file system that holds a path, in bytes.
+/// The space of a file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
-    /// What an unprivileged user may still write.
+    /// The bytes that an unprivileged user may still write.
     pub available: u64,
     /// The size of the file system.
     pub total: u64,
 }
 
-/// An open file. Positions are explicit, so it can be shared.
+/// An open file. Every call names a position, so the handle can be shared.
 pub trait File: Send + Sync {
-    /// Reads up to `buffer.len()` bytes at `offset`; 0 at the end of the file.
+    /// Reads up to `buffer.len()` bytes at `offset`. Returns 0 at the end of the file.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
     /// Writes all of `slices`, one after the other, from `offset` on. After an error any prefix may
     /// have been written.
     fn write_all_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()>;
-    /// Data and length are on stable storage when it returns `Ok` (fdatasync). After an error
-    /// nothing is known of what was written since the last success: never retry.
+    /// Syncs the data and the length to stable storage (fdatasync). After an error, the state of
+    /// all writes since the last successful sync is unknown, so never retry.
     fn sync_data(&self) -> io::Result<()>;
-    /// Data and all metadata are on stable storage when it returns `Ok` (fsync).
+    /// Syncs the data and all metadata to stable storage (fsync).
     fn sync_all(&self) -> io::Result<()>;
-    /// Length in bytes.
+    /// Returns the length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Whether the length is 0.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
-    /// Cuts or extends (with zeros) to `len` bytes.
+    /// Truncates the file, or extends the file with zeros, to `len` bytes.
     fn set_len(&self, len: u64) -> io::Result<()>;
 
-    /// Appends to `buffer` up to `len` bytes from `offset` on; 0 at the end of the file. What it
-    /// grows by need not be zeroed before, if the file can do without.
+    /// Appends to `buffer` up to `len` bytes from `offset` on. Returns 0 at the end of the file. An
+    /// implementation may avoid zeroing the buffer's new part first.
     fn read_append_at(&self, buffer: &mut Vec<u8>, len: usize, offset: u64) -> io::Result<usize> {
         let before = buffer.len();
         buffer.resize(before + len, 0);
@@ -93,45 +93,47 @@ pub trait File: Send + Sync {
         read
     }
 
-    /// Fills `buffer` from `offset` without waiting for the disk. Returns `false` if not all of it is in the page
-    /// cache, or on any error. It may start to read what is missing, or what follows.
+    /// Fills `buffer` from `offset` without waiting for the disk. Returns `false` if part of the
+    /// range is not in the page cache, or on any error. The call may start a read of the missing or
+    /// the following pages.
     fn read_cached_at(&self, buffer: &mut [u8], offset: u64) -> bool {
         let _ = (buffer, offset);
         false
     }
 
-    /// Asks for `len` bytes from `offset` on to be in memory soon. A hint: nobody waits for it, and
-    /// nothing depends on it.
+    /// Hints that `len` bytes from `offset` on should be read into memory soon. The call does not
+    /// wait, and correctness does not depend on the hint.
     fn read_ahead(&self, offset: u64, len: u64) {
         let _ = (offset, len);
     }
 
-    /// A hint: `len` bytes from `offset` on, beyond the end of the file, will be written soon. The disk
-    /// gives room for them at once, which makes each write cheaper; the length stays.
+    /// Hints that `len` bytes from `offset` on, beyond the end of the file, will be written soon.
+    /// The disk allocates the space at once, which makes each write cheaper. The file's length is
+    /// unchanged.
     fn reserve(&self, offset: u64, len: u64) {
         let _ = (offset, len);
     }
 
-    /// Gives back what was reserved beyond the end of the file. A hint, too.
+    /// Hints that the space that was reserved beyond the end of the file can be released.
     fn give_back(&self) {}
 
-    /// A hint: nobody will read these `len` bytes from `offset` on soon, so they need not stay in memory. It
-    /// takes effect on what is on stable storage.
+    /// Hints that `len` bytes from `offset` on will not be read soon, and need not stay in memory.
+    /// The hint affects only data that is on stable storage.
     fn let_go(&self, offset: u64, len: u64) {
         let _ = (offset, len);
     }
 
-    /// A hint: what is read through this handle is read once, so it need not stay in memory.
+    /// Hints that data is read only once through this handle, and need not stay in memory.
     fn read_once(&self) {}
 
-    /// Gives a socket up to `len` bytes from `offset` on without copying them (sendfile); 0 at the end of
-    /// the file. `Unsupported` where that cannot be done.
+    /// Sends up to `len` bytes from `offset` on to a socket without copying (sendfile). Returns 0
+    /// at the end of the file, and fails with `Unsupported` if the implementation has no sendfile.
     fn send_to(&self, socket: BorrowedFd<'_>, offset: u64, len: usize) -> io::Result<usize> {
         let _ = (socket, offset, len);
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Fills `buffer` from `offset`; `UnexpectedEof` if the file ends before.
+    /// Fills `buffer` from `offset`. Fails with `UnexpectedEof` if the file is too short.
     fn read_exact_at(&self, mut buffer: &mut [u8], mut offset: u64) -> io::Result<()> {
         while !buffer.is_empty() {
             match self.read_at(buffer, offset) {
@@ -148,50 +150,53 @@ pub trait File: Send + Sync {
     }
 }
 
-/// A place in a file. It does not keep the file open: who closes a removed one last waits for the disk.
+/// A position in a file. The reference is weak, because the thread that closes a removed file last
+/// has to wait for the disk.
 #[derive(Debug, Clone)]
 pub struct FilePosition {
-    /// The file.
     pub file: Weak<dyn File>,
-    /// Bytes before it.
+    /// The offset from the start of the file, in bytes.
     pub offset: u64,
 }
 
-/// Holds a directory for one process; released when dropped or when the process ends.
+/// An exclusive lock on a directory. The lock is released when dropped, or when the process ends.
 pub trait DirLock: Send + Sync {}
 
 /// The file system.
 pub trait Fs: Send + Sync {
-    /// Opens a regular file, at once: `InvalidInput` if it is something else, as a FIFO.
+    /// Opens a regular file without waiting. Fails with `InvalidInput` for any other kind of file,
+    /// such as a FIFO.
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>>;
-    /// Makes a directory and its parents.
+    /// Creates a directory and all missing parents.
     fn create_dir_all(&self, path: &Path) -> io::Result<()>;
-    /// The entries of a directory, sorted by name. Links are followed; those that lead nowhere are there,
-    /// too.
+    /// Returns the entries of a directory, sorted by name. Links are followed, and dangling links
+    /// are listed too.
     fn read_dir(&self, path: &Path) -> io::Result<Vec<DirEntry>>;
     /// Renames a file or directory, replacing a file.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
-    /// Removes a directory and all in it.
+    /// Removes a directory and all contents.
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
     /// Makes creations, renames and removals in a directory durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// Whether something is there. An error is not "no".
+    /// Returns whether `path` exists. An error does not mean that the path is absent.
     fn exists(&self, path: &Path) -> io::Result<bool>;
-    /// Free and total space.
+    /// Returns the free and total space of the file system that holds `path`.
     fn space(&self, path: &Path) -> io::Result<Space>;
-    /// Takes `path` (a lock file, made if it is not there) for this process alone;
-    /// `WouldBlock` if another has it.
+    /// Locks the file `path` for this process alone, and creates the file if necessary. Fails with
+    /// `WouldBlock` if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Box<dyn DirLock>>;
 
-    /// A number that changes when the file system of `path` loses its page cache by being mounted anew, and
-    /// that is the same in every container. `None` where that cannot be told.
+    /// Returns a number that changes when the file system of `path` is mounted again and so loses
+    /// the page cache. The number is the same in every container. Returns `None` if no such number
+    /// is available.
     fn mount_instance(&self, _path: &Path) -> Option<u64> {
         None
     }
 
-    /// Creates a new file and its missing parents, for their owner alone where there are permissions.
+    /// Creates a new file and any missing parents. On a file system with permissions, only the
+    /// owner gets access.
     fn create_private(&self, path: &Path) -> io::Result<Arc<dyn File>> {
         if let Some(parent) = path.parent() {
             self.create_dir_all(parent)?;
@@ -199,7 +204,7 @@ pub trait Fs: Send + Sync {
         self.open(path, OpenMode::CreateNew)
     }
 
-    /// The whole file, if it has at most `bytes_max` bytes (`FileTooLarge` otherwise).
+    /// Reads a whole file. Fails with `FileTooLarge` if the file has more than `bytes_max` bytes.
     fn read(&self, path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
         let file = self.open(path, OpenMode::Read)?;
         let len = file.len()?;
@@ -211,8 +216,8 @@ pub trait Fs: Send + Sync {
         Ok(bytes)
     }
 
-    /// Replaces `path` by a file with `bytes`, so that after a crash it is the old or the new one:
-    /// temporary file, fsync, rename, directory fsync.
+    /// Replaces `path` with a file that holds `bytes`, so that a crash leaves either the old or the
+    /// new content. The steps are: write a temporary file, fsync, rename, and fsync the directory.
     fn write_atomic(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         let temporary = path.with_added_extension("tmp");
         let file = self.open(&temporary, OpenMode::Truncate)?;
@@ -240,7 +245,8 @@ impl Fs for RealFs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn File>> {
         let mut options = fs::OpenOptions::new();
         options.read(true).write(mode != OpenMode::Read);
-        // Nothing else of it holds for regular files: opening a FIFO would wait for its other end.
+        // Without this flag, opening a FIFO would wait for the other end. The flag has no effect on
+        // regular files.
         options.custom_flags(OFlags::NONBLOCK.bits().cast_signed());
         match mode {
             OpenMode::Read | OpenMode::ReadWrite => {}
@@ -282,10 +288,10 @@ impl Fs for RealFs {
         for entry in fs::read_dir(path)? {
             let entry = entry?;
             let metadata = match entry.metadata() {
-                // As whoever opens it will find it.
+                // A link is described by its target, which is what an open would find.
                 Ok(link) if link.is_symlink() => fs::metadata(entry.path()).unwrap_or(link),
                 Ok(metadata) => metadata,
-                // Removed since its name was read.
+                // The entry was removed after the name was read.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
@@ -327,8 +333,8 @@ impl Fs for RealFs {
         })
     }
 
-    /// Linux makes a directory in `/sys/fs` for each mounted superblock, with a new inode number. The ids of
-    /// mounts would not do, because each container has its own.
+    /// Linux creates a directory with a new inode number in `/sys/fs` for each mounted superblock.
+    /// Mount ids would not work, because each container has different ones.
     fn mount_instance(&self, path: &Path) -> Option<u64> {
         let device = fs::metadata(path).ok()?.dev();
         let major = rustix::fs::major(device);
@@ -362,8 +368,8 @@ fn not_regular() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, "not a regular file")
 }
 
-/// A symbolic link that leads nowhere is no file either; what the standard library calls it has no
-/// stable name.
+/// Maps the error for a loop of symbolic links to "not a regular file". The standard library's
+/// error kind for such a loop has no stable name.
 fn no_file(error: io::Error) -> io::Error {
     let is_loop = error.raw_os_error() == Some(rustix::io::Errno::LOOP.raw_os_error());
     if is_loop { not_regular() } else { error }
@@ -380,7 +386,7 @@ impl File for RealFile {
         let before = buffer.len();
         buffer.reserve(len);
         let read = rustix::io::pread(&self.0, spare_capacity(buffer), offset)?;
-        // There may be more room than was asked for.
+        // The buffer's spare capacity may exceed `len`.
         buffer.truncate(before + len);
         Ok(read.min(len))
     }
@@ -400,15 +406,16 @@ impl File for RealFile {
     }
 
     fn give_back(&self) {
-        // To the length that it has: what is allocated beyond it is free again.
+        // Truncating to the current length frees the space that is allocated beyond the end.
         if let Ok(metadata) = self.0.metadata() {
             let _ = self.0.set_len(metadata.len());
         }
     }
 
     fn let_go(&self, offset: u64, len: u64) {
-        // The first page was written to before, so it is let go as a whole. The last one will be written to
-        // again, and that would wait for the disk: the kernel keeps it only where the file goes on behind it.
+        // The first page is complete, so the whole page is dropped. The last page is kept, because
+        // the next write to that page would wait for the disk. The kernel keeps a partial page by
+        // itself only if the file continues after that page.
         let start = offset - offset % PAGE_BYTES;
         let end = offset + len;
         if let Some(len) = NonZeroU64::new(end - end % PAGE_BYTES - start) {
@@ -445,13 +452,14 @@ impl File for RealFile {
     }
 
     fn read_once(&self) {
-        // Pages that others use stay; ours are the first to go. Without support it changes
-        // nothing.
+        // Pages that other handles use stay, and this handle's pages are evicted first. A kernel
+        // without support ignores the advice.
         let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::NoReuse);
     }
 }
 
-/// One vectored write; a short one (signal, nearly full disk) is finished slice by slice.
+/// Performs one vectored write. A short write, after a signal or on a nearly full disk, is
+/// completed slice by slice.
 fn write_group(file: &fs::File, group: &[IoSlice<'_>], offset: u64) -> io::Result<u64> {
     let total: usize = group.iter().map(|slice| slice.len()).sum();
     let mut written = match rustix::io::pwritev(file, group, offset) {

@@ -1,4 +1,4 @@
-//! Listening and connecting.
+//! The network interface for listening and connecting, and the implementation on TCP.
 
 mod pacer;
 mod socket;
@@ -16,31 +16,33 @@ pub use self::pacer::Pacer;
 use self::socket::Socket;
 use crate::{BoxFuture, Env, FilePosition};
 
-/// How many connections wait in the kernel until we accept them.
+/// The maximum number of connections that wait in the kernel to be accepted.
 const BACKLOG_CONNECTIONS: u32 = 4096;
 
 /// A connected byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {
-    /// A second way into it, for bytes of files; `None` unless it is a plain socket.
+    /// Returns a handle that sends file data into this stream, or `None` unless the stream is a
+    /// plain socket.
     fn file_sender(&self) -> Option<FileSender> {
         None
     }
 
-    /// Lets `pacer` delay reads for as long as data comes seldom. Only an accepted socket heeds it, and one task
-    /// must poll both of its directions.
+    /// Lets `pacer` delay reads for as long as data arrives rarely. Only an accepted socket
+    /// supports pacing, and one task must poll both directions.
     fn pace(&mut self, _pacer: &Pacer) {}
 }
 
-/// Sends bytes of files into a [`Stream`] without copying them, in order with what is written to that. The
-/// socket is open for as long as this is there.
+/// Sends file data into a [`Stream`] without copying, in order with the stream's other writes. The
+/// socket stays open for as long as this handle exists.
 #[derive(Debug)]
 pub struct FileSender(OwnedFd);
 
 /// A bound address that accepts streams.
 pub trait Listener: Send + Sync {
-    /// The next stream and its peer. May be called again after an error.
+    /// Accepts the next stream, and returns the peer's address too. May be called again after an
+    /// error.
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>>;
-    /// The bound address; tells the port where 0 was asked for.
+    /// Returns the bound address, with the real port if port 0 was requested.
     fn local_addr(&self) -> io::Result<SocketAddr>;
 }
 
@@ -48,23 +50,25 @@ pub trait Listener: Send + Sync {
 pub trait Net: Send + Sync {
     /// Binds and listens.
     fn listen(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
-    /// As [`Self::listen`], but `[::]` accepts no IPv4 clients. The default suits a network where it never does.
+    /// Like [`Self::listen`], but `[::]` accepts no IPv4 clients. The default implementation suits
+    /// a network without dual-stack sockets.
     fn listen_ipv6_only(
         &self,
         address: SocketAddr,
     ) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         self.listen(address)
     }
-    /// Connects.
+    /// Opens a connection to `address`.
     fn connect(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Stream>>>;
-    /// The addresses that `host:port` stands for, in the order in which they should be tried.
+    /// Resolves `host:port` to addresses, in the order in which to try the addresses.
     ///
-    /// Where there are no names (simulation) only IP addresses have any.
+    /// The default implementation, for the simulation, accepts only IP addresses.
     fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>> {
         let parsed = address.parse().map_err(io::Error::other);
         Box::pin(async { Ok(vec![parsed?]) })
     }
-    /// Starts a pacer whose passes are `period` apart; `None` if this network has no use for one.
+    /// Starts a pacer whose passes are `period` apart. Returns `None` if this network needs no
+    /// pacer.
     fn pacer(&self, _env: &Env, _period: Duration) -> io::Result<Option<Pacer>> {
         Ok(None)
     }
@@ -84,26 +88,29 @@ impl Stream for tokio::net::TcpStream {
     }
 }
 
-/// The pipes of tests.
+/// Tests use in-memory pipes as streams.
 impl Stream for tokio::io::DuplexStream {}
 
 // === impl FileSender ===
 
 impl FileSender {
-    /// Fewer bytes are not worth the system calls: they are cheaper to copy.
+    /// The minimum size that is worth the system calls. Fewer bytes are cheaper to copy.
     pub const WORTH_BYTES: usize = 32 << 10;
 
-    /// Sends up to `len` bytes; 0 at the end of the file. They must be in the page cache, or the task waits for
-    /// the disk. What arrives is what the file holds when they leave the machine, which may be after this has returned.
+    /// Sends up to `len` bytes, and returns 0 at the end of the file. The bytes must be in the page
+    /// cache, or the task waits for the disk. The peer receives the file's content at the time of
+    /// transmission, which may be after this call has returned.
     ///
     /// # Errors
-    /// `WouldBlock` if the socket has no room; whatever keeps the file from being sent.
+    /// `WouldBlock` if the socket's buffer is full, or any error that keeps the file from being
+    /// sent.
     pub fn send(&self, from: &FilePosition, len: usize) -> io::Result<usize> {
         let file = from.file.upgrade().ok_or(io::ErrorKind::NotFound)?;
         file.send_to(self.0.as_fd(), from.offset, len)
     }
 
-    /// While it is corked only full packets leave, and nobody is woken for a header alone. A hint.
+    /// Corks or uncorks the socket, as a hint. A corked socket sends only full packets, so the peer
+    /// is not woken for a header alone.
     pub fn set_corked(&self, is_corked: bool) {
         let _ = rustix::net::sockopt::set_tcp_cork(&self.0, is_corked);
     }
@@ -123,7 +130,7 @@ impl RealNet {
         }
         // A restarted broker must get its port back while old connections linger.
         socket.set_reuseaddr(true)?;
-        // Answers are small and latency-bound; we batch them ourselves.
+        // Responses are small and latency-bound, and the broker batches writes itself.
         socket.set_nodelay(true)?;
         socket.bind(address)?;
         Ok(Box::new(TcpListener(socket.listen(BACKLOG_CONNECTIONS)?)))
@@ -165,7 +172,7 @@ impl Listener for TcpListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn Stream>, SocketAddr)>> {
         Box::pin(async move {
             let (stream, peer) = self.0.accept().await?;
-            // On Linux it is inherited from the listener, which saves a system call.
+            // On Linux the socket inherits the option from the listener, which saves a system call.
             if !cfg!(target_os = "linux") {
                 stream.set_nodelay(true)?;
             }

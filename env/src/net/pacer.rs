@@ -1,15 +1,17 @@
-//! Reads of many quiet sockets in passes.
+//! Reads many quiet sockets in periodic passes.
 //!
-//! Waking a thread for one packet costs more than serving the packet. So a socket whose data comes seldom leaves
-//! the runtime's event queue for the pacer's. While few such packets come, each wakes the pacer at once. Under load
-//! nothing waits for that queue: the pacer empties it once in each period.
+//! Waking a thread for one packet costs more than serving the packet. So a socket that rarely
+//! receives data moves from the runtime's event queue to the pacer's. While such packets are few,
+//! each packet wakes the pacer at once. Under load no thread waits on that queue, and the pacer
+//! empties the queue once in each period.
 //!
 //! ```text
 //! runtime's epoll ── gate (epoll) ── sockets (epoll) ── quiet sockets
 //!                              closed under load
 //! ```
 //!
-//! The gate exists because the runtime cannot mute a registration, and registering `sockets` anew visits them all.
+//! The gate exists because the runtime cannot mute a registration, and registering `sockets` again
+//! would visit every socket.
 
 use std::{
     io,
@@ -34,14 +36,15 @@ use tokio::{
 
 use crate::{Env, Unfinished, UnfinishedWork};
 
-/// This many packets within a period begin the passes.
+/// The number of packets within one period at which periodic passes begin.
 const BUSY_PACKETS: usize = 4;
-/// Events that one system call takes.
+/// The maximum number of events that one system call returns.
 const EVENTS_MAX: usize = 1024;
-/// How long [`Pacer::catch_up`] waits for a connection, which may not be reading.
+/// The longest time that [`Pacer::catch_up`] waits for a connection, which may not be reading.
 const HANDLING_WAIT: Duration = Duration::from_millis(500);
 
-/// Paces the reads of the streams that are [given to it](crate::Stream::pace). Its task ends with its last clone.
+/// Paces the reads of the streams that are [registered](crate::Stream::pace) with this pacer. The
+/// pacer's task ends when the last clone is dropped.
 #[derive(Clone)]
 pub struct Pacer {
     queue: Arc<Queue>,
@@ -50,10 +53,12 @@ pub struct Pacer {
 
 struct Queue {
     env: Env,
-    /// The sockets that have closed, or that [`Pacer::catch_up`] has found readable, until that is handled.
+    /// The sockets that have closed, or that [`Pacer::catch_up`] has found readable, and whose
+    /// connections have not handled the event yet.
     unhandled: Unfinished,
     sockets: OwnedFd,
-    /// Held from taking events until their sockets know of them.
+    /// The state of each socket. The lock is held from taking events until every affected slot is
+    /// updated.
     slots: Mutex<Slab<Arc<Mutex<Slot>>>>,
 }
 
@@ -61,21 +66,22 @@ struct Queue {
 struct Slot {
     readiness: Readiness,
     reader: Option<Waker>,
-    /// Dropped when the reader has read all and asks for more, or with the socket.
+    /// The socket's entry in [`Queue::unhandled`]. The entry is dropped when the reader has read
+    /// everything and polls again, or with the socket.
     unhandled: Option<Box<UnfinishedWork>>,
 }
 
-/// What has happened to a socket since it was last read.
+/// The events of a socket since the last read.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Readiness {
     #[default]
     Nothing,
     Data,
-    /// No event follows, so it is read until it ends.
+    /// The socket has closed. No further event follows, so the reader must read to the end.
     Closed,
 }
 
-/// The place of a socket in a pacer's queue.
+/// A socket's entry in a pacer's queue.
 pub(super) struct Registration {
     queue: Arc<Queue>,
     key: usize,
@@ -114,13 +120,14 @@ impl Pacer {
         })
     }
 
-    /// Begins a pass now. When it returns, a read of any paced stream finds what has arrived.
+    /// Runs a pass now. Afterwards, a read of any paced stream finds the data that has arrived.
     pub fn pass(&self) {
         self.queue.wake_readers();
     }
 
-    /// Begins a pass, and waits until the connections have handled what it finds, and the ends that earlier
-    /// passes have found. So a packet of another socket does not overtake them.
+    /// Runs a pass, and waits until the connections have handled the pass's events, and the closes
+    /// that earlier passes have found. So a packet of another socket does not overtake those
+    /// events.
     pub async fn catch_up(&self) {
         self.queue.wake_and_track(Readiness::Data);
         self.queue.unhandled.wait(&self.queue.env).await;
@@ -143,7 +150,7 @@ impl Pacer {
 // === impl Queue ===
 
 impl Queue {
-    /// Ends only with the runtime.
+    /// Runs the pacer's task, which ends only with the runtime.
     async fn run(&self, env: &Env, gate: &AsyncFd<OwnedFd>, period: Duration) {
         let set_gate = |flags| {
             epoll::modify(gate, &self.sockets, EventData::new_u64(0), flags)
@@ -174,12 +181,13 @@ impl Queue {
         }
     }
 
-    /// Returns how many sockets had an event.
+    /// Wakes the readers of the sockets with an event, and returns the number of those sockets.
     fn wake_readers(&self) -> usize {
         self.wake_and_track(Readiness::Closed)
     }
 
-    /// As [`Queue::wake_readers`]. The sockets with at least the readiness `tracked` count as unhandled.
+    /// Like [`Queue::wake_readers`]. The sockets with at least the readiness `tracked` count as
+    /// unhandled.
     fn wake_and_track(&self, tracked: Readiness) -> usize {
         let slots = self.slots.lock();
         if slots.is_empty() {
@@ -189,13 +197,14 @@ impl Queue {
         let mut count = 0;
         loop {
             let at_once = Timespec::default();
-            // Without a timeout it is not interrupted.
+            // A wait with a zero timeout is never interrupted.
             let (events, _) = epoll::wait(&self.sockets, &mut buffer[..], Some(&at_once))
                 .expect("the queue is open");
             let is_last = events.len() < EVENTS_MAX;
             count += events.len();
             for &Event { flags, data, .. } in &*events {
-                // The key may have passed to another socket, which then reads once in vain.
+                // The key may have been reused for another socket, which then makes one needless
+                // read.
                 let Some(slot) = slots.get(data.u64() as usize) else {
                     continue;
                 };
@@ -222,7 +231,8 @@ impl Queue {
 // === impl Registration ===
 
 impl Registration {
-    /// Takes what has happened. The caller gives it back unless it has read all.
+    /// Takes the socket's readiness. The caller must give the readiness back unless the caller has
+    /// read all data.
     pub(super) fn poll_take(&self, context: &Context<'_>) -> Poll<Readiness> {
         let mut slot = self.slot.lock();
         if slot.readiness > Readiness::Nothing {
@@ -241,7 +251,8 @@ impl Registration {
         slot.readiness = slot.readiness.max(readiness);
     }
 
-    /// For a socket that stays open. Closing one removes it too.
+    /// Removes a socket that stays open from the pacer. Closing a socket removes the socket
+    /// automatically.
     pub(super) fn remove(self, socket: &TcpStream) -> io::Result<()> {
         Ok(epoll::delete(&self.queue.sockets, socket)?)
     }

@@ -1,4 +1,5 @@
-//! An accepted socket, which moves between the runtime and a [`Pacer`] as its client's rate changes.
+//! An accepted socket, which moves between the runtime and a [`Pacer`] as the client's packet rate
+//! changes.
 
 use std::{
     io::{self, IoSlice, Write},
@@ -16,17 +17,20 @@ use super::{
     pacer::{Pacer, Readiness, Registration},
 };
 
-/// A client that pauses this long between packets loses little of its rate to a pass's wait.
+/// The minimum pause between the packets of a quiet client. Such a client loses little throughput
+/// by waiting for a pass.
 const PAUSE: Duration = Duration::from_millis(100);
-/// A socket is paced after this many pauses in a row, so that exchanges of a few packets do not move it each time.
+/// The number of consecutive pauses after which a socket is paced, so that exchanges of a few
+/// packets do not move the socket each time.
 const PAUSES_MIN: u8 = 2;
-/// A paced socket is read through the stack, since safe code cannot read into the caller's uninitialised memory.
+/// The size of the stack buffer for reads of a paced socket. Safe code cannot read into the
+/// caller's uninitialised memory.
 const READ_BYTES_MAX: usize = 16 << 10;
 
-/// Both directions must be polled by one task.
+/// An accepted socket. One task must poll both directions.
 pub(super) struct Socket {
     state: State,
-    /// `None`: it is never paced.
+    /// `None` if the socket is never paced.
     pacer: Option<Pacer>,
     read_at: Option<Instant>,
     pauses: u8,
@@ -35,7 +39,7 @@ pub(super) struct Socket {
 enum State {
     Prompt(tokio::net::TcpStream),
     Paced(TcpStream, Registration),
-    /// The runtime did not take it back.
+    /// The socket could not be registered with the runtime again.
     Lost,
 }
 
@@ -51,7 +55,8 @@ impl Socket {
         }
     }
 
-    /// After a read that has left nothing behind.
+    /// Records a read that has drained the socket, and changes the queue if the client's rate has
+    /// changed.
     fn note_arrival(&mut self, context: &Context<'_>) {
         if self.pacer.is_none() {
             return;
@@ -85,11 +90,12 @@ impl Socket {
             (state, _) => Ok(state),
         };
         self.state = changed.unwrap_or(State::Lost);
-        // The task may wait for the other direction in the former queue.
+        // The task may still wait for the other direction in the former queue.
         context.waker().wake_by_ref();
     }
 
-    /// Only the runtime waits for room in a socket.
+    /// Writes to a paced socket. If the write would block, the socket returns to the runtime,
+    /// because only the runtime can wait for buffer space.
     fn write_paced(
         &mut self,
         context: &Context<'_>,
@@ -123,7 +129,9 @@ fn read_paced(
             Err(rustix::io::Errno::AGAIN) => continue,
             read => read.map(|((bytes, _), _)| bytes),
         };
-        let is_all = read.as_ref().is_ok_and(|it| (1..room).contains(&it.len()));
+        let is_all = read
+            .as_ref()
+            .is_ok_and(|bytes| (1..room).contains(&bytes.len()));
         if !is_all || readiness == Readiness::Closed {
             registration.give_back(readiness);
         }
@@ -158,7 +166,8 @@ impl AsyncRead for Socket {
             State::Paced(stream, at) => read_paced((stream, at), context, buffer),
             State::Lost => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         })?;
-        // A new queue learns only later of bytes that wait, so it is not changed while there may be some.
+        // A new queue notices buffered bytes only later, so the queue is changed only after a read
+        // that has drained the socket.
         if (1..room.min(READ_BYTES_MAX)).contains(&(room - buffer.remaining())) {
             self.note_arrival(context);
         }

@@ -1,18 +1,21 @@
-//! The scheduler of a node's tasks. It runs a message to completion on one thread.
+//! The scheduler of a node's tasks, which runs a message to completion on one thread.
 //!
-//! A task that another one wakes runs next on the same worker, so a message passes from its connection through
-//! an I/O shard to its subscribers without waking a thread. A second worker is woken only
+//! A task that another task wakes runs next on the same worker, so a message passes from the
+//! connection through an I/O shard to the subscribers without waking a thread. A second worker is
+//! woken only
 //!
 //! - for a backlog: tasks still wait after a whole [slice](SchedulerOptions::slice);
-//! - before a slow task: one that recently took longer than four slices, or than one if it may block, and one that
-//!   may block while another such is blocked;
+//! - before a slow task: a task that recently took longer than four slices (one slice if the task
+//!   may block), or a task that may block while another such task is blocked;
 //! - by the monitor, which finds a worker that is blocked in a task.
 //!
-//! In the last two cases the worker is **detached**: its queue goes to the others, and so does whatever its task
-//! wakes. Each task that may block adds a worker, so stalled disks never occupy all of them.
+//! In the last two cases the worker is **detached**: the worker's queue goes to the other workers,
+//! and so does every task that the running task wakes. Each task that may block adds a worker, so
+//! stalled disks never occupy all workers.
 //!
-//! Sockets, timers and the pool for blocking work are tokio's. Its runtime has no thread: a worker without
-//! tasks takes it and waits in it for events. Tasks that libraries spawn on tokio run there too.
+//! Sockets, timers and the pool for blocking work are tokio's. The tokio runtime has no thread: a
+//! worker without tasks takes the runtime and waits there for events. Tasks that libraries spawn on
+//! tokio run there too.
 
 #[cfg(all(test, scheduler_model))]
 mod model;
@@ -30,25 +33,26 @@ use std::{future::poll_fn, io, num::NonZeroUsize, sync::Arc, task::Poll, time::D
 use self::{pool::Pool, worker::Profile};
 use crate::{BoxFuture, Env, RealTasks, Tasks};
 
-/// Several times the cost of waking a thread, and little beside the latency of a network.
+/// The default slice, which is several times the cost of waking a thread, and small compared with
+/// network latency.
 const SLICE: Duration = Duration::from_micros(250);
 
-/// How a [`Scheduler`] shares its work.
+/// The options that control how a [`Scheduler`] distributes work.
 #[derive(Debug, Clone, Copy)]
 pub struct SchedulerOptions {
-    /// How many workers run at once, besides the detached ones.
+    /// The number of workers that run concurrently, not counting detached workers.
     pub cores: NonZeroUsize,
-    /// How long a worker runs tasks before it polls for events and shares its queue.
+    /// The time for which a worker runs tasks before polling for events and sharing the queue.
     pub slice: Duration,
 }
 
-/// Worker threads and their tasks. A clone is another handle to the same ones.
+/// A set of worker threads and tasks. A clone is another handle to the same scheduler.
 #[derive(Clone)]
 pub struct Scheduler {
     pool: Arc<Pool>,
 }
 
-/// Removes a task from the pool's list when its future is dropped.
+/// A guard that removes a task from the pool's list when the task's future is dropped.
 struct Registration {
     pool: Arc<Pool>,
     key: usize,
@@ -69,10 +73,10 @@ impl SchedulerOptions {
 // === impl Scheduler ===
 
 impl Scheduler {
-    /// Starts the workers. They run until [`Scheduler::shut_down`].
+    /// Starts the workers, which run until [`Scheduler::shut_down`].
     ///
     /// # Errors
-    /// The operating system gives no thread or file descriptor.
+    /// Fails if the operating system provides no thread or file descriptor.
     pub fn start(options: SchedulerOptions) -> io::Result<Self> {
         let pool = Arc::new(Pool::new(options)?);
         monitor::start(&pool)?;
@@ -82,7 +86,7 @@ impl Scheduler {
         Ok(Self { pool })
     }
 
-    /// The real world, with its tasks on this scheduler.
+    /// Returns the real environment, with tasks that run on this scheduler.
     pub fn env(&self) -> Env {
         Env {
             tasks: Arc::new(self.clone()),
@@ -95,7 +99,8 @@ impl Scheduler {
         self.pool.handle.block_on(future)
     }
 
-    /// For each worker, when it began to poll its current task. `None` if it is idle or its task may block.
+    /// Returns, for each worker, the time at which the poll of the current task began. The value is
+    /// `None` if the worker is idle or the task may block.
     pub fn busy_since(&self) -> Vec<Option<Duration>> {
         let workers = self.pool.workers.read();
         workers.iter().map(|worker| worker.busy_since()).collect()
@@ -120,12 +125,14 @@ impl Scheduler {
                 if let Some((future, _)) = &mut state {
                     std::task::ready!(future.as_mut().poll(context));
                 }
-                // Here, since a destructor can block too.
+                // The future is dropped inside the observed poll, because a destructor can block
+                // too.
                 state = None;
                 Poll::Ready(())
             })
         });
-        let (runnable, task) = async_task::spawn(polled, move |it| worker::schedule(&pool, it));
+        let (runnable, task) =
+            async_task::spawn(polled, move |runnable| worker::schedule(&pool, runnable));
         entry.insert(runnable.waker());
         drop(tasks);
         task.detach();
@@ -172,7 +179,7 @@ impl Tasks for Scheduler {
 impl Drop for Registration {
     fn drop(&mut self) {
         let waker = self.pool.tasks.lock().try_remove(self.key);
-        // Outside the lock: the last waker frees the task.
+        // The waker is dropped outside the lock, because the last waker frees the task.
         drop(waker);
     }
 }

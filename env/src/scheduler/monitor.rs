@@ -1,4 +1,4 @@
-//! The thread that detaches blocked workers. It ticks only while tasks run.
+//! The thread that detaches blocked workers. The monitor ticks only while tasks run.
 
 use std::{
     io,
@@ -13,7 +13,8 @@ use super::{
     },
 };
 
-/// The slices in a tick: 10 ms by default. A worker that blocks without warning delays other tasks for that long.
+/// The number of slices in a tick, which is 10 ms by default. A worker that blocks without warning
+/// delays other tasks for one tick.
 const TICK_SLICES: u32 = 40;
 
 /// No poll has begun for a whole tick, and the thread is parked.
@@ -30,7 +31,7 @@ pub(super) struct Monitor {
     thread: OnceLock<Thread>,
 }
 
-/// Starts the monitor's thread. Call it before any task runs.
+/// Starts the monitor's thread. Call this before any task runs.
 pub(super) fn start(pool: &Arc<Pool>) -> io::Result<()> {
     let own = pool.clone();
     let thread = thread::Builder::new().name("worker-monitor".to_owned());
@@ -46,7 +47,8 @@ fn run(pool: &Pool) {
             STOPPED => return,
             PARKED => thread::park(),
             _ => {
-                // A poll that begins after this arms the monitor again. Any other is a tick old at the check.
+                // A poll that begins after this point arms the monitor again. Any earlier poll is
+                // at least a tick old at the check.
                 let _ = state.compare_exchange(ARMED, QUIET, SeqCst, SeqCst);
                 thread::sleep(slice * TICK_SLICES);
                 let limit = pool.now().saturating_sub(slice);
@@ -62,7 +64,7 @@ fn run(pool: &Pool) {
 // === impl Monitor ===
 
 impl Monitor {
-    /// Makes sure that a check follows. Call it after a poll has begun.
+    /// Makes sure that a check follows. Call this after a poll has begun.
     pub(super) fn arm(&self) {
         let arm = |state| (state < ARMED).then_some(ARMED);
         if self.state.fetch_update(SeqCst, SeqCst, arm) == Ok(PARKED) {

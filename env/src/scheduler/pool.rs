@@ -1,4 +1,5 @@
-//! What the workers share: the queue of tasks that belong to none of them, the driver, and who sleeps.
+//! The state that the workers share: the queue of unassigned tasks, the driver, and the list of
+//! sleeping workers.
 //!
 //! A worker is active, detached or asleep. An active one visits the shared queue at least once in each slice,
 //! or waits in the driver, where a push wakes it. A worker goes to sleep only while another one is active, and
@@ -30,10 +31,12 @@ pub(super) struct Pool {
     pub(super) handle: Handle,
     pub(super) monitor: Monitor,
     pub(super) workers: RwLock<Vec<Arc<Worker>>>,
-    /// Every task that has not ended. This keeps one alive that nothing else can wake, as tokio does.
+    /// Every task that has not ended. As in tokio, the list keeps a task alive even if nothing else
+    /// can wake the task.
     pub(super) tasks: Mutex<Slab<Waker>>,
     pub(super) state: Mutex<State>,
-    /// Tasks that may block and that the monitor has found blocked. They share a disk, so the others would be next.
+    /// The number of may-block tasks that the monitor has found blocked. Such tasks share a disk,
+    /// so the others would block next.
     pub(super) stalled: AtomicUsize,
     /// Notified when a worker's thread ends.
     pub(super) worker_ended: Condvar,
@@ -46,11 +49,12 @@ pub(super) struct State {
     pub(super) driver: Option<Box<Runtime>>,
     /// Wakes the worker that waits in the driver.
     pub(super) poller: Option<Waker>,
-    /// The last one is woken first, since its caches are the warmest.
+    /// The sleeping workers. The last one is woken first, because that worker's caches are the
+    /// warmest.
     pub(super) sleepers: Vec<Arc<Worker>>,
-    /// Workers that are neither detached nor asleep.
+    /// The number of workers that are neither detached nor asleep.
     pub(super) active: usize,
-    /// Workers whose thread has not ended.
+    /// The number of workers whose thread has not ended.
     pub(super) threads: usize,
     pub(super) is_closed: bool,
 }
@@ -101,7 +105,7 @@ impl Pool {
             || (state.active < self.options.cores.get() && !state.sleepers.is_empty())
     }
 
-    /// Has an idle worker, if there is one, take the shared queue or else wait for events.
+    /// Wakes an idle worker, if there is one, to take the shared queue or else wait for events.
     pub(super) fn wake_one(&self, mut state: MutexGuard<'_, State>) {
         if state.poller.is_some() {
             if !state.queue.is_empty() {
@@ -143,7 +147,8 @@ impl Pool {
         }
     }
 
-    /// A task's future is dropped with its `Runnable`, and its destructor may wake or spawn others.
+    /// Drops all tasks. A task's future is dropped with the `Runnable`, and the destructor may wake
+    /// or spawn other tasks.
     fn drop_tasks(&self) {
         let _context = self.handle.enter();
         let tasks = self.tasks.lock();
@@ -159,7 +164,7 @@ impl Pool {
     }
 }
 
-/// The system call is made outside the lock.
+/// Wakes the worker that waits in the driver. The system call is made outside the lock.
 fn wake_poller(mut state: MutexGuard<'_, State>) {
     let poller = state.poller.take();
     drop(state);

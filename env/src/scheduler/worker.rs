@@ -1,4 +1,4 @@
-//! A worker thread: it runs its own queue in slices, and polls the driver between them.
+//! A worker thread, which runs a local queue in slices and polls the driver between slices.
 
 use std::{
     cell::OnceCell,
@@ -17,12 +17,13 @@ use super::{
     sys::{self, Condvar, Mutex},
 };
 
-/// After a slow poll, this many polls of the task begin detached. A shard on a slow disk has several quick
-/// turns between two writes.
+/// The number of a task's polls that begin detached after a slow poll. A shard on a slow disk has
+/// several quick turns between two writes.
 const SLOW_POLLS: u8 = 8;
 
-/// A poll that does not block is slow beyond this many slices. A shorter one has copied a response, or was preempted
-/// by the client that it wrote to. Detaching for those would wake a thread with cold caches for each next poll.
+/// The number of slices beyond which a poll that does not block counts as slow. A shorter poll has
+/// only copied a response, or was preempted by the client that received the response. Detaching for
+/// such polls would wake a thread with cold caches for each next poll.
 const SLOW_SLICES: u32 = 4;
 
 sys::thread_local! {
@@ -31,7 +32,7 @@ sys::thread_local! {
 
 pub(super) struct Worker {
     pool: Arc<Pool>,
-    /// Only the monitor and the watchdog contend for it.
+    /// Only the monitor and the watchdog contend for this lock.
     local: Mutex<Local>,
     /// Notified when the worker is taken off the list of sleepers.
     pub(super) woken: Condvar,
@@ -40,22 +41,23 @@ pub(super) struct Worker {
 #[derive(Default)]
 struct Local {
     queue: VecDeque<Runnable>,
-    /// Ends this worker's wait in the driver.
+    /// The waker that ends this worker's wait in the driver.
     poller: Option<Waker>,
-    /// When the poll of the current task began.
+    /// The time at which the poll of the current task began.
     polling_since: Option<Duration>,
     may_block: bool,
-    /// Until the current task returns, the queue is empty and the worker does not count as active.
+    /// While true, the queue is empty and the worker does not count as active. The flag is cleared
+    /// when the current task returns.
     is_detached: bool,
-    /// The current task counts in [`Pool::stalled`].
+    /// True if the current task counts in [`Pool::stalled`].
     is_stalled: bool,
 }
 
-/// What the scheduler knows of a task.
+/// The scheduler's record of a task's behaviour.
 #[derive(Default)]
 pub(super) struct Profile {
     may_block: bool,
-    /// How many more polls begin detached.
+    /// The number of further polls that begin detached.
     slow_polls: u8,
 }
 
@@ -67,7 +69,7 @@ pub(super) fn start(pool: &Arc<Pool>) -> io::Result<()> {
         woken: Condvar::new(),
     });
     let mut workers = pool.workers.write();
-    // Held so that the thread is counted before it does anything.
+    // The lock is held so that the thread is counted before doing anything.
     let mut state = pool.state.lock();
     let thread = sys::thread::Builder::new().name(format!("worker-{}", workers.len()));
     let own = worker.clone();
@@ -78,18 +80,22 @@ pub(super) fn start(pool: &Arc<Pool>) -> io::Result<()> {
     Ok(())
 }
 
-/// Queues a task that was woken: on the calling worker, if that will get to it soon.
+/// Queues a woken task on the calling worker, unless that worker is detached. Otherwise the task
+/// goes to the pool.
 pub(super) fn schedule(pool: &Arc<Pool>, task: Runnable) {
     let mut task = Some(task);
-    // It fails while the thread ends, which leaves the task to the pool.
+    // The access fails while the thread ends, which leaves the task to the pool.
     let _ = CURRENT.try_with(|current| {
-        let Some(worker) = current.get().filter(|it| Arc::ptr_eq(&it.pool, pool)) else {
+        let Some(worker) = current
+            .get()
+            .filter(|worker| Arc::ptr_eq(&worker.pool, pool))
+        else {
             return;
         };
         let mut local = worker.local.lock();
         if !local.is_detached {
             local.queue.extend(task.take());
-            // From the driver's own thread this makes no system call.
+            // On the driver's own thread, this wake makes no system call.
             if let Some(poller) = local.poller.take() {
                 poller.wake();
             }
@@ -100,7 +106,7 @@ pub(super) fn schedule(pool: &Arc<Pool>, task: Runnable) {
     }
 }
 
-/// Detaches the calling worker if tasks wait behind its current one.
+/// Detaches the calling worker if tasks wait behind the current task.
 pub(super) fn hand_over() {
     CURRENT.with(|current| {
         let Some(worker) = current.get() else { return };
@@ -111,7 +117,7 @@ pub(super) fn hand_over() {
     });
 }
 
-/// Polls a task on the calling worker, in view of the monitor.
+/// Polls a task on the calling worker, where the monitor can observe the poll.
 pub(super) fn observe<T>(profile: &mut Profile, poll: impl FnOnce() -> T) -> T {
     CURRENT.with(|current| {
         let worker = current.get().expect("only workers run tasks");
@@ -153,7 +159,7 @@ impl Worker {
         local.polling_since.filter(|_| !local.may_block)
     }
 
-    /// Detaches the worker if it has polled one task since before `limit`.
+    /// Detaches the worker if the current poll began before `limit`.
     pub(super) fn detach_if_blocked(&self, limit: Duration) {
         let mut local = self.local.lock();
         if !local.is_detached && local.polling_since.is_some_and(|since| since < limit) {
@@ -225,7 +231,7 @@ impl Worker {
         }
     }
 
-    /// Ready when there is a task to run, or the pool is closed.
+    /// Returns `Ready` when there is a task to run, or the pool is closed.
     fn poll_queues(&self, context: &Context<'_>) -> Poll<()> {
         let mut local = self.local.lock();
         let mut state = self.pool.state.lock();
@@ -238,7 +244,7 @@ impl Worker {
         }
     }
 
-    /// Runs tasks until the queue is empty or it is past `end`.
+    /// Runs tasks until the queue is empty or the time is past `end`.
     fn run_until(&self, end: Duration) {
         // Each poll of this future gives the next task a fresh cooperative budget.
         self.pool.handle.block_on(poll_fn(|context| {

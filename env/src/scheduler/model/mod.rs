@@ -1,8 +1,8 @@
 //! A model check of the wake-ups, which `make test-scheduler` runs.
 //!
-//! The pool, the workers and the monitor are the real code, built on the `sys.rs` beside this file. Each scenario
-//! waits for its tasks and then shuts down, so a lost wake-up leaves every thread blocked. Shuttle reports that as a
-//! deadlock, with the schedule that replays it.
+//! The pool, the workers and the monitor are the real code, built on the `sys.rs` beside this file.
+//! Each scenario waits for all tasks and then shuts down, so a lost wake-up leaves every thread
+//! blocked. Shuttle reports that as a deadlock, with a schedule for replay.
 //!
 //! Schedules are sampled from a fixed seed, not enumerated, and all atomics are sequentially consistent.
 
@@ -15,9 +15,10 @@ use shuttle::{
 use super::*;
 
 const SEED: u64 = 1;
-/// For each scenario, number of cores and strategy.
+/// The number of schedules for each combination of scenario, number of cores and strategy.
 const SCHEDULES: usize = 500;
-/// How many orderings a fault may depend on for the PCT strategy to aim at it.
+/// The number of ordering constraints that a bug may depend on and still be targeted by the PCT
+/// strategy.
 const DEPTH: usize = 3;
 
 fn check(scenario: fn(&Scheduler)) {
@@ -28,7 +29,7 @@ fn check(scenario: fn(&Scheduler)) {
             scenario(&scheduler);
             scheduler.shut_down(Duration::ZERO);
             assert!(scheduler.pool.tasks.lock().is_empty());
-            // The pool and its workers refer to each other.
+            // The pool and the workers refer to each other.
             scheduler.pool.workers.write().clear();
         };
         let mut config = Config::new();
@@ -39,7 +40,7 @@ fn check(scenario: fn(&Scheduler)) {
     }
 }
 
-/// Spawns `future`. The receiver gets a message when it has ended.
+/// Spawns `future`. The receiver gets a message when the future has ended.
 fn start(
     scheduler: &Scheduler,
     future: impl Future<Output = ()> + Send + 'static,
@@ -53,7 +54,7 @@ fn start(
     ended
 }
 
-/// Suspends the task once, and passes its waker on.
+/// Suspends the task once, and passes the task's waker to `pass`.
 async fn suspend(pass: impl FnOnce(std::task::Waker)) {
     let mut pass = Some(pass);
     let poll = |context: &mut std::task::Context<'_>| match pass.take() {
@@ -66,10 +67,10 @@ async fn suspend(pass: impl FnOnce(std::task::Waker)) {
     poll_fn(poll).await;
 }
 
-/// A task that waits for a socket, which the calling thread then makes ready.
+/// Runs a task that waits for a socket, which the calling thread then makes ready.
 fn serve_client(scheduler: &Scheduler) {
     let (sender, waker) = mpsc::channel();
-    let ended = start(scheduler, suspend(move |it| sender.send(it).unwrap()));
+    let ended = start(scheduler, suspend(move |woken| sender.send(woken).unwrap()));
     scheduler.pool.handle.add_event(waker.recv().unwrap());
     ended.recv().unwrap();
 }
@@ -79,7 +80,7 @@ fn a_task_that_another_thread_wakes_runs() {
     check(|scheduler| {
         for _ in 0..2 {
             let (sender, waker) = mpsc::channel();
-            let ended = start(scheduler, suspend(move |it| sender.send(it).unwrap()));
+            let ended = start(scheduler, suspend(move |woken| sender.send(woken).unwrap()));
             waker.recv().unwrap().wake();
             ended.recv().unwrap();
         }
@@ -97,7 +98,8 @@ fn a_backlog_runs_and_leaves_a_worker_in_the_driver() {
     });
 }
 
-/// Starts shards that each wake a task and then block, and serves a client before it releases them.
+/// Starts shards that each wake a task and then block. Serves a client, and then releases the
+/// shards.
 fn stall(scheduler: &Scheduler, shards: usize, warns: bool) {
     let start_shard = |number| {
         let (inner, (release, released)) = (scheduler.clone(), mpsc::channel());

@@ -26,7 +26,8 @@ std::thread_local! {
     static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// A slice may pass before any reading, so any poll may be slow and any task may be the last of its slice.
+/// A clock on which slices may pass before any reading, so any poll may be slow and any task may be
+/// the last of a slice.
 pub(super) struct RealClock;
 
 impl RealClock {
@@ -39,7 +40,7 @@ impl RealClock {
 impl Clock for RealClock {
     fn now(&self) -> Duration {
         if shuttle::rand::thread_rng().gen_ratio(1, 8) {
-            // Slow for a task that may block, or for any.
+            // Two slices are slow only for a task that may block, and five are slow for any task.
             let slices = if shuttle::rand::thread_rng().gen_ratio(1, 2) {
                 2
             } else {
@@ -73,7 +74,7 @@ pub(super) mod thread {
 #[derive(Default)]
 pub(super) struct Mutex<T>(sync::Mutex<T>);
 
-/// Empty only during a wait.
+/// A mutex guard. The option is `None` only during a wait.
 pub(super) struct MutexGuard<'a, T>(Option<sync::MutexGuard<'a, T>>);
 
 #[derive(Default)]
@@ -82,7 +83,7 @@ pub(super) struct RwLock<T>(sync::RwLock<T>);
 #[derive(Default)]
 pub(super) struct Condvar(sync::Condvar);
 
-/// No wait times out, since a timeout would hide a lost wake-up.
+/// The result of a wait. No wait times out, because a timeout would hide a lost wake-up.
 pub(super) struct Notified;
 
 impl<T> Mutex<T> {
@@ -163,7 +164,8 @@ impl Notified {
 
 pub(super) struct Builder;
 
-/// As in tokio, an event wakes its task only while a thread is inside [`Runtime::block_on`].
+/// A model of tokio's runtime. As in tokio, an event wakes a task only while a thread is inside
+/// [`Runtime::block_on`].
 pub(super) struct Runtime(Handle);
 
 #[derive(Clone, Default)]
@@ -212,7 +214,7 @@ impl Runtime {
 }
 
 impl Handle {
-    /// Takes no events.
+    /// Runs `future` without delivering events.
     pub(super) fn block_on<F: Future>(&self, future: F) -> F::Output {
         Arc::<Parker>::default().block_on(future)
     }
@@ -240,7 +242,9 @@ impl Parker {
     /// Waits for events or a wake-up, and delivers the events. Returns whether the future is woken.
     fn turn(&self) -> bool {
         let mut state = self.state.lock();
-        (self.changed).wait_while(&mut state, |it| !it.is_woken && it.events.is_empty());
+        (self.changed).wait_while(&mut state, |ready| {
+            !ready.is_woken && ready.events.is_empty()
+        });
         let ready = std::mem::take(&mut *state);
         drop(state);
         ready.events.into_iter().for_each(Waker::wake);
