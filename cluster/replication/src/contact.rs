@@ -1,4 +1,5 @@
-//! Whether this node has lost the cluster, so that its clients are better off elsewhere.
+//! Detects that this node has lost contact with the cluster, so that clients can be sent to other
+//! nodes.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::{
     host::{Disk, Host},
 };
 
-/// This node's contact with the others. Cheap to clone.
+/// This node's contact with the rest of the cluster. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Contact {
     pub(crate) env: Env,
@@ -20,31 +21,32 @@ pub(crate) struct Contact {
     pub(crate) controller: Controller,
     pub(crate) peers: Option<Peers>,
     pub(crate) disk: watch::Receiver<Disk>,
-    /// When this node registered, which a controller has answered.
+    /// The time of this node's registration, which counts as the first answer from a controller.
     pub(crate) registered_at: Duration,
 }
 
 impl Contact {
-    /// Whether no controller has answered for `broker.session.timeout.ms`, so that one that the others
-    /// still hear has fenced this node.
+    /// Returns whether no controller has answered for `broker.session.timeout.ms`. A controller
+    /// that the other nodes still hear has fenced this node by then.
     pub(crate) fn has_lost_controller(&self) -> bool {
         let answered = self.controller.last_answered();
         let silent = (self.env.now()).saturating_sub(answered.unwrap_or(self.registered_at));
         silent >= self.host.timers().session_timeout && self.has_others()
     }
 
-    /// Whether it is fenced, or may have been fenced without knowing it.
+    /// Returns whether this node is fenced, or may have been fenced without knowing.
     pub(crate) fn may_be_fenced(&self) -> bool {
         if self.has_lost_controller() {
             return true;
         }
         let image = self.host.image();
         let me = image.brokers.get(&self.host.me().broker);
-        image.version < self.controller.announced_image() || me.is_none_or(|it| it.fenced)
+        image.version < self.controller.announced_image() || me.is_none_or(|broker| broker.fenced)
     }
 
-    /// Whether a stalled disk keeps its metadata behind the cluster's. It then cannot learn that others
-    /// have taken over, and would go on telling clients that it leads.
+    /// Returns whether a stalled disk keeps this node's metadata behind the cluster's. The node
+    /// then cannot learn that other brokers have taken over, and would keep advertising itself as a
+    /// leader.
     pub(crate) fn has_stalled_metadata(&self) -> bool {
         let disk = *self.disk.borrow();
         let is_behind = || self.host.image().version < self.controller.due_image();
@@ -52,8 +54,9 @@ impl Contact {
             || (disk.is_metadata_stalled && self.is_replaceable_leader())
     }
 
-    /// Whether it takes itself for the metadata leader, and the other voters can elect one without it. They
-    /// do when its store stalls, and no controller tells it so.
+    /// Returns whether this node considers itself the metadata leader, and the other voters can
+    /// elect a leader without it. The voters do so when this node's store stalls, and no controller
+    /// notifies this node.
     fn is_replaceable_leader(&self) -> bool {
         let metadata = self.host.metadata();
         let voters = || {
@@ -61,13 +64,14 @@ impl Contact {
                 .status()
                 .members
                 .iter()
-                .filter(|it| it.voter)
+                .filter(|member| member.voter)
                 .count()
         };
         metadata.health().leader && voters() > 2
     }
 
-    /// Whether its metadata store has failed, so that it cannot learn what the other nodes decide.
+    /// Returns whether this node's metadata store has failed, so that the node cannot learn the
+    /// other nodes' decisions.
     pub(crate) fn has_failed_metadata(&self) -> bool {
         self.host.metadata().health().store_failed && self.has_others()
     }
@@ -75,20 +79,25 @@ impl Contact {
     fn has_others(&self) -> bool {
         let (image, me) = (self.host.image(), self.host.me().broker);
         let mut nodes = image.brokers.values();
-        self.peers.is_some() && nodes.any(|it| it.id != me && !it.roles.gateway && !it.lost)
+        self.peers.is_some() && nodes.any(|node| node.id != me && !node.roles.gateway && !node.lost)
     }
 
-    /// Whether it also reaches no other node, and leads nothing that can commit without one.
+    /// Returns whether this node has lost the controller, reaches no other node, and leads no
+    /// partition that can commit alone.
     pub(crate) fn is_isolated(&self) -> bool {
         let Some(peers) = self.peers.as_ref().filter(|_| self.has_lost_controller()) else {
             return false;
         };
         let (image, me) = (self.host.image(), self.host.me());
-        let mut others = image.brokers.values().filter(|it| !it.roles.gateway);
-        let mut open = image.partitions().filter_map(|(.., it)| it.active());
-        !others.any(|it| peers.is_connected(it.id))
-            && !open.any(|it| {
-                it.state == SegmentState::Active && it.isr == [me] && it.min_insync_count() == 1
+        let mut others = image.brokers.values().filter(|node| !node.roles.gateway);
+        let mut open = image
+            .partitions()
+            .filter_map(|(.., record)| record.active());
+        !others.any(|node| peers.is_connected(node.id))
+            && !open.any(|segment| {
+                segment.state == SegmentState::Active
+                    && segment.isr == [me]
+                    && segment.min_insync_count() == 1
             })
     }
 }

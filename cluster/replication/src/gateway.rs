@@ -1,4 +1,5 @@
-//! A gateway's registration: from its start, across a removal while it was unreachable, to its stop.
+//! A gateway's registration, from the start to the stop. A gateway that was removed while
+//! unreachable registers again.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,9 +10,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{ReplicationError, host::Registration};
 
-/// How long to wait before what had no answer is proposed again.
+/// The delay before a proposal without a result is retried.
 const RETRY: Duration = Duration::from_millis(250);
-/// How long each step of a stop may take. The metadata leader removes a gateway that does not finish.
+/// The timeout of each step of a stop. The metadata leader removes a gateway that does not finish.
 const STOP_STEP_MAX: Duration = Duration::from_secs(2);
 
 /// This node as a registered gateway. Cheap to clone.
@@ -28,8 +29,8 @@ pub(crate) struct Gateway {
 // === impl Gateway ===
 
 impl Gateway {
-    /// Registers this process, and keeps it registered until [`Self::drain`]. Its incarnation file is
-    /// in memory, because it has no data to vouch for.
+    /// Registers this process, and keeps the process registered until [`Self::drain`]. The
+    /// incarnation file is in memory, because a gateway has no data to prove.
     pub(crate) async fn register(
         registration: Registration<'_>,
     ) -> Result<(Self, IncarnationFile), ReplicationError> {
@@ -61,8 +62,8 @@ impl Gateway {
         Ok((gateway, file))
     }
 
-    /// Registers again after each removal, with the same incarnation: to other nodes that is a fenced
-    /// node that is unfenced.
+    /// Registers again after each removal, with the same incarnation. To other nodes, that looks
+    /// like a fenced node being unfenced.
     async fn stay_registered(self, process: NewGateway) {
         let mut changes = self.metadata.changes();
         let is_removed = |_: &u64| self.metadata.image().member(process.id).is_none();
@@ -70,7 +71,7 @@ impl Gateway {
             let resume = Some(self.me.incarnation);
             match propose(&self.env, &self.metadata, &process, resume).await {
                 Ok(_) => tracing::info!("gateway registered again after its removal"),
-                // If another process has the id, this one is expelled.
+                // If another process has the id, this process is expelled.
                 Err(error) => {
                     tracing::warn!(%error, "failed to register the gateway again");
                     self.env.sleep(RETRY).await;
@@ -79,8 +80,8 @@ impl Gateway {
         }
     }
 
-    /// Why clients should use another gateway. `answered` is when it sent the last heartbeat that
-    /// the controller has answered.
+    /// Returns the reason why clients should use another gateway, if there is one. `answered` is
+    /// the time at which this gateway sent the last heartbeat that the controller has answered.
     pub(crate) fn unready_because(&self, answered: Option<Duration>) -> Option<&'static str> {
         let answered = answered.unwrap_or(self.registered_at);
         let image = self.metadata.image();
@@ -96,7 +97,7 @@ impl Gateway {
         }
     }
 
-    /// Has other gateways stop sending clients here. Only the first call does anything.
+    /// Makes other gateways stop sending clients here. Only the first call has an effect.
     pub(crate) async fn drain(&self) {
         if self.stopping.is_cancelled() {
             return;
@@ -122,13 +123,13 @@ impl Gateway {
         }
     }
 
-    /// Whether it has succeeded in time.
+    /// Runs one step of a stop, and returns whether the step succeeded in time.
     async fn stop_step<T>(&self, step: impl Future<Output = Result<T, ProposeError>>) -> bool {
         matches!(self.env.timeout(STOP_STEP_MAX, step).await, Ok(Ok(_)))
     }
 }
 
-/// Proposes a registration until it has an outcome.
+/// Proposes a registration until it is applied or fails permanently.
 async fn propose(
     env: &Env,
     metadata: &Metadata,

@@ -1,10 +1,9 @@
-//! Replication: how the segments of the cluster get more than one copy, and how a segment ends when
-//! its leader cannot say where.
+//! Replication, which gives each segment several copies, and ends a segment when its leader cannot.
 //!
 //! [`machine`] holds the state machines of the seal protocol, rule by rule (`R1` to `R38`, with the
-//! invariants `I-SEAL-1` to `I-SEAL-11`): the leader of a segment, a replica of it, the controller's
-//! driver of an unplanned seal, liveness of brokers, and placement of what comes next. They are pure:
-//! inputs and `now` in, effects out.
+//! invariants `I-SEAL-1` to `I-SEAL-11`): a segment's leader, a replica, the controller's driver of
+//! an unplanned seal, broker liveness, and placement. The machines do no I/O. Each takes inputs and
+//! `now`, and returns effects.
 //!
 //! ```text
 //!   leader ── Append(session, offset, batches, hw) ──> follower      pushed within credit
@@ -13,11 +12,11 @@
 //!   broker <── Fence ── controller ;  broker ── certificate, leo ──> controller
 //! ```
 //!
-//! [`wire`] is what nodes say to each other about segments, byte by byte.
+//! [`wire`] defines the byte format of the messages about segments.
 //!
-//! What is committed is decided when a command is applied (`mainstem_metadata::apply`): any number of
-//! leaders and controllers may propose at once. What does not live here: segment files
-//! (`mainstem_log`), connections (`mainstem_peers`), and what clients are answered.
+//! Commands are checked when they are applied (`mainstem_metadata::apply`), so any number of
+//! leaders and controllers may propose at once. This crate does not contain segment files
+//! (`mainstem_log`), connections (`mainstem_peers`) or the responses to clients.
 
 mod contact;
 mod controller;

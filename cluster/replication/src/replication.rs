@@ -1,5 +1,5 @@
-//! What the broker sees of replication: which partitions this node leads or holds, and what is done
-//! with their segments.
+//! The broker's interface to replication: the partitions that this node leads or holds, and the
+//! operations on their segments.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -28,83 +28,78 @@ use crate::{
     stream::{StreamOptions, Streams},
 };
 
-/// How long a stopping broker may take to leave the ISRs.
+/// The time that a stopping broker may take to leave the ISRs.
 const LEAVE_LIMIT: Duration = Duration::from_secs(1);
 
-/// What replication is started with.
+/// The dependencies of [`Replication::start`].
 pub struct ReplicationDeps {
-    /// The outside world.
     pub env: Env,
-    /// The node's configuration.
     pub config: Arc<Config>,
-    /// The metadata service, started.
+    /// The metadata service, already started.
     pub metadata: Metadata,
-    /// The segment log, started, no partition open.
+    /// The segment log, started and without open partitions.
     pub log: Log,
-    /// What the log tells its owner.
+    /// The log's events.
     pub log_events: mpsc::Receiver<LogEvent>,
-    /// The connections to other nodes; `None` in a cluster that takes no others.
+    /// The connections to other nodes. `None` on a node that accepts no other nodes.
     pub peers: Option<Peers>,
-    /// Where other nodes reach this one, as `host:port`; `None` without connections.
+    /// The address for other nodes, as `host:port`. `None` without inter-node connections.
     pub peer_address: Option<String>,
-    /// Where metrics are registered.
     pub registry: prometheus::Registry,
-    /// What the log has to know of topics.
     pub policies: Arc<dyn Policies>,
-    /// The identity of the data directory.
+    /// The id of the data directory.
     pub directory_id: Uuid,
-    /// Where clients reach this broker, by listener name.
+    /// The endpoints for clients, by listener name.
     pub listeners: BTreeMap<String, Endpoint>,
-    /// Its rack and MQTT addresses.
+    /// The broker's rack and MQTT addresses.
     pub attributes: BrokerAttributes,
 }
 
-/// What the log has to know of topics: whoever resolves their configs says it.
+/// The log settings of topics, implemented by the component that resolves topic configs.
 pub trait Policies: Send + Sync + 'static {
-    /// How the partitions of a topic are written whose open segment was begun with `flush`: that
-    /// policy holds for the whole life of the segment, a stricter one at once.
+    /// Returns the write settings of a partition whose open segment was opened with `flush`. That
+    /// policy holds for the segment's lifetime, and a stricter one applies at once.
     fn settings(&self, topic: &Topic, flush: SegmentFlush) -> PartitionSettings;
-    /// The flush policy of segments that begin from now on.
+    /// Returns the flush policy for new segments of the topic.
     fn flush(&self, topic: &Topic) -> SegmentFlush;
-    /// How long the files of segments stay that are gone.
+    /// Returns the delay before the files of deleted segments are removed.
     fn delete_delay(&self, topic: &Topic) -> Duration;
-    /// Whether it is compacted. Then its sealed segments are given parity
-    /// ([`mainstem_log::Partition::keep_parity`]), and the replicas of its open segment hold them all.
+    /// Returns whether the topic is compacted. The sealed segments of a compacted topic get parity
+    /// ([`mainstem_log::Partition::keep_parity`]), and every replica of the open segment holds all
+    /// of them.
     fn is_compacted(&self, topic: &Topic) -> bool;
 }
 
-/// Why a partition does not take appends here.
+/// The reason why a partition accepts no appends on this node.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotLed {
-    /// There is no such partition.
     #[error("unknown partition")]
     Unknown,
-    /// Another broker leads it.
+    /// Another broker leads the partition.
     #[error("not the leader: the partition leader is broker {leader}")]
     OtherLeader {
-        /// Which.
         leader: BrokerId,
-        /// Since which epoch.
+        /// The leader epoch of the open segment.
         epoch: LeaderEpoch,
     },
-    /// Its segment is being sealed: nobody leads it.
+    /// The open segment is being sealed, so the partition has no leader.
     #[error("partition has no leader")]
     NoLeader,
-    /// This node leads it and has not opened it yet.
+    /// This node leads the partition, but has not opened it yet.
     #[error("partition is still being opened")]
     Opening,
-    /// It is damaged, or its files do not work.
+    /// The partition is corrupt, or its files have failed.
     #[error("partition failed: {0}")]
     Failed(String),
 }
 
-/// Why replication does not start.
+/// The reason why replication failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum ReplicationError {
-    /// The metadata service refused or is not available.
+    /// The metadata service rejected a command or is unavailable.
     #[error("metadata: {0}")]
     Metadata(#[from] ProposeError),
-    /// What the data directory says of the last life cannot be read or written.
+    /// The incarnation file cannot be read or written.
     #[error("incarnation file: {0}")]
     IncarnationFile(#[from] MetadataError),
     /// The log could not be opened.
@@ -143,11 +138,12 @@ async fn register(
 // === impl Replication ===
 
 impl Replication {
-    /// Registers this broker (R1-R6), opens what it holds, and has sealed what an earlier life of it
-    /// led. Returns once it leads again what only it can lead.
+    /// Registers this broker (R1-R6), opens its partitions, and has the segments that an earlier
+    /// incarnation led sealed. Returns once the broker again leads every partition that only it can
+    /// lead.
     ///
     /// # Errors
-    /// [`ReplicationError`]. One damaged partition is none.
+    /// Returns a [`ReplicationError`]. A corrupt partition does not fail the start.
     pub fn start(deps: ReplicationDeps) -> BoxFuture<'static, Result<Self, ReplicationError>> {
         Box::pin(async move {
             let registration = Registration {
@@ -188,7 +184,8 @@ impl Replication {
                 host: host.clone(),
                 repair: repair.clone(),
             };
-            // Before anything is opened: that may take longer than a session.
+            // Heartbeats start before any partition is opened, because opening may take longer than
+            // a session.
             let (policies, compaction) = (deps.policies.clone(), deps.policies);
             let controller = Controller::start(ControllerDeps {
                 env: deps.env.clone(),
@@ -257,15 +254,16 @@ impl Replication {
         self.repair.awaits_rebuild(id, segment)
     }
 
-    /// This broker, in this life.
+    /// Returns this broker's id and incarnation.
     pub fn me(&self) -> Member {
         self.host.me()
     }
 
-    /// A partition that this node leads: the active segment is open and takes appends (R8).
+    /// Returns a partition that this node leads, whose active segment is open and accepts appends
+    /// (R8).
     ///
     /// # Errors
-    /// Who leads it instead, or why nobody does.
+    /// Returns the other leader, or the reason why the partition accepts no appends.
     pub fn led(&self, id: PartitionId) -> Result<Partition, NotLed> {
         let image = self.host.image();
         let record = image.partition(id).ok_or(NotLed::Unknown)?;
@@ -284,8 +282,8 @@ impl Replication {
             return Err(NotLed::NoLeader);
         }
         let hosted = self.host.hosted(id).ok_or(NotLed::Opening)?;
-        // Between the end of a segment and the beginning of the next one of the same leader, the log
-        // keeps what comes for the next one: clients notice nothing.
+        // Between two segments of the same leader, the log queues appends for the next segment, so
+        // clients notice nothing.
         let goes_on = |since: LeaderEpoch| {
             let mut later = record.segments.iter().rev();
             later
@@ -299,20 +297,23 @@ impl Replication {
         }
     }
 
-    /// A partition of which this node holds a replica that is open. Reads go up to the high watermark
-    /// that it was last told.
+    /// Returns the open local replica of a partition, if any. Reads go up to the last high
+    /// watermark that the replica received.
     pub fn held(&self, id: PartitionId) -> Option<Partition> {
         Some(self.host.hosted(id)?.log().clone())
     }
 
-    /// Reads whole batches of a sealed segment that is not held here, or damaged: at least one, from
-    /// the one that holds `from` on or else the first after it, from a broker that has all of them.
-    /// For what [`Partition::read`] answers with [`ReadError::NotHeld`] or [`ReadError::Damaged`]; it
-    /// asks nothing of high watermarks. The chunk has no batch if those up to its end are lost.
+    /// Reads whole batches of a sealed segment that is missing or corrupt locally from a complete
+    /// replica. Returns at least the batch that contains `from`, or else the first batch after
+    /// `from`. The chunk is empty if the batches up to its end are lost.
+    ///
+    /// Call this method after [`Partition::read`] has returned [`ReadError::NotHeld`] or
+    /// [`ReadError::Damaged`]. High watermarks are not checked.
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if nobody else has it; [`ReadError::OutOfRange`] if it is not sealed, or
-    /// deleted; [`ReadError::Io`] if nobody who has it answers.
+    /// - [`ReadError::NotHeld`] if no other broker has the segment.
+    /// - [`ReadError::OutOfRange`] if the segment is not sealed, or is deleted.
+    /// - [`ReadError::Io`] if no holder answers.
     pub fn read_remote(
         &self,
         id: PartitionId,
@@ -322,8 +323,9 @@ impl Replication {
         Box::pin(self.repair.read_remote(id, from, bytes_max))
     }
 
-    /// Looks in sealed segment `segment`, which is not held here, for a record by its timestamp, at
-    /// or above `from`: as [`Partition::find_in_segment`] of a broker that has it.
+    /// Searches a sealed segment that is missing locally for a record by timestamp, at or above
+    /// `from`. The result is that of [`Partition::find_in_segment`] on a broker that holds the
+    /// segment.
     ///
     /// # Errors
     /// As [`Replication::read_remote`].
@@ -339,26 +341,29 @@ impl Replication {
         })
     }
 
-    /// How many segments of a partition can be compacted here now, from the oldest on: sealed, whole
-    /// here, and whole on enough other replicas that answer.
+    /// Returns the number of a partition's oldest segments that this node can compact at present.
+    /// Each such segment is sealed, and is complete locally and on enough other live replicas.
     pub fn compactable(&self, id: PartitionId) -> usize {
         self.repair.compactable(id)
     }
 
-    /// The sealed segments of a partition that can each be replaced by itself here now.
+    /// Returns the sealed segments of a partition that this node can each replace individually at
+    /// present.
     pub fn replaceable(&self, id: PartitionId) -> std::collections::BTreeSet<SegmentId> {
         self.repair.replaceable(id)
     }
 
-    /// Has a sealed segment that only other brokers hold copied here. To be repeated until it is here.
+    /// Requests a local copy of a sealed segment that only other brokers hold. The caller repeats
+    /// the request until the copy exists.
     pub fn request_copy(&self, id: PartitionId, segment: SegmentId) {
         self.repair.request(id, segment);
     }
 
-    /// Stores the batches of a restored segment here, durably. The caller tells the metadata.
+    /// Stores the batches of a restored segment durably on this node. The caller reports the copy
+    /// to the metadata.
     ///
     /// # Errors
-    /// As [`Partition::import`], also if the partition is not opened here.
+    /// Fails like [`Partition::import`], and also if the partition is not opened on this node.
     pub fn import<'a>(
         &'a self,
         id: PartitionId,
@@ -368,14 +373,16 @@ impl Replication {
         Box::pin(self.repair.import(id, sealed, batches))
     }
 
-    /// Has the other replicas copy a compacted segment that was written here, and waits until enough
-    /// have, and a little for the rest. Who has it then is to be named by [`mainstem_metadata::Command::ReplaceSegments`].
+    /// Has the other replicas copy a compacted segment that this node has written. Waits for enough
+    /// replicas, and briefly for the rest. Returns the members to list in
+    /// [`mainstem_metadata::Command::ReplaceSegments`].
     ///
-    /// One segment of a partition at a time: what was spread is committed, or taken back, before the
-    /// next one is. Each replica puts it into its chain by itself once metadata has named it.
+    /// A partition may spread only one segment at a time: the segment must be committed or
+    /// withdrawn before the next one is spread. Each replica installs the segment by itself once
+    /// the metadata lists it.
     ///
     /// # Errors
-    /// [`TooFewCopies`]: it is to be taken back.
+    /// After [`TooFewCopies`], the caller must withdraw the segment with [`Self::take_back`].
     pub fn spread<'a>(
         &'a self,
         id: PartitionId,
@@ -387,8 +394,8 @@ impl Replication {
         })
     }
 
-    /// Tells the other replicas that a compacted segment is of no use any more: metadata has refused it
-    /// for good, or was never asked.
+    /// Tells the other replicas to discard a compacted segment that the metadata has rejected
+    /// permanently, or that was never proposed.
     pub fn take_back(&self, id: PartitionId, segment: SegmentId) {
         self.repair.take_back(id, segment);
     }
@@ -406,9 +413,10 @@ impl Replication {
         open.is_some_and(|open| image.current(&open.isr).count() >= open.min_insync_count())
     }
 
-    /// Whether every ISR and ELR member is known to have created the file of the open segment, which this node
-    /// leads. A member that restarts with only files of deleted segments takes that one for lost (R49). Members
-    /// with a disk fault do not count, because they may need the space first.
+    /// Returns whether every ISR and ELR member is known to have created the file of the open
+    /// segment, which this node leads. A member that restarts with only files of deleted segments
+    /// considers the open segment lost (R49). Members with a disk fault do not count, because they
+    /// may need the space first.
     pub fn is_open_everywhere(&self, id: PartitionId) -> bool {
         let image = self.host.image();
         let open = image.partition(id).and_then(|record| record.active());
@@ -423,18 +431,18 @@ impl Replication {
         })
     }
 
-    /// Moves after each change of what is led or held here: look again then.
+    /// Returns a watch that changes whenever the partitions that this node leads or holds change.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.host.changes()
     }
 
-    /// Collects the partitions that [`Self::changes`] moves for, beginning with all that are open. The set is
-    /// filled for as long as the node runs.
+    /// Returns a set that collects the partitions for which [`Self::changes`] fires, beginning with
+    /// all open ones. The set is filled for as long as the node runs.
     pub fn changed_partitions(&self) -> Arc<Moved> {
         self.host.watch()
     }
 
-    /// Chooses who holds and leads new partitions.
+    /// Chooses the replicas and the leaders of new partitions.
     ///
     /// # Errors
     /// [`PlaceError`].
@@ -442,32 +450,34 @@ impl Replication {
         self.placer.place(ask)
     }
 
-    /// How far each other broker is behind in what this node leads.
+    /// Returns each other broker's lag in the partitions that this node leads.
     pub fn lags(&self) -> BTreeMap<BrokerId, Lag> {
         self.host.lags()
     }
 
-    /// How many partitions of the cluster are not as they should be.
+    /// Returns the counts of the cluster's unhealthy partitions.
     pub fn counts(&self) -> Counts {
         self.placer.counts()
     }
 
-    /// Brings partitions in line with the present metadata, and waits, at most `limit`, until those
-    /// that this node is to lead take appends, with the present configs, and those that were deleted
-    /// are gone.
+    /// Reconciles partitions with the current metadata. Waits up to `limit` until the partitions
+    /// that this node should lead accept appends with the current configs, and the deleted ones are
+    /// removed.
     pub fn settled<'a>(&'a self, ids: &'a [PartitionId], limit: Duration) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            // What waits for a topic is not to carry all of this in its own future.
+            // The future is boxed, so that it does not grow the future of every caller that waits
+            // for a topic.
             let settle: BoxFuture<'_, ()> = Box::pin(self.host.settle(ids, limit));
             settle.await;
         })
     }
 
-    /// Seals `segment`, the active one of a partition that is led here, and opens the next one. Does
-    /// nothing if it is not the open one any more. Returns when this node goes on.
+    /// Seals `segment`, the active segment of a partition that this node leads, and opens the next
+    /// one. Does nothing if `segment` is no longer open. Returns once this node has moved on to the
+    /// next segment.
     ///
     /// # Errors
-    /// [`RollError`]: nothing has changed, or it is not known yet.
+    /// After a [`RollError`], either nothing has changed or the outcome is not known yet.
     pub fn roll(
         &self,
         id: PartitionId,
@@ -479,8 +489,9 @@ impl Replication {
         })
     }
 
-    /// Hands each partition that is led here to the in-sync replica named with it, by a roll (R28), which
-    /// loses nothing. The image shows which were moved; the others may be tried again.
+    /// Hands each partition that this node leads to the given in-sync replica, by a roll that loses
+    /// no records (R28). The image shows which partitions have moved, and the others may be
+    /// retried.
     pub fn transfer_leadership(&self, moves: Vec<(PartitionId, BrokerId)>) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let transfer: BoxFuture<'_, ()> = Box::pin(self.host.transfer_leadership(moves));
@@ -488,24 +499,25 @@ impl Replication {
         })
     }
 
-    /// Partitions that do not work here, by id, with the reason.
+    /// Returns the partitions that have failed on this node with their reasons, sorted by id.
     pub fn failures(&self) -> Vec<(PartitionId, String)> {
         let mut failures = self.host.failures();
         failures.sort_unstable();
         failures
     }
 
-    /// The fault of this node's disk, if it has one.
+    /// Returns the fault of this node's disk, if any.
     pub fn disk_fault(&self) -> Option<DiskFault> {
         self.contact.disk.borrow().state.fault
     }
 
-    /// How many partitions do not work here.
+    /// Returns the number of partitions that have failed on this node.
     pub fn failure_count(&self) -> usize {
         self.host.failure_count()
     }
 
-    /// Why a partition does not work here; `None` if it does, or is not here.
+    /// Returns the reason why a partition has failed on this node, or `None` if the partition works
+    /// or is not hosted here.
     pub fn failure(&self, id: PartitionId) -> Option<String> {
         self.host.failure(id)
     }
@@ -515,23 +527,26 @@ impl Replication {
         self.contact.has_lost_controller()
     }
 
-    /// Whether this node is fenced, or may have been fenced without knowing it.
+    /// Returns whether this node is fenced, or may have been fenced without knowing.
     pub fn may_be_fenced(&self) -> bool {
         self.contact.may_be_fenced()
     }
 
-    /// Whether it also reaches no other node, and leads nothing that can commit without one; or whether
-    /// a stalled or failed disk keeps it from following the metadata.
+    /// Returns whether this node has lost the controller, reaches no other node, and leads no
+    /// partition that can commit alone. Also true if a stalled or failed disk keeps the node from
+    /// following the metadata.
     pub fn is_isolated(&self) -> bool {
         self.contact.is_isolated()
             || self.contact.has_stalled_metadata()
             || self.contact.has_failed_metadata()
     }
 
-    /// Why this node is not ready to serve; empty when it is.
+    /// Returns the reasons why this node is not ready to serve. The list is empty if the node is
+    /// ready.
     pub fn readiness(&self) -> Vec<String> {
         let mut reasons = Vec::new();
-        // Without a metadata leader alone, a node still serves what needs no metadata change.
+        // A node that lacks only a metadata leader is ready, because it still serves requests that
+        // need no metadata change.
         if self.contact.has_stalled_metadata() {
             reasons.push("metadata: behind the cluster, because the disk is stalled".to_owned());
         } else if self.contact.is_isolated() {
@@ -561,20 +576,20 @@ impl Replication {
             reasons.push("a backup is being restored".to_owned());
         }
         let entry = image.brokers.get(&self.me().broker);
-        if entry.is_some_and(|it| it.roles.broker) {
+        if entry.is_some_and(|broker| broker.roles.broker) {
             reasons.extend(crate::stranded::unready_because(&image));
         }
-        if entry.is_some_and(|it| it.decommissioning) {
+        if entry.is_some_and(|broker| broker.decommissioning) {
             reasons.push("draining: an operator is taking this broker out of service".to_owned());
         }
-        if self.host.is_stopping() || entry.is_some_and(|it| it.draining) {
+        if self.host.is_stopping() || entry.is_some_and(|broker| broker.draining) {
             reasons.push("stopping".to_owned());
         }
         reasons
     }
 
-    /// Before a clean stop: nothing new is placed here, and what others can lead is led by others.
-    /// Takes at most `limit`.
+    /// Prepares a clean stop: excludes this node from placement, and hands over the partitions that
+    /// other brokers can lead. Takes at most `limit`.
     pub fn drain(&self, limit: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             match &self.gateway {
@@ -584,7 +599,8 @@ impl Replication {
         })
     }
 
-    /// Ends the background work. The log is closed after this, metadata and connections after that.
+    /// Stops the background work. The caller then closes the log, and after that the metadata and
+    /// the connections.
     pub fn close(&self, limit: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Some(gateway) = &self.gateway {
@@ -600,20 +616,21 @@ impl Replication {
         })
     }
 
-    /// Notes durably that a shard has failed, if one has (R2). The disk may not have taken the note when
-    /// that happened.
+    /// Durably records a shard's failure, if a shard has failed (R2). The disk may not have
+    /// accepted the write at the time of the failure.
     ///
     /// # Errors
     /// The incarnation file cannot be written.
     pub async fn note_disk_failure(&self) -> Result<(), MetadataError> {
         let shards = self.host.log().health();
-        if shards.iter().all(|it| it.failure.is_none()) {
+        if shards.iter().all(|shard| shard.failure.is_none()) {
             return Ok(());
         }
         self.host.incarnation_file().doubt().await
     }
 
-    /// Notes that this life ends with everything synced: after the log was closed cleanly.
+    /// Records a clean shutdown in the incarnation file. Must be called after the log was closed
+    /// cleanly.
     pub async fn note_clean_stop(&self) {
         if self.gateway.is_none()
             && let Err(error) = self.host.incarnation_file().end().await

@@ -1,16 +1,19 @@
-//! A broker whose cluster has given nodes up, and cannot serve with those that are left.
+//! Detects a cluster that has given up nodes and cannot serve with the remaining ones, so that
+//! brokers report themselves as not ready.
 
 use mainstem_metadata::{Image, SegmentRecord, SegmentState};
 
-/// Why no client can be served, and what to do about it: a partition of an internal topic, or every
-/// other partition, lacks brokers or awaits its unclean recovery. It names no topic, since anyone may
-/// read `/readyz`.
+/// Returns the reason why no client can be served, with advice for the operator. That is the case
+/// if a partition of an internal topic, or every other partition, lacks brokers or awaits an
+/// unclean recovery. The text names no topic, because anyone may read `/readyz`.
 pub(crate) fn unready_because(image: &Image) -> Option<String> {
-    if !image.brokers.values().any(|it| it.lost) {
+    if !image.brokers.values().any(|broker| broker.lost) {
         return None;
     }
     let brokers = image.brokers.values();
-    let have = brokers.filter(|it| it.roles.broker && !it.lost).count();
+    let have = brokers
+        .filter(|broker| broker.roles.broker && !broker.lost)
+        .count();
     let is_stranded = |open: &&SegmentRecord| {
         let is_unclean = open.isr.is_empty() && open.elr.is_empty();
         open.state == SegmentState::Sealing && (is_unclean || have < open.min_insync_count())
@@ -22,10 +25,14 @@ pub(crate) fn unready_because(image: &Image) -> Option<String> {
         serves_any |= !topic.internal && open.is_none();
         stranded.extend(open);
     }
-    let need = stranded.iter().map(|it| it.min_insync_count()).max();
+    let need = stranded.iter().map(|open| open.min_insync_count()).max();
     let need = need.filter(|_| is_internal || !serves_any)?;
-    let mut awaited = stranded.iter().flat_map(|it| &it.lost).map(|it| it.broker);
-    let advice = match awaited.find(|id| image.brokers.get(id).is_some_and(|it| it.fenced)) {
+    let mut awaited = stranded
+        .iter()
+        .flat_map(|open| &open.lost)
+        .map(|member| member.broker);
+    let advice = match awaited.find(|id| image.brokers.get(id).is_some_and(|broker| broker.fenced))
+    {
         Some(id) => format!("start broker {id}, or give it up with `mainstem cluster remove {id}`"),
         None if have < need => format!(
             "min.insync.replicas needs {need} brokers and the cluster has {have}; start new brokers \

@@ -1,22 +1,23 @@
-//! A bound on the bytes per second of what nobody waits for.
+//! A rate limit in bytes per second for background work.
 
 use std::time::Duration;
 
 use mainstem_env::Env;
 use parking_lot::Mutex;
 
-/// How far ahead of its rate the throttle lets a burst go.
+/// The time by which a burst may run ahead of the rate.
 const BURST: Duration = Duration::from_millis(100);
-/// How often a long wait looks for a new rate.
+/// The interval at which a long wait checks for a new rate.
 const RATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Bounds the bytes per second of one kind of work: reads for followers that are not in sync, copies,
 /// uploads.
 pub struct Throttle {
     env: Env,
-    /// Bytes per second, as they are now.
+    /// Returns the current rate in bytes per second.
     rate: Box<dyn Fn() -> u64 + Send + Sync>,
-    /// When what was taken so far will have been due, and at which rate.
+    /// The time at which the bytes taken so far are paid off, and the rate used to compute that
+    /// time.
     due: Mutex<(Duration, u64)>,
 }
 
@@ -28,7 +29,8 @@ impl Throttle {
         Self::changing(env, move || rate)
     }
 
-    /// Allows as many bytes per second as `rate` says. A change forgives what is owed.
+    /// Allows as many bytes per second as `rate` returns. A change of the rate clears the
+    /// accumulated debt.
     pub fn changing(env: &Env, rate: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Self {
             env: env.clone(),
@@ -37,7 +39,8 @@ impl Throttle {
         }
     }
 
-    /// Takes `bytes`, which were read or are about to be; waits until that many more may be.
+    /// Accounts for `bytes`, which were read or are about to be read, and waits until the rate
+    /// allows more.
     pub async fn take(&self, bytes: usize) {
         let rate = (self.rate)();
         let until = {

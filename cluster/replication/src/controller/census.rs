@@ -1,5 +1,7 @@
-//! What the open segments of all partitions add up to: what each broker carries, and how many
-//! partitions are not as they should be. Kept up from image to image at the cost of what changed.
+//! Totals over the open segments of all partitions: the load of each broker, and the number of
+//! unhealthy partitions.
+//!
+//! The totals are updated from image to image, at a cost proportional to the change.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -8,46 +10,44 @@ use mainstem_record::{BrokerId, Member, PartitionId, PartitionIndex, UNCLEAN_GAP
 
 use crate::machine::placement::{Healthy, Load};
 
-/// How many partitions, and how many of them are not as they should be.
+/// The number of partitions, and the numbers of unhealthy partitions and brokers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// All.
     pub partitions: u64,
-    /// Nobody leads them: their open segment is being sealed.
+    /// The partitions without a leader, because the open segment is being sealed.
     pub leaderless: u64,
-    /// Their ISR has fewer members than the topic has replicas.
+    /// The partitions whose ISR is smaller than the replication factor.
     pub under_replicated: u64,
-    /// Their ISR has fewer members than `min.insync.replicas`: they take no acks=all.
+    /// The partitions whose ISR is smaller than `min.insync.replicas`, and which therefore reject
+    /// acks=all.
     pub under_min_isr: u64,
-    /// Brokers whose session is over.
+    /// The brokers whose session has ended.
     pub fenced_brokers: u64,
 }
 
-/// What has happened to open segments from one image to the next.
+/// The numbers of changes to open segments between images.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Events {
-    /// ISRs that have fewer members than before.
     pub(crate) isr_shrinks: u64,
-    /// ISRs that have more.
     pub(crate) isr_expansions: u64,
-    /// Segments that their leaders have sealed.
+    /// The segments that their leaders have rolled.
     pub(crate) planned_seals: u64,
-    /// Segments that were sealed though acknowledged records may be missing (R37).
+    /// The segments that were sealed although acknowledged records may be missing (R37).
     pub(crate) lossy_seals: u64,
 }
 
-/// What one image adds up to.
+/// The totals of one image.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Census {
     image: Arc<Image>,
     events: Events,
     loads: BTreeMap<BrokerId, Load>,
-    /// How many partitions each broker is the preferred leader of.
+    /// The number of partitions of which each broker is the preferred leader.
     preferred: BTreeMap<BrokerId, u64>,
     counts: Counts,
 }
 
-/// Whether what is counted comes or goes.
+/// The direction in which a partition changes the totals.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Change {
     Comes,
@@ -57,7 +57,7 @@ enum Change {
 // === impl Counts ===
 
 impl Counts {
-    /// What an image adds up to. Looks at every partition.
+    /// Computes the counts of an image. Visits every partition.
     pub fn of(image: &Arc<Image>) -> Self {
         let mut census = Census::default();
         census.take(image);
@@ -77,7 +77,8 @@ impl Events {
             self.isr_expansions += u64::from(new.isr.len() > old.isr.len());
             return;
         }
-        // Of one that was sealed empty there is no record: the offsets that it passed over tell.
+        // A segment that was sealed empty leaves no record, so the skipped offsets are the only
+        // sign of a lossy seal.
         let is_lossy = new.base.0.saturating_sub(old.base.0) >= UNCLEAN_GAP;
         self.lossy_seals += u64::from(is_lossy);
         self.planned_seals += u64::from(old.state == SegmentState::Active && !is_lossy);
@@ -87,7 +88,7 @@ impl Events {
 // === impl Census ===
 
 impl Census {
-    /// The image that was taken last.
+    /// Returns the image that the totals describe.
     pub(crate) fn image(&self) -> &Arc<Image> {
         &self.image
     }
@@ -102,12 +103,13 @@ impl Census {
         }
     }
 
-    /// What has happened since this was asked last.
+    /// Returns and resets the events since the last call.
     pub(crate) fn take_events(&mut self) -> Events {
         std::mem::take(&mut self.events)
     }
 
-    /// Takes a newer image; returns the partitions that have changed or are gone.
+    /// Updates the totals to a newer image, and returns the partitions that have changed or are
+    /// deleted.
     pub(crate) fn take(&mut self, image: &Arc<Image>) -> Vec<PartitionId> {
         let before = std::mem::replace(&mut self.image, Arc::clone(image));
         let mut changed = Vec::new();
@@ -126,14 +128,15 @@ impl Census {
         let Some(topic) = new.or(old) else {
             return;
         };
-        let count = |topic: Option<&Arc<Topic>>| topic.map_or(0, |it| it.partitions.len());
+        let count = |topic: Option<&Arc<Topic>>| topic.map_or(0, |known| known.partitions.len());
         let mut olds = old.into_iter().flat_map(|topic| topic.partitions.iter());
         let mut news = new.into_iter().flat_map(|topic| topic.partitions.iter());
         for index in (0..).map(PartitionIndex).take(count(old).max(count(new))) {
             let (before, after) = (olds.next(), news.next());
             if let (Some(before), Some(after)) = (before, after)
                 && Arc::ptr_eq(before, after)
-                && old.map(|it| it.replication_factor) == new.map(|it| it.replication_factor)
+                && old.map(|topic| topic.replication_factor)
+                    == new.map(|topic| topic.replication_factor)
             {
                 continue;
             }
@@ -155,7 +158,8 @@ impl Census {
         }
     }
 
-    /// Counts a partition by its record alone, so that it goes as it came.
+    /// Adds a partition to the totals or subtracts it. Only the record is used, so that a
+    /// subtraction exactly undoes the addition.
     fn count(&mut self, topic: &Topic, record: &PartitionRecord, change: Change) {
         let add = |count: &mut u64, is_so: bool| {
             *count = match change {
@@ -189,11 +193,17 @@ impl Census {
         }
     }
 
-    /// Who may hold new segments, with what each carries: available, and alive as far as `lives` says.
+    /// Returns the brokers that may hold new segments, with their loads. A broker qualifies if it
+    /// is available and `lives` returns true.
     pub(crate) fn healthy(&self, lives: impl Fn(Member) -> bool) -> Healthy {
         let mut racks = BTreeMap::from([(None, 0)]);
         let mut healthy = Healthy::new();
-        for broker in self.image.brokers.values().filter(|it| it.is_available()) {
+        for broker in self
+            .image
+            .brokers
+            .values()
+            .filter(|broker| broker.is_available())
+        {
             let member = Member::new(broker.id, broker.incarnation);
             if lives(member) {
                 let next = racks.len();
@@ -210,13 +220,14 @@ impl Census {
         healthy
     }
 
-    /// How many partitions a broker leads once all have their preferred leaders.
+    /// Returns the number of partitions that a broker leads once every partition has its preferred
+    /// leader.
     pub(crate) fn preferred_leads(&self, broker: BrokerId) -> u32 {
         let count = self.preferred.get(&broker).copied().unwrap_or(0);
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// What a broker carries.
+    /// Returns a broker's load.
     pub(crate) fn load(&self, broker: BrokerId) -> Load {
         self.loads.get(&broker).copied().unwrap_or_default()
     }

@@ -1,5 +1,5 @@
-//! The heartbeats of this node's broker to whichever node is the controller, and what this node sees
-//! of the others.
+//! Sends this broker's heartbeats to the controller, and serves heartbeats while this node is the
+//! controller. A heartbeat also reports the nodes that reject this node's connections.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -14,7 +14,7 @@ use mainstem_record::BrokerId;
 use super::{Inner, party::rejection};
 use crate::wire::{Heartbeat, HeartbeatAnswer, Session, Suspect};
 
-/// A heartbeat that did not arrive is sent again after this.
+/// The delay before a heartbeat that got no answer is sent again.
 const RETRY: Duration = Duration::from_millis(100);
 /// The longest wait for the answer to one heartbeat.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ impl Handler for LivenessService {
     ) -> BoxFuture<'a, Result<Bytes, Rejection>> {
         let answer = Heartbeat::decode(body).map_err(|error| rejection(&error));
         let answer = answer.map(|heartbeat| {
-            // Nobody speaks for another broker.
+            // A node may send heartbeats only for its own broker.
             match heartbeat.member.broker == from.node {
                 true => self.0.take_heartbeat(&heartbeat),
                 false => self.0.nothing(Session::Unknown),
@@ -45,8 +45,8 @@ impl Handler for LivenessService {
 // === impl Inner ===
 
 impl Inner {
-    /// Sends heartbeats until stopped: in the interval, and at once when the controller changes or
-    /// another node is found to refuse connections.
+    /// Sends heartbeats until stopped: at each interval, and at once when the controller changes or
+    /// another node rejects a connection.
     pub(super) async fn send_heartbeats(self: Arc<Self>) {
         let mut leadership = self.metadata.leadership();
         let mut reached = self.peers.as_ref().map(|peers| peers.changes());
@@ -67,7 +67,8 @@ impl Inner {
                     Some(reached) => reached.changed().await.is_ok(),
                     None => false,
                 };
-                // There are none, or they are closed: then this ends soon, too.
+                // There are no peers, or the peers are closed, in which case this task is about to
+                // stop too.
                 if !changed {
                     std::future::pending::<()>().await;
                 }
@@ -96,7 +97,8 @@ impl Inner {
         suspects.look(&image, attempts, self.env.now())
     }
 
-    /// Sends one, in a task of its own: others must not wait for a controller that does not answer.
+    /// Sends one heartbeat in a separate task, so that later heartbeats do not wait for a
+    /// controller that does not answer.
     fn send_heartbeat(self: &Arc<Self>) {
         let inner = Arc::clone(self);
         let number = self.heartbeats.fetch_add(1, Ordering::Relaxed) + 1;
@@ -111,7 +113,7 @@ impl Inner {
                 *inner.answered.lock() = leader.map(|leader| (leader, asked));
             } else {
                 inner.env.sleep(RETRY).await;
-                // Otherwise a later one is on its way, and sees to it.
+                // If a later heartbeat is in flight, that one handles the retry.
                 if inner.heartbeats.load(Ordering::Relaxed) == number {
                     inner.hurry.notify_one();
                 }
@@ -154,12 +156,15 @@ impl Inner {
             member: me,
             image: image.version,
             ready: self.parties.local.is_ready(),
-            draining: image.brokers.get(&me.broker).is_some_and(|it| it.draining),
+            draining: image
+                .brokers
+                .get(&me.broker)
+                .is_some_and(|broker| broker.draining),
             refused: refused.collect(),
         }
     }
 
-    /// Takes the controller's answer; returns whether it was one.
+    /// Processes the answer to a heartbeat, and returns whether the answer came from a controller.
     fn take_answer(&self, answer: &HeartbeatAnswer) -> bool {
         {
             let mut announced = self.announced.lock();
@@ -172,7 +177,7 @@ impl Inner {
         answer.session != Session::NotController
     }
 
-    /// A heartbeat, as the controller takes it.
+    /// Handles a heartbeat on the controller's side, and returns the answer.
     fn take_heartbeat(&self, heartbeat: &Heartbeat) -> HeartbeatAnswer {
         let answer = self.with_term(|term, now| term.heartbeat(heartbeat, now));
         let answer = answer.unwrap_or_else(|| self.nothing(Session::NotController));

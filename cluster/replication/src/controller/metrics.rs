@@ -1,5 +1,5 @@
-//! Metrics of the controller. The gauges are those of the whole cluster, told by the node that leads
-//! the metadata quorum; the others say 0.
+//! Metrics of the controller. The gauges describe the whole cluster. Only the leader of the
+//! metadata quorum sets them, and all other nodes report 0.
 
 use prometheus::{
     Histogram, HistogramOpts, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::machine::sealing::Wait;
 
-/// From 10 ms to a minute and a half.
+/// The histogram buckets in seconds, from 10 ms to a minute and a half.
 const FAIL_OVER_BUCKETS: [f64; 14] = [
     0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0, 90.0,
 ];
@@ -119,7 +119,7 @@ impl Metrics {
         }
     }
 
-    /// This node is no longer the controller.
+    /// Resets the gauges when this node stops being the controller.
     pub(crate) fn resigned(&self) {
         self.active.set(0);
         self.count(Counts::default());
@@ -136,7 +136,7 @@ impl Metrics {
         set(&self.under_min_isr, counts.under_min_isr);
     }
 
-    /// Counts what the images have shown.
+    /// Adds the events that were seen in the images to the counters.
     pub(crate) fn happened(&self, events: Events) {
         let changes = [
             ("shrink", events.isr_shrinks),

@@ -1,4 +1,5 @@
-//! The controller: on whichever node leads the metadata quorum, and on that one only.
+//! The controller, which fences dead brokers, drives unplanned seals and moves replicas. It runs
+//! only on the leader of the metadata quorum.
 //!
 //! ```text
 //!   brokers ── Heartbeat ──> Term ── FenceBroker, UnfenceBroker ──> metadata
@@ -8,16 +9,17 @@
 //!                                      ^───────────────────────────────────────────────────────────┘
 //! ```
 //!
-//! [`term`] is what it decides, without I/O; the rest is the shell around it. What it knows besides
-//! the image it keeps in memory: the next controller finds it out again. Two of them may act at once
-//! for a moment, which is harmless, since whatever they propose is conditioned on lives and versions
-//! and decided when it is applied (R15, R21, R26, R27). A term begins when this node leads, its image
-//! holds all that was committed before, and a majority has answered it
-//! ([`mainstem_metadata::Leadership::leads`]).
+//! [`term`] makes the decisions without I/O, and the other modules perform the effects. All state
+//! besides the image is in memory, and the next controller collects that state again. Two
+//! controllers may briefly act at once. The overlap is harmless, because every proposal is
+//! conditioned on incarnations and versions, and is checked when applied (R15, R21, R26, R27). A
+//! term begins when this node leads, its image holds every earlier commit, and a majority has
+//! answered ([`mainstem_metadata::Leadership::leads`]).
 //!
-//! The node's own broker is asked without a socket ([`party`]), so a cluster of one takes the same
-//! way. Each node sends heartbeats and watches who refuses its connections ([`heartbeat`],
-//! [`suspects`]), and knows what each broker carries, to place new segments ([`place`]).
+//! Requests to the node's own broker bypass the socket ([`party`]), so a single-node cluster runs
+//! the same code. Every node sends heartbeats and tracks the nodes that reject its connections
+//! ([`heartbeat`], [`suspects`]). Every node also knows each broker's load, to place new segments
+//! ([`place`]).
 
 mod census;
 mod heartbeat;
@@ -65,48 +67,46 @@ use self::{
 pub(crate) use self::{party::Party, place::Placer};
 use crate::{machine::Timers, wire::SealQuestion};
 
-/// The pause between two looks while seals are under way.
+/// The pause between two ticks while seals are in flight.
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
-/// The same while none is.
+/// The pause between two ticks while no seal is in flight.
 const IDLE_PAUSE: Duration = Duration::from_millis(250);
-/// Questions to one broker that have no answer yet. What is not asked now is asked again soon.
+/// The maximum number of requests in flight to one broker. A request beyond the limit is dropped,
+/// and a later tick repeats it.
 const QUESTIONS_MAX: usize = 16;
-/// How often metrics are brought up to date.
+/// The interval between updates of the metrics.
 const SHOWN_EVERY: Duration = Duration::from_millis(250);
-/// How often it is said what seals wait for.
+/// The interval between warnings about waiting seals.
 const WARN_EVERY: Duration = Duration::from_secs(10);
-/// How many of them that warning names.
+/// The maximum number of partitions that one such warning names.
 const NAMED_MAX: usize = 10;
 /// Kafka's name of the topic and broker config that allows unclean recovery.
 const UNCLEAN_CONFIG: &str = "unclean.leader.election.enable";
 
-/// What the controller and the heartbeats are started with.
+/// The dependencies and settings of the controller and the heartbeats.
 pub(crate) struct ControllerDeps {
-    /// The outside world.
     pub(crate) env: Env,
-    /// The metadata service.
     pub(crate) metadata: Metadata,
     /// The connections to other nodes, if there are any.
     pub(crate) peers: Option<Peers>,
     /// This node's broker, as it has registered.
     pub(crate) me: Member,
-    /// What it does when a controller asks.
+    /// This node's broker, as the receiver of a controller's requests.
     pub(crate) local: Arc<dyn Party>,
-    /// When the replicas of a topic sync.
+    /// Returns the flush policy of a topic.
     pub(crate) flush: Arc<dyn Fn(&Topic) -> SegmentFlush + Send + Sync>,
-    /// Whether a topic is compacted.
+    /// Returns whether a topic is compacted.
     pub(crate) is_compacted: Arc<dyn Fn(&Topic) -> bool + Send + Sync>,
-    /// Whether unclean recovery is allowed where neither a topic nor the cluster says so.
+    /// True if unclean recovery is allowed when neither a topic config nor a cluster config
+    /// decides.
     pub(crate) unclean: bool,
-    /// The protocol's timers.
     pub(crate) timers: Timers,
     /// `broker.heartbeat.interval.ms`.
     pub(crate) interval: Duration,
-    /// Where metrics are registered.
     pub(crate) registry: Registry,
 }
 
-/// The controller of this node, at work or not. Cheap to clone.
+/// This node's controller, whether active or not. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Controller {
     inner: Arc<Inner>,
@@ -124,21 +124,21 @@ struct Inner {
     interval: Duration,
     metrics: Metrics,
     suspects: Mutex<Suspects>,
-    /// The term, while this node is the controller, and its number.
+    /// The number and the state of the term. `None` unless this node is the active controller.
     term: Mutex<Option<(u64, Term)>>,
-    /// Something happened that the controller should look at.
+    /// Wakes the controller for an early tick.
     wake: Notify,
-    /// The controller that has answered last, and when it was asked.
+    /// The controller that answered last, and the time at which that heartbeat was sent.
     answered: Mutex<Option<(BrokerId, Duration)>>,
     /// The image versions in the last two answers, the older one first.
     announced: Mutex<(u64, u64)>,
     /// The highest image version in any answer.
     announced_max: AtomicU64,
-    /// How many heartbeats were sent.
+    /// The number of heartbeats sent.
     heartbeats: AtomicU64,
-    /// The next heartbeat should be sent at once.
+    /// Requests the next heartbeat at once.
     hurry: Notify,
-    /// Questions that have no answer yet.
+    /// The number of requests in flight to each broker.
     asked: Mutex<BTreeMap<Member, usize>>,
     /// Held while surplus copies are verified and released.
     releasing: Arc<tokio::sync::Mutex<()>>,
@@ -149,11 +149,11 @@ struct Inner {
 // === impl Controller ===
 
 impl Controller {
-    /// Begins to send heartbeats, to answer controllers, and to be one whenever this node leads the
-    /// metadata quorum.
+    /// Starts to send heartbeats, to answer controllers, and to act as the controller whenever this
+    /// node leads the metadata quorum.
     ///
     /// # Errors
-    /// The metrics are registered already.
+    /// Fails if the metrics are already registered.
     pub(crate) fn start(deps: ControllerDeps) -> Result<Self, prometheus::Error> {
         let metrics = Metrics::register(&deps.registry)?;
         let parties = Parties {
@@ -196,12 +196,13 @@ impl Controller {
         Ok(Self { inner })
     }
 
-    /// When this node sent the last heartbeat that a controller has answered.
+    /// Returns the time at which this node sent the last heartbeat that a controller has answered.
     pub(crate) fn last_answered(&self) -> Option<Duration> {
         self.inner.answered.lock().map(|(_, at)| at)
     }
 
-    /// An image version that the controller had a heartbeat ago, so that this node should have it by now.
+    /// Returns the image version that the controller had one heartbeat ago, which this node should
+    /// have reached.
     pub(crate) fn due_image(&self) -> u64 {
         self.inner.announced.lock().0
     }
@@ -211,7 +212,7 @@ impl Controller {
         self.inner.announced_max.load(Ordering::SeqCst)
     }
 
-    /// Stops to be the controller, and sends no more heartbeats.
+    /// Stops the controller and the heartbeats, and waits for their tasks.
     pub(crate) async fn close(&self) {
         self.inner.stop.cancel();
         self.inner.tasks.close();
@@ -222,27 +223,32 @@ impl Controller {
 // === impl Inner ===
 
 impl Inner {
-    /// Runs until stopped; what is started ends with it.
+    /// Spawns a task that is cancelled when the controller stops.
     fn spawn(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         let work = async move {
-            // Stopped in the middle or not makes no difference to the protocol.
+            // The protocol tolerates a task that is cancelled midway.
             stop.run_until_cancelled(work).await;
         };
         self.env.spawn(name, self.tasks.track_future(work));
     }
 
-    /// With the term, if this node is the controller.
+    /// Runs `work` on the term. Returns `None` unless this node is the active controller.
     fn with_term<T>(&self, work: impl FnOnce(&mut Term, Duration) -> T) -> Option<T> {
         let now = self.env.now();
         let mut term = self.term.lock();
         term.as_mut().map(|(_, term)| work(term, now))
     }
 
-    /// The same if it is still that term.
+    /// Runs `work` if the term `number` is still active, and wakes the controller.
     fn in_term(&self, number: u64, work: impl FnOnce(&mut Term, Duration)) {
         let now = self.env.now();
-        if let Some((_, term)) = self.term.lock().as_mut().filter(|(it, _)| *it == number) {
+        if let Some((_, term)) = self
+            .term
+            .lock()
+            .as_mut()
+            .filter(|(active, _)| *active == number)
+        {
             work(term, now);
         }
         self.wake.notify_one();
@@ -263,12 +269,12 @@ impl Inner {
         }
     }
 
-    /// One term of office.
+    /// Acts as the controller until the term `number` ends.
     async fn serve(self: &Arc<Self>, number: u64, leadership: &mut watch::Receiver<Leadership>) {
         let image = self.metadata.image();
         let mut term = Term::new(self.timers, self.interval, &image, self.env.now());
-        // Nobody knows better since when the former controller is silent than those it has answered: it
-        // gets no session anew, but the time to say that it lives.
+        // This node knows when the former controller last answered. So that broker gets no fresh
+        // session, only enough time to send a heartbeat.
         let former = *self.answered.lock();
         if let Some((broker, at)) = former
             && let Some(member) = image.member(broker)
@@ -282,7 +288,7 @@ impl Inner {
         let seals = term.seals().len();
         tracing::info!(term = number, seals, "became the active controller");
         *self.term.lock() = Some((number, term));
-        // The heartbeat of its own broker is the first that it hears.
+        // The controller should hear its own broker first.
         self.hurry.notify_one();
         let mut images = self.metadata.changes();
         let mut shown = Shown::default();
@@ -310,7 +316,7 @@ impl Inner {
         }
     }
 
-    /// Has the term look at everything; returns what is to be done, and when to look again.
+    /// Ticks the term, and returns the effects to perform and the pause until the next tick.
     fn tick(&self, shown: &mut Shown) -> (Vec<Effect>, Duration) {
         let image = self.metadata.image();
         let refusing: Vec<_> = self.suspects.lock().refusing().collect();
@@ -343,7 +349,7 @@ impl Inner {
         })
     }
 
-    /// Metrics and log lines of what the term has done.
+    /// Updates the metrics, and logs the term's finished and waiting seals.
     fn show(&self, term: &mut Term, shown: &mut Shown, now: Duration) {
         let sealed = term.sealed();
         for sealed in &sealed {
@@ -420,7 +426,7 @@ impl Inner {
     }
 }
 
-/// When what was shown last.
+/// The times of the last metrics update and of the last warning.
 #[derive(Default)]
 struct Shown {
     metrics: Duration,

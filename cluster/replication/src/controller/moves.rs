@@ -1,5 +1,5 @@
-//! Open segments that no longer fit the brokers that there are: which should be sealed, by whom, and
-//! where the next ones go.
+//! Finds open segments whose placement no longer fits the available brokers, and decides who seals
+//! each one and where the next segment goes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,41 +20,43 @@ use crate::{
     wire::RollOrder,
 };
 
-/// Orders to roll of one answer to a heartbeat.
+/// The maximum number of roll orders in one heartbeat answer.
 const ROLLS_PER_ANSWER: usize = 256;
-/// Changes of one command.
+/// The maximum number of entries in one command.
 const CHANGES_PER_COMMAND: usize = 512;
-/// The pause between two looks.
+/// The pause between two checks.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Brokers must have come and gone no more for so long before segments are made to use them.
+/// The time for which the set of healthy brokers must be unchanged before segments are moved to fit
+/// that set.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
-/// A segment that was to be rolled is asked for again after this.
+/// The delay before a roll order that was not carried out is repeated.
 const ROLL_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// What the controller knows of the brokers at one look.
+/// The state of the brokers at one check.
 pub(crate) struct Brokers<'a> {
-    /// Who may hold new segments.
+    /// The brokers that may hold new segments.
     pub(crate) healthy: &'a Healthy,
-    /// Whether all of those have opened what they hold.
+    /// True if all healthy brokers have opened their partitions.
     pub(crate) are_ready: bool,
-    /// Those that have been offline for `replica.away.max.ms`.
+    /// The brokers that have been offline for `replica.away.max.ms`.
     pub(crate) overdue: BTreeSet<BrokerId>,
-    /// Whether a topic is compacted.
+    /// Returns whether a topic is compacted.
     pub(crate) is_compacted: &'a dyn Fn(&Topic) -> bool,
 }
 
-/// What one controller knows of them.
+/// One controller's state for moving and balancing open segments.
 pub(crate) struct Moves {
     balancing: Balancing,
-    /// Who was healthy at the last tick, and since when it is the same.
+    /// The healthy brokers at the last tick. `settled` is the time of the set's last change.
     healthy: BTreeSet<Member>,
     settled: Duration,
     looked: Duration,
-    /// When the cluster was last found to be balanced.
+    /// The time at which the cluster was last found to be balanced.
     balanced: Duration,
-    /// Segments that their leaders are to roll.
+    /// The roll orders that are not yet delivered, by leader.
     rolls: BTreeMap<BrokerId, BTreeMap<PartitionId, RollOrder>>,
-    /// Those that were told and are still open, and when.
+    /// The segments whose roll order was delivered and that are still open, with the time of
+    /// delivery.
     ordered: BTreeMap<PartitionId, (SegmentId, Duration)>,
 }
 
@@ -73,8 +75,9 @@ impl Moves {
         }
     }
 
-    /// Looks, if it is time to, and returns what to propose. Segments that take nothing any more are
-    /// sealed by the controller, all others by their leaders.
+    /// Checks the open segments if a check is due, and returns the commands to propose. The
+    /// controller seals the segments that can no longer accept writes, and the leaders roll all
+    /// others.
     pub(crate) fn look(
         &mut self,
         image: &Image,
@@ -93,7 +96,7 @@ impl Moves {
         let mut not_rolled = BTreeSet::new();
         self.ordered.retain(|id, (segment, at)| {
             let open = image.partition(*id).and_then(|record| record.active());
-            let is_open = open.is_some_and(|it| it.id == *segment);
+            let is_open = open.is_some_and(|open| open.id == *segment);
             let is_late = now >= at.saturating_add(ROLL_AGAIN_AFTER);
             if is_open && is_late {
                 not_rolled.insert(*id);
@@ -112,7 +115,7 @@ impl Moves {
         if now >= self.settled.saturating_add(SETTLED_AFTER) {
             self.order_repairs(image, brokers);
         }
-        // A plan counts on the one before having been carried out.
+        // A balancing plan assumes that the previous plan has been carried out.
         let is_quiet = self.rolls.is_empty() && self.ordered.is_empty() && brokers.are_ready;
         let since = self.settled.max(self.balanced);
         if is_quiet && has_placed_orders(image) && now >= since + self.balancing.interval {
@@ -123,7 +126,7 @@ impl Moves {
 
     fn order_repairs(&mut self, image: &Image, brokers: &Brokers<'_>) {
         let mut loads = brokers.healthy.clone();
-        let healthy: BTreeSet<BrokerId> = loads.keys().map(|it| it.broker).collect();
+        let healthy: BTreeSet<BrokerId> = loads.keys().map(|member| member.broker).collect();
         let sound: BTreeSet<BrokerId> = sound(brokers.healthy).collect();
         let [among_all, among_sound] = [&healthy, &sound].map(|healthy| Fit {
             image,
@@ -133,8 +136,9 @@ impl Moves {
         });
         for (id, topic, record) in image.partitions() {
             // A roll begins with an fsync on the leader.
-            let can_roll =
-                |it: &&SegmentRecord| image.disk_fault(it.leader) != Some(DiskFault::Stalled);
+            let can_roll = |segment: &&SegmentRecord| {
+                image.disk_fault(segment.leader) != Some(DiskFault::Stalled)
+            };
             let Some(open) = record.active().filter(can_roll) else {
                 continue;
             };
@@ -161,19 +165,19 @@ impl Moves {
                     load.replicas += u32::from(!open.replicas.contains(&member.broker));
                 }
             }
-            let replicas = placed.replicas.iter().map(|it| it.broker);
+            let replicas = placed.replicas.iter().map(|member| member.broker);
             let replicas = replicas.filter(|_| has_placed_orders(image));
             self.order(image, id, (replicas.collect(), None));
         }
     }
 
-    /// One step towards balance: replicas first, then preferred leaders, then leaders.
+    /// Takes one step towards balance: replicas first, then preferred leaders, then leaders.
     fn balance(&mut self, image: &Image, brokers: &Brokers<'_>, now: Duration) -> Vec<Command> {
         let healthy: Vec<BrokerId> = sound(brokers.healthy).collect();
-        // What is planned around a broker that is about to return would be undone then.
-        let mut staying = image.brokers.values().filter(|it| it.stays());
-        let is_whole =
-            staying.all(|it| healthy.contains(&it.id) || brokers.overdue.contains(&it.id));
+        // A plan that leaves out a broker that is about to return would be undone after the return.
+        let mut staying = image.brokers.values().filter(|broker| broker.stays());
+        let is_whole = staying
+            .all(|broker| healthy.contains(&broker.id) || brokers.overdue.contains(&broker.id));
         if is_whole && self.balancing.replicas && healthy.len() > 1 {
             for (id, replicas) in balance::replica_moves(image, &healthy, brokers.is_compacted) {
                 self.order(image, id, (replicas, None));
@@ -210,7 +214,9 @@ impl Moves {
         partition: PartitionId,
         (replicas, leader): (Vec<BrokerId>, Option<BrokerId>),
     ) {
-        let open = image.partition(partition).and_then(|it| it.active());
+        let open = image
+            .partition(partition)
+            .and_then(|record| record.active());
         let Some(open) = open.filter(|_| !self.ordered.contains_key(&partition)) else {
             return;
         };
@@ -224,7 +230,7 @@ impl Moves {
         rolls.insert(partition, order);
     }
 
-    /// What the leader of these segments is told with the answer to its heartbeat.
+    /// Removes and returns the roll orders for the answer to a heartbeat of `broker`.
     pub(crate) fn take_rolls(&mut self, broker: BrokerId, now: Duration) -> Vec<RollOrder> {
         let Some(rolls) = self.rolls.get_mut(&broker) else {
             return Vec::new();
@@ -240,17 +246,18 @@ impl Moves {
     }
 }
 
-/// Whether every node reads orders that say where the next segment goes.
+/// Returns whether every node can read roll orders that place the next segment.
 fn has_placed_orders(image: &Image) -> bool {
     image.feature_level >= FeatureLevel::V2
 }
 
-/// The segments that their leaders may not roll, and other brokers could go on with.
+/// Returns seals for the segments that their leaders may not roll, and that other brokers could
+/// continue.
 fn stranded(image: &Image, healthy: &Healthy) -> Vec<BeginSeal> {
     let seals = image.partitions().filter_map(|(partition, _, record)| {
         let open = record.active()?;
-        // Cheap, and nearly all end here. A leader that had not heard of a fence may have taken the
-        // fenced one back.
+        // This cheap check excludes nearly all segments. Only live members count, because a leader
+        // that had not heard of a fence may have added the fenced broker again.
         let in_sync = open.isr.iter().filter(|member| is_live(image, **member));
         let is_short = in_sync.count() < open.min_insync_count();
         (is_short && is_stranded(&Segment::open(image, partition)?, healthy)).then_some(BeginSeal {
@@ -262,36 +269,45 @@ fn stranded(image: &Image, healthy: &Healthy) -> Vec<BeginSeal> {
     seals.collect()
 }
 
-/// The segments that cannot be rolled because of a disk fault, and that the brokers without one can seal
-/// alone, if need be with recruits (R23). Unless the leader has failed or stalled, a roll is tried first: the
-/// segment is sealed only if it has `not_rolled`.
+/// Returns seals for the segments that a disk fault keeps from rolling, and that the brokers
+/// without a fault can seal alone, with recruits if needed (R23). Unless the leader's disk has
+/// failed or stalled, a roll is tried first, and the segment is sealed only if its partition is in
+/// `not_rolled`.
 fn held_up_by_disks(
     image: &Image,
     healthy: &Healthy,
     not_rolled: &BTreeSet<PartitionId>,
 ) -> Vec<BeginSeal> {
-    if healthy.values().all(|it| !it.has_disk_fault) {
+    if healthy.values().all(|load| !load.has_disk_fault) {
         return Vec::new();
     }
-    let is_sound = |it: &&Member| healthy.get(*it).is_some_and(|it| !it.has_disk_fault);
+    let is_sound = |member: &&Member| {
+        healthy
+            .get(*member)
+            .is_some_and(|load| !load.has_disk_fault)
+    };
     let seals = image.partitions().filter_map(|(partition, _, record)| {
         let open = record.active()?;
         let is_held_up = match image.disk_fault(open.leader) {
             Some(DiskFault::Failed | DiskFault::Stalled) => true,
             Some(DiskFault::Full) => not_rolled.contains(&partition),
-            // A roll waits for a follower that the ISR cannot do without.
+            // A roll waits for a faulty follower that the ISR cannot do without.
             None => {
                 not_rolled.contains(&partition)
                     && open
                         .replicas
                         .iter()
-                        .any(|it| image.disk_fault(*it).is_some())
+                        .any(|replica| image.disk_fault(*replica).is_some())
                     && open.isr.iter().filter(is_sound).count() < open.min_insync_count()
             }
         };
         let is_due = is_held_up
             && open.state == SegmentState::Active
-            && open.isr.iter().chain(&open.elr).any(|it| is_sound(&it))
+            && open
+                .isr
+                .iter()
+                .chain(&open.elr)
+                .any(|member| is_sound(&member))
             && has_enough_sound(healthy, open.min_insync_count());
         is_due.then_some(BeginSeal {
             partition,
@@ -302,17 +318,17 @@ fn held_up_by_disks(
     seals.collect()
 }
 
-/// The healthy brokers without a disk fault.
+/// Returns the healthy brokers without a disk fault.
 fn sound(healthy: &Healthy) -> impl Iterator<Item = BrokerId> {
     let sound = healthy.iter().filter(|(_, load)| !load.has_disk_fault);
     sound.map(|(member, _)| member.broker)
 }
 
-/// What open segments are measured against.
+/// The set of brokers against which the placement of open segments is judged.
 struct Fit<'a> {
     image: &'a Image,
     healthy: &'a BTreeSet<BrokerId>,
-    /// In how many racks those are.
+    /// The number of racks that the healthy brokers are in.
     racks: usize,
     overdue: &'a BTreeSet<BrokerId>,
 }

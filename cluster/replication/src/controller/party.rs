@@ -1,5 +1,5 @@
-//! How a controller asks brokers, and how a broker is asked: this node's own without a socket, by the
-//! same code.
+//! The controller's seal requests to brokers, on both the sending and the receiving side. Requests
+//! to this node's own broker use the same code without a socket.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,30 +11,32 @@ use mainstem_record::Member;
 
 use crate::wire::{RollOrder, SealAnswer, SealQuestion, WireError};
 
-/// How long a broker may take to answer. What it could not do by then it says at the next question.
+/// The timeout of a seal request. A broker reports unfinished work in the answer to the next
+/// request.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A broker as a party of seals: it fences, copies tails and tells digests (R22, R24). All of it may
-/// be asked again.
+/// A broker as a participant in seals, which fences replicas, copies tails and reports digests
+/// (R22, R24). Every request may be repeated.
 pub(crate) trait Party: Send + Sync + 'static {
-    /// Does what is asked, and says so for those segments for which it is done.
+    /// Carries out a request, and answers for the segments that are done.
     fn answer(&self, question: SealQuestion) -> BoxFuture<'_, SealAnswer>;
 
-    /// Begins to seal a segment as its leader (R28), if it still leads it; must not wait for it.
+    /// Starts to roll a segment (R28) if this broker still leads the segment. Must not wait for the
+    /// roll.
     fn roll(&self, order: RollOrder);
 
-    /// For the controller of its own node: has the other copies of a segment read, and says whether
-    /// they are sound, so that `copy` may be released (R44).
+    /// Has the other copies of a segment read, and returns whether they are sound, so that `copy`
+    /// may be released (R44). Only this node's own controller calls this method.
     fn is_dispensable<'a>(&'a self, copy: &'a SurplusCopy) -> BoxFuture<'a, bool>;
 
-    /// Whether everything that it holds is open.
+    /// Returns whether the broker has opened all its partitions.
     fn is_ready(&self) -> bool;
 }
 
-/// Serves the questions of controllers on other nodes.
+/// Serves the seal requests of controllers on other nodes.
 pub(crate) struct SealService(pub(crate) Arc<dyn Party>);
 
-/// All brokers, as this node asks them.
+/// The client through which this node sends seal requests to any broker.
 #[derive(Clone)]
 pub(crate) struct Parties {
     pub(crate) env: Env,
@@ -58,7 +60,7 @@ impl Handler for SealService {
     }
 }
 
-/// What a body that cannot be read is answered.
+/// Returns the rejection for a malformed body.
 pub(super) fn rejection(error: &WireError) -> Rejection {
     Rejection {
         code: MALFORMED_BODY,
@@ -66,13 +68,14 @@ pub(super) fn rejection(error: &WireError) -> Rejection {
     }
 }
 
-/// The code of a refusal of a body that cannot be read.
+/// The rejection code for a malformed body.
 const MALFORMED_BODY: u16 = 1;
 
 // === impl Parties ===
 
 impl Parties {
-    /// Asks a broker; `None` if there is no answer. One of another life is none either.
+    /// Sends a request to a broker. Returns `None` if there is no answer, or if the answer comes
+    /// from a different incarnation.
     pub(crate) async fn ask(&self, to: Member, question: SealQuestion) -> Option<SealAnswer> {
         let answer = match (&self.peers, to == self.me) {
             (_, true) => {

@@ -1,4 +1,5 @@
-//! Where new segments go, on any node: those of new topics, and those that follow a planned seal.
+//! Places new segments, on any node: the first segments of new partitions, and the segments that
+//! follow a planned seal.
 
 use std::sync::Arc;
 
@@ -11,38 +12,35 @@ use uuid::Uuid;
 use super::census::{Census, Counts};
 use crate::machine::placement::{Healthy, Load, Placed, has_enough_sound};
 
-/// What a partition of the topic that is being placed counts as: the topic is spread evenly by itself,
-/// as balancing would spread it, and the others only break ties.
+/// The load that a partition of the topic being placed adds. The weight is so large that the topic
+/// is spread evenly by itself, as balancing would spread it, and other topics only break ties.
 const SAME_TOPIC: u32 = 1 << 16;
 
-/// What the partitions of a new topic are to be like.
+/// The requirements for new partitions of a topic.
 #[derive(Clone, Copy, Debug)]
 pub struct NewPartitions {
-    /// How many.
     pub count: usize,
-    /// Replicas of each.
     pub replication_factor: usize,
-    /// When their replicas sync.
     pub flush: SegmentFlush,
 }
 
-/// Why partitions cannot be placed.
+/// The reason why partitions cannot be placed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PlaceError {
     /// There are fewer brokers than replicas.
     #[error("replication factor {asked} is larger than the number of brokers ({brokers})")]
     TooFewBrokers {
-        /// What was asked for.
+        /// The requested replication factor.
         asked: usize,
-        /// How many brokers there are.
+        /// The number of brokers.
         brokers: usize,
     },
-    /// No broker lives that could lead.
+    /// No live broker can lead the partitions.
     #[error("no live broker is available as leader")]
     NobodyAlive,
 }
 
-/// What brokers carry in the newest image. Cheap to clone.
+/// Places segments by the brokers' loads in the newest image. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Placer {
     env: Env,
@@ -61,12 +59,12 @@ impl Placer {
         }
     }
 
-    /// How many partitions are not as they should be.
+    /// Returns the counts of unhealthy partitions.
     pub(crate) fn counts(&self) -> Counts {
         self.census().counts()
     }
 
-    /// Who may hold what follows a planned seal.
+    /// Returns the brokers that may hold the segment after a planned seal.
     pub(crate) fn healthy(&self) -> Healthy {
         self.census().healthy(|_| true)
     }
@@ -80,9 +78,10 @@ impl Placer {
         census
     }
 
-    /// Places the partitions of a new topic, or new ones of an old topic: leaders spread over the
-    /// brokers that live, replicas by load. Brokers that are unavailable or have a disk fault are taken
-    /// only where there are too few others: they come into the ISR when they are back.
+    /// Places the partitions of a new topic, or the added partitions of an existing one. Leaders
+    /// are spread over the live brokers, and replicas are placed by load. Brokers that are
+    /// unavailable or have a disk fault are used only if there are too few others, and join the ISR
+    /// once they recover.
     ///
     /// # Errors
     /// [`PlaceError`].
@@ -90,8 +89,8 @@ impl Placer {
         let census = self.census();
         let image = Arc::clone(census.image());
         let mut healthy = census.healthy(|_| true);
-        // A first leader stays the preferred one, so a broker that has just restarted, and leads
-        // nothing, must not get all of them.
+        // The first leader stays the preferred leader. So a broker that has just restarted, and
+        // leads nothing, must not get all the new partitions.
         for (member, load) in &mut healthy {
             load.leads = census.preferred_leads(member.broker);
         }
@@ -115,14 +114,14 @@ impl Placer {
         if healthy.is_empty() {
             return Err(PlaceError::NobodyAlive);
         }
-        // Topics begin at different brokers where all carry the same.
+        // A random start makes topics begin at different brokers when all loads are equal.
         let start = self.env.random_u64() >> 1;
         let mut segments = Vec::with_capacity(ask.count);
         for spread in (start..).take(ask.count) {
             let Some(Placed { replicas, leader }) = place_new(&healthy, wanted, spread) else {
                 return Err(PlaceError::NobodyAlive);
             };
-            let mut brokers: Vec<BrokerId> = replicas.iter().map(|it| it.broker).collect();
+            let mut brokers: Vec<BrokerId> = replicas.iter().map(|member| member.broker).collect();
             for member in &replicas {
                 if let Some(load) = healthy.get_mut(member) {
                     load.replicas += SAME_TOPIC;
@@ -157,7 +156,7 @@ fn place_new(healthy: &Healthy, replicas: usize, spread: u64) -> Option<Placed> 
     crate::machine::placement::place(healthy, &ask)
 }
 
-/// Brokers that hold data and are not healthy, but not given up either.
+/// Returns the brokers that are meant to hold data, but are unavailable at present.
 fn unavailable(image: &Image) -> impl Iterator<Item = Member> {
     let is_unavailable = |broker: &&Broker| broker.stays() && !broker.is_available();
     let unavailable = image.brokers.values().filter(is_unavailable);

@@ -1,5 +1,6 @@
-//! All unplanned seals that one controller drives: one [`Sealing`] each, ticked together, what they
-//! ask batched per broker, and what they decide batched over partitions.
+//! Drives all unplanned seals of one controller. Each seal has one [`Sealing`] state machine. The
+//! machines are ticked together, so that requests are batched per broker and commands are batched
+//! over partitions.
 //!
 //! ```text
 //!   Sealing ── decision(E, complete) ──> what does each hold below E? ──> those that agree
@@ -24,42 +25,43 @@ use crate::{
     wire::{CopyOrder, DigestOf, DigestQuestion, FenceOrder},
 };
 
-/// The most seals that are looked at in one tick for no other reason than that time has passed, so
-/// that many of them at once leave the controller time for what it is told.
+/// The maximum number of seals that one tick visits only because time has passed. The limit leaves
+/// the controller time for incoming messages when there are many seals.
 const TICKED_MAX: usize = 2_048;
-/// How often that is done.
+/// The interval between two such timer-driven visits.
 const TURN_PAUSE: Duration = Duration::from_millis(50);
-/// How long the digests of a decision are waited for before those that do not answer are left out.
+/// The time to wait for the digests of a decision before the replicas that have not answered are
+/// left out.
 const DIGEST_WAIT: Duration = Duration::from_secs(1);
 
-/// Why a seal began; for logs and metrics.
+/// The reason why a seal began, for logs and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Cause {
-    /// The leader's session is over.
+    /// The leader's session has ended.
     LeaderLost,
-    /// The leader has started anew.
+    /// The leader has restarted.
     LeaderRestarted,
     /// The leader was declared lost.
     LeaderDeclaredLost,
-    /// The leader was frozen for too long, the controller wants it elsewhere, or somebody asked.
+    /// The leader was frozen for too long, the controller is moving the partition, or the seal was
+    /// explicitly requested.
     Requested,
 }
 
-/// What is known outside of the machines.
+/// The cluster state that the seal machines need for one tick.
 pub(crate) struct Outside<'a> {
-    /// The image.
     pub(crate) image: &'a Image,
-    /// Lives with a session.
+    /// The broker incarnations that have a heartbeat session with the controller.
     pub(crate) live: &'a BTreeSet<Member>,
-    /// Who may hold what comes next. What is decided here is added to their loads.
+    /// The brokers that may hold the next segments. Each decision is added to the loads.
     pub(crate) healthy: Healthy,
-    /// A fresh id of a segment.
+    /// Returns a fresh segment id.
     pub(crate) fresh: &'a mut dyn FnMut() -> SegmentId,
-    /// When the replicas of a topic sync.
+    /// Returns the flush policy of a topic.
     pub(crate) flush: &'a dyn Fn(&Topic) -> SegmentFlush,
 }
 
-/// What is to be sent and proposed.
+/// The requests to send and the commands to propose after one tick.
 #[derive(Debug, Default)]
 pub(crate) struct Work {
     pub(crate) fences: BTreeMap<Member, Vec<FenceOrder>>,
@@ -69,11 +71,11 @@ pub(crate) struct Work {
     pub(crate) recoveries: Vec<CommitSeal>,
 }
 
-/// A seal that is over.
+/// A finished seal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sealed {
     pub(crate) cause: Cause,
-    /// From when this controller saw it `Sealing` to when it saw the next segment.
+    /// The time from when this controller saw the segment `Sealing` until it saw the next segment.
     pub(crate) took: Duration,
 }
 
@@ -91,9 +93,9 @@ struct Drive {
     cause: Cause,
     began: Duration,
     decided: Option<Decided>,
-    /// A command with what was decided is on its way.
+    /// True while a command with the decision is in flight.
     proposing: bool,
-    /// Since when nobody who could say where it ends is there (R38).
+    /// The time since which every broker that could certify the end has been absent (R38).
     stuck_since: Option<Duration>,
 }
 
@@ -102,9 +104,9 @@ pub(crate) struct Seals {
     timers: Timers,
     drives: BTreeMap<PartitionId, Drive>,
     by_segment: BTreeMap<SegmentId, PartitionId>,
-    /// Of which something was heard since they were ticked.
+    /// The partitions that have had news since their last tick.
     dirty: BTreeSet<PartitionId>,
-    /// Where the round of those that are ticked because time has passed goes on.
+    /// The partition at which the round-robin of timer-driven ticks continues.
     next: Option<PartitionId>,
     turned: Option<Duration>,
 }
@@ -136,7 +138,7 @@ impl Seals {
         self.drives.keys().copied()
     }
 
-    /// What the seals wait for, and how many for each.
+    /// Returns the number of seals for each reason to wait.
     pub(crate) fn waits(&self) -> BTreeMap<Wait, usize> {
         let mut waits = BTreeMap::new();
         for drive in self.drives.values() {
@@ -145,8 +147,8 @@ impl Seals {
         waits
     }
 
-    /// Takes what an image says of a partition that has changed in it; returns the seal that is over
-    /// with it.
+    /// Updates the seal of a partition that has changed in `image`. Returns the seal that the
+    /// change has finished, if any.
     pub(crate) fn image(
         &mut self,
         image: &Image,
@@ -183,7 +185,7 @@ impl Seals {
         over
     }
 
-    /// An answer to Fence or CopyTail.
+    /// Records an answer to Fence or CopyTail.
     pub(crate) fn answer(&mut self, answer: FenceAnswer, now: Duration) {
         if let Some(id) = self.by_segment.get(&answer.segment).copied()
             && let Some(drive) = self.drives.get_mut(&id)
@@ -193,7 +195,7 @@ impl Seals {
         }
     }
 
-    /// An answer to DigestAt.
+    /// Records an answer to DigestAt.
     pub(crate) fn digest(&mut self, member: Member, digest: DigestOf) {
         let Some(id) = self.by_segment.get(&digest.segment).copied() else {
             return;
@@ -209,15 +211,16 @@ impl Seals {
         }
     }
 
-    /// A command with a decision has an outcome, whichever: if it was applied, an image tells.
+    /// Records that the proposal of a decision has ended, with any outcome. A later image shows
+    /// whether the command was applied.
     pub(crate) fn settled(&mut self, commit: &CommitSeal) {
         let drive = self.drives.get_mut(&commit.partition);
-        if let Some(drive) = drive.filter(|it| it.sealing.segment().id == commit.segment) {
+        if let Some(drive) = drive.filter(|drive| drive.sealing.segment().id == commit.segment) {
             drive.proposing = false;
         }
     }
 
-    /// Looks at the seals that were heard of, and in turn at the others.
+    /// Ticks the seals that have had news, and the other seals in round-robin order.
     pub(crate) fn tick(&mut self, outside: &mut Outside<'_>, now: Duration) -> Work {
         let mut due = std::mem::take(&mut self.dirty);
         let last = self.turned;
@@ -234,7 +237,7 @@ impl Seals {
         work
     }
 
-    /// The next ones whose turn it is.
+    /// Returns the next partitions in round-robin order.
     fn turn(&mut self) -> Vec<PartitionId> {
         let from = self.next.take();
         let mut left = match from {
@@ -246,8 +249,8 @@ impl Seals {
         turn
     }
 
-    /// R38: brokers without which a seal does not go on that may be unclean, as `may` tells, and that
-    /// have been waited for long enough.
+    /// Returns the absent brokers that have blocked a seal for the unclean recovery timeout, in the
+    /// partitions for which `may` allows an unclean recovery (R38).
     pub(crate) fn missing(
         &self,
         image: &Image,
@@ -266,7 +269,7 @@ impl Seals {
     }
 }
 
-/// Why the segment is `Sealing`, as far as the image still tells.
+/// Infers from the image why the segment is `Sealing`.
 fn cause(image: &Image, segment: &Segment) -> Cause {
     match image.brokers.get(&segment.leader.broker) {
         Some(broker) if broker.lost => Cause::LeaderDeclaredLost,
@@ -319,16 +322,20 @@ impl Drive {
                     };
                     work.copies.entry(to).or_default().push(order);
                 }
-                SealingEffect::Commit(it) => self.decide(id, (it, false), outside, now, work),
-                SealingEffect::Recover(it) => self.decide(id, (it, true), outside, now, work),
+                SealingEffect::Commit(decision) => {
+                    self.decide(id, (decision, false), outside, now, work)
+                }
+                SealingEffect::Recover(decision) => {
+                    self.decide(id, (decision, true), outside, now, work)
+                }
             }
         }
         self.note_stuck(outside.image, outside.live, now);
         self.commit(outside.image, id, (outside.flush)(topic), now, work);
     }
 
-    /// Takes a decision; asks who holds it what they hold. One that comes again because nothing was
-    /// heard keeps what was answered.
+    /// Records a decision, and asks the complete replicas for their digests. A decision that is
+    /// repeated for lack of progress keeps the digests already received.
     fn decide(
         &mut self,
         id: PartitionId,
@@ -381,7 +388,7 @@ impl Drive {
         }
     }
 
-    /// Proposes what is decided, once enough of those who hold it agree on what it is.
+    /// Proposes the decision once enough complete replicas agree on the digest.
     fn commit(
         &mut self,
         image: &Image,
@@ -431,13 +438,14 @@ impl Drive {
             true => work.recoveries.push(commit),
             false => work.commits.push(commit),
         }
-        // The machine decides again if nothing comes of it.
+        // The machine decides again if the proposal has no effect.
         self.decided = None;
         self.proposing = true;
     }
 
-    /// Those without whom nobody can say where the segment ends: its eligible members if all of them
-    /// are away; where none is left, those who lost data and have not come back (R36).
+    /// Returns the absent brokers without which the segment's end cannot be decided. These are the
+    /// eligible members if all are offline, or, if no eligible member is left, the brokers that
+    /// lost data and have not returned (R36).
     fn absent(&self, image: &Image, live: &BTreeSet<Member>) -> BTreeSet<Member> {
         let segment = self.sealing.segment();
         let eligible = segment.eligible();
@@ -466,8 +474,9 @@ impl Drive {
 // === impl Decided ===
 
 impl Decided {
-    /// R26 (b): who has one and the same below the end, and what; `None` while too few have said. An
-    /// empty segment needs nobody to say it.
+    /// Returns the largest group of replicas with the same digest below the end, and that digest
+    /// (R26 (b)). Returns `None` while too few replicas have answered. An empty segment needs no
+    /// digests.
     fn agreed(
         &self,
         image: &Image,

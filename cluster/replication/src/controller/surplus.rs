@@ -1,5 +1,4 @@
-//! What is left to do once segments have moved: surplus copies are released (R44), and reassignments
-//! are finished.
+//! Cleans up after segments have moved: releases surplus copies (R44), and finishes reassignments.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -12,20 +11,21 @@ use mainstem_record::{BrokerId, PartitionId};
 use super::Inner;
 use crate::machine::placement::racks_of;
 
-/// The pause between two looks.
+/// The pause between two checks.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Copies and reassignments of one look.
+/// The maximum number of copies and reassignments in one check.
 const CHANGES_MAX: usize = 2_048;
-/// Copies that are verified and then released by one command.
+/// The maximum number of copies that are verified and then released by one command.
 const RELEASED_MAX: usize = 16;
-/// The pause after a copy had to stay, because the next attempt reads the others again.
+/// The pause after a copy could not be released. The pause is needed because the next attempt reads
+/// the other copies again.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 /// The partitions that may have something to release or finish.
 #[derive(Default)]
 pub(crate) struct Surplus {
     pending: BTreeSet<PartitionId>,
-    /// The image of the last look.
+    /// The image of the last check.
     seen: Arc<Image>,
     looked: Duration,
 }
@@ -33,12 +33,12 @@ pub(crate) struct Surplus {
 // === impl Surplus ===
 
 impl Surplus {
-    /// A partition's record has changed.
+    /// Marks a partition whose record has changed for the next check.
     pub(crate) fn changed(&mut self, id: PartitionId) {
         self.pending.insert(id);
     }
 
-    /// Looks, if it is time to, and returns what to propose.
+    /// Checks the pending partitions if a check is due, and returns the commands to propose.
     pub(crate) fn look(&mut self, image: &Arc<Image>, now: Duration) -> Vec<Command> {
         if now < self.looked + PAUSE || image.feature_level < FeatureLevel::V2 {
             return Vec::new();
@@ -49,7 +49,8 @@ impl Surplus {
         }
         self.seen = Arc::clone(image);
         let (mut copies, mut changes) = (Vec::new(), Vec::new());
-        // One stays pending until a look finds nothing: a proposal may be lost.
+        // A partition stays pending until a check finds nothing to do, because a proposal may be
+        // lost.
         self.pending.retain(|&partition| {
             let before = copies.len() + changes.len();
             let found = image.topic_by_id(partition.topic);
@@ -82,8 +83,9 @@ impl Surplus {
 // === impl Inner ===
 
 impl Inner {
-    /// Releases those of `copies` whose segments are sound elsewhere. One segment is read at a time, so
-    /// this does nothing while earlier ones are being read: a later look finds them again.
+    /// Releases each of `copies` whose segment is sound on other brokers. Only one segment is read
+    /// at a time, so the call does nothing while an earlier release is running. A later check finds
+    /// the copies again.
     pub(super) fn release(self: &Arc<Self>, number: u64, copies: Vec<SurplusCopy>) {
         let Ok(turn) = Arc::clone(&self.releasing).try_lock_owned() else {
             return;
@@ -93,7 +95,12 @@ impl Inner {
             // A corrupt pack can be replaced only while brokers have all later segments too.
             let (_turn, mut waiting) = (turn, BTreeSet::new());
             for some in copies.chunks(RELEASED_MAX) {
-                if inner.term.lock().as_ref().is_none_or(|it| it.0 != number) {
+                if inner
+                    .term
+                    .lock()
+                    .as_ref()
+                    .is_none_or(|active| active.0 != number)
+                {
                     return;
                 }
                 let mut copies = Vec::new();
@@ -117,8 +124,9 @@ impl Inner {
     }
 }
 
-/// One replica that a sealed segment can do without. One that may stay is taken only if it is online,
-/// so that it deletes its file, and if the others are in as many racks.
+/// Returns one replica that a sealed segment can do without. A broker that keeps the partition is
+/// chosen only if it is online, so that it deletes its file, and if the other replicas cover as
+/// many racks.
 fn surplus_holder(
     image: &Image,
     (topic, record): (&Topic, &PartitionRecord),
@@ -129,7 +137,10 @@ fn surplus_holder(
     holders.clone().find(|&holder| {
         let is_dispensable = || {
             let others = holders.clone().filter(|other| *other != holder);
-            image.brokers.get(&holder).is_some_and(|it| !it.fenced)
+            image
+                .brokers
+                .get(&holder)
+                .is_some_and(|broker| !broker.fenced)
                 && racks_of(image, others) == racks_of(image, holders.clone())
         };
         (!image.keeps(record, holder) || (is_crowded && is_dispensable()))

@@ -1,9 +1,10 @@
-//! Which nodes refuse connections, and in which life: a killed process is noticed by that long before
-//! its session ends.
+//! Tracks which broker incarnations reject connections. A closed port reveals a killed process long
+//! before its session expires.
 //!
-//! A refusal is a hint and never a proof: it brings a fence forward, which costs a seal if it was
-//! wrong. So that a late one does not hit the next life, it is put down to the life that the image
-//! named when it came, and only if that life was named before.
+//! A rejected connection is a hint and never a proof: the hint brings a fence forward, which costs
+//! a seal if the hint was wrong. A late rejection must not hit the next incarnation. So a rejection
+//! is attributed to the incarnation in the image at that time, and only if an earlier check already
+//! saw that incarnation.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,13 +14,13 @@ use mainstem_record::{BrokerId, Incarnation, Member};
 #[derive(Clone, Copy, Debug)]
 struct Known {
     incarnation: Incarnation,
-    /// How many refusals in a row were seen.
+    /// The number of consecutive rejected connections.
     attempts: u64,
-    /// When one came last in that life.
+    /// The time of the last rejected connection in this incarnation.
     refused: Option<Duration>,
 }
 
-/// What one node sees of the others.
+/// The connection failures that one node has seen for the other nodes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Suspects {
     nodes: BTreeMap<BrokerId, Known>,
@@ -28,8 +29,9 @@ pub(crate) struct Suspects {
 // === impl Suspects ===
 
 impl Suspects {
-    /// Takes an image and the refusals in a row of each node ([`mainstem_peers::Peers::refused`]).
-    /// Returns whether another refusal came in a known life.
+    /// Updates the suspects from an image and from each node's count of consecutive rejected
+    /// connections ([`mainstem_peers::Peers::refused`]). Returns whether a known incarnation has
+    /// rejected another connection.
     pub(crate) fn look(
         &mut self,
         image: &Image,
@@ -63,7 +65,7 @@ impl Suspects {
         has_news
     }
 
-    /// The lives that refuse connections, and when each did last.
+    /// Returns the incarnations that reject connections, each with the time of the last rejection.
     pub(crate) fn refusing(&self) -> impl Iterator<Item = (Member, Duration)> {
         let refusing = self.nodes.iter();
         refusing.filter_map(|(id, known)| {

@@ -1,5 +1,8 @@
-//! What a controller does while it leads the metadata quorum: sessions, seals, and what is to be
-//! moved. Pure: it is told what happened and what time it is, and says what to send and propose.
+//! The controller's decisions during one term as the leader of the metadata quorum: broker
+//! sessions, seals and moves.
+//!
+//! [`Term`] does no I/O. It receives events and the current time, and returns the requests to send
+//! and the commands to propose.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,73 +27,74 @@ use crate::{
     wire::{Heartbeat, HeartbeatAnswer, SealAnswer, SealQuestion, Session},
 };
 
-/// Seals of one command.
+/// The maximum number of seals in one command.
 const SEALS_PER_COMMAND: usize = 512;
-/// Segments of one message.
+/// The maximum number of segments in one request.
 const SEGMENTS_PER_MESSAGE: usize = 2_048;
-/// The same of one that asks for copies: the answer comes when all of them are made.
+/// The maximum number of segments in one CopyTail request, whose answer comes only when all copies
+/// are done.
 const COPIES_PER_MESSAGE: usize = 64;
-/// What a broker says of another one counts for so long.
+/// The time for which one broker's report about another broker counts.
 const REPORT_TTL: Duration = Duration::from_secs(2);
-/// Brokers that must say so where the controller itself sees nothing.
+/// The number of brokers that must report rejected connections if the controller itself sees none.
 const REPORTERS_MIN: usize = 2;
-/// A broker that is still opening what it holds counts as one that leads so many segments: it leads
-/// a new one only where all others do, too.
+/// The number of led segments that is added to the load of a broker that is still opening its
+/// partitions. Such a broker leads a new segment only if no other broker is ready.
 const UNREADY_LEADS: u32 = 1 << 30;
-/// How often it is said why a broker is not declared lost.
+/// The interval between warnings that explain why a broker is not declared lost.
 const WARN_AGAIN_AFTER: Duration = Duration::from_secs(30);
 
-/// What the controller is to do.
+/// An action that the controller must perform.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Effect {
-    /// Ask a broker.
+    /// Send a request to a broker.
     Ask(Member, SealQuestion),
-    /// Propose.
+    /// Propose a metadata command.
     Propose(Command),
 }
 
-/// What a term knows of topics that metadata does not.
+/// The inputs of a tick that do not come from the metadata.
 pub(crate) struct Known<'a> {
-    /// A fresh id of a segment.
+    /// Returns a fresh segment id.
     pub(crate) fresh: &'a mut dyn FnMut() -> SegmentId,
-    /// When the replicas of a topic sync.
+    /// Returns the flush policy of a topic.
     pub(crate) flush: &'a dyn Fn(&Topic) -> SegmentFlush,
-    /// Whether it is compacted.
+    /// Returns whether a topic is compacted.
     pub(crate) is_compacted: &'a dyn Fn(&Topic) -> bool,
-    /// Whether `unclean.leader.election.enable` holds for it.
+    /// Returns whether `unclean.leader.election.enable` is true for a topic.
     pub(crate) unclean: &'a dyn Fn(&Image, &Topic) -> bool,
 }
 
-/// One broker says that it cannot reach another.
+/// One broker's report that another broker rejects its connections.
 #[derive(Clone, Copy)]
 struct Report {
-    /// When the refused life did so last.
+    /// The time of the last rejected connection.
     refused: Duration,
-    /// When that was reported.
+    /// The time at which the report arrived.
     reported: Duration,
 }
 
-/// What was proposed about a broker.
+/// A recent proposal to fence, unfence or give up a broker.
 #[derive(Clone, Copy)]
 struct Proposed {
     at: Duration,
-    /// Its outcome is not known.
+    /// True while the proposal is in flight.
     is_open: bool,
 }
 
-/// One term of office.
+/// The controller's state during one term.
 pub(crate) struct Term {
     timers: Timers,
     interval: Duration,
     census: Census,
     liveness: Liveness,
-    /// Who refuses whom, by the one that refuses.
+    /// The reports of rejected connections, by suspect and then by reporter.
     reports: BTreeMap<Member, BTreeMap<BrokerId, Report>>,
-    /// Lives that have opened all that they hold.
+    /// The broker incarnations that have opened all their partitions.
     ready: BTreeSet<Member>,
-    /// Transitions that were proposed.
+    /// The recent proposals about each broker.
     proposed: BTreeMap<Member, Proposed>,
-    /// Of whom it was said that they are not declared lost, and when.
+    /// The time of the last warning that a broker is not declared lost.
     warned: BTreeMap<Member, Duration>,
     seals: Seals,
     sealed: Vec<Sealed>,
@@ -102,7 +106,7 @@ pub(crate) struct Term {
 // === impl Term ===
 
 impl Term {
-    /// A controller that begins: it has heard nobody.
+    /// Begins a term in which no broker has been heard yet.
     pub(crate) fn new(
         timers: Timers,
         interval: Duration,
@@ -132,13 +136,13 @@ impl Term {
         self.census.counts()
     }
 
-    /// What has happened to open segments since this was asked last.
+    /// Returns and resets the changes to open segments since the last call.
     pub(crate) fn take_events(&mut self) -> Events {
         self.census.take_events()
     }
 
-    /// When to look again while nothing else happens, `idle` at most: a session that ends is noticed at
-    /// once, since clients of what that broker leads wait for it.
+    /// Returns the pause until the next tick, at most `idle`. The pause ends when the next session
+    /// expires, because the clients of that broker's partitions are waiting for the failover.
     pub(crate) fn pause(&self, idle: Duration, now: Duration) -> Duration {
         let next_end = self.liveness.next_end(now);
         next_end.map_or(idle, |next_end| next_end.min(idle))
@@ -148,12 +152,12 @@ impl Term {
         &self.seals
     }
 
-    /// The seals that are over since this was asked last.
+    /// Returns the seals that have finished since the last call.
     pub(crate) fn sealed(&mut self) -> Vec<Sealed> {
         std::mem::take(&mut self.sealed)
     }
 
-    /// Takes a newer image.
+    /// Updates the term to a newer image.
     pub(crate) fn image(&mut self, image: &Arc<Image>, now: Duration) {
         if Arc::ptr_eq(image, self.census.image()) {
             return;
@@ -165,19 +169,22 @@ impl Term {
         }
     }
 
-    /// A broker lived at that time, though no heartbeat says so. That of this node lives while its
-    /// controller does, which is the same process: a late heartbeat says only that the node was busy.
+    /// Records that a broker was alive at `at`, without a heartbeat. This node's broker runs in the
+    /// controller's own process, so a late heartbeat of that broker means only that the node was
+    /// busy.
     pub(crate) fn lives(&mut self, member: Member, at: Duration) {
         self.liveness.heartbeat(member, at);
     }
 
-    /// A broker says that it lives, and whom it cannot reach.
+    /// Records a broker's heartbeat, including the nodes that the broker cannot reach, and returns
+    /// the answer.
     pub(crate) fn heartbeat(&mut self, heartbeat: &Heartbeat, now: Duration) -> HeartbeatAnswer {
         let member = heartbeat.member;
         let image = Arc::clone(self.census.image());
         let broker = image.brokers.get(&member.broker);
-        let current = broker.filter(|it| it.incarnation == member.incarnation && !it.lost);
-        // Of a life that the image does not show yet, too: it may be newer than the image.
+        let current =
+            broker.filter(|broker| broker.incarnation == member.incarnation && !broker.lost);
+        // The heartbeat counts even for an unknown incarnation, which may be newer than the image.
         self.liveness.heartbeat(member, now);
         match heartbeat.ready {
             true => self.ready.insert(member),
@@ -212,30 +219,33 @@ impl Term {
         }
     }
 
-    /// Brings the fence of those forward that refuse connections: the controller saw it itself, or
-    /// several others say so, and nothing was heard since.
+    /// Brings forward the fence of each broker that has rejected a connection since its last
+    /// heartbeat. The rejection must be seen by the controller itself (`own`), or be reported by
+    /// several brokers.
     pub(crate) fn suspect(&mut self, own: impl Iterator<Item = (Member, Duration)>, now: Duration) {
         for (member, refused) in own {
             let heard = self.liveness.heard(member);
-            if self.census.image().is_current(member) && heard.is_none_or(|it| it < refused) {
+            if self.census.image().is_current(member)
+                && heard.is_none_or(|heard_at| heard_at < refused)
+            {
                 self.liveness.refused(member);
             }
         }
         self.reports.retain(|_, reports| {
-            reports.retain(|_, it| now < it.reported.saturating_add(REPORT_TTL));
+            reports.retain(|_, report| now < report.reported.saturating_add(REPORT_TTL));
             !reports.is_empty()
         });
         for (member, reports) in &self.reports {
             let heard = self.liveness.heard(*member);
             let since = reports.values();
-            let since = since.filter(|it| heard.is_none_or(|heard| heard < it.refused));
+            let since = since.filter(|report| heard.is_none_or(|heard| heard < report.refused));
             if since.count() >= REPORTERS_MIN {
                 self.liveness.refused(*member);
             }
         }
     }
 
-    /// What a broker has answered.
+    /// Records a broker's answer to a seal request.
     pub(crate) fn answered(&mut self, answer: SealAnswer, now: Duration) {
         match answer {
             SealAnswer::Fenced { answers, .. } => {
@@ -253,7 +263,8 @@ impl Term {
         }
     }
 
-    /// A command that was proposed has an outcome, whichever: if it was applied, an image tells.
+    /// Records that a proposal has ended, with any outcome. A later image shows whether the command
+    /// was applied.
     pub(crate) fn settled(&mut self, command: &Command) {
         match command {
             Command::FenceBroker { member }
@@ -277,7 +288,7 @@ impl Term {
         }
     }
 
-    /// What is to be done now.
+    /// Advances the sessions, moves and seals, and returns the effects to perform.
     pub(crate) fn tick(&mut self, known: &mut Known<'_>, now: Duration) -> Vec<Effect> {
         self.notice_own_absence(now);
         let image = Arc::clone(self.census.image());
@@ -287,7 +298,8 @@ impl Term {
             .iter()
             .map(|broker| broker.member)
             .filter(|member| self.liveness.is_live(*member, now))
-            // With its help a seal could end, and leave the next leader without the producer state.
+            // A stopping broker could help to finish a seal, and then leave the next leader without
+            // the producer state.
             .filter(|member| !is_stopping(&image, *member))
             .collect();
         let mut healthy = self.census.healthy(|member| live.contains(&member));
@@ -297,12 +309,19 @@ impl Term {
                 load.leads = load.leads.saturating_add(UNREADY_LEADS);
             }
         }
-        let is_overdue = |it: &Member| self.liveness.silent_for(*it, now) >= self.timers.away_max;
-        let offline = registered.iter().filter(|it| it.fenced).map(|it| it.member);
+        let is_overdue =
+            |member: &Member| self.liveness.silent_for(*member, now) >= self.timers.away_max;
+        let offline = registered
+            .iter()
+            .filter(|broker| broker.fenced)
+            .map(|broker| broker.member);
         let brokers = Brokers {
             healthy: &healthy,
             are_ready: healthy.keys().all(|member| self.ready.contains(member)),
-            overdue: offline.filter(is_overdue).map(|it| it.broker).collect(),
+            overdue: offline
+                .filter(is_overdue)
+                .map(|member| member.broker)
+                .collect(),
             is_compacted: known.is_compacted,
         };
         let mut commands = self.moves.look(&image, &brokers, now);
@@ -321,8 +340,8 @@ impl Term {
         effects
     }
 
-    /// A controller that was stopped, or had no time, could hear nobody meanwhile: it gives everybody
-    /// a whole session again.
+    /// Gives every broker a full session again if the controller was paused or starved, because the
+    /// controller could hear no heartbeats in that time.
     fn notice_own_absence(&mut self, now: Duration) {
         let stalled = now.saturating_sub(self.ticked);
         self.ticked = now;
@@ -340,7 +359,7 @@ impl Term {
         let transitions = self.liveness.tick(registered, now);
         let retry = self.timers.retry;
         self.proposed
-            .retain(|_, it| it.is_open || now < it.at.saturating_add(retry));
+            .retain(|_, proposal| proposal.is_open || now < proposal.at.saturating_add(retry));
         let mut effects = Vec::new();
         for transition in transitions {
             let (Transition::Fence(member) | Transition::Unfence(member)) = transition;
@@ -363,8 +382,9 @@ impl Term {
         effects
     }
 
-    /// R38: gives up the data of brokers that are away for too long, where that was allowed before;
-    /// not while another topic, which does not allow it, waits for the same broker.
+    /// Declares brokers lost that have been offline for too long, if the waiting topic allows
+    /// unclean recovery (R38). A broker is not declared lost while a topic that forbids unclean
+    /// recovery waits for the same broker.
     fn declare_lost(
         &mut self,
         image: &Arc<Image>,
@@ -410,13 +430,13 @@ impl Proposed {
     }
 }
 
-/// A broker that is stopping fences itself, while its session lasts.
+/// Returns whether a broker has fenced itself during a shutdown. Such a broker still has a session.
 fn is_stopping(image: &Image, member: Member) -> bool {
     let broker = image.brokers.get(&member.broker);
-    broker.is_some_and(|it| it.fenced && it.draining)
+    broker.is_some_and(|broker| broker.fenced && broker.draining)
 }
 
-/// All nodes, as sessions see them.
+/// Returns all nodes that are not lost, in the form that the session tracking needs.
 fn registered(image: &Image) -> Vec<Registered> {
     let brokers = image.brokers.values();
     let brokers = brokers.filter(|broker| !broker.lost);
@@ -427,7 +447,8 @@ fn registered(image: &Image) -> Vec<Registered> {
     registered.collect()
 }
 
-/// A topic that does not allow unclean recovery, and of which the broker may hold what others lack.
+/// Returns a topic that forbids unclean recovery and has the broker in an ISR or ELR, so that the
+/// broker may hold records that others lack.
 fn waits_for<'a>(
     image: &'a Image,
     member: Member,
@@ -440,12 +461,12 @@ fn waits_for<'a>(
     let topic = topics.find(|topic| {
         let open = topic.partitions.iter().filter_map(|record| record.active());
         let mut eligible = open.flat_map(|open| open.isr.iter().chain(&open.elr));
-        !unclean(image, topic) && eligible.any(|it| *it == member)
+        !unclean(image, topic) && eligible.any(|other| *other == member)
     });
     topic.map(|topic| topic.name.as_str())
 }
 
-/// Work as messages and commands.
+/// Converts the work of one tick into batched requests and commands.
 fn asked(image: &Image, work: Work) -> Vec<Effect> {
     let mut effects = Vec::new();
     for (to, orders) in work.fences {

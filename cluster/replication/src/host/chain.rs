@@ -1,5 +1,8 @@
-//! Following the chain of a partition: segments that were sealed, by this node's decision or by
-//! others', the ones that come after them (R33), and compacted ones that have taken their place.
+//! Brings a partition's local log in line with the chain in the metadata.
+//!
+//! The log seals its segment wherever the metadata says that the segment ended, whichever node
+//! decided the seal, and opens the following segments (R33). Compacted segments are installed in
+//! place of their sources.
 
 use mainstem_log::{Commit, PartitionError, Role, SegmentInfo, SegmentSpec};
 use mainstem_metadata::{Image, PartitionRecord, SegmentCopy, SegmentRecord};
@@ -13,23 +16,24 @@ use super::{
 };
 use crate::machine::{is_live, replica::AtSeal};
 
-/// How the segment that the log writes has ended.
+/// The end of the segment that the log was writing.
 #[derive(Clone, Copy)]
 struct Ended {
     end: Offset,
-    /// Where it ends in the chain, until a compacted segment takes its place that ends later.
+    /// The segment's end in the chain. The value is above `end` if a compacted segment that ends
+    /// later has replaced the segment.
     chain_end: Offset,
-    /// `end` is where it was sealed, not a guess.
+    /// True if `end` is the sealed end, and false if `end` is a guess.
     is_known: bool,
     lossy: bool,
-    /// Its digest, if metadata knows it.
+    /// The segment's digest, if the metadata has one.
     digest: Option<[u8; 16]>,
 }
 
 // === impl Host ===
 
 impl Host {
-    /// Goes on in the log until its last segment is the last one of the chain.
+    /// Advances the log until its last segment is the last segment of the chain.
     pub(super) async fn follow_chain(
         &self,
         hosted: &Hosted,
@@ -47,8 +51,8 @@ impl Host {
             if is_last {
                 return Ok(());
             }
-            // Epochs grow strictly along a chain. If the segment was compacted before this node has
-            // learned of its end, those that it was compacted with are passed over, too.
+            // Epochs increase strictly along a chain. If the segment was compacted before this node
+            // learned of its end, the segments that were merged with it are skipped too.
             let merged = merged(record, &last);
             let passed = merged.map_or(last.epoch, |merged| merged.epoch);
             let mut later = record.segments.iter();
@@ -64,10 +68,10 @@ impl Host {
         }
     }
 
-    /// Puts compacted segments into the chain in the place of those that they were made from, oldest
-    /// first, so that no record comes back that another one has deleted. What is not here of them is
-    /// copied like any segment that is lacking; its readers are served from elsewhere until then.
-    /// While nobody who has it answers, this node stays with what it has.
+    /// Installs compacted segments in place of their sources, oldest first, so that no record
+    /// reappears that a later record has deleted. A compacted segment that is missing locally is
+    /// copied like any missing segment, and is read remotely until then. While no holder of the
+    /// compacted segment answers, this node keeps the sources.
     pub(super) async fn follow_compaction(
         &self,
         hosted: &Hosted,
@@ -90,7 +94,8 @@ impl Host {
                 Replaced::Segments(old) => old,
             };
             let mut others = new.complete.iter().map(|copy| copy.member());
-            let has_remote_replica = others.any(|it| it.broker != me.broker && is_live(image, it));
+            let has_remote_replica =
+                others.any(|holder| holder.broker != me.broker && is_live(image, holder));
             let spec = spec::segment_spec(new, !has_remote_replica);
             match log.replace_segments(&old, spec).await {
                 Ok(held) => {
@@ -115,7 +120,7 @@ impl Host {
         }
     }
 
-    /// One step: `last` is sealed, `next` comes after it.
+    /// Seals `last` in the log, and opens `next` after it.
     async fn step(
         &self,
         hosted: &Hosted,
@@ -148,17 +153,19 @@ impl Host {
         };
         let counts_alone = hosted.state.lock().role == Role::Leader(Commit::Own);
         if counts_alone && spec::commit_of(next) == Commit::External {
-            // Appends that wait are written as soon as the next segment is there, before its machine has
-            // begun: they must not be acknowledged because nobody else held the last one.
+            // Queued appends are written as soon as the next segment exists, before its state
+            // machine has started. The log must not commit these appends by itself, as it did for
+            // the single-replica segment.
             match self.set_role(hosted, Role::Leader(Commit::External)).await {
-                // It leads again once it knows what came before.
+                // The partition is led again once the producer state is available.
                 Err(PartitionError::NoProducerState) => self.set_role(hosted, Role::Fenced).await?,
                 set => set?,
             }
         }
         let leads_others = hosted.state.lock().role == Role::Leader(Commit::External);
         if !held && leads_others {
-            // Images were passed over in which others led: what they have taken is not remembered here.
+            // This node skipped images in which other brokers led, and the local producer state
+            // lacks the records that they accepted.
             self.set_role(hosted, Role::Fenced).await?;
         }
         if last.end.is_some() {
@@ -172,7 +179,8 @@ impl Host {
             (state.frozen, state.gave_up, state.stands_still) = (None, None, None);
         }
         if held && sealed.is_some_and(|sealed| sealed.id == last.id) {
-            // R32: synced when it was frozen. Metadata is told once the chain is in line.
+            // R32: the segment was synced when it was frozen. The copy is reported to the metadata
+            // once the chain is reconciled.
             hosted.state.lock().synced.insert(last.id);
         }
         tracing::debug!(
@@ -186,7 +194,8 @@ impl Host {
         Ok(())
     }
 
-    /// Brings the written segment to its end; whether all of it is here then.
+    /// Ends the log's active segment at the sealed end, truncating if needed. Returns whether the
+    /// local copy is complete.
     async fn end_segment(
         &self,
         hosted: &Hosted,
@@ -204,7 +213,8 @@ impl Host {
             let replica = replica.filter(|replica| replica.segment().id == last.id);
             let learned = replica.map(|replica| {
                 if attached {
-                    // What it exposes now is below the end, or it would not have been sealed there.
+                    // Any records that this call exposes are below the end, or the segment could
+                    // not have been sealed there.
                     let _ = replica.wrote(ends, now);
                 }
                 replica.learn_seal(ended.end, ended.lossy)
@@ -212,14 +222,14 @@ impl Host {
             state.attached = false;
             learned.map(|(what, _)| what)
         };
-        // Without a machine (R6) the log alone tells.
+        // Without a state machine (R6), the log's end alone decides.
         let what = what.unwrap_or_else(|| at_seal(log.ends().log_end, ended.end));
         if !(leads_on && what == AtSeal::Exact) {
-            // What waits learns that its outcome is unknown.
+            // Fencing fails the waiting appends with an unknown outcome.
             self.set_role(hosted, Role::Fenced).await?;
         }
-        // R33: an append that was in flight may have made the log longer than the machine knows, so
-        // only the frozen log can tell whether it must be truncated.
+        // R33: an append that was in flight may have made the log longer than the state machine
+        // knows, so only the frozen log shows whether truncation is needed.
         let mut info = log.seal_begin().await?;
         if info.end > ended.end {
             self.set_role(hosted, Role::Fenced).await?;
@@ -250,7 +260,7 @@ impl Host {
         Ok(is_whole && (is_same || info.end == last.base))
     }
 
-    /// Tells metadata of copies that it does not know to be complete, or synced, yet.
+    /// Reports the local copies that the metadata does not yet list as complete or as durable.
     pub(super) fn say_of_copies(&self, hosted: &Hosted, image: &Image, record: &PartitionRecord) {
         let synced: Vec<SegmentId> = hosted.state.lock().synced.iter().copied().collect();
         if synced.is_empty() {
@@ -260,8 +270,8 @@ impl Host {
         for id in synced {
             let sealed = record.segments.iter().find(|segment| segment.id == id);
             // A copy that was released or found corrupt since is deleted, or about to be.
-            let sealed = sealed.filter(|it| it.replicas.contains(&self.me().broker));
-            match sealed.filter(|_| here.iter().any(|it| it.id == id && it.held)) {
+            let sealed = sealed.filter(|segment| segment.replicas.contains(&self.me().broker));
+            match sealed.filter(|_| here.iter().any(|local| local.id == id && local.held)) {
                 Some(sealed) => self.say_of_copy(hosted, image, sealed),
                 None => {
                     hosted.state.lock().synced.remove(&id);
@@ -288,7 +298,7 @@ impl Host {
     }
 }
 
-/// Tells the log up to where its chain consists of segments that compaction has cleaned.
+/// Passes to the log the offset up to which compaction has cleaned the chain.
 pub(super) fn report_clean_end(hosted: &Hosted, record: &PartitionRecord) {
     if (record.segments.front()).is_none_or(|first| first.compaction.is_none()) {
         return;
@@ -311,7 +321,7 @@ pub(super) fn report_clean_end(hosted: &Hosted, record: &PartitionRecord) {
     log.set_clean_end(clean_end);
 }
 
-/// The compacted segment that has taken the place of `last`, if one has.
+/// Returns the compacted segment that has replaced `last`, if any.
 fn merged<'a>(record: &'a PartitionRecord, last: &SegmentInfo) -> Option<&'a SegmentRecord> {
     let mut compacted = record.segments.iter().filter(|s| s.compaction.is_some());
     compacted.find(|new| {
@@ -320,7 +330,8 @@ fn merged<'a>(record: &'a PartitionRecord, last: &SegmentInfo) -> Option<&'a Seg
     })
 }
 
-/// How `last` ended. `sealed` is its record, or that of the compacted segment in its place.
+/// Determines how `last` ended. `sealed` is the record of `last`, or of the compacted segment that
+/// replaced it.
 fn how_it_ended(
     hosted: &Hosted,
     record: &PartitionRecord,
@@ -334,8 +345,9 @@ fn how_it_ended(
     let is_tiered = sealed.is_none() && last.base < record.tier_end().min(next.base);
     let is_adjacent = next.epoch == last.epoch.next() && next.base < last.base.plus(UNCLEAN_GAP);
     if is_tiered && !is_adjacent {
-        // Other segments may have come and gone since. What is not committed here may differ from what
-        // they hold, even if the log happens to end where `next` begins.
+        // Other segments may have been opened and dropped since. Local uncommitted records may
+        // differ from the records of those segments, even if the log happens to end where `next`
+        // begins.
         return Ended {
             end: ends.committed_end,
             chain_end: next.base,
@@ -350,35 +362,41 @@ fn how_it_ended(
         end,
         chain_end: end,
         is_known: true,
-        lossy: sealed.map_or(next.base >= last.base.plus(UNCLEAN_GAP), |it| it.lossy),
+        lossy: sealed.map_or(next.base >= last.base.plus(UNCLEAN_GAP), |segment| {
+            segment.lossy
+        }),
         digest: sealed.and_then(|sealed| sealed.digest),
     }
 }
 
-/// How a segment ended that is in `merged` now, maybe with others that came after it.
+/// Determines the end of a segment that was compacted into `merged`, possibly together with later
+/// segments.
 fn end_in(merged: &SegmentRecord, last: &SegmentInfo, log_end: Offset) -> Ended {
     let chain_end = merged.end.unwrap_or(last.base);
-    let mut earlier = merged.compaction.iter().flat_map(|it| &it.earlier_epochs);
+    let mut earlier = merged
+        .compaction
+        .iter()
+        .flat_map(|compaction| &compaction.earlier_epochs);
     let own = earlier.find(|earlier| earlier.epoch == last.epoch);
     let end = match own {
         Some(own) => Some(own.end),
         None if last.epoch == merged.epoch => Some(chain_end),
-        // It was sealed empty, or ended below the start of the log. What is here of it is none of the
-        // chain, as far as can be told.
+        // The segment was sealed empty, or ended below the log start. As far as the metadata shows,
+        // no local record of the segment belongs to the chain.
         None => None,
     };
     Ended {
         end: end.unwrap_or(log_end.min(chain_end)),
         chain_end,
         is_known: end.is_some(),
-        // Whether it was is not remembered either.
+        // The metadata does not record whether the seal was lossy.
         lossy: true,
         digest: None,
     }
 }
 
-/// Where a segment ended that the chain has no record of: an empty one leaves none, nor does one that
-/// was deleted since.
+/// Determines the end of a segment that has no record in the chain, because the segment was sealed
+/// empty or has been deleted since.
 fn end_without_record(hosted: &Hosted, last: &SegmentInfo, next: &SegmentRecord) -> Offset {
     let is_alone = {
         let state = hosted.state.lock();
@@ -387,17 +405,17 @@ fn end_without_record(hosted: &Hosted, last: &SegmentInfo, next: &SegmentRecord)
         replica.is_some_and(|replica| replica.segment().replicas.len() == 1)
     };
     if is_alone {
-        // Nobody else has more of it, whatever the next one begins with.
+        // No other broker has more of the segment, whatever the next segment's base is.
         return hosted.log().ends().log_end.min(next.base);
     }
-    // R37: empty, and followed by a hole.
+    // R37: the segment was empty, and a hole follows.
     if next.base.follows_gap_from(last.base) {
         return last.base;
     }
     next.base
 }
 
-/// What a log that ends at `log_end` has to do for a seal at `end`.
+/// Returns the action that a log ending at `log_end` needs for a seal at `end`.
 fn at_seal(log_end: Offset, end: Offset) -> AtSeal {
     match log_end.cmp(&end) {
         std::cmp::Ordering::Less => AtSeal::Short(log_end),

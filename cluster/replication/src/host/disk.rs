@@ -1,5 +1,5 @@
-//! Watches this broker's disk, and reports its state to the operator and in the metadata. The controller
-//! then moves the open segments of a broker with a fault to others.
+//! Watches this broker's disk, and reports the disk's state to the operator and to the metadata.
+//! The controller moves the open segments of a broker with a fault to other brokers.
 
 use std::{
     io::ErrorKind,
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use super::Host;
 use crate::machine::disk::{DiskMonitor, SAMPLE_INTERVAL, Sample};
 
-/// What the last sample has found.
+/// The result of the last disk sample.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) state: DiskState,
@@ -26,7 +26,8 @@ pub(crate) struct Disk {
 // === impl Host ===
 
 impl Host {
-    /// Starts to watch the disk, unless this node is a gateway. The receiver has its present state.
+    /// Starts to watch the disk, unless this node is a gateway. Returns a watch on the disk's
+    /// state.
     pub(crate) fn watch_disk(
         &self,
         config: &Arc<Config>,
@@ -46,14 +47,15 @@ impl Host {
             self.spawn("disk samples", sampling);
         }
         if config.cluster.roles.is_broker() {
-            // A task of its own: on a stalled disk a proposal waits for the local metadata.
+            // Reports have a separate task, because a proposal on a stalled disk waits for the
+            // local metadata.
             self.spawn("disk reports", self.clone().report_disk(state.clone()));
         }
         Ok(state)
     }
 
-    /// Counts the error of a partition that failed to open or to roll, unless it concerns only one of its
-    /// files.
+    /// Counts the error of a partition that failed to open or to roll, unless the error concerns
+    /// only a single file.
     pub(super) fn count_file_error(&self, kind: ErrorKind) {
         let errors = match kind {
             // The free bytes show neither a lack of inodes nor a user's quota.
@@ -88,7 +90,7 @@ impl Host {
                 space_errors: self.inner.space_errors.load(Ordering::Relaxed),
                 file_errors: self.inner.file_errors.load(Ordering::Relaxed),
                 has_failed: metadata.store_failed
-                    || log.health().iter().any(|it| it.failure.is_some()),
+                    || log.health().iter().any(|shard| shard.failure.is_some()),
                 metadata: IoCounts {
                     begun: metadata.writes_begun,
                     ended: metadata.writes_ended,
@@ -98,7 +100,8 @@ impl Host {
             let fault = monitor.sample(&sample);
             let before = state.borrow().state;
             let mut disk = DiskState { fault, ..before };
-            let percent = space.and_then(|it| it.available.checked_div(it.total / 100));
+            let percent = space
+                .and_then(|disk_space| disk_space.available.checked_div(disk_space.total / 100));
             if let Some(percent) = percent {
                 disk = disk.with_free_percent(u8::try_from(percent).unwrap_or(u8::MAX));
             }
@@ -121,18 +124,20 @@ impl Host {
         }
     }
 
-    /// After each sample, corrects what the metadata says of this disk.
+    /// Updates the disk's state in the metadata after each sample that differs from the recorded
+    /// state.
     async fn report_disk(self, mut state: watch::Receiver<Disk>) {
         while state.changed().await.is_ok() {
             let disk = state.borrow_and_update().state;
             let (image, member) = (self.image(), self.me());
             let recorded = image.brokers.get(&member.broker);
-            // A failed store would never show the change. Its node sends no heartbeats, and is fenced.
+            // A failed store would never show the change. Such a node sends no heartbeats, and is
+            // fenced.
             let is_wanted = image.feature_level >= FeatureLevel::V3
                 && !self.metadata().health().store_failed
                 && image.brokers.len() > 1
                 && image.is_current(member)
-                && recorded.is_some_and(|it| it.disk != disk);
+                && recorded.is_some_and(|broker| broker.disk != disk);
             drop(image);
             let command = Command::SetDiskState { member, disk };
             if is_wanted && let Err(error) = self.metadata().propose(command).await {

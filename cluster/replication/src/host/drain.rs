@@ -1,4 +1,5 @@
-//! Before a clean stop: others lead what this node leads, and stop waiting for it as a follower.
+//! The controlled shutdown, which hands this node's leaderships to other brokers and removes the
+//! node from all ISRs.
 
 use std::time::Duration;
 
@@ -13,8 +14,9 @@ const RETRY: Duration = Duration::from_millis(50);
 // === impl Host ===
 
 impl Host {
-    /// Marks this broker as draining, then seals what it leads and others can lead. What is not done
-    /// in `limit` is sealed by the controller once this node is gone.
+    /// Marks this broker as draining, then rolls the partitions that it leads and that other
+    /// brokers can lead. The controller seals whatever is left after `limit`, once this node is
+    /// gone.
     pub(crate) async fn drain(&self, limit: Duration) {
         if !self.has_successors() {
             return;
@@ -36,12 +38,14 @@ impl Host {
         }
     }
 
-    /// Has this broker fenced, so that no high watermark waits for it after it has stopped. The
+    /// Fences this broker, so that no high watermark waits for the broker after the stop. The
     /// controller would do the same a moment later.
     pub(crate) async fn leave_isrs(&self, limit: Duration) {
         let image = self.image();
         let me = image.brokers.get(&self.me().broker);
-        if !self.has_successors() || !me.is_some_and(|it| it.draining && it.roles.broker) {
+        if !self.has_successors()
+            || !me.is_some_and(|broker| broker.draining && broker.roles.broker)
+        {
             return;
         }
         let fence = Command::FenceBroker { member: self.me() };
@@ -54,23 +58,26 @@ impl Host {
     /// Whether this broker is part of a cluster in which another one can take over.
     fn has_successors(&self) -> bool {
         let (image, me) = (self.image(), self.me());
-        let mut others = image.brokers.values().filter(|it| it.id != me.broker);
-        image.is_current(me) && others.any(|it| it.is_available())
+        let mut others = image
+            .brokers
+            .values()
+            .filter(|broker| broker.id != me.broker);
+        image.is_current(me) && others.any(|broker| broker.is_available())
     }
 
-    /// Rolls what can be handed over; whether there was anything.
+    /// Rolls the partitions that can be handed over, and returns whether there were any.
     async fn hand_over(&self) -> bool {
         let (image, me) = (self.image(), self.me());
         let healthy = self.inner.placer.healthy();
         let mut led: Vec<(PartitionId, SegmentId)> = Vec::new();
         for (id, _, record) in image.partitions() {
             let open = record.active();
-            let Some(open) = open.filter(|it| it.leader_member() == me) else {
+            let Some(open) = open.filter(|segment| segment.leader_member() == me) else {
                 continue;
             };
             let need = open.min_insync_count();
             if open.state == SegmentState::Active
-                && open.isr.iter().any(|it| healthy.contains_key(it))
+                && open.isr.iter().any(|member| healthy.contains_key(member))
                 && open.isr.len().min(healthy.len()) >= need
                 && self.failure(id).is_none()
             {

@@ -1,5 +1,5 @@
-//! Fences (R22): this node stops leading, appending and acking in a segment, and says how far it
-//! came.
+//! The broker's side of an unplanned seal (R22). The broker stops leading, appending and
+//! acknowledging in a segment, and reports how far its log reaches.
 
 use std::time::Duration;
 
@@ -13,25 +13,26 @@ use crate::{
     wire::{DigestOf, DigestQuestion, FenceOrder, Unfenced},
 };
 
-/// How long a fence waits for the image that it names.
+/// The time that a fence waits for the image version in the request.
 const IMAGE_WAIT: Duration = Duration::from_secs(2);
-/// How long a question of a controller is worked on before it is answered as far as it is done.
+/// The time spent on a controller's request before the finished part is answered.
 const ANSWER_WAIT: Duration = Duration::from_secs(1);
-/// How many segments are worked on at once for it: most of it is waiting for syncs.
+/// The number of segments of one request that are processed concurrently. Most of the time goes to
+/// waiting for syncs.
 const AT_ONCE: usize = 64;
 
 // === impl Host ===
 
 impl Host {
-    /// Fences segments and answers for them, in the order of the orders. Asked again, it answers
-    /// again: with the same certificate, and with what was copied since. Waits a while for an image
-    /// of version `image`.
+    /// Fences segments, and returns one answer for each of `orders`. A repeated order gets the same
+    /// certificate, and a log end that includes the records copied since. First waits up to
+    /// [`IMAGE_WAIT`] for an image of version `image`.
     pub(crate) async fn fence(
         &self,
         image: u64,
         orders: &[FenceOrder],
     ) -> Vec<Result<FenceAnswer, Unfenced>> {
-        // R22: the `Sealing` image is taken first.
+        // R22: the broker must load the `Sealing` image first.
         self.await_image(image).await;
         let fences = orders.iter().map(|order| {
             let (host, order) = (self.clone(), *order);
@@ -44,7 +45,7 @@ impl Host {
             .collect()
     }
 
-    /// Waits, within limits, for an image that is as new.
+    /// Waits up to [`IMAGE_WAIT`] for an image of at least `version`.
     async fn await_image(&self, version: u64) {
         let mut versions = self.inner.metadata.changes();
         let wait = async {
@@ -54,7 +55,7 @@ impl Host {
                 }
             }
         };
-        // Who asked asks again.
+        // After a timeout, the controller repeats its request.
         let _ = self.inner.env.timeout(IMAGE_WAIT, wait).await;
     }
 
@@ -72,11 +73,12 @@ impl Host {
             return Err(Unfenced::NotYet);
         }
         if !open.replicas.contains(&self.me().broker) {
-            // R23: recruited by the controller. It starts with nothing and copies the whole segment.
+            // R23: the controller has recruited this broker, which starts empty and copies the
+            // whole segment.
             self.inner.recruited.lock().insert(id, segment);
         }
         if !self.is_reconciled() && self.hosted(id).is_none() {
-            // It is being opened by the start.
+            // The start is still opening the partition.
             return Err(Unfenced::NotYet);
         }
         // The log may be behind the chain.
@@ -101,7 +103,7 @@ impl Host {
         self.fence_log(&hosted, segment).await
     }
 
-    /// Has the log stop, then asks the machine for its answer.
+    /// Fences the log, then returns the state machine's answer.
     async fn fence_log(
         &self,
         hosted: &Hosted,
@@ -119,7 +121,7 @@ impl Host {
         if let Some(answer) = self.answer(id, segment) {
             return Ok(answer);
         }
-        // With flush=always what was written last has to be synced before it counts.
+        // With flush=always, the last writes count only once they are synced.
         if let Err(error) = hosted.log().flush().await {
             tracing::warn!(
                 partition = %self.partition_name(id), %error,
@@ -130,13 +132,14 @@ impl Host {
         self.answer(id, segment).ok_or(Unfenced::NotYet)
     }
 
-    /// The answer of a segment that is fenced here, as it is now; `None` if it is not.
+    /// Returns the current fence answer of a segment, or `None` if the segment is not fenced here.
     pub(crate) fn answer(&self, id: PartitionId, segment: SegmentId) -> Option<FenceAnswer> {
         let hosted = self.hosted(id)?;
         hosted.feed(self, segment, |replica, _| (replica.answer(), Vec::new()))?
     }
 
-    /// What fenced segments hold up to their ends, for those of which this node can tell now.
+    /// Returns the digests of fenced segments up to the requested ends. A digest that is not
+    /// available in time is omitted.
     pub(crate) async fn digests(&self, questions: &[DigestQuestion]) -> Vec<DigestOf> {
         let digests = questions.iter().map(|question| {
             let (host, question) = (self.clone(), *question);
@@ -147,9 +150,9 @@ impl Host {
         digests.into_iter().flatten().flatten().collect()
     }
 
-    /// Runs all of `work`, a few at a time, as far as it ends in time: one partition whose disk does
-    /// not answer must not hold up the others. What still runs from before is not begun again.
-    /// `None` for what has no result yet; in the order of the work.
+    /// Runs all of `work`, a few at a time, and returns the results in order. A result is `None` if
+    /// it is not ready within [`ANSWER_WAIT`], because one partition on a stalled disk must not
+    /// hold up the others. Work that is still running from an earlier request is not started again.
     async fn as_far_as_possible<T: Send + 'static, F>(
         &self,
         name: &'static str,
@@ -185,7 +188,8 @@ impl Host {
                 };
                 let left = until.saturating_sub(env.now());
                 let result = env.timeout(left, started).await;
-                // Dropped only when the runtime ends, and then nobody asks.
+                // A task is dropped only when the runtime stops, and then no caller needs the
+                // result.
                 results.push(result.ok().and_then(Result::ok));
             }
         }
@@ -200,7 +204,7 @@ impl Host {
         } = question;
         let hosted = self.hosted(id)?;
         let _turn = hosted.turn.lock().await;
-        // A leader's segment may grow; one that is fenced ends where it ends.
+        // Only a fenced segment has a stable end. A leader's segment may still grow.
         self.answer(id, segment)?;
         if hosted.log().ends().log_end != end {
             return None;
@@ -226,11 +230,11 @@ impl Host {
         })
     }
 
-    /// Appends a copied tail to a fenced segment (R24). When the ticket is through,
-    /// [`Host::answer`] tells the new log end.
+    /// Appends a copied tail to a fenced segment (R24). Once the ticket completes, [`Host::answer`]
+    /// reports the new log end.
     ///
     /// # Errors
-    /// [`NotAppended`]; of the ticket too.
+    /// Returns [`NotAppended`]. The ticket can fail too.
     pub(crate) async fn copied(
         &self,
         id: PartitionId,
@@ -250,7 +254,7 @@ impl Host {
             return Err(NotAppended::NotFollowing);
         }
         if hosted.state.lock().stands_still.take().is_some() {
-            // Its digest was asked for when it seemed to have all.
+            // The log was frozen for a digest when the segment seemed complete.
             hosted.log().seal_abort().await;
         }
         let append = ReplicaAppend {

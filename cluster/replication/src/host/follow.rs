@@ -1,4 +1,4 @@
-//! What replication streams ask of the host: as follower and as leader.
+//! The host's interface for replication streams, on the follower's side and on the leader's side.
 
 use bytes::Bytes;
 use mainstem_log::{Ack, AppendError, AppendTicket, Partition, ReplicaAppend};
@@ -8,32 +8,31 @@ use mainstem_record::{LeaderEpoch, Member, Offset, PartitionId, SegmentId};
 use super::Host;
 use crate::machine::leader::FollowRejection;
 
-/// Whom this node follows in a partition.
+/// The leader and the position that this node follows in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Following {
     /// The open segment.
     pub(crate) segment: SegmentId,
-    /// Its leader epoch.
     pub(crate) epoch: LeaderEpoch,
-    /// Who leads it, in which life.
     pub(crate) leader: Member,
-    /// From where on: what this node holds and may say so (R11).
+    /// The offset to follow from: the end of the records that this node may acknowledge (R11).
     pub(crate) leo: Offset,
-    /// Where the log goes on: what comes next must begin here. Above `leo` while something is not
-    /// synced.
+    /// The log end offset, at which the next append must begin. The value is above `leo` while
+    /// records are unsynced.
     pub(crate) log_end: Offset,
-    /// The producer state at the base offset of the segment is missing here: it is to be fetched
-    /// before anything is appended (see [`mainstem_log::Partition::install_producer_state`]).
+    /// True if the producer state at the segment's base offset is missing locally, and must be
+    /// fetched before any append (see [`mainstem_log::Partition::install_producer_state`]).
     pub(crate) needs_producer_state: bool,
 }
 
-/// Why what a leader sent was not appended.
+/// The reason why a leader's batches were not appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotAppended {
-    /// This node does not follow that segment, not any more or not yet: fenced, sealed, or leading.
+    /// This node does not follow the segment at present, for example because the segment is fenced,
+    /// sealed or led here.
     #[error("not a follower of this segment")]
     NotFollowing,
-    /// What the log says; [`AppendError::NotAtEnd`] is a repetition or a gap.
+    /// The log rejected the append. [`AppendError::NotAtEnd`] means a duplicate or a gap.
     #[error(transparent)]
     Log(#[from] AppendError),
 }
@@ -41,7 +40,8 @@ pub(crate) enum NotAppended {
 // === impl Host: follower ===
 
 impl Host {
-    /// Whom this node follows in a partition; `None` where it leads, is fenced, or is no replica.
+    /// Returns the leader and the position to follow in a partition, or `None` if this node leads,
+    /// is fenced or is not a replica.
     pub(crate) fn following(&self, id: PartitionId) -> Option<Following> {
         let hosted = self.hosted(id)?;
         let segment = hosted.open_segment()?;
@@ -61,11 +61,11 @@ impl Host {
         })?
     }
 
-    /// Appends what the leader of `segment` has sent (R9). Waits only for room; when the ticket is
-    /// through, [`Host::written`] says what may be acknowledged.
+    /// Appends batches from the leader of `segment` (R9). Waits only for room in the queue. Once
+    /// the ticket completes, [`Host::written`] returns the offset that may be acknowledged.
     ///
     /// # Errors
-    /// [`NotAppended`]; of the ticket too.
+    /// Returns [`NotAppended`]. The ticket can fail too.
     pub(crate) async fn append(
         &self,
         id: PartitionId,
@@ -80,7 +80,8 @@ impl Host {
         if may != Some(true) {
             return Err(NotAppended::NotFollowing);
         }
-        // The log asks the rest in order with its role: segment, epoch, and that it is its end.
+        // The log checks the segment, the epoch and the offset itself, in order with changes of its
+        // role.
         let append = ReplicaAppend {
             segment,
             at,
@@ -90,14 +91,15 @@ impl Host {
         Ok(hosted.log().append_replica(append).await?)
     }
 
-    /// What this node may acknowledge in `segment` now (R10, R11); `None` once it is fenced (R22),
-    /// or where it does not follow.
+    /// Returns the offset that this node may acknowledge in `segment` (R10, R11), or `None` if the
+    /// replica is fenced (R22) or does not follow.
     pub(crate) fn written(&self, id: PartitionId, segment: SegmentId) -> Option<Offset> {
         let hosted = self.hosted(id)?;
         hosted.feed(self, segment, |replica, _| (replica.ack(), Vec::new()))?
     }
 
-    /// The leader of `segment` has told its high watermark: reads here go up to it (R14).
+    /// Records the high watermark that the leader of `segment` has sent, up to which local reads
+    /// may go (R14).
     pub(crate) fn learn_hw(&self, id: PartitionId, segment: SegmentId, hw: Offset) {
         let Some(hosted) = self.hosted(id) else {
             return;
@@ -114,10 +116,11 @@ impl Host {
 // === impl Host: leader ===
 
 impl Host {
-    /// Follow: `follower` asks for `segment` from `leo` on. Its log, and the high watermark.
+    /// Handles a Follow, in which `follower` requests `segment` from `leo` on. Returns the
+    /// partition's log and the high watermark.
     ///
     /// # Errors
-    /// It is not to be streamed to.
+    /// Fails if the segment must not be streamed to this follower.
     pub(crate) fn follow(
         &self,
         id: PartitionId,
@@ -139,10 +142,11 @@ impl Host {
         Ok((hosted.log().clone(), hw))
     }
 
-    /// Ack: `follower` holds `segment` up to `leo`. The high watermark now.
+    /// Handles an Ack, which says that `follower` holds `segment` up to `leo`. Returns the new high
+    /// watermark.
     ///
     /// # Errors
-    /// It does not count; the stream of that segment ends.
+    /// Fails if the acknowledgement does not count, which ends the stream of that segment.
     pub(crate) fn acked(
         &self,
         id: PartitionId,
@@ -163,7 +167,7 @@ impl Host {
         hw.unwrap_or(Err(FollowRejection::NotLeading))
     }
 
-    /// The high watermark of `segment`, while this node leads it.
+    /// Returns the high watermark of `segment`, or `None` unless this node leads the segment.
     pub(crate) fn high_watermark(&self, id: PartitionId, segment: SegmentId) -> Option<Offset> {
         let hosted = self.hosted(id)?;
         let state = hosted.state.lock();

@@ -1,4 +1,4 @@
-//! One partition that is open here.
+//! One partition that is open on this node.
 
 use std::{
     collections::BTreeSet,
@@ -15,42 +15,45 @@ use parking_lot::Mutex;
 use super::Host;
 use crate::machine::{Ends, leader::LeaderEffect, replica::Replica};
 
-/// A partition: its log, and what this node does in its open segment.
+/// An open partition: the log, and this node's role in the open segment.
 pub(crate) struct Hosted {
     id: PartitionId,
     log: Partition,
-    /// One change of the chain or the role at a time.
+    /// A lock that serialises changes of the chain and of the role.
     pub(super) turn: tokio::sync::Mutex<()>,
     pub(super) state: Mutex<State>,
-    /// The epoch that it is led with here; [`LeaderEpoch::NONE`] if it is not.
+    /// The epoch under which this node leads the partition, or [`LeaderEpoch::NONE`] if this node
+    /// does not lead.
     led: AtomicI32,
 }
 
-/// What changes with images and roles.
+/// The part of a hosted partition that changes with images and roles.
 pub(super) struct State {
-    /// What the log has been brought in line with.
+    /// The record that the log was last reconciled with.
     pub(super) record: Option<Arc<PartitionRecord>>,
-    /// The open segment, if this node is to hold it.
+    /// The state machine of the open segment. `None` unless this node is to hold that segment.
     pub(super) replica: Option<Replica>,
-    /// The active segment of the log is that of the machine: its ends are the log's.
+    /// True if the log's active segment is the state machine's segment, so that the log's ends
+    /// apply to the machine.
     pub(super) attached: bool,
     /// The role that the log has been given.
     pub(super) role: Role,
-    /// How the log writes.
+    /// The log's current settings.
     pub(super) settings: PartitionSettings,
-    /// The active segment is frozen for a planned seal.
+    /// The planned seal for which the active segment is frozen, if any.
     pub(super) frozen: Option<Planned>,
-    /// The segment in which appends are refused since a planned seal takes too long (R30).
+    /// The segment in which appends are rejected because a planned seal has taken too long (R30).
     pub(super) gave_up: Option<SegmentId>,
-    /// The fenced segment whose log takes nothing since its digest was told.
+    /// The fenced segment whose log is frozen because its digest was reported.
     pub(super) stands_still: Option<SegmentId>,
-    /// Sealed segments that this life has synced; until metadata knows of it.
+    /// The sealed segments that this incarnation has synced, and that the metadata does not yet
+    /// list as durable.
     pub(super) synced: BTreeSet<SegmentId>,
-    /// While its ends are watched.
+    /// The subscription to the log's ends. `None` while the ends are not watched.
     watched: Option<Subscription>,
 }
 
-/// A planned seal: how the segment ends, and what is to follow it.
+/// A planned seal: the segment's end, and the next segment.
 #[derive(Clone, Debug)]
 pub(super) struct Planned {
     pub(super) info: SealInfo,
@@ -69,7 +72,7 @@ impl State {
 // === impl Hosted ===
 
 impl Hosted {
-    /// A log that was opened in that role.
+    /// Wraps a log that was opened with `role` and `settings`.
     pub(super) fn new(log: Partition, role: Role, settings: PartitionSettings) -> Self {
         Self {
             id: log.id(),
@@ -91,12 +94,10 @@ impl Hosted {
         }
     }
 
-    /// Which one.
     pub(crate) fn id(&self) -> PartitionId {
         self.id
     }
 
-    /// Its log.
     pub(crate) fn log(&self) -> &Partition {
         &self.log
     }
@@ -107,14 +108,15 @@ impl Hosted {
         Some(state.replica.as_ref()?.segment().id)
     }
 
-    /// Whether this node leads `segment`, and `broker` has followed it there.
+    /// Returns whether this node leads `segment` and `broker` has followed that segment.
     pub(crate) fn is_followed_by(&self, segment: SegmentId, broker: BrokerId) -> bool {
         let state = self.state.lock();
         let leader = state.replica.as_ref().and_then(Replica::leader);
         leader.is_some_and(|leader| leader.segment() == segment && leader.has_followed(broker))
     }
 
-    /// The epoch that it is led with here.
+    /// Returns the epoch under which this node leads the partition, or `None` if this node does not
+    /// lead.
     pub(crate) fn led_epoch(&self) -> Option<LeaderEpoch> {
         let epoch = LeaderEpoch(self.led.load(Ordering::Acquire));
         (epoch != LeaderEpoch::NONE).then_some(epoch)
@@ -125,8 +127,8 @@ impl Hosted {
         self.led.store(epoch.0, Ordering::Release);
     }
 
-    /// The ends of its log, as machines count. Read under the lock of the state, or an older value
-    /// could come after a newer one.
+    /// Returns the log's ends in the state machine's form. The caller must hold the state's lock,
+    /// or an older value could reach the machine after a newer one.
     pub(super) fn ends(&self) -> Ends {
         let ends = self.log.ends();
         Ends {
@@ -135,12 +137,13 @@ impl Hosted {
         }
     }
 
-    /// What the log does from here on is no business of the machine.
+    /// Stops passing the log's ends to the state machine.
     pub(super) fn detach(&self) {
         self.state.lock().attached = false;
     }
 
-    /// Has the host told when an end moves, or not any more: only a leader of several has to know.
+    /// Starts or stops notifying the host when an end of the log moves. Only a leader with
+    /// followers needs the notifications.
     pub(super) fn watch_ends(&self, watch: bool, host: &Host) {
         let mut state = self.state.lock();
         if watch == state.watched.is_some() {
@@ -156,8 +159,8 @@ impl Hosted {
         }
     }
 
-    /// Feeds the machine of segment `segment`; `None` if that is not the open one, or not held here.
-    /// The ends of the log are told first.
+    /// Passes the log's ends and then `input` to the state machine of `segment`, and performs the
+    /// effects. Returns `None` if `segment` is not the open segment, or is not held here.
     pub(super) fn feed<T>(
         &self,
         host: &Host,
@@ -170,7 +173,8 @@ impl Hosted {
             let attached = state.attached;
             let replica = state.replica.as_mut();
             let replica = replica.filter(|replica| replica.segment().id == segment)?;
-            // The end of a sealed segment is decided; what the log goes on with is another one.
+            // A detached machine's segment has its final end, and the log's ends belong to a later
+            // segment.
             let mut effects = match attached {
                 true => replica.wrote(self.ends(), now),
                 false => Vec::new(),
@@ -183,7 +187,8 @@ impl Hosted {
         Some(output)
     }
 
-    /// Does what a machine asks for. High watermarks only grow, so their order is of no account.
+    /// Performs a state machine's effects. High watermarks only grow, so concurrent callers need no
+    /// ordering.
     pub(super) fn carry_out(&self, host: &Host, effects: Vec<LeaderEffect>) {
         for effect in effects {
             host.act(self, effect);

@@ -1,4 +1,4 @@
-//! How far the followers of what is led here are behind.
+//! The lag of the followers of the partitions that this node leads.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,17 +6,17 @@ use mainstem_record::BrokerId;
 
 use super::Host;
 
-/// What a broker lacks of all segments that this node leads.
+/// One broker's lag over all segments that this node leads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lag {
-    /// About how many bytes of batches.
+    /// The estimated size of the batches that the broker lacks.
     pub bytes: u64,
-    /// Of the segment where that is longest: for how long it has not held all.
+    /// The longest time for which the broker has been behind in any one segment.
     pub time: Duration,
 }
 
 impl Host {
-    /// The lag of each other broker with a replica of what is led here.
+    /// Returns the lag of each other broker that replicates a segment led by this node.
     pub(crate) fn lags(&self) -> BTreeMap<BrokerId, Lag> {
         let now = self.inner.env.now();
         let mut lags: BTreeMap<BrokerId, Lag> = BTreeMap::new();
@@ -24,7 +24,10 @@ impl Host {
             let followers: Vec<_> = {
                 let state = hosted.state.lock();
                 let leader = state.replica.as_ref().and_then(|replica| replica.leader());
-                leader.into_iter().flat_map(|it| it.behind(now)).collect()
+                leader
+                    .into_iter()
+                    .flat_map(|machine| machine.behind(now))
+                    .collect()
             };
             let log_end = hosted.log().ends().log_end;
             for behind in followers {

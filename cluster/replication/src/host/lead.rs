@@ -1,4 +1,4 @@
-//! What a leader's machine asks for, and the clock that it lives by.
+//! Performs the effects of the leaders' state machines, and drives their timers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use mainstem_record::{Member, PartitionId};
 use super::{Host, Hosted};
 use crate::machine::{is_live, leader::LeaderEffect};
 
-/// How often leaders look at the clock.
+/// The interval at which leaders check their timers.
 const TICK: Duration = Duration::from_millis(100);
 
 // === impl Host ===
@@ -21,7 +21,7 @@ impl Host {
             LeaderEffect::Exposed(hw) => hosted.log().set_high_watermark(hw),
             LeaderEffect::AlterIsr(proposal) => self.inner.proposals.alter_isr(id, proposal),
             LeaderEffect::Seal(proposal) => self.inner.proposals.seal(id, proposal),
-            // Its log is thawed where it is brought in line with its machine.
+            // Reconciliation thaws the log.
             LeaderEffect::Thawed => self.look_at(id),
             LeaderEffect::FrozenTooLong => self.give_up_leading(hosted),
             LeaderEffect::Unhealthy(member) => self.replace(hosted, member),
@@ -38,14 +38,15 @@ impl Host {
         }
     }
 
-    /// R30, R21: frozen for too long: what waits learns that its outcome is unknown, and the
-    /// controller seals.
+    /// Handles a segment that has been frozen for too long (R30, R21). The waiting appends fail
+    /// with an unknown outcome, and the controller seals the segment.
     fn give_up_leading(&self, hosted: &Hosted) {
         let id = hosted.id();
         let seal = {
             let mut state = hosted.state.lock();
             let replica = state.replica.as_ref();
-            // Nobody else has anything of it: what waits is no better off for being refused.
+            // With a single replica no other broker can take over, so rejecting the waiting appends
+            // would not help.
             let replica = replica.filter(|replica| replica.segment().replicas.len() > 1);
             let seal = replica.map(|replica| BeginSeal {
                 partition: id,
@@ -65,8 +66,9 @@ impl Host {
         self.look_at(id);
     }
 
-    /// A member of the ISR takes bytes and acknowledges nothing: the next segment is held by others, if
-    /// there are any. Else this one goes on without it until it has caught up.
+    /// Handles an ISR member that receives batches but acknowledges nothing. If a spare broker
+    /// exists, the segment is rolled to other replicas. Otherwise the segment continues without the
+    /// member until the member has caught up.
     fn replace(&self, hosted: &Hosted, member: Member) {
         let id = hosted.id();
         tracing::warn!(
@@ -81,12 +83,15 @@ impl Host {
             (replica.segment().id, replica.segment().replicas.clone())
         };
         let healthy = self.inner.placer.healthy();
-        if healthy.keys().all(|it| replicas.contains(&it.broker)) {
+        if healthy
+            .keys()
+            .all(|candidate| replicas.contains(&candidate.broker))
+        {
             return;
         }
         let host = self.clone();
         self.spawn("replace replica", async move {
-            // It is first shrunk out; the seal must not be in the way of that.
+            // The ISR shrinks first, and the seal must not block that change.
             host.inner.env.sleep(host.inner.seal_backoff).await;
             let succession = super::roll::Succession {
                 avoid: [member.broker].into(),
@@ -101,7 +106,7 @@ impl Host {
         });
     }
 
-    /// Feeds the machines of leaders whose logs have moved.
+    /// Passes the new ends to the state machines of leaders whose logs have moved.
     pub(super) async fn follow_ends(&self) {
         loop {
             for id in self.inner.moved.next().await {
@@ -120,7 +125,7 @@ impl Host {
 
     // === the clock ===
 
-    /// Whether the machine of that partition has deadlines.
+    /// Sets whether the partition's state machine has deadlines, and so needs ticks.
     pub(super) fn set_ticking(&self, id: PartitionId, ticks: bool) {
         let mut ticking = self.inner.ticking.lock();
         if ticks {
@@ -131,7 +136,7 @@ impl Host {
         }
     }
 
-    /// One clock for all machines with deadlines; without any it stands still.
+    /// Ticks all state machines that have deadlines. Sleeps while there are none.
     pub(super) async fn tick(&self) {
         loop {
             let ids: Vec<PartitionId> = self.inner.ticking.lock().iter().copied().collect();
@@ -156,16 +161,18 @@ impl Host {
             hosted.feed(self, segment, |replica, now| {
                 let isr = replica.segment().isr.iter().copied();
                 let has_fault = |member: &Member| image.disk_fault(member.broker).is_some();
-                let is_enough =
-                    isr.clone().filter(|it| !has_fault(it)).count() >= replica.segment().min_insync;
-                // A follower whose disk has a fault holds back the high watermark, and with it the roll
-                // that replaces it.
+                let is_enough = isr.clone().filter(|member| !has_fault(member)).count()
+                    >= replica.segment().min_insync;
+                // A follower whose disk has a fault holds back the high watermark, and so also the
+                // roll that replaces the follower.
                 let is_unwanted = |member: &Member| is_enough && has_fault(member);
-                let unwanted = isr.filter(|it| *it != self.me()).find(is_unwanted);
+                let unwanted = isr.filter(|member| *member != self.me()).find(is_unwanted);
                 let Some(leader) = replica.leader_mut() else {
                     return ((), Vec::new());
                 };
-                let mut effects = leader.tick(now, |it| is_live(image, it) && !is_unwanted(&it));
+                let mut effects = leader.tick(now, |member| {
+                    is_live(image, member) && !is_unwanted(&member)
+                });
                 if let Some(member) = unwanted.filter(|_| leader.may_append()) {
                     effects.extend(leader.shrink(member, now));
                 }

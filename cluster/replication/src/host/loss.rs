@@ -1,5 +1,6 @@
-//! An open segment that has lost records while this node was down (R49). The metadata records the loss
-//! before the log is changed, so that no crash in between lets this node certify the segment's end.
+//! Handles an open segment that has lost records while this node was down (R49). The loss is
+//! recorded in the metadata before the log is changed, so that a crash in between cannot let this
+//! node certify the segment's end.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -11,10 +12,10 @@ use mainstem_record::{Member, PartitionId, SegmentId};
 
 use super::{Host, spec};
 
-/// How long to wait before a report without a response is proposed again.
+/// The delay before a report without a response is proposed again.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// Why the log of a partition is not open.
+/// The reason why a partition's log could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NotOpened {
     #[error(transparent)]
@@ -23,20 +24,22 @@ pub(super) enum NotOpened {
     Report(#[from] ProposeError),
 }
 
-/// The open segments of a broker that has just registered.
+/// Returns the open segments that an earlier incarnation of the newly registered broker `me` may
+/// have written.
 pub(super) fn inherited(image: &Image, me: Member) -> BTreeSet<SegmentId> {
     let open = image
         .partitions()
         .filter_map(|(.., record)| record.active());
-    let own = open.filter(|it| it.replicas.contains(&me.broker) && it.leader_member() != me);
-    own.map(|it| it.id).collect()
+    let own = open
+        .filter(|segment| segment.replicas.contains(&me.broker) && segment.leader_member() != me);
+    own.map(|segment| segment.id).collect()
 }
 
 // === impl Host ===
 
 impl Host {
-    /// Opens the log of a partition. If its active segment has lost records, reports that and keeps what
-    /// is left.
+    /// Opens a partition's log. If the active segment has lost records, reports the loss and keeps
+    /// the remaining records.
     pub(super) async fn open_log(
         &self,
         image: &Image,
@@ -60,15 +63,16 @@ impl Host {
             _ => OnLoss::RejectMissing,
         };
         options.is_in_sync = open.isr.contains(&self.me()) || open.elr.contains(&self.me());
-        // Under a weaker policy, only an intact restart keeps that entry (R3). Under `always` a power cut
-        // keeps it too, and may lie before any restart but the first since the segment was led here.
+        // Under a weaker flush policy, only an intact restart keeps the ISR or ELR entry (R3).
+        // Under `always` the entry also survives a power cut, which may have preceded any restart
+        // except the first one since this broker led the segment.
         let me = self.me();
         let led_last = open.leader == me.broker
             && open.leader_incarnation.0.saturating_add(1) == me.incarnation.0;
         options.is_intact = options.is_in_sync
             && (open.flush != SegmentFlush::Always || (self.inner.is_intact && led_last));
         let partition = match log.open_partition_with(spec.clone(), options).await {
-            // Only a journal is missing, and the segment's file has all that was in it.
+            // Only a journal is missing, and the segment's file has all the journal's records.
             Err(LogError::TailLost(_)) if self.inner.is_intact && !options.is_intact => {
                 options.on_loss = OnLoss::Fail;
                 log.open_partition_with(spec, options).await?

@@ -1,5 +1,5 @@
-//! The partitions that this node hosts: for each its log, and the machine that decides what this
-//! node does in the open segment.
+//! The partitions that this node hosts. Each has a log, and a state machine that decides this
+//! node's actions in the open segment.
 //!
 //! ```text
 //!  metadata image ──> reconcile ──> Hosted { log, machine } <── streams: follow, ack, append, told
@@ -8,23 +8,25 @@
 //!             AlterIsr, SealAndOpen  <───┘
 //! ```
 //!
-//! # How the other parts use it
-//! - **Streams, follower side**: [`Host::watch`] tells which partitions have changed;
-//!   [`Host::following`] says whom to follow in a partition, from where on. [`Host::append`] takes
-//!   what the leader sends; once its ticket is through, [`Host::written`] says what may be
-//!   acknowledged (R9, R10, R11, R22). [`Host::told`] takes the leader's high watermark.
-//! - **Streams, leader side**: [`Host::follow`] admits a follower to a segment and gives the log to
-//!   read from ([`mainstem_log::Partition::read_tail`], woken by
-//!   [`mainstem_log::Partition::subscribe_moved`]); [`Host::acked`] counts what it holds.
-//! - **Controller**: [`LocalParty`] fences segments of this node and answers for them (R22), also
-//!   for the controller of this node.
-//! - **Repair**: [`Host::hosted`] gives the log; [`Host::copied`] takes a copied tail (R24);
-//!   [`Host::proposals`] batches AddComplete, MarkDurable and RemoveComplete. What this node should
-//!   hold and does not is read from the image ([`Host::image`], [`Host::watch`]).
+//! # Use by the other modules
+//! - **Streams, follower side**: [`Host::watch`] reports the partitions that have changed, and
+//!   [`Host::following`] returns the leader and the position to follow. [`Host::append`] takes the
+//!   leader's batches. Once the ticket completes, [`Host::written`] returns the offset that may be
+//!   acknowledged (R9, R10, R11, R22). [`Host::learn_hw`] takes the leader's high watermark.
+//! - **Streams, leader side**: [`Host::follow`] admits a follower to a segment and returns the log
+//!   to read from ([`mainstem_log::Partition::read_tail`], woken by
+//!   [`mainstem_log::Partition::subscribe_moved`]). [`Host::acked`] counts the follower's
+//!   acknowledgements.
+//! - **Controller**: [`LocalParty`] fences this node's segments and answers the controller (R22),
+//!   including this node's own controller.
+//! - **Repair**: [`Host::hosted`] returns the log, and [`Host::copied`] takes a copied tail (R24).
+//!   [`Host::proposals`] batches AddComplete, MarkDurable and RemoveComplete. The segments that are
+//!   missing locally are found from the image ([`Host::image`], [`Host::watch`]).
 //!
-//! # Order
-//! One change of a chain or a role at a time per partition. Machines are fed under one short lock per
-//! partition, and what they return is carried out outside of it; nothing waits under that lock.
+//! # Ordering
+//! Each partition has at most one change of its chain or role in flight. A state machine is fed
+//! under one short lock per partition, and the effects are performed outside that lock. No code
+//! waits while holding the lock.
 
 mod chain;
 mod disk;
@@ -80,7 +82,7 @@ use crate::{
     machine::{Balancing, Timers},
 };
 
-/// Into how many sets partitions fall of which one at a time is opened or removed.
+/// The number of lock stripes that serialise the opening and removal of partitions.
 const DOORS: usize = 256;
 
 /// The partitions hosted by one node. Cheap to clone.
@@ -89,7 +91,7 @@ pub(crate) struct Host {
     inner: Arc<Inner>,
 }
 
-/// What a host stands on.
+/// The dependencies of a [`Host`].
 pub(crate) struct HostParts {
     pub(crate) env: Env,
     pub(crate) metadata: Metadata,
@@ -112,34 +114,37 @@ struct Inner {
     is_intact: bool,
     placer: Placer,
     timers: Timers,
-    /// Held while a partition is rolled because its log asks for it.
+    /// A lock that is held while a partition is rolled at the log's request.
     rolling: tokio::sync::Mutex<()>,
-    /// How long no planned seal follows one that a slow replica has caused.
+    /// The delay before a roll replaces a stalled follower.
     seal_backoff: Duration,
     hosted: DashMap<PartitionId, Arc<Hosted>>,
-    /// Partitions that do not work, with the reason.
+    /// The failed partitions, each with the reason.
     failed: DashMap<PartitionId, String>,
-    /// How often a partition could not be opened or go on to its next segment for lack of space.
+    /// The number of times that a partition could not be opened or rolled for lack of space.
     space_errors: AtomicU64,
-    /// How often a partition could not be opened or rolled for another fault of the disk or the process.
+    /// The number of times that a partition could not be opened or rolled for another fault of the
+    /// disk or the process.
     file_errors: AtomicU64,
-    /// Held while a partition of the set is opened or removed.
+    /// Striped locks, one of which is held while a partition is opened or removed.
     doors: [tokio::sync::Mutex<()>; DOORS],
     /// Segments that this node helps to seal without being a replica (R23).
     recruited: Mutex<BTreeMap<PartitionId, SegmentId>>,
-    /// Open segments that an earlier incarnation may have written, until their log is open (R49).
+    /// The open segments that an earlier incarnation may have written, and whose log is not open
+    /// yet (R49).
     inherited: Mutex<BTreeSet<SegmentId>>,
-    /// What controllers have asked and is being worked on.
+    /// The controller requests that are being processed, by kind and segment.
     asked: Mutex<BTreeSet<(&'static str, SegmentId)>>,
     watchers: Mutex<Vec<Arc<Moved>>>,
     changes: watch::Sender<u64>,
-    /// All that was to be opened at the start is.
+    /// True once the start has opened all partitions.
     is_open: AtomicBool,
     proposals: Proposals,
     work: Mutex<Work>,
-    /// Partitions whose log has moved, of those that are led with others.
+    /// The partitions whose log has moved, among the partitions that this node leads with
+    /// followers.
     moved: Arc<Moved>,
-    /// Partitions whose machines have deadlines.
+    /// The partitions whose state machines have deadlines.
     ticking: Mutex<BTreeSet<PartitionId>>,
     ticks: Notify,
     tasks: TaskTracker,
@@ -149,7 +154,7 @@ struct Inner {
 // === impl Host ===
 
 impl Host {
-    /// A host without partitions; [`Host::run`] opens them.
+    /// Creates a host without partitions. [`Host::run`] opens the partitions.
     pub(crate) fn new(parts: HostParts, config: &Config) -> Self {
         let inherited = loss::inherited(&parts.metadata.image(), parts.me);
         let inner = Inner {
@@ -188,7 +193,7 @@ impl Host {
         }
     }
 
-    /// This broker, in this life.
+    /// Returns this broker's id and incarnation.
     pub(crate) fn me(&self) -> Member {
         self.inner.me
     }
@@ -203,17 +208,17 @@ impl Host {
         &self.inner.log
     }
 
-    /// What this data directory says of this life.
+    /// Returns the data directory's incarnation file.
     pub(crate) fn incarnation_file(&self) -> &IncarnationFile {
         &self.inner.incarnation_file
     }
 
-    /// What the log has to know of topics.
+    /// Returns the source of the topics' log settings.
     pub(crate) fn policies(&self) -> &dyn Policies {
         &*self.inner.policies
     }
 
-    /// When machines act.
+    /// Returns the protocol's timers.
     pub(crate) fn timers(&self) -> Timers {
         self.inner.timers
     }
@@ -223,14 +228,17 @@ impl Host {
         self.inner.metadata.image()
     }
 
-    /// A partition's name for messages. It allocates.
+    /// Returns a partition's name for messages. Allocates.
     pub(crate) fn partition_name(&self, id: PartitionId) -> PartitionName {
         self.image().partition_name(id)
     }
 
     /// A partition that is open here.
     pub(crate) fn hosted(&self, id: PartitionId) -> Option<Arc<Hosted>> {
-        self.inner.hosted.get(&id).map(|it| it.value().clone())
+        self.inner
+            .hosted
+            .get(&id)
+            .map(|entry| entry.value().clone())
     }
 
     /// All partitions that are open here, by id.
@@ -239,14 +247,14 @@ impl Host {
             .inner
             .hosted
             .iter()
-            .map(|it| it.value().clone())
+            .map(|entry| entry.value().clone())
             .collect();
         all.sort_unstable_by_key(|hosted| hosted.id());
         all
     }
 
-    /// Tells from now on which partitions have changed: opened, closed, another segment, role or
-    /// leader. All that are open now are told at once.
+    /// Subscribes to the partitions that are opened or closed, or change their segment, role or
+    /// leader. All currently open partitions are reported at once.
     pub(crate) fn watch(&self) -> Arc<Moved> {
         let moved = Arc::new(Moved::default());
         self.inner.watchers.lock().push(moved.clone());
@@ -254,12 +262,12 @@ impl Host {
         moved
     }
 
-    /// What is proposed to metadata, over all partitions at once.
+    /// Returns the queues that batch metadata proposals over all partitions.
     pub(crate) fn proposals(&self) -> &Proposals {
         &self.inner.proposals
     }
 
-    /// Moves after each change of what is led or held here.
+    /// Returns a watch that changes whenever the partitions that this node leads or holds change.
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
         self.inner.changes.subscribe()
     }

@@ -1,4 +1,4 @@
-//! Opening and closing partitions.
+//! Opens, closes and removes partitions, and tracks the partitions that have failed.
 
 use std::sync::Arc;
 
@@ -11,8 +11,9 @@ use super::{DOORS, Host, Hosted, loss::NotOpened, spec};
 // === impl Host ===
 
 impl Host {
-    /// Opens a partition, or remembers why it does not work: damage in one never stops the rest.
-    /// Only I/O errors are returned, and the caller retries them.
+    /// Opens a partition, or records why the partition has failed, so that corruption in one
+    /// partition never stops the others. Only I/O errors are returned, and the caller retries after
+    /// those.
     pub(super) async fn open(
         &self,
         image: &Image,
@@ -37,12 +38,13 @@ impl Host {
                 log.keep_parity(self.inner.policies.is_compacted(topic));
                 log.set_tiered(topic.is_tiered());
                 let hosted = Arc::new(Hosted::new(log, role, settings));
-                // The log has synced what it found complete; the last incarnation may not have said so.
+                // The log has synced the complete segments that it found, but the last incarnation
+                // may not have reported them as durable.
                 let unreported = record.segments.iter().filter(|segment| {
                     let mut complete = segment.complete.iter();
                     complete.any(|copy| copy.member() == me && !copy.durable)
                 });
-                hosted.state.lock().synced = unreported.map(|it| it.id).collect();
+                hosted.state.lock().synced = unreported.map(|segment| segment.id).collect();
                 self.set_aside_at_open(&hosted, record).await;
                 self.inner.hosted.insert(id, hosted.clone());
                 Ok(Some(hosted))
@@ -65,7 +67,7 @@ impl Host {
         }
     }
 
-    /// Removes a partition of which this node is to hold nothing any more, with its files.
+    /// Removes a partition that this node no longer holds, and deletes the files.
     pub(super) async fn remove(&self, id: PartitionId) {
         let _door = self.door(id).lock().await;
         self.forget_failed(id);
@@ -75,7 +77,7 @@ impl Host {
             hosted.detach();
             match self.inner.log.remove_partition(id).await {
                 Ok(()) | Err(LogError::NotOpen(_)) => {}
-                // What is left is removed at the next start.
+                // The next start removes the remaining files.
                 Err(error) => {
                     tracing::warn!(
                         partition = %self.partition_name(id), %error,
@@ -87,11 +89,14 @@ impl Host {
         self.notify_watchers(id);
     }
 
-    /// Closes a partition, unless that has happened already, and leaves its files.
+    /// Closes a partition unless it is already closed, and keeps the files.
     pub(super) async fn close_partition(&self, hosted: &Arc<Hosted>) {
         let id = hosted.id();
         let _door = self.door(id).lock().await;
-        if !self.hosted(id).is_some_and(|it| Arc::ptr_eq(&it, hosted)) {
+        if !self
+            .hosted(id)
+            .is_some_and(|current| Arc::ptr_eq(&current, hosted))
+        {
             return;
         }
         self.inner.hosted.remove(&id);
@@ -111,13 +116,14 @@ impl Host {
         &self.inner.doors[(number % DOORS as u64) as usize]
     }
 
-    /// Whether this node is to help to seal a segment that it is no replica of (R23).
+    /// Returns whether this node is recruited to help seal a segment of which it is not a replica
+    /// (R23).
     pub(super) fn is_recruited(&self, id: PartitionId, record: &PartitionRecord) -> bool {
         let recruited = self.inner.recruited.lock().get(&id).copied();
         recruited.is_some() && record.active().map(|open| open.id) == recruited
     }
 
-    /// Whether anything of the partition is to be here.
+    /// Returns whether this node should hold any part of the partition.
     pub(super) fn is_wanted(&self, id: PartitionId, record: &PartitionRecord) -> bool {
         spec::is_hosted(record, self.me().broker) || self.is_recruited(id, record)
     }
@@ -126,33 +132,38 @@ impl Host {
 // === impl Host: what has failed ===
 
 impl Host {
-    /// Remembers that a partition does not work, and why.
+    /// Records that a partition has failed, and the reason.
     pub(crate) fn mark_failed(&self, id: PartitionId, reason: String) {
         self.inner.failed.insert(id, reason);
         self.notify_watchers(id);
     }
 
-    /// It works again, or is gone.
+    /// Clears the failure of a partition that works again or is deleted.
     pub(super) fn forget_failed(&self, id: PartitionId) {
         if self.inner.failed.remove(&id).is_some() {
             self.notify_watchers(id);
         }
     }
 
-    /// Why a partition does not work.
+    /// Returns the reason why a partition has failed, if it has.
     pub(crate) fn failure(&self, id: PartitionId) -> Option<String> {
-        self.inner.failed.get(&id).map(|it| it.value().clone())
+        self.inner
+            .failed
+            .get(&id)
+            .map(|entry| entry.value().clone())
     }
 
-    /// How many do not work.
+    /// Returns the number of failed partitions.
     pub(crate) fn failure_count(&self) -> usize {
         self.inner.failed.len()
     }
 
-    /// All that do not work, by id, with the reason.
+    /// Returns the failed partitions with their reasons, sorted by id.
     pub(crate) fn failures(&self) -> Vec<(PartitionId, String)> {
         let failed = self.inner.failed.iter();
-        let mut all: Vec<_> = failed.map(|it| (*it.key(), it.value().clone())).collect();
+        let mut all: Vec<_> = failed
+            .map(|entry| (*entry.key(), entry.value().clone()))
+            .collect();
         all.sort_unstable();
         all
     }

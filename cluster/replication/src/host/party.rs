@@ -1,4 +1,5 @@
-//! This broker as a party of seals: what controllers ask, of this node and of others.
+//! This broker as a participant in seals, which serves the requests of the local controller and of
+//! remote ones.
 
 use super::{Host, roll::Succession};
 use crate::{
@@ -11,9 +12,8 @@ use mainstem_metadata::SurplusCopy;
 
 /// The broker of this node.
 pub(crate) struct LocalParty {
-    /// What it hosts.
     pub(crate) host: Host,
-    /// What copies for it.
+    /// The repair service, which copies tails.
     pub(crate) repair: Repair<Host>,
 }
 

@@ -1,7 +1,7 @@
-//! What this node proposes to metadata, over many partitions in one command.
+//! Batches this node's metadata proposals, so that one command covers many partitions.
 //!
-//! One task per kind, so that each kind has one command in flight: what comes meanwhile goes with the
-//! next one.
+//! Each kind of proposal has one task, and so at most one command in flight. Proposals that arrive
+//! meanwhile go into the next command.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use mainstem_record::{PartitionId, SegmentId};
 use super::{Host, queue::Queue};
 use crate::machine::leader::{AlterIsrOutcome, IsrProposal, SealProposal};
 
-/// How many changes go with one command.
+/// The maximum number of entries in one command.
 const CHANGES_MAX: usize = 1024;
-/// How long to wait before what had no answer is proposed again.
+/// The delay before a command without a result is proposed again.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// What waits to be proposed, by kind.
+/// The queued proposals, by kind.
 #[derive(Default)]
 pub(crate) struct Proposals {
     isr: Queue<IsrProposal>,
@@ -31,43 +31,43 @@ pub(crate) struct Proposals {
     remove: Queue<RemoveCopy>,
 }
 
-/// Changes with the partition and the segment that each is of.
+/// A list of changes, each with its partition and segment.
 type Batch<T> = Vec<((PartitionId, SegmentId), T)>;
 
 // === impl Proposals ===
 
 impl Proposals {
-    /// A leader changes its ISR; the outcome goes to its machine.
+    /// Queues a leader's ISR change. The outcome is passed to the leader's state machine.
     pub(super) fn alter_isr(&self, id: PartitionId, proposal: IsrProposal) {
         self.isr.put(id, proposal.segment, proposal);
     }
 
-    /// A leader seals its segment as planned (R28).
+    /// Queues a leader's planned seal (R28).
     pub(super) fn seal(&self, id: PartitionId, proposal: SealProposal) {
         self.seals.put(id, proposal.segment, proposal);
     }
 
-    /// A leader is stuck: the controller is to seal.
+    /// Queues a stuck leader's request that the controller seal the segment.
     pub(super) fn begin_seal(&self, seal: BeginSeal) {
         self.stuck.put(seal.partition, seal.segment, seal);
     }
 
-    /// A whole copy was verified here (R34).
+    /// Queues the report that a complete copy was verified locally (R34).
     pub(crate) fn add_complete(&self, copy: SegmentCopy) {
         self.add.put(copy.partition, copy.segment, copy);
     }
 
-    /// A complete copy is synced (R32).
+    /// Queues the report that a complete copy is synced (R32).
     pub(crate) fn mark_durable(&self, copy: SegmentCopy) {
         self.durable.put(copy.partition, copy.segment, copy);
     }
 
-    /// A complete copy is corrupt (R35).
+    /// Queues the report that a complete copy is corrupt (R35).
     pub(crate) fn mark_corrupt(&self, copy: SegmentCopy) {
         self.corrupt.put(copy.partition, copy.segment, copy);
     }
 
-    /// A copy is not to be read any more (R35).
+    /// Queues the report that a copy must no longer be read (R35).
     pub(crate) fn remove_complete(&self, copy: RemoveCopy) {
         self.remove.put(copy.partition, copy.segment, copy);
     }
@@ -120,7 +120,7 @@ impl Host {
         self.spawn("remove complete", remove);
     }
 
-    /// R15: what leaders propose, with the outcome told to each.
+    /// Proposes the leaders' ISR changes, and passes each outcome to its leader (R15).
     async fn propose_isr(&self) {
         loop {
             let batch = self.inner.proposals.isr.next(CHANGES_MAX).await;
@@ -142,7 +142,7 @@ impl Host {
                     }
                 }
                 Ok(other) => panic!("unexpected metadata response to AlterIsr: {other:?}"),
-                // R17: no answer; the machine proposes it again.
+                // R17: without a response, the state machine proposes the change again.
                 Err(error) => tracing::debug!(%error, "ISR change request failed; retrying"),
             }
         }
@@ -159,8 +159,8 @@ impl Host {
         });
     }
 
-    /// Proposes what is queued until it has an answer. A refusal is for whoever looks at the image
-    /// again.
+    /// Proposes each batch of `queue` until the batch has a result. A rejection is only logged, and
+    /// the next check of the image handles the consequences.
     async fn propose_all<T: Clone>(&self, queue: &Queue<T>, command: impl Fn(Vec<T>) -> Command) {
         loop {
             let batch: Batch<T> = queue.next(CHANGES_MAX).await;

@@ -1,4 +1,4 @@
-//! What waits to be done for many segments.
+//! A queue of pending work with at most one item per segment.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use mainstem_record::{PartitionId, SegmentId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// What waits to be done, one thing per segment: the last one said counts.
+/// A queue with one item per segment. A newer item replaces the older one.
 pub(crate) struct Queue<T> {
     waiting: Mutex<BTreeMap<(PartitionId, SegmentId), T>>,
     notify: Notify,
@@ -29,7 +29,8 @@ impl<T> Queue<T> {
         self.notify.notify_one();
     }
 
-    /// Puts back what could not be done; what was said since counts.
+    /// Puts back items that could not be processed. An item that was queued meanwhile takes
+    /// precedence.
     pub(super) fn put_back(&self, many: Vec<((PartitionId, SegmentId), T)>) {
         let mut waiting = self.waiting.lock();
         for (key, what) in many {
@@ -38,7 +39,8 @@ impl<T> Queue<T> {
         self.notify.notify_one();
     }
 
-    /// Waits for something and takes it, at most `count_max`. For one waiter at a time.
+    /// Waits until the queue has items, and takes at most `count_max`. Only one task may wait at a
+    /// time.
     pub(super) async fn next(&self, count_max: usize) -> Vec<((PartitionId, SegmentId), T)> {
         loop {
             let taken = self.take(count_max);

@@ -1,7 +1,8 @@
-//! Bringing partitions in line with the image: a few workers take those that have changed.
+//! Reconciles the local partitions with the image, using a pool of workers that take the changed
+//! partitions.
 //!
-//! Level-triggered: a partition is looked at again whenever anything about it may have changed, and
-//! what could not be done is tried again a while later.
+//! Reconciliation is level-triggered. A partition is checked again whenever anything about it may
+//! have changed, and a failed step is retried after a delay.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -12,22 +13,24 @@ use mainstem_record::PartitionId;
 use super::{Host, Hosted, spec};
 use crate::machine::{Segment, is_current, replica::Replica};
 
-/// How many partitions are brought in line at the same time: most of it is waiting for syncs.
+/// The number of partitions that are reconciled concurrently. Most of the time goes to waiting for
+/// syncs.
 const WORKERS: usize = 64;
-/// How long to wait before what failed is tried again.
+/// The delay before a failed reconciliation is retried.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// What is to be looked at, and what is being looked at.
+/// The partitions that wait for reconciliation, and the partitions that are being reconciled.
 #[derive(Default)]
 pub(super) struct Work {
     waiting: BTreeSet<PartitionId>,
     busy: BTreeSet<PartitionId>,
-    /// Those with a retry to come. One each, however often they fail meanwhile.
+    /// The partitions with a scheduled retry. Each has only one retry, however often it fails
+    /// meanwhile.
     later: BTreeSet<PartitionId>,
     workers: usize,
 }
 
-/// Why a partition is not in line yet.
+/// The reason why a partition is not reconciled yet.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NotReconciled {
     #[error(transparent)]
@@ -48,7 +51,8 @@ impl From<PartitionError> for NotReconciled {
 // === impl Host ===
 
 impl Host {
-    /// Has a partition brought in line with the image, and its log with its machine.
+    /// Schedules the reconciliation of a partition with the image, and of the log with the state
+    /// machine.
     pub(super) fn look_at(&self, id: PartitionId) {
         self.look_at_all([id]);
     }
@@ -68,7 +72,7 @@ impl Host {
         }
     }
 
-    /// Until nothing is left to do.
+    /// Reconciles partitions until none is waiting.
     async fn work(&self) {
         while let Some(id) = self.next_work() {
             let done = self.reconcile(id).await;
@@ -108,17 +112,18 @@ impl Host {
         });
     }
 
-    /// Looks at what differs between two images.
+    /// Schedules the partitions that differ between two images.
     pub(super) fn look_at_changes(&self, before: &Image, now: &Image) {
         let mut changed = now.affected_partitions(before);
-        // What a registration or a lost life changes is not in the records of partitions.
+        // A change of this broker's incarnation affects every partition, even if the partition's
+        // record is unchanged.
         if before.member(self.me().broker) != now.member(self.me().broker) {
             changed.extend(self.all().iter().map(|hosted| hosted.id()));
         }
         self.look_at_all(changed);
     }
 
-    /// Follows the images of metadata, from `seen` on.
+    /// Schedules the changes of each new image, starting from `seen`.
     pub(super) async fn follow_images(&self, mut seen: Arc<Image>) {
         let mut versions = self.inner.metadata.changes();
         loop {
@@ -136,11 +141,12 @@ impl Host {
         }
     }
 
-    /// Does what the present image asks for in one partition.
+    /// Reconciles one partition with the current image.
     pub(super) async fn reconcile(&self, id: PartitionId) -> Result<(), NotReconciled> {
         let image = self.image();
         if !is_current(&image, self.me()) {
-            // R6. A later life of this broker was made up for it: whatever it led is lost to it.
+            // R6: the image names a later incarnation of this broker, so this process must not lead
+            // anything.
             if let Some(hosted) = self.hosted(id) {
                 let _turn = hosted.turn.lock().await;
                 hosted.set_led(None);
@@ -161,7 +167,7 @@ impl Host {
             None => self.open(&image, id, record).await?,
         };
         let Some(hosted) = hosted else {
-            // Its failure is remembered.
+            // `open` has recorded the failure.
             return Ok(());
         };
         let _turn = hosted.turn.lock().await;
@@ -186,7 +192,7 @@ impl Host {
         done
     }
 
-    /// A failure of the chain is over once the log has gone on; one of the files is not.
+    /// Clears the failure of a reconciled partition. A failure of the log's files stays recorded.
     fn forget_if_reconciled(&self, hosted: &Hosted) {
         if !hosted.log().has_failed() {
             self.forget_failed(hosted.id());
@@ -218,8 +224,9 @@ impl Host {
         role
     }
 
-    /// R23: a partition that was open here before the controller asked has the segment in its chain,
-    /// but does not hold it.
+    /// Makes the log hold the segment for which this node was recruited (R23). A partition that was
+    /// open before the controller's request has the segment in its chain, but does not hold the
+    /// segment.
     async fn hold_if_recruited(
         &self,
         hosted: &Hosted,
@@ -233,7 +240,8 @@ impl Host {
         Ok(())
     }
 
-    /// Takes up the open segment with a machine, and gives the machine the image.
+    /// Creates the state machine of the open segment if needed, and passes the image to the
+    /// machine.
     fn take_open_segment(&self, hosted: &Hosted, image: &Image) {
         let id = hosted.id();
         let now = self.inner.env.now();
@@ -262,7 +270,7 @@ impl Host {
         hosted.carry_out(self, effects.unwrap_or_default());
     }
 
-    /// Gives the log the role that the image and the machine ask for.
+    /// Gives the log the role that the image and the state machine require.
     async fn take_role(
         &self,
         hosted: &Arc<Hosted>,
@@ -285,7 +293,7 @@ impl Host {
         }
         match self.set_role(hosted, role).await {
             Err(PartitionError::NoProducerState) => {
-                // A copy of the segment before it may have been verified since the log was opened.
+                // A copy of the previous segment may have been verified since the log was opened.
                 let memory = hosted.log().producer_state(open.id).await?;
                 hosted.log().install_producer_state(memory).await?;
                 self.set_role(hosted, role).await?;
@@ -311,7 +319,7 @@ impl Host {
         Ok(())
     }
 
-    /// A planned seal that the machine has given up: appends go on in the same segment.
+    /// Resumes appends in the same segment if the state machine has abandoned a planned seal.
     async fn thaw_if_given_up(&self, hosted: &Hosted) {
         let thaws = {
             let mut state = hosted.state.lock();
@@ -330,7 +338,8 @@ impl Host {
 
     // === settings ===
 
-    /// What is said of a segment holds for its whole life; a stricter config holds at once.
+    /// Returns the log settings of a partition. The flush policy in the segment's record holds for
+    /// the segment's lifetime, and a stricter config applies at once.
     pub(super) fn settings_of(&self, topic: &Topic, record: &PartitionRecord) -> PartitionSettings {
         let open = record.active();
         let flush = open.map_or(SegmentFlush::Os, |open| open.flush);
@@ -355,8 +364,8 @@ impl Host {
 
     // === the start of the log ===
 
-    /// Segments that metadata has deleted, or left to the object store. A follower that does not know yet that all of it is
-    /// committed does so later.
+    /// Drops the local segments that the metadata has deleted or left to the object store. A
+    /// follower that does not yet know that the records are committed retries later.
     async fn drop_what_is_gone(&self, hosted: &Hosted, record: &PartitionRecord) {
         let log = hosted.log();
         let first = record.segments.front().map(|first| first.base);

@@ -1,5 +1,5 @@
-//! The beginning and the end of this broker's life (R1, R2), and what of its configuration the
-//! cluster is to know.
+//! Registers this broker's new incarnation (R1, R2), and reports the parts of the broker's
+//! configuration that the cluster needs.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +15,10 @@ use uuid::Uuid;
 use super::Host;
 use crate::ReplicationError;
 
-/// How long to wait before what had no answer is proposed again.
+/// The delay before a command without a result is proposed again.
 const RETRY: std::time::Duration = std::time::Duration::from_millis(250);
 
-/// What a broker registers with.
+/// The inputs of a broker's registration.
 pub(crate) struct Registration<'a> {
     pub(crate) env: &'a Env,
     pub(crate) config: &'a Config,
@@ -31,21 +31,25 @@ pub(crate) struct Registration<'a> {
 // === impl Registration ===
 
 impl Registration<'_> {
-    /// Begins a new life. What the data directory proves of the last one goes with it, and the new
-    /// one is noted before anything is acknowledged in it. Also returns whether the restart is intact (R2).
+    /// Registers a new incarnation, with the data directory's proof about the previous one. The new
+    /// incarnation is recorded in the directory before it acknowledges anything. Also returns
+    /// whether the restart is intact (R2).
     ///
     /// # Errors
-    /// The directory cannot be used, or metadata refuses for good.
+    /// Fails if the directory cannot be used, or if the metadata rejects the registration
+    /// permanently.
     pub(crate) async fn register(
         self,
     ) -> Result<(Member, IncarnationFile, bool), ReplicationError> {
         let broker = BrokerId(self.config.node_id);
         let mut incarnation_file = IncarnationFile::load(self.env, &self.config.data_dir).await?;
-        // A node that is held may go back to a release for which a mount would spoil the proof.
+        // A node that is held at a lower level may be downgraded to a release for which a recorded
+        // mount would void the proof.
         if self.config.cluster.feature_level_max >= FeatureLevel::V4.0 {
             incarnation_file = incarnation_file.noting_mount();
         }
-        // Repeated with the same id until it has an answer: it changes nothing twice (R1).
+        // The request is repeated with the same id until it has a result, so that it takes effect
+        // only once (R1).
         let request = Uuid::from_bytes(self.env.random_uuid());
         incarnation_file.prepare(request).await?;
         let incarnation = loop {
@@ -72,13 +76,13 @@ impl Registration<'_> {
         Ok((me, incarnation_file, claim.intact.is_some()))
     }
 
-    /// Makes the `min.insync.replicas` of the configuration file the cluster's, if it has none yet:
-    /// whoever leads, acknowledges and seals must mean the same by it.
+    /// Makes the configuration file's `min.insync.replicas` the cluster-wide value, if the cluster
+    /// has none yet. All brokers that lead, acknowledge and seal must use the same value.
     async fn share_min_insync(&self) -> Result<(), ReplicationError> {
         let Some(configured) = self.config.topic.changed_value_of(MIN_INSYNC_CONFIG) else {
             return Ok(());
         };
-        // At least as new as the registration.
+        // The image is at least as new as the registration.
         while !self
             .metadata
             .image()
@@ -145,12 +149,14 @@ impl Registration<'_> {
 // === impl Host ===
 
 impl Host {
-    /// Records this node's attributes in the metadata, unless they are there already. Returns whether
-    /// they are there now: not below feature level 2, nor without a metadata leader.
+    /// Records this node's attributes in the metadata, unless they are already recorded. Returns
+    /// false if the caller should retry: below feature level 2, or without a metadata leader.
     pub(crate) async fn report(&self, attributes: &BrokerAttributes) -> bool {
         let (image, member) = (self.image(), self.me());
         let known = image.brokers.get(&member.broker);
-        if known.is_none_or(|it| it.attributes == *attributes || it.roles.gateway || it.lost) {
+        if known.is_none_or(|broker| {
+            broker.attributes == *attributes || broker.roles.gateway || broker.lost
+        }) {
             return true;
         }
         if image.feature_level < FeatureLevel::V2 {

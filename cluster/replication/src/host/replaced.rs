@@ -1,22 +1,24 @@
-//! Which segments of a log a compacted segment takes the place of.
+//! Finds the segments of a local log that a compacted segment replaces.
 
 use mainstem_log::SegmentInfo;
 use mainstem_record::{Offset, SegmentId};
 
-/// What is to be done about a compacted segment of a partition's record.
+/// The action that a compacted segment in a partition's record requires.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Replaced {
-    /// The log has it, or nothing of its offsets.
+    /// The log already has the segment, or has none of its offsets.
     Nothing,
-    /// It takes the place of these.
+    /// The segment replaces these local segments.
     Segments(Vec<SegmentId>),
     /// The record is outdated.
     Outdated,
 }
 
-/// The compactor changes the chain itself, once its image has the change. So `is_newest`, which tells
-/// whether an image taken after `chain` has a segment, shows whether an older record would undo that,
-/// and have the files of the newer segment deleted.
+/// Returns the segments of `chain` that the compacted segment `new` replaces.
+///
+/// The compactor changes the local chain itself, once its image has the change. An older record
+/// would undo that change and delete the files of the newer segment. `is_newest` detects such a
+/// record: it returns whether an image taken after `chain` has a segment.
 pub(super) fn replaced(
     chain: &[SegmentInfo],
     (new, base, end): (SegmentId, Offset, Option<Offset>),

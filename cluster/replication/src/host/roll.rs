@@ -1,4 +1,5 @@
-//! Planned seals (R28-R31): the leader ends its segment and says who holds the next one.
+//! Planned seals (R28-R31), in which the leader ends its segment and chooses the replicas of the
+//! next one.
 //!
 //! ```text
 //!  roll ──> log frozen and synced ──> machine frozen ──> hw = leo = E ──> SealAndOpen ──> image
@@ -21,68 +22,71 @@ use crate::machine::{
     placement::{Ask, Healthy, Placed, place, preferred_leader, spread},
 };
 
-/// How many seals go with one command.
+/// The maximum number of seals in one command.
 const SEALS_MAX: usize = 256;
 
-/// How long a roll waits for another one to be over.
+/// The time that a roll waits for another roll to finish.
 const ALONE_MAX: Duration = Duration::from_millis(100);
 
-/// Who answers so late was elected meanwhile; and so long after that it has other things to do.
+/// A metadata barrier that takes this long suggests that a new controller was elected meanwhile.
+/// The roll then waits for [`CALM_AFTER`], while that controller has more urgent work.
 const ELECTED_AFTER: Duration = Duration::from_millis(100);
 const CALM_AFTER: Duration = Duration::from_millis(200);
 
-/// The pause before the log may ask again for a roll that was refused.
+/// The pause before the log may request a rejected roll again.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(250);
 
-/// Why a segment was not sealed as planned. It may be tried again later.
+/// The reason why a planned seal failed. The roll may be retried later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RollError {
     /// This node does not lead the partition.
     #[error("not the partition leader")]
     NotLeader,
-    /// Not now.
+    /// The segment cannot be frozen at present.
     #[error(transparent)]
     NotNow(#[from] FreezeRejection),
     /// Too few healthy brokers for the next segment.
     #[error("not enough healthy brokers for the next segment")]
     NoPlace,
-    /// Nobody decides on metadata now.
+    /// The metadata quorum has no leader at present.
     #[error("no active controller")]
     NoController,
     /// The log could not be frozen.
     #[error("log: {0}")]
     Log(#[from] PartitionError),
-    /// It is not known in time.
+    /// The outcome was not known in time.
     #[error("timed out waiting for the segment to be sealed")]
     TooLate,
 }
 
-/// What is asked of the next segment's placement.
+/// The constraints on the next segment's placement.
 #[derive(Debug, Default)]
 pub(crate) struct Succession {
-    /// It is on none of these brokers where others are healthy.
+    /// The brokers to leave out if enough others are healthy.
     pub(crate) avoid: BTreeSet<BrokerId>,
-    /// It is on these brokers, as far as they are healthy. Empty: on those of the partition's assignment.
+    /// The brokers to use, as far as they are healthy. An empty list stands for the partition's
+    /// assignment.
     pub(crate) replicas: Vec<BrokerId>,
-    /// This broker leads it. The roll fails unless it is healthy and in sync.
+    /// The broker that must lead. The roll fails unless this broker is healthy and in sync.
     pub(crate) leader: Option<BrokerId>,
 }
 
 // === impl Host ===
 
 impl Host {
-    /// Seals `segment`, the active one of a partition that is led here, and opens the next one. Does
-    /// nothing if it is not the open one any more. Returns when this node goes on, here or elsewhere.
+    /// Seals `segment`, the active segment of a partition that this node leads, and opens the next
+    /// one. Does nothing if `segment` is no longer open. Returns once this node has moved on to the
+    /// next segment, whichever broker leads it.
     ///
     /// # Errors
-    /// [`RollError`]: nothing has changed, or it is not known yet.
+    /// After a [`RollError`], either nothing has changed or the outcome is not known yet.
     pub(crate) async fn roll(&self, id: PartitionId, segment: SegmentId) -> Result<(), RollError> {
         self.roll_to(id, segment, &Succession::default()).await
     }
 
-    /// Rolls a segment because the log asks for it, which is never urgent. Appends wait while a segment
-    /// is frozen, so that only begins once most of it is synced, and somebody answers who can decide what
-    /// follows: an election takes longer than clients should wait.
+    /// Rolls a segment at the log's request, which is never urgent. Appends wait while a segment is
+    /// frozen, so the freeze begins only once most of the segment is synced and a metadata leader
+    /// answers. An election takes longer than clients should wait.
     pub(super) async fn roll_as_asked(&self, id: PartitionId, segment: SegmentId) {
         let Err(error) = self.roll_gently(id, segment).await else {
             return;
@@ -92,7 +96,8 @@ impl Host {
         let Some(hosted) = self.hosted(id) else {
             return;
         };
-        // With the turn nobody else freezes it, and what is frozen must stay so.
+        // The lock keeps other rolls from freezing the segment, and a segment that is already
+        // frozen must stay frozen.
         let _turn = hosted.turn.lock().await;
         let is_frozen = hosted.state.lock().frozen.is_some();
         if !is_frozen {
@@ -103,7 +108,8 @@ impl Host {
 
     async fn roll_gently(&self, id: PartitionId, segment: SegmentId) -> Result<(), RollError> {
         let hosted = self.hosted(id).ok_or(RollError::NotLeader)?;
-        // What has waited for one roll can fill the next segment before that roll has given up the turn.
+        // The appends that waited for one roll can fill the next segment before that roll has
+        // released the lock.
         drop(hosted.turn.lock().await);
         may_freeze(&hosted)?;
         let env = &self.inner.env;
@@ -111,16 +117,18 @@ impl Host {
         let decides = self.inner.metadata.barrier().await;
         decides.map_err(|_| RollError::NoController)?;
         if env.now().saturating_sub(began) >= ELECTED_AFTER {
-            // What the last one led or did comes first, and takes all there is.
+            // The failover of the former controller's partitions comes first, and needs all
+            // resources.
             env.sleep(CALM_AFTER).await;
         }
-        // One after the other disturbs the fewest; who has waited long goes with the others.
+        // Rolling one partition at a time disturbs the fewest clients. A roll that has waited long
+        // proceeds together with the others.
         let _alone = env.timeout(ALONE_MAX, self.inner.rolling.lock()).await;
         hosted.log().sync().await?;
         self.roll(id, segment).await
     }
 
-    /// As [`Host::roll_to`], after a sync of most of the segment, for which appends need not wait.
+    /// Like [`Host::roll_to`], but first syncs most of the segment while appends continue.
     pub(super) async fn roll_synced(
         &self,
         id: PartitionId,
@@ -135,7 +143,7 @@ impl Host {
         self.roll_to(id, segment, succession).await
     }
 
-    /// As [`Host::roll`], with the next segment placed as `succession` asks.
+    /// Like [`Host::roll`], with the next segment placed as `succession` requests.
     pub(crate) async fn roll_to(
         &self,
         id: PartitionId,
@@ -147,9 +155,11 @@ impl Host {
         if !self.begin_roll(&hosted, segment, succession).await? {
             return Ok(());
         }
-        // The machine gives up what it has not proposed, and asks the controller about the rest.
+        // The state machine abandons a seal that it has not proposed, and hands a proposed one to
+        // the controller.
         let limit = self.inner.timers.freeze_max * 2;
-        // A node that is none of the next replicas, and holds nothing of the partition, is rid of it.
+        // A node that is not among the next replicas, and holds nothing of the partition, removes
+        // the partition.
         let is_here = || self.hosted(id).is_some();
         let over = async {
             while is_here() && hosted.is_frozen(segment) {
@@ -166,8 +176,8 @@ impl Host {
         }
     }
 
-    /// Hands each partition that is led here to the broker named with it, by a roll. The image shows
-    /// which were moved; the others may be tried again.
+    /// Hands each partition that this node leads to the given broker, by a roll. The image shows
+    /// which partitions have moved, and the others may be retried.
     pub(crate) async fn transfer_leadership(&self, moves: Vec<(PartitionId, BrokerId)>) {
         let (host, image) = (self.clone(), self.image());
         let rolls = moves.into_iter().filter_map(move |(id, to)| {
@@ -189,7 +199,7 @@ impl Host {
         self.all_at_once("transfer leadership", rolls).await;
     }
 
-    /// Freezes; whether there was anything to freeze.
+    /// Freezes the segment for a roll. Returns false if the segment is no longer open.
     async fn begin_roll(
         &self,
         hosted: &Hosted,
@@ -208,7 +218,7 @@ impl Host {
             return Err(RollError::NotLeader);
         }
         if hosted.is_frozen(segment) {
-            // Somebody else has begun.
+            // Another task has begun the roll.
             return Ok(true);
         }
         may_freeze(hosted)?;
@@ -247,7 +257,7 @@ impl Host {
         }
     }
 
-    /// Who holds the segment after `open`.
+    /// Chooses the replicas, the ISR and the leader of the segment after `open`.
     fn place_next(
         &self,
         image: &Image,
@@ -260,7 +270,9 @@ impl Host {
         let avoid = &succession.avoid;
         let mut healthy = self.inner.placer.healthy();
         let usable = |healthy: &Healthy| {
-            let others = healthy.keys().filter(|it| !avoid.contains(&it.broker));
+            let others = healthy
+                .keys()
+                .filter(|member| !avoid.contains(&member.broker));
             others.count()
         };
         if usable(&healthy) >= open.min_insync_count() {
@@ -280,16 +292,16 @@ impl Host {
         };
         let Placed { replicas, leader } = place(&healthy, &ask)?;
         let isr = first_isr(open, &replicas);
-        let warm = isr.iter().filter(|it| open.isr.contains(it));
-        let warm: Vec<BrokerId> = warm.map(|it| it.broker).collect();
+        let warm = isr.iter().filter(|member| open.isr.contains(member));
+        let warm: Vec<BrokerId> = warm.map(|member| member.broker).collect();
         let leader = match succession.leader {
             Some(asked) => warm.contains(&asked).then_some(asked)?,
             // Clients notice nothing if the leader stays.
             None if leader == self.me() => leader.broker,
-            // One that was in sync has the producer state, and can lead at once.
+            // A replica that was in sync has the producer state, and can lead at once.
             None => preferred_leader(id, record, &warm).unwrap_or(isr.first()?.broker),
         };
-        let leader = *isr.iter().find(|it| it.broker == leader)?;
+        let leader = *isr.iter().find(|member| member.broker == leader)?;
         Some(NextSegment {
             id: SegmentId(Uuid::from_bytes(self.inner.env.random_uuid())),
             replicas: replicas.iter().map(|member| member.broker).collect(),
@@ -320,7 +332,8 @@ impl Host {
                     }
                 }
                 Ok(other) => panic!("unexpected metadata response to SealAndOpen: {other:?}"),
-                // R30: of unknown outcome; the machine stays frozen and proposes the same again.
+                // R30: the outcome is unknown, so the state machine stays frozen and repeats the
+                // proposal.
                 Err(error) => self.seals_unanswered(&seals, &error),
             }
         }
@@ -335,8 +348,8 @@ impl Host {
             version,
             end,
         } = proposal;
-        // R28: what was frozen is what is sealed. A proposal may still wait here when its seal was given up
-        // and the next one has begun.
+        // R28: the sealed end must be the frozen end. A proposal may still be queued after its seal
+        // was abandoned and the next seal has begun.
         if (planned.info.segment, planned.info.end) != (segment, end) {
             return None;
         }
@@ -360,14 +373,14 @@ impl Host {
             return;
         };
         let partition = self.partition_name(id);
-        // A seal that is slow to commit is proposed again, and the repeat finds it done.
+        // A seal that is slow to commit is proposed again, and the repeat finds the segment sealed.
         if matches!(error, ApplyError::StaleSegment { .. }) {
             tracing::debug!(%partition, %error, "segment is sealed already");
         } else {
             tracing::warn!(%partition, %error, "metadata rejected segment seal");
         }
-        // The same end under the same version may go on in another segment: only one of the two
-        // commands can be applied.
+        // A retry may name a different next segment with the same end and version, because only one
+        // of the two commands can be applied.
         let Some(hosted) = self.hosted(id) else {
             return;
         };
@@ -407,18 +420,25 @@ impl Hosted {
     }
 }
 
-/// Who of the next replicas is in sync at once. One that lags when `open` ends would hold up the next
-/// segment from its first record on: it comes in as soon as it follows there.
+/// Returns the initial ISR of the next segment. A replica that lags when `open` ends would hold up
+/// the next segment from the first record on, so that replica joins only once it follows the new
+/// segment.
 fn first_isr(open: &SegmentRecord, replicas: &[Member]) -> Vec<Member> {
-    let lags = |it: &Member| open.replicas.contains(&it.broker) && !open.isr.contains(it);
-    let in_sync: Vec<Member> = replicas.iter().copied().filter(|it| !lags(it)).collect();
+    let lags =
+        |member: &Member| open.replicas.contains(&member.broker) && !open.isr.contains(member);
+    let in_sync: Vec<Member> = replicas
+        .iter()
+        .copied()
+        .filter(|member| !lags(member))
+        .collect();
     match in_sync.len() >= open.min_insync_count() {
         true => in_sync,
         false => replicas.to_vec(),
     }
 }
 
-/// R28, before the log is frozen: what would refuse is asked first.
+/// Checks the conditions of R28 before the log is frozen, so that a roll that the state machine
+/// would reject does not block appends.
 fn may_freeze(hosted: &Hosted) -> Result<(), RollError> {
     let state = hosted.state.lock();
     let leader = state.replica.as_ref().and_then(|replica| replica.leader());

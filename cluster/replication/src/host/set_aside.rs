@@ -1,5 +1,6 @@
-//! Records that this node holds beyond the end of an unclean recovery (R48). They may have been
-//! acknowledged, so they go to the trash before the log is truncated, repaired or removed.
+//! Preserves the records that this node holds beyond the end of an unclean recovery (R48). Such
+//! records may have been acknowledged, so they are copied to the trash before the log is truncated,
+//! repaired or removed.
 
 use mainstem_metadata::PartitionRecord;
 use mainstem_record::{Offset, PartitionId, SegmentId};
@@ -9,7 +10,8 @@ use super::{Host, Hosted};
 // === impl Host ===
 
 impl Host {
-    /// For a log that has just been opened: its files may be longer than the sealed segments.
+    /// Sets aside the excess records of a newly opened log, whose files may be longer than the
+    /// sealed segments.
     pub(super) async fn set_aside_at_open(&self, hosted: &Hosted, record: &PartitionRecord) {
         for sealed in record.segments.iter().filter(|segment| segment.lossy) {
             if let Some(end) = sealed.end {
@@ -18,8 +20,9 @@ impl Host {
         }
     }
 
-    /// For an open log, before it follows `record`. One that has made those records readable cannot be
-    /// truncated: it is closed, and sets them aside when it is opened again.
+    /// Sets aside the excess records of an open log, before the log follows `record`. A log that
+    /// has made the excess records readable cannot be truncated. Such a log is closed, and sets the
+    /// records aside when it is reopened.
     pub(super) async fn set_aside_while_open(&self, id: PartitionId, record: &PartitionRecord) {
         let Some(hosted) = self.hosted(id) else {
             return;
@@ -30,14 +33,15 @@ impl Host {
             return;
         };
         let newest_first = record.segments.iter().rev();
-        let mut newer = newest_first.take_while(|it| it.base > last.base);
-        if !newer.any(|it| it.base.follows_gap_from(last.base)) {
+        let mut newer = newest_first.take_while(|segment| segment.base > last.base);
+        if !newer.any(|segment| segment.base.follows_gap_from(last.base)) {
             return;
         }
         let sealed = record.segments.iter().find(|sealed| sealed.id == last.id);
-        let (end, bytes) = match sealed.and_then(|it| Some((it.end?, it.bytes))) {
+        let (end, bytes) = match sealed.and_then(|segment| Some((segment.end?, segment.bytes))) {
             Some(kept) => kept,
-            // Nothing was kept of it, or it has been deleted, tiered or compacted since.
+            // The recovery kept nothing of the segment, or the segment has been deleted, tiered or
+            // compacted since.
             None => (last.base, 0),
         };
         let ends = hosted.log().ends();

@@ -1,4 +1,4 @@
-//! What the log is told of a partition, as an image has it.
+//! Translates a partition's record in the image into the specification that the log is opened with.
 
 use mainstem_log::{Commit, PartitionSpec, Role, SegmentSpec};
 use mainstem_metadata::{Image, PartitionRecord, SegmentRecord, SegmentState};
@@ -10,7 +10,7 @@ pub(super) fn is_hosted(record: &PartitionRecord, broker: BrokerId) -> bool {
     segments.any(|segment| segment.replicas.contains(&broker))
 }
 
-/// What the log is told of a segment that is, or is not, to be had here.
+/// Returns the log's specification of a segment. `held` says whether this node holds the segment.
 pub(super) fn segment_spec(segment: &SegmentRecord, held: bool) -> SegmentSpec {
     let is_compacted = segment.compaction.is_some();
     SegmentSpec {
@@ -23,9 +23,9 @@ pub(super) fn segment_spec(segment: &SegmentRecord, held: bool) -> SegmentSpec {
     }
 }
 
-/// Whether a segment is to be had here when the log opens: an open one by its replicas, a sealed one
-/// if this life has all of it for certain (R3, R34). What else is there of a sealed one is not read
-/// before it is verified.
+/// Returns whether this node holds a segment when the log opens. Every replica holds an open
+/// segment. A sealed segment is held only if this incarnation is listed as complete (R3, R34), and
+/// any other local file of a sealed segment is not read until it is verified.
 pub(super) fn is_held(image: &Image, segment: &SegmentRecord, me: Member) -> bool {
     if segment.state.is_open() {
         return segment.replicas.contains(&me.broker);
@@ -34,7 +34,7 @@ pub(super) fn is_held(image: &Image, segment: &SegmentRecord, me: Member) -> boo
     complete.any(|copy| copy.member() == me) && image.is_current(me)
 }
 
-/// The role of the log while the open segment is as `segment`; `fenced` for a machine that has
+/// Returns the log's role for the open segment `segment`. `fenced` is true if the state machine has
 /// stopped.
 pub(super) fn role_in(segment: &SegmentRecord, me: Member, fenced: bool) -> Role {
     let holds = segment.replicas.contains(&me.broker);
@@ -44,14 +44,15 @@ pub(super) fn role_in(segment: &SegmentRecord, me: Member, fenced: bool) -> Role
     if segment.leader_member() == me {
         return Role::Leader(commit_of(segment));
     }
-    // Led by another life of this broker: it is about to be sealed (R5).
+    // Another incarnation of this broker leads the segment, which is about to be sealed (R5).
     if segment.leader == me.broker {
         return Role::Fenced;
     }
     Role::Follower
 }
 
-/// Who decides what is committed: the log itself where no other replica can be in sync.
+/// Returns who decides which records are committed. The log decides by itself if there is no other
+/// replica.
 pub(super) fn commit_of(segment: &SegmentRecord) -> Commit {
     match segment.replicas.len() {
         0 | 1 => Commit::Own,
@@ -67,11 +68,11 @@ pub(super) fn follows_remote_segment(image: &Image, record: &PartitionRecord, me
         return record.tiered_range().is_some();
     };
     let mut holders = last.complete.iter().map(|copy| copy.member());
-    let is_remote = holders.any(|it| it.broker != me.broker && image.is_current(it));
+    let is_remote = holders.any(|holder| holder.broker != me.broker && image.is_current(holder));
     is_remote || record.is_tiered(last)
 }
 
-/// What a log is opened with.
+/// Returns the specification that a partition's log is opened with.
 pub(super) fn partition_spec(
     image: &Image,
     (id, record): (PartitionId, &PartitionRecord),
@@ -83,8 +84,9 @@ pub(super) fn partition_spec(
         segment_spec(segment, recruit || is_held(image, segment, me))
     });
     let role = match record.active().map(|open| role_in(open, me, false)) {
-        // It takes up its role when the log is open, which refuses that as long as it does not know what
-        // came before the segment: it would take repeats for new (`Host::take_role`).
+        // `Host::take_role` sets the leader's role once the log is open. The log rejects that role
+        // while it lacks the producer state at the segment's base, because it would treat
+        // duplicates as new records.
         None | Some(Role::Leader(Commit::External)) => Role::Fenced,
         Some(Role::Leader(Commit::Own)) if follows_remote_segment(image, record, me) => {
             Role::Fenced

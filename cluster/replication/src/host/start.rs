@@ -1,4 +1,4 @@
-//! The start of a host, and its stop.
+//! Starts and stops a host, and handles the log's events.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -15,12 +15,12 @@ use tokio::sync::mpsc;
 use super::{Host, Hosted, spec};
 use crate::ReplicationError;
 
-/// How many partitions are opened at once at start.
+/// The number of partitions that the start opens concurrently.
 const OPENERS: usize = 16;
-/// How many partitions are looked after at once where all are waited for: most of it is waiting for
-/// syncs.
+/// The number of partitions that are processed concurrently when a caller waits for all of them.
+/// Most of the time goes to waiting for syncs.
 const AT_ONCE: usize = 64;
-/// How often a long start says how far it is.
+/// The interval at which a long start logs its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The partitions that are still to be opened.
@@ -32,7 +32,8 @@ struct Opening {
 // === impl Host ===
 
 impl Host {
-    /// Opens what this node is to hold, and begins to follow metadata and the log.
+    /// Opens the partitions that this node holds, and starts to follow the metadata and the log's
+    /// events.
     pub(crate) async fn run(
         &self,
         events: mpsc::Receiver<LogEvent>,
@@ -68,15 +69,15 @@ impl Host {
                     known.push(PartitionId { topic, index });
                     let held = record
                         .active()
-                        .filter(|it| spec::is_held(image, it, self.me()));
-                    active.extend(held.map(|it| it.id));
+                        .filter(|open| spec::is_held(image, open, self.me()));
+                    active.extend(held.map(|open| open.id));
                 } else if record.tiered_range().is_some() {
                     tiered.push((PartitionId { topic, index }, record.local_start()));
                 }
             }
         }
         self.inner.log.retain_synced_points(&active).await;
-        // What this node had of them may have been dropped while it was down.
+        // The local segments of tiered partitions may have been dropped while this node was down.
         self.inner.log.remove_tiered(tiered).await?;
         known.sort_unstable();
         let kept: HashSet<PartitionId> = known.iter().copied().collect();
@@ -101,7 +102,8 @@ impl Host {
             .collect();
         let all = async {
             for opener in openers {
-                // Dropped only when the runtime ends, and then nobody asks.
+                // A task is dropped only when the runtime stops, and then no caller needs the
+                // result.
                 let _ = opener.await;
             }
         };
@@ -136,13 +138,14 @@ impl Host {
         }
     }
 
-    /// Waits until all that only this node can lead is led here, or has failed: what an earlier life
-    /// led is sealed first (R5). Says how far it is.
+    /// Waits until every partition that only this node can lead is led here, or has failed. The
+    /// segments that an earlier incarnation led are sealed first (R5). Logs the progress.
     pub(crate) async fn lead_what_is_ours(&self) {
         let mut changes = self.changes();
         let mut left: Vec<Arc<Hosted>> = Vec::new();
         loop {
-            // Every seal is a change: a look at all partitions for each would be quadratic.
+            // Every seal is a change, so checking all partitions after each change would take
+            // quadratic time.
             let image = self.image();
             while left
                 .pop_if(|last| !self.is_unsettled(&image, last))
@@ -167,7 +170,7 @@ impl Host {
         }
     }
 
-    /// Whether everything that this node is to hold is open, or has failed.
+    /// Returns whether every partition that this node holds is open or has failed.
     pub(crate) fn is_reconciled(&self) -> bool {
         self.inner.is_open.load(Ordering::Acquire)
     }
@@ -193,8 +196,8 @@ impl Host {
         only_here && !is_led && !needs_store && self.failure(hosted.id()).is_none()
     }
 
-    /// Brings partitions in line with the image, and waits, at most `limit`, until those that this
-    /// node is to lead take appends and those that are gone are gone.
+    /// Reconciles partitions with the image. Waits up to `limit` until the partitions that this
+    /// node should lead accept appends, and the deleted ones are removed.
     pub(crate) async fn settle(&self, ids: &[PartitionId], limit: Duration) {
         let mut changes = self.changes();
         let settle = async {
@@ -215,11 +218,11 @@ impl Host {
                 }
             }
         };
-        // Who asked goes on with what is there.
+        // After a timeout, the caller continues with the current state.
         let _ = self.inner.env.timeout(limit, settle).await;
     }
 
-    /// Whether nothing is to be waited for in a partition.
+    /// Returns whether a partition has reached the state that [`Host::settle`] waits for.
     fn is_settled(&self, id: PartitionId) -> bool {
         let image = self.image();
         let hosted = self.hosted(id);
@@ -236,7 +239,7 @@ impl Host {
             || self.failure(id).is_some()
     }
 
-    /// Runs all of `work`, a few at a time; the results are in its order.
+    /// Runs all of `work`, a few at a time, and returns the results in order.
     pub(super) async fn all_at_once<T: Send + 'static, F>(
         &self,
         name: &'static str,
@@ -251,7 +254,8 @@ impl Host {
             let some = work.by_ref().take(AT_ONCE);
             let started: Vec<_> = some.map(|work| self.inner.env.start(name, work)).collect();
             for started in started {
-                // Dropped only when the runtime ends, and then nobody asks.
+                // A task is dropped only when the runtime stops, and then no caller needs the
+                // result.
                 results.extend(started.await);
             }
         }
@@ -283,8 +287,8 @@ impl Host {
                     self.mark_failed(partition, failure.to_string());
                     self.resign(partition);
                 }
-                // The log has written it into its log and counted it; the rest of the segment is
-                // served.
+                // The log has already logged and counted the corruption, and still serves the rest
+                // of the segment.
                 LogEvent::SegmentDamaged { .. } => {}
                 LogEvent::ShardFailed { shard, failure } => {
                     tracing::error!(
@@ -297,7 +301,8 @@ impl Host {
         }
     }
 
-    /// The log of a partition does not work here: another replica is to lead it.
+    /// Gives up the leadership of a partition whose log has failed, so that another replica can
+    /// lead.
     fn resign(&self, id: PartitionId) {
         let Some(hosted) = self.hosted(id) else {
             return;
@@ -318,15 +323,15 @@ impl Host {
         }
     }
 
-    /// The disk has failed, so what is in the page cache may be less than was acknowledged: that the
-    /// process dies proves nothing any more.
+    /// Records a disk failure in the incarnation file. The page cache may then lack acknowledged
+    /// records, so the next restart must not count as intact.
     async fn doubt_disk(&self) {
         if let Err(error) = self.inner.incarnation_file.doubt().await {
             tracing::error!(%error, "failed to record the disk failure in the incarnation file");
         }
     }
 
-    /// Ends its tasks, and waits for them, at most `limit`.
+    /// Cancels the host's tasks, and waits up to `limit` for them to end.
     pub(crate) async fn close(&self, limit: Duration) {
         self.inner.stop.cancel();
         self.inner.tasks.close();

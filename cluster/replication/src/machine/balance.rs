@@ -1,8 +1,9 @@
-//! Balancing: which open segments should move so that brokers carry and lead equal shares.
+//! Plans the moves of open segments that give brokers equal shares of replicas and leaderships.
 //!
-//! Each topic is spread by itself first, because its partitions carry similar loads; the total only
-//! breaks ties. Every move lowers that measure, so repeated plans end and never undo each other.
-//! Free space comes before both: replicas leave a broker that is short of it, and none move to one.
+//! Each topic is first spread by itself, because a topic's partitions carry similar loads. The
+//! total over all topics only breaks ties. Every move reduces the imbalance, so repeated plans end
+//! and never undo each other. Free space takes precedence over both measures: replicas leave a
+//! broker that is short of space, and none move to such a broker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,11 +12,12 @@ use mainstem_record::{BrokerId, PartitionId, TopicId};
 
 use super::placement::{preferred_leader, racks_of};
 
-/// How many replicas or leaderships each broker has.
+/// The number of replicas or leaderships of each broker.
 #[derive(Default)]
 struct Shares {
     of_topic: BTreeMap<(TopicId, BrokerId), i64>,
-    /// Internal topics are counted apart: they say little about the load of the others.
+    /// The totals by broker. Internal topics are counted separately, because they say little about
+    /// the load of other topics.
     total: BTreeMap<(bool, BrokerId), i64>,
 }
 
@@ -30,11 +32,14 @@ impl Shares {
     fn of(&self, topic: &Topic, broker: BrokerId) -> (i64, i64) {
         let of_topic = self.of_topic.get(&(topic.id, broker));
         let total = self.total.get(&(topic.internal, broker));
-        (of_topic.map_or(0, |it| *it), total.map_or(0, |it| *it))
+        (
+            of_topic.map_or(0, |count| *count),
+            total.map_or(0, |count| *count),
+        )
     }
 
-    /// Makes the move that evens the shares out most, if any does. One that relieves a broker in `short`
-    /// is made even if it does not.
+    /// Applies and returns the move that evens out the shares most, if any move does. A move that
+    /// relieves a broker in `short` is made even if the shares get no more even.
     fn shift(
         &mut self,
         topic: &Topic,
@@ -62,16 +67,20 @@ fn open_segments(
     })
 }
 
-/// The partitions whose next segments should have other replicas, with those. One replica of each
-/// changes, and never to fewer racks. Compacted topics stay, because their replicas need the whole
-/// history; so do partitions with an assignment.
+/// Returns the partitions whose next segment should have other replicas, each with the new
+/// replicas. One replica of each partition changes, and never to fewer racks. Compacted topics are
+/// not moved, because their replicas need the whole history. Partitions with an assignment are not
+/// moved either.
 pub fn replica_moves(
     image: &Image,
     brokers: &[BrokerId],
     is_compacted: &dyn Fn(&Topic) -> bool,
 ) -> Vec<(PartitionId, Vec<BrokerId>)> {
-    let topics = image.topics_by_id.values().filter(|it| is_compacted(it));
-    let compacted: BTreeSet<TopicId> = topics.map(|it| it.id).collect();
+    let topics = image
+        .topics_by_id
+        .values()
+        .filter(|topic| is_compacted(topic));
+    let compacted: BTreeSet<TopicId> = topics.map(|topic| topic.id).collect();
     let movable = || open_segments(image).filter(|(id, ..)| !compacted.contains(&id.topic));
     let mut shares = Shares::default();
     for (_, topic, _, open) in movable() {
@@ -79,23 +88,27 @@ pub fn replica_moves(
             shares.add(topic, *broker, 1);
         }
     }
-    let short = brokers.iter().filter(|it| image.is_short_of_space(**it));
+    let short = brokers
+        .iter()
+        .filter(|broker| image.is_short_of_space(**broker));
     let short: BTreeSet<BrokerId> = short.copied().collect();
     let mut planned = Vec::new();
-    for (id, topic, _, open) in movable().filter(|(_, _, it, _)| it.assignment.is_none()) {
+    for (id, topic, _, open) in movable().filter(|(_, _, record, _)| record.assignment.is_none()) {
         let replicas = &open.replicas;
         let after = |from, to| {
             let replicas = replicas.iter();
-            replicas.map(move |it| if *it == from { to } else { *it })
+            replicas.map(move |replica| if *replica == from { to } else { *replica })
         };
-        // The leader stays, so that clients notice nothing, unless it is short of space.
+        // The leader stays, so that clients notice nothing, unless it is the only replica or is
+        // short of space.
         let leaving = replicas.iter().copied();
-        let leaving =
-            leaving.filter(|it| *it != open.leader || replicas.len() == 1 || short.contains(it));
+        let leaving = leaving.filter(|broker| {
+            *broker != open.leader || replicas.len() == 1 || short.contains(broker)
+        });
         let joining = brokers
             .iter()
             .copied()
-            .filter(|it| !replicas.contains(it) && !short.contains(it));
+            .filter(|broker| !replicas.contains(broker) && !short.contains(broker));
         let moves = leaving.flat_map(|from| joining.clone().map(move |to| (from, to)));
         let moves = moves.filter(|(from, to)| {
             racks_of(image, after(*from, *to)) >= racks_of(image, replicas.iter().copied())
@@ -107,7 +120,8 @@ pub fn replica_moves(
     planned
 }
 
-/// The partitions that should have another preferred leader, with that one.
+/// Returns the partitions that should have another preferred leader, each with the new preferred
+/// leader.
 pub fn preference_moves(image: &Image) -> Vec<(PartitionId, BrokerId)> {
     let preferences = || {
         open_segments(image).filter_map(|(id, topic, record, open)| {
@@ -131,8 +145,8 @@ pub fn preference_moves(image: &Image) -> Vec<(PartitionId, BrokerId)> {
     planned
 }
 
-/// The partitions whose preferred leader is in sync and does not lead, with that one. While a broker
-/// is missing (`is_whole` is false), only a recorded preference counts.
+/// Returns the partitions whose preferred leader is in sync and does not lead, each with that
+/// broker. While a broker is missing (`is_whole` is false), only a recorded preference counts.
 pub fn leader_moves(image: &Image, is_whole: bool) -> Vec<(PartitionId, BrokerId)> {
     let moves = open_segments(image).filter_map(|(id, _, record, open)| {
         let preferred = preferred_leader(id, record, &open.replicas)?;
@@ -140,7 +154,9 @@ pub fn leader_moves(image: &Image, is_whole: bool) -> Vec<(PartitionId, BrokerId
             && (is_whole || record.preferred_leader == Some(preferred))
             && image.brokers.get(&preferred)?.is_available()
             && image.disk_fault(preferred).is_none()
-            && image.current(&open.isr).any(|it| it.broker == preferred);
+            && image
+                .current(&open.isr)
+                .any(|member| member.broker == preferred);
         is_wanted.then_some((id, preferred))
     });
     moves.collect()

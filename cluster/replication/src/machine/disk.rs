@@ -1,4 +1,4 @@
-//! Whether this broker's disk has a fault, judged from regular samples.
+//! Detects faults of this broker's disk from regular samples.
 //!
 //! Time is counted in samples, so a process that is paused or gets no CPU does not blame its disk.
 
@@ -9,28 +9,32 @@ use mainstem_metadata::DiskFault;
 
 /// The time between two samples.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// A shard's writes must fail in so many samples, with no success between them.
+/// The number of samples with failed writes, and no success in between, after which a shard counts
+/// as failing.
 const FAILING_SAMPLES: u32 = 4;
-/// Errors of partitions' files are a fault once so many samples have had some, with fewer than
-/// [`ERROR_GAP_SAMPLES`] in a row that had none. Retries are about one sample apart.
+/// The number of samples with errors of partition files that makes a fault. The count restarts
+/// after [`ERROR_GAP_SAMPLES`] consecutive samples without errors. Retries are about one sample
+/// apart.
 const ERROR_SAMPLES: u32 = 4;
 const ERROR_GAP_SAMPLES: u32 = 4;
-/// A fault ends after so many samples without a symptom: 5 s, and after relapses up to 320 s. A broker
-/// that has handed everything over writes nothing, so only its return shows whether the disk works.
+/// The number of samples without a symptom after which a fault ends: 5 s, and after relapses up to
+/// 320 s. A broker that has handed everything over writes nothing, so only its return to service
+/// shows whether the disk works.
 const QUIET_SAMPLES_MIN: u32 = 10;
 const QUIET_SAMPLES_MAX: u32 = 640;
-/// A fault within so many samples of the last one's end is a relapse: 10 minutes.
+/// The number of samples after a fault's end within which a new fault is a relapse: 10 minutes.
 const RELAPSE_SAMPLES: u32 = 1200;
 
-/// What is seen of the disk at one time.
+/// One observation of the disk.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
-    /// Its free bytes; `None` if they cannot be read.
+    /// The free bytes. `None` if the value cannot be read.
     pub available_bytes: Option<u64>,
-    /// How often the files of a partition could not be created for lack of bytes, inodes or quota.
+    /// The number of times that a partition's files could not be created for lack of bytes, inodes
+    /// or quota.
     pub space_errors: u64,
-    /// How often a partition could not be opened or rolled for another error of the disk, or for lack of
-    /// file descriptors.
+    /// The number of times that a partition could not be opened or rolled for another disk error,
+    /// or for lack of file descriptors.
     pub file_errors: u64,
     /// Whether a shard or the metadata store has failed, which lasts until a restart.
     pub has_failed: bool,
@@ -40,7 +44,7 @@ pub struct Sample {
     pub shards: Vec<ShardActivity>,
 }
 
-/// The judge of one disk.
+/// The fault detector of one disk.
 #[derive(Debug)]
 pub struct DiskMonitor {
     low_space_bytes: u64,
@@ -50,7 +54,7 @@ pub struct DiskMonitor {
     space_errors: ErrorHistory,
     file_errors: ErrorHistory,
     fault: Option<DiskFault>,
-    /// Samples since the last symptom, and how many end a fault.
+    /// The number of samples since the last symptom. A fault ends at `quiet_needed`.
     quiet: u32,
     quiet_needed: u32,
 }
@@ -66,23 +70,24 @@ struct ShardHistory {
 #[derive(Debug, Default)]
 struct ErrorHistory {
     last: u64,
-    /// Samples with errors since the last long gap, and samples since the last error.
+    /// The number of samples with errors since the last long gap. `gap` counts the samples since
+    /// the last error.
     failing: u32,
     gap: u32,
 }
 
-/// One kind of I/O.
+/// The history of one kind of I/O.
 #[derive(Clone, Debug, Default)]
 struct IoHistory {
     last: IoCounts,
-    /// The samples for which some has been in flight and none has returned.
+    /// The number of consecutive samples in which I/O was in flight and none returned.
     waiting: u32,
 }
 
 // === impl DiskMonitor ===
 
 impl DiskMonitor {
-    /// With `mainstem.low.space.bytes` and `mainstem.disk.stall.ms`.
+    /// Creates a monitor from `mainstem.low.space.bytes` and `mainstem.disk.stall.ms`.
     pub fn new(low_space_bytes: u64, stall: Duration) -> Self {
         let samples = stall.as_millis().div_ceil(SAMPLE_INTERVAL.as_millis());
         Self {
@@ -98,7 +103,7 @@ impl DiskMonitor {
         }
     }
 
-    /// Takes the next sample, and returns the fault that the disk has now.
+    /// Takes the next sample, and returns the disk's current fault.
     pub fn sample(&mut self, sample: &Sample) -> Option<DiskFault> {
         let Some(symptom) = self.symptom(sample) else {
             self.quiet = self.quiet.saturating_add(1);
@@ -129,9 +134,9 @@ impl DiskMonitor {
         is_failing |= self.file_errors.take(sample.file_errors);
         for (history, now) in self.shards.iter_mut().zip(&sample.shards) {
             is_failing |= history.take(now);
-            is_stalled |= history.io.iter().any(|it| it.waiting >= self.stall_samples);
+            is_stalled |= history.io.iter().any(|io| io.waiting >= self.stall_samples);
         }
-        // With no margin, the first records after the return would fill it again.
+        // Without a margin, the first records after the fault's end would fill the disk again.
         let needed = match self.fault {
             Some(DiskFault::Full) => self
                 .low_space_bytes
@@ -139,7 +144,10 @@ impl DiskMonitor {
             _ => self.low_space_bytes,
         };
         let keeps_failing = self.space_errors.take(sample.space_errors);
-        let is_full = keeps_failing || sample.available_bytes.is_some_and(|it| it < needed);
+        let is_full = keeps_failing
+            || sample
+                .available_bytes
+                .is_some_and(|available| available < needed);
         if is_failing {
             Some(DiskFault::Failed)
         } else if is_stalled {

@@ -1,5 +1,6 @@
-//! Sessions of brokers, in the memory of the controller. Only transitions are committed: a broker
-//! whose session ends is fenced, one that is heard again in the same life is unfenced.
+//! The brokers' heartbeat sessions, which exist only in the controller's memory. Only transitions
+//! are committed: a broker whose session ends is fenced, and a fenced incarnation that is heard
+//! again is unfenced.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,32 +9,33 @@ use std::{
 
 use mainstem_record::{BrokerId, Incarnation, Member};
 
-/// What is to be committed about a broker.
+/// A change of a broker's state that must be committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transition {
-    /// Its session is over: evict it from ISRs (R20), seal what it leads (R21).
+    /// The session has ended. Evict the broker from all ISRs (R20), and seal the segments that it
+    /// leads (R21).
     Fence(Member),
-    /// It was heard again.
+    /// The fenced broker has sent a heartbeat again.
     Unfence(Member),
 }
 
-/// A broker as the image has it.
+/// A broker as the image shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Registered {
-    /// Its current life.
+    /// The broker's current incarnation.
     pub member: Member,
-    /// Whether it is fenced.
     pub fenced: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Session {
     incarnation: Incarnation,
-    /// Since when it is known of: it gets a whole session from then.
+    /// The time at which the controller learned of the incarnation, from which the broker gets a
+    /// full session.
     since: Duration,
-    /// The last heartbeat; `None` if none came yet.
+    /// The time of the last heartbeat. `None` until the first one.
     heard: Option<Duration>,
-    /// It refuses connections since.
+    /// True if the broker has rejected connections since the last heartbeat.
     refused: bool,
 }
 
@@ -41,13 +43,14 @@ struct Session {
 #[derive(Clone, Debug)]
 pub struct Liveness {
     timeout: Duration,
-    /// When it was looked at last; when it began at first.
+    /// The time of the last tick. Initially the controller's start time.
     looked: Duration,
     sessions: BTreeMap<BrokerId, Session>,
 }
 
 impl Liveness {
-    /// A controller that begins: it has heard nobody, and gives everybody a whole session.
+    /// Creates the sessions of a new controller, which has heard no broker and gives each one a
+    /// full session.
     pub fn new(timeout: Duration, now: Duration) -> Self {
         Self {
             timeout,
@@ -56,7 +59,7 @@ impl Liveness {
         }
     }
 
-    /// A heartbeat. One of an earlier life is late and says nothing.
+    /// Records a heartbeat. A late heartbeat of an earlier incarnation is ignored.
     pub fn heartbeat(&mut self, member: Member, now: Duration) {
         let session = self.session(member, now);
         if session.incarnation == member.incarnation {
@@ -65,9 +68,9 @@ impl Liveness {
         }
     }
 
-    /// Others report that the broker refuses connections: its session ends now, unless it is heard
-    /// again. Also that of a life that this controller has not heard: its node may have been the
-    /// controller before.
+    /// Ends the session of a broker that rejects connections, until the broker is heard again. This
+    /// also applies to an incarnation that this controller has never heard, such as the previous
+    /// controller.
     pub fn refused(&mut self, member: Member) {
         let session = self.session(member, self.looked);
         if session.incarnation == member.incarnation {
@@ -75,7 +78,8 @@ impl Liveness {
         }
     }
 
-    /// The session of the newest life that was spoken of.
+    /// Returns the session of the broker's newest known incarnation, and creates the session if
+    /// needed.
     fn session(&mut self, member: Member, now: Duration) -> &mut Session {
         let fresh = Session {
             incarnation: member.incarnation,
@@ -92,45 +96,53 @@ impl Liveness {
 
     fn of(&self, member: Member) -> Option<&Session> {
         let session = self.sessions.get(&member.broker);
-        session.filter(|it| it.incarnation == member.incarnation)
+        session.filter(|session| session.incarnation == member.incarnation)
     }
 
-    /// When that life was heard last by this controller.
+    /// Returns the time at which this controller last heard the incarnation.
     pub fn heard(&self, member: Member) -> Option<Duration> {
         self.of(member).and_then(|session| session.heard)
     }
 
-    /// Whether that life of a broker has a session.
+    /// Returns whether the incarnation has a session.
     pub fn is_live(&self, member: Member, now: Duration) -> bool {
         let is_refused = self.of(member).is_some_and(|session| session.refused);
         !is_refused && self.silent_for(member, now) < self.timeout
     }
 
-    /// Since when a life has not been heard of; one that was never heard gets a whole session from
-    /// when this controller first knew of it.
+    /// Returns the time since the incarnation's last heartbeat. For an incarnation that was never
+    /// heard, the time counts from when this controller first knew of it.
     pub fn silent_for(&self, member: Member, now: Duration) -> Duration {
         let session = self.of(member);
-        let last = session.map_or(self.looked, |it| it.heard.unwrap_or(it.since));
+        let last = session.map_or(self.looked, |session| {
+            session.heard.unwrap_or(session.since)
+        });
         now.saturating_sub(last)
     }
 
-    /// How long it takes until a session ends, if nobody is heard meanwhile.
+    /// Returns the time until the next session ends, if no heartbeat arrives meanwhile.
     pub fn next_end(&self, now: Duration) -> Option<Duration> {
         let sessions = self.sessions.values();
-        let ends = sessions.map(|it| it.heard.unwrap_or(it.since).saturating_add(self.timeout));
+        let ends = sessions.map(|session| {
+            session
+                .heard
+                .unwrap_or(session.since)
+                .saturating_add(self.timeout)
+        });
         let left = ends.filter_map(|end| end.checked_sub(now));
         left.filter(|left| !left.is_zero()).min()
     }
 
-    /// What has changed, against what the image says of all brokers.
+    /// Compares the sessions with the brokers in the image, and returns the transitions to commit.
     pub fn tick(&mut self, brokers: &[Registered], now: Duration) -> Vec<Transition> {
-        // The sessions of removed gateways. That of a registration that the image lacks so far is recent.
+        // This drops the sessions of removed gateways. The session of a registration that the image
+        // does not show yet is recent, and stays.
         let registered: BTreeSet<Member> = brokers.iter().map(|broker| broker.member).collect();
-        self.sessions.retain(|id, it| {
-            let silent = now.saturating_sub(it.heard.unwrap_or(it.since));
-            silent < self.timeout || registered.contains(&Member::new(*id, it.incarnation))
+        self.sessions.retain(|id, session| {
+            let silent = now.saturating_sub(session.heard.unwrap_or(session.since));
+            silent < self.timeout || registered.contains(&Member::new(*id, session.incarnation))
         });
-        // A life that has come up since the last look.
+        // An incarnation that has registered since the last tick gets a session.
         for broker in brokers {
             self.session(broker.member, self.looked);
         }

@@ -1,6 +1,5 @@
-//! The machines of the seal protocol. Each takes what happened and `now` (time since any fixed
-//! moment, never going back) and returns what is to be done; none reads a clock, draws a number or
-//! does I/O.
+//! The state machines of the seal protocol. Each takes an event and `now` (monotonic time since any
+//! fixed moment), and returns effects. No machine reads a clock, draws a random number or does I/O.
 //!
 //! ```text
 //!   broker, per segment                     controller
@@ -11,8 +10,8 @@
 //!   └─────────────────────────────────┘
 //! ```
 //!
-//! What is committed is decided by `mainstem_metadata::apply`; a machine proposes, and believes only
-//! images.
+//! `mainstem_metadata::apply` decides which commands take effect. A machine only proposes, and
+//! trusts only images.
 
 pub mod balance;
 pub mod disk;
@@ -33,14 +32,15 @@ use mainstem_record::{Member, Offset, SegmentId};
 /// The ends of one broker's log of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ends {
-    /// Offset after the last record that write() has returned for.
+    /// The offset after the last record for which `write()` has returned.
     pub log_end: Offset,
-    /// Offset after the last record that is synced; at most the log end.
+    /// The offset after the last synced record, at most the log end.
     pub synced_end: Offset,
 }
 
 impl Ends {
-    /// R11: what counts: what is written, with `flush=always` what is synced.
+    /// Returns the log end offset that counts (R11): the written end, or the synced end with
+    /// `flush=always`.
     pub fn leo(self, flush_always: bool) -> Offset {
         if flush_always && Rule::R11.holds() {
             self.synced_end
@@ -53,14 +53,14 @@ impl Ends {
 /// The answer to a Fence (R22).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceAnswer {
-    /// Which segment.
     pub segment: SegmentId,
-    /// Who answers, in which life.
+    /// The broker incarnation that answers.
     pub member: Member,
-    /// The version of the `Sealing` image that it was fenced by.
+    /// The version of the `Sealing` record that fenced the replica.
     pub version: u32,
-    /// Its leo when it was fenced: it acked nothing above. Never changes.
+    /// The replica's leo when it was fenced, which never changes. The replica has acknowledged
+    /// nothing above this offset.
     pub certificate: Offset,
-    /// Its leo now, after copying (R24).
+    /// The replica's current leo, including copied records (R24).
     pub leo: Offset,
 }

@@ -1,5 +1,6 @@
-//! Who holds and who leads the next segment. It starts empty, so it may be placed on any brokers,
-//! also on none of the old ones (R31): load moves without copying.
+//! Chooses the replicas and the leader of the next segment. The segment starts empty, so it may be
+//! placed on any brokers, even on none of the previous replicas (R31). Load therefore moves without
+//! copying.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,16 +9,16 @@ use mainstem_record::{BrokerId, Member, PartitionId};
 
 use super::Segment;
 
-/// What a broker carries.
+/// A broker's load and disk state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Open segments that it is a replica of.
+    /// The number of open segments of which the broker is a replica.
     pub replicas: u32,
-    /// Open segments that it leads.
+    /// The number of open segments that the broker leads.
     pub leads: u32,
-    /// Its rack, as a number that the brokers of that rack share. Those without one share 0.
+    /// A number that all brokers of the same rack share. Brokers without a rack have 0.
     pub rack: usize,
-    /// Whether it has reported a fault of its disk.
+    /// True if the broker has reported a disk fault.
     pub has_disk_fault: bool,
     /// Whether other brokers have much more free space.
     pub is_short_of_space: bool,
@@ -26,42 +27,48 @@ pub struct Load {
 /// The brokers that may be chosen: registered, not fenced, not draining, with a session.
 pub type Healthy = BTreeMap<Member, Load>;
 
-/// What is asked for.
+/// The requirements for one segment's placement.
 #[derive(Clone, Debug)]
 pub struct Ask<'a> {
-    /// How many replicas; fewer are taken where fewer brokers are healthy.
+    /// The number of replicas. Fewer are chosen if fewer brokers are healthy.
     pub replicas: usize,
-    /// R26 (e): below this nothing is placed.
+    /// The number of healthy brokers below which nothing is placed (R26 (e)).
     pub min_insync: usize,
-    /// Taken first, whatever their racks: what an operator or the controller has chosen.
+    /// The brokers that an operator or the controller has chosen, which are taken first, whatever
+    /// their racks.
     pub assigned: &'a [BrokerId],
-    /// Taken next: who holds what was just sealed has warm caches and was heard a moment ago.
+    /// The brokers that are taken next. The replicas of the previous segment have warm caches and
+    /// were heard a moment ago.
     pub prefer: &'a BTreeSet<BrokerId>,
-    /// Who is to lead if healthy: the leader of a roll, so that clients notice nothing.
+    /// The broker that should lead if it is healthy. A roll keeps its leader, so that clients
+    /// notice nothing.
     pub leader: Option<BrokerId>,
-    /// Spreads equals: partitions with different ones begin at different brokers.
+    /// A tie-breaker, so that different partitions begin at different brokers.
     pub spread: u64,
 }
 
-/// Who holds the next segment.
+/// The replicas and the leader of the next segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placed {
-    /// All of them healthy.
+    /// The replicas, which are all healthy.
     pub replicas: Vec<Member>,
-    /// One of them.
+    /// The leader, which is one of the replicas.
     pub leader: Member,
 }
 
-/// Spreads the leaders of the partitions of a topic, and of different topics.
+/// Returns a partition's tie-breaker, which spreads the leaders within a topic and across topics.
 pub fn spread(id: PartitionId) -> u64 {
     let (_, topic) = id.topic.0.as_u64_pair();
     topic.wrapping_add(u64::from(id.index.0.unsigned_abs()))
 }
 
-/// Chooses replicas and leader: the assigned ones, the leader, and then each from the rack that has
-/// the fewest so far: a preferred one, or the one with the fewest open replicas of those that are
-/// not short of space. Among them the one
-/// that leads the fewest leads. `None` if fewer than min_insync brokers are healthy.
+/// Chooses the replicas and the leader of a segment. Returns `None` if fewer than min_insync
+/// brokers are healthy.
+///
+/// The assigned brokers are taken first, and then the requested leader. Each further replica comes
+/// from the rack with the fewest replicas so far: a preferred broker, or else the broker with the
+/// fewest open replicas among those that are not short of space. Unless the requested leader is
+/// chosen, the replica that leads the fewest segments leads.
 ///
 /// Brokers with a disk fault are left out, unless fewer than min_insync others remain.
 pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
@@ -69,7 +76,8 @@ pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
     if healthy.is_empty() || healthy.len() < ask.min_insync {
         return None;
     }
-    // The same brokers in another order for each partition, so that equals are not all the first.
+    // Each partition gets a different rotation of the brokers, so that ties do not all go to the
+    // first broker.
     let first = ask.spread % count;
     let order = (0..count).map(|index| (index + count - first) % count);
     let mut left: Vec<_> = healthy.iter().zip(order).collect();
@@ -80,7 +88,9 @@ pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
     for _ in 0..ask.replicas.max(ask.min_insync).clamp(1, left.len()) {
         let ranked = left.iter().enumerate();
         let (best, _) = ranked.min_by_key(|(_, ((member, load), order))| {
-            let neighbours = chosen.iter().filter(|((_, it), _)| it.rack == load.rack);
+            let neighbours = chosen
+                .iter()
+                .filter(|((_, other), _)| other.rack == load.rack);
             (
                 !ask.assigned.contains(&member.broker),
                 ask.leader != Some(member.broker),
@@ -110,10 +120,10 @@ pub fn place(healthy: &Healthy, ask: &Ask<'_>) -> Option<Placed> {
 
 /// Whether a segment can do without the brokers that have a disk fault.
 pub fn has_enough_sound(healthy: &Healthy, min_insync: usize) -> bool {
-    healthy.values().filter(|it| !it.has_disk_fault).count() >= min_insync.max(1)
+    healthy.values().filter(|load| !load.has_disk_fault).count() >= min_insync.max(1)
 }
 
-/// In how many racks brokers are. Those without a rack count as one.
+/// Returns the number of racks that `brokers` are in. All brokers without a rack count as one rack.
 pub fn racks_of(image: &Image, brokers: impl Iterator<Item = BrokerId>) -> usize {
     let racks: BTreeSet<Option<&str>> = brokers.map(|id| image.rack(id)).collect();
     racks.len()
@@ -127,20 +137,22 @@ pub fn spread_leader<T: Copy + Ord>(replicas: &[T], spread: u64) -> Option<T> {
     ordered.get(usize::try_from(place).ok()?).copied()
 }
 
-/// The one of `replicas` that should lead a partition: the recorded one, or else the
-/// [`spread_leader`].
+/// Returns the member of `replicas` that should lead a partition: the recorded preferred leader, or
+/// else the [`spread_leader`].
 pub fn preferred_leader(
     id: PartitionId,
     record: &PartitionRecord,
     replicas: &[BrokerId],
 ) -> Option<BrokerId> {
-    let recorded = record.preferred_leader.filter(|it| replicas.contains(it));
+    let recorded = record
+        .preferred_leader
+        .filter(|broker| replicas.contains(broker));
     recorded.or_else(|| spread_leader(replicas, spread(id)))
 }
 
-/// Whether fewer replicas of an `Active` segment live than min_insync, though enough brokers are
-/// healthy: it takes no acks=all until one comes back. Its leader may not freeze (R28), so the
-/// controller seals (R21) and recruits (R23).
+/// Returns whether an `Active` segment has fewer than min_insync live replicas, although enough
+/// brokers are healthy. Such a segment rejects acks=all until a replica returns. The leader may not
+/// freeze (R28), so the controller seals (R21) and recruits (R23).
 pub fn is_stranded(segment: &Segment, healthy: &Healthy) -> bool {
     let live = healthy.keys();
     let live = live.filter(|member| segment.replicas.contains(&member.broker));

@@ -1,5 +1,5 @@
-//! One broker's copy of one segment, from the first append to the cut: following, leading, fenced,
-//! sealed.
+//! The state machine of one broker's copy of one segment, from the first append to the truncation
+//! at the seal. A replica follows or leads, is then fenced, and is finally sealed.
 //!
 //! ```text
 //!            Follow                 Fence (R22)            sealed, in an image
@@ -7,8 +7,8 @@
 //!     └─────────────> leading ──────────────────>  │ CopyTail (R24)                (R33)
 //! ```
 //!
-//! A fence is never lifted within one life of the broker, and lives in memory only: R10 and R26 (b)
-//! void what an earlier life said.
+//! A fence is never lifted within one incarnation, and is kept only in memory, because R10 and R26
+//! (b) void the reports of an earlier incarnation.
 
 use std::time::Duration;
 
@@ -20,43 +20,43 @@ use super::{
     leader::{Leader, LeaderEffect},
 };
 
-/// What an append or a copied tail brings: whole batches from `at` on.
+/// The header of an append or of a copied tail, which consists of whole batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Incoming {
-    /// The leader epoch of its batches, which is the segment's.
+    /// The leader epoch of the batches, which must be the segment's epoch.
     pub epoch: LeaderEpoch,
-    /// Where it begins.
+    /// The offset of the first record.
     pub at: Offset,
 }
 
-/// Why nothing was appended.
+/// The reason why an append was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AppendRejection {
-    /// Fenced for a seal, or sealed.
+    /// The replica is fenced for a seal, or the segment is sealed.
     #[error("segment is fenced or sealed")]
     Fenced,
-    /// Not fenced: a tail is copied only between brokers that have answered.
+    /// The replica is not fenced. A tail is copied only between brokers that have answered a fence.
     #[error("segment is not fenced")]
     NotFenced,
     /// This broker leads the segment.
     #[error("this broker is the leader of the segment")]
     Leads,
-    /// Batches of another epoch.
+    /// The batches have a different epoch than the segment.
     #[error("leader epoch mismatch: the segment has epoch {0}")]
     Epoch(LeaderEpoch),
-    /// Not at the log end: a repetition or a gap. The stream resumes at the log end.
+    /// The append is a duplicate or follows a gap. The stream resumes at the log end.
     #[error("append does not start at log end offset {0}")]
     NotAtEnd(Offset),
 }
 
-/// What is to be done with the file once the segment is sealed (R33).
+/// The action that the local file needs once the segment is sealed (R33).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AtSeal {
-    /// Cut it to the end, then check the digest.
+    /// Truncate the file to this offset, then check the digest.
     Cut(Offset),
-    /// It ends where the segment does: check the digest.
+    /// The file ends at the sealed end. Check the digest.
     Exact,
-    /// Records are missing from here on: copy them from a complete replica.
+    /// Records are missing from this offset on, and must be copied from a complete replica.
     Short(Offset),
 }
 
@@ -67,17 +67,17 @@ pub struct Replica {
     timers: Timers,
     image: Segment,
     ends: Ends,
-    /// The high watermark that a leader told (R14: reads here end at it).
+    /// The high watermark that the leader has sent, at which local reads end (R14).
     leader_hw: Offset,
     leader: Option<Leader>,
-    /// R22: the version of the `Sealing` image, and the certificate once it is fixed.
+    /// The fence (R22): the version of the `Sealing` record, and the certificate once it is fixed.
     fence: Option<(u32, Option<Offset>)>,
     sealed: Option<Offset>,
 }
 
 impl Replica {
-    /// Takes up the segment with the log that is there. `None` if this life may not act from the
-    /// image (R6), or the segment is not in it.
+    /// Creates the state machine for a segment whose local log has the ends `ends`. Returns `None`
+    /// if this incarnation may not act on the image (R6).
     pub fn new(
         me: Member,
         image: &Image,
@@ -100,39 +100,39 @@ impl Replica {
         })
     }
 
-    /// The leader's part, while this broker leads.
+    /// Returns the leader's state machine, if this broker leads.
     pub fn leader(&self) -> Option<&Leader> {
         self.leader.as_ref()
     }
 
-    /// The same, to act on it.
+    /// Returns the leader's state machine for modification, if this broker leads.
     pub fn leader_mut(&mut self) -> Option<&mut Leader> {
         self.leader.as_mut()
     }
 
-    /// The newest image of the segment that was taken.
+    /// Returns the newest adopted record of the segment.
     pub fn segment(&self) -> &Segment {
         &self.image
     }
 
-    /// The ends of its log.
+    /// Returns the ends of the local log.
     pub fn ends(&self) -> Ends {
         self.ends
     }
 
-    /// Whether it appends and acks no more.
+    /// Returns whether the replica has stopped appending and acknowledging.
     pub fn is_fenced(&self) -> bool {
         self.fence.is_some() || self.sealed.is_some()
     }
 
-    /// R14: reads on this broker end here.
+    /// Returns the offset at which reads on this broker end (R14).
     pub fn readable_end(&self) -> Offset {
         let led = self.leader.as_ref().map(Leader::high_watermark);
         self.sealed
             .unwrap_or_else(|| led.unwrap_or(self.leader_hw).max(self.leader_hw))
     }
 
-    /// Takes a newer image: begins to lead, stops leading, or learns the seal.
+    /// Adopts a newer image, which may start or stop the leadership.
     pub fn image(
         &mut self,
         image: &Image,
@@ -140,7 +140,8 @@ impl Replica {
         now: Duration,
     ) -> Vec<LeaderEffect> {
         if !is_current(image, self.me) && Rule::R6.holds() {
-            // R6: an older image says nothing to this life, a later life's ends it.
+            // R6: an older image does not apply to this incarnation, and an image with a later
+            // incarnation ends this one.
             return Vec::new();
         }
         let Some(segment) = Segment::of(image, partition, self.image.id) else {
@@ -149,7 +150,7 @@ impl Replica {
         self.take(segment, now)
     }
 
-    /// Takes the segment's newer record.
+    /// Adopts a newer record of the segment.
     pub fn take(&mut self, segment: Segment, now: Duration) -> Vec<LeaderEffect> {
         if segment.version < self.image.version {
             return Vec::new();
@@ -161,27 +162,29 @@ impl Replica {
         if self.is_fenced() {
             return Vec::new();
         }
-        // R8: named as leader of the Active segment, with its present incarnation.
+        // R8: the broker leads only if the record names its current incarnation as the leader of
+        // the `Active` segment.
         self.leader = Leader::new(self.me, self.image.clone(), self.ends, self.timers, now);
         Vec::new()
     }
 
-    /// What it says to the leader when a stream begins: epoch, who, and its leo.
+    /// Returns the content of the Follow that begins a stream: the epoch, this member and its leo.
     pub fn follow(&self) -> Option<(LeaderEpoch, Member, Offset)> {
         self.ack().map(|leo| (self.image.epoch, self.me, leo))
     }
 
-    /// What it may ack now (R11); nothing once it is fenced (R22).
+    /// Returns the offset that the replica may acknowledge (R11), or `None` if the replica leads or
+    /// is fenced (R22).
     pub fn ack(&self) -> Option<Offset> {
         let silent = self.is_fenced() && Rule::R22Isr.holds();
         let leads = self.image.leader == self.me;
         (!silent && !leads).then(|| self.ends.leo(self.image.flush_always))
     }
 
-    /// R9: whether these batches of the leader may be appended.
+    /// Checks that the leader's batches may be appended (R9).
     ///
     /// # Errors
-    /// They may not.
+    /// Fails if the replica leads or is fenced, or if the epoch or the offset does not match.
     pub fn accept(&self, incoming: Incoming) -> Result<(), AppendRejection> {
         if self.image.leader == self.me {
             return Err(AppendRejection::Leads);
@@ -193,10 +196,10 @@ impl Replica {
         self.accept_at_end(incoming)
     }
 
-    /// R24: whether this copied tail may be appended, after the fence.
+    /// Checks that a copied tail may be appended after the fence (R24).
     ///
     /// # Errors
-    /// It may not.
+    /// Fails if the replica has not answered a fence, or if the epoch or the offset does not match.
     pub fn accept_copy(&self, incoming: Incoming) -> Result<(), AppendRejection> {
         if self.sealed.is_none() && !matches!(self.fence, Some((_, Some(_)))) {
             return Err(AppendRejection::NotFenced);
@@ -214,10 +217,10 @@ impl Replica {
         Ok(())
     }
 
-    /// The log grew, or was synced.
+    /// Records that the log has grown or was synced.
     ///
     /// # Panics
-    /// An end went back; only [`Self::cut`] does that (R8, R9).
+    /// Panics if an end has moved back, which only [`Self::was_cut`] may report (R8, R9).
     pub fn wrote(&mut self, ends: Ends, now: Duration) -> Vec<LeaderEffect> {
         assert!(
             ends.log_end >= self.ends.log_end && ends.synced_end >= self.ends.synced_end,
@@ -231,7 +234,8 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// A leader told its high watermark. Returns the end of reads if it moved.
+    /// Records the high watermark that the leader has sent. Returns the new end of reads if that
+    /// end has moved.
     pub fn learn_hw(&mut self, hw: Offset) -> Option<Offset> {
         let hw = hw.min(self.ends.log_end);
         if hw <= self.leader_hw || self.sealed.is_some() {
@@ -241,17 +245,18 @@ impl Replica {
         Some(hw)
     }
 
-    /// R22: Fence, with an image in which the segment is `Sealing`: from here on this life leads,
-    /// appends and acks no more in it. The answer follows from [`Self::answer`].
+    /// Fences the replica, if the image shows the segment as `Sealing` (R22). This incarnation then
+    /// no longer leads, appends or acknowledges in the segment. [`Self::answer`] returns the answer
+    /// to the fence.
     pub fn fence(&mut self, image: &Image, partition: PartitionId) -> Vec<LeaderEffect> {
         if !is_current(image, self.me) && Rule::R6.holds() {
             return Vec::new();
         }
         let sealing = Segment::open(image, partition);
-        let sealing = sealing.filter(|it| {
-            it.id == self.image.id
-                && it.state == SegmentState::Sealing
-                && it.version >= self.image.version
+        let sealing = sealing.filter(|segment| {
+            segment.id == self.image.id
+                && segment.state == SegmentState::Sealing
+                && segment.version >= self.image.version
         });
         let Some(sealing) = sealing else {
             return Vec::new();
@@ -268,8 +273,9 @@ impl Replica {
         self.leader.as_mut().map(Leader::stop).unwrap_or_default()
     }
 
-    /// What a fenced replica answers; `None` while it is not fenced, or, with `flush=always`, while
-    /// its log is not synced (R22): then sync, and ask again.
+    /// Returns the answer of a fenced replica (R22). Returns `None` if the replica is not fenced
+    /// or, with `flush=always`, if the log is not synced. In the second case the caller syncs and
+    /// asks again.
     pub fn answer(&mut self) -> Option<FenceAnswer> {
         let leo = self.ends.leo(self.image.flush_always);
         if self.image.state == SegmentState::Sealing && !Rule::R22Elr.holds() {
@@ -297,10 +303,12 @@ impl Replica {
         })
     }
 
-    /// R33: the segment is sealed at `end`, in an image.
+    /// Records that an image shows the segment as sealed at `end`, and returns the action for the
+    /// local file (R33).
     ///
     /// # Panics
-    /// A seal that is not marked lossy ends below what was exposed here (I-SEAL-1).
+    /// Panics if a seal that is not marked lossy ends below the records that were readable here
+    /// (I-SEAL-1).
     pub fn learn_seal(&mut self, end: Offset, lossy: bool) -> (AtSeal, Vec<LeaderEffect>) {
         let exposed = self.readable_end();
         assert!(
@@ -319,10 +327,10 @@ impl Replica {
         (what, effects)
     }
 
-    /// R33: the log was cut to the end of the seal.
+    /// Records that the log was truncated to the sealed end (R33).
     ///
     /// # Panics
-    /// No seal is known, or it was cut elsewhere.
+    /// Panics if no seal is known, or if the log was truncated to a different offset.
     pub fn was_cut(&mut self, ends: Ends) {
         assert_eq!(
             Some(ends.log_end),

@@ -1,50 +1,50 @@
-//! What a machine sees of a segment: its record in one image, read by the rules of identity.
+//! The state machines' view of a segment: the segment's record in one image, without the entries of
+//! stale incarnations.
 
 use std::collections::BTreeSet;
 
 use mainstem_metadata::{Image, SegmentFlush, SegmentRecord, SegmentState};
 use mainstem_record::{BrokerId, LeaderEpoch, Member, Offset, PartitionId, SegmentId};
 
-/// A segment as one image has it. Only entries whose incarnation is the broker's current one are in
-/// the sets: any other does not exist (specification, section 2).
+/// A segment as one image shows it. The sets contain only entries whose incarnation is the broker's
+/// current one, because any other entry counts as absent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Segment {
-    /// Its identity on all replicas.
+    /// The segment's id, which is the same on all replicas.
     pub id: SegmentId,
-    /// Offset of its first record.
+    /// The offset of the first record.
     pub base: Offset,
-    /// Its leader epoch, the same for its whole life.
+    /// The leader epoch, which is fixed for the segment's lifetime.
     pub epoch: LeaderEpoch,
-    /// Grows with every change of ISR, ELR, leader, state or min_insync (R7).
+    /// A counter that grows with every change of ISR, ELR, leader, state or min_insync (R7).
     pub version: u32,
-    /// Where it is in its life.
     pub state: SegmentState,
-    /// Who leads it, in which life.
     pub leader: Member,
-    /// Who is meant to hold it.
     pub replicas: BTreeSet<BrokerId>,
     /// In-sync replicas, the leader included.
     pub isr: BTreeSet<Member>,
-    /// Eligible leader replicas: out of the ISR, and holding everything below the high watermark.
+    /// The eligible leader replicas, which have left the ISR and hold every record below the high
+    /// watermark.
     pub elr: BTreeSet<Member>,
     /// Brokers that lost data since the ISR was last large enough.
     pub lost: BTreeSet<BrokerId>,
-    /// Brokers that cannot certify its end alone (R46).
+    /// The brokers that cannot certify the segment's end alone (R46).
     pub unverified: BTreeSet<BrokerId>,
-    /// How many in-sync replicas it takes to expose a record (R13: that of this record).
+    /// The number of in-sync replicas needed to commit a record, from this segment's record (R13).
     pub min_insync: usize,
-    /// `flush=always`: what is not synced does not count (R11).
+    /// True for `flush=always`, under which unsynced records do not count (R11).
     pub flush_always: bool,
-    /// Offset after its last record, once sealed.
+    /// The offset after the last record. `None` until the segment is sealed.
     pub end: Option<Offset>,
-    /// Replicas that hold all of it, once sealed.
+    /// The replicas that hold all of the sealed segment.
     pub complete: BTreeSet<Member>,
-    /// It was ended by an unclean recovery (R36).
+    /// True if an unclean recovery ended the segment (R36).
     pub lossy: bool,
 }
 
 impl Segment {
-    /// The segment `id` of `partition`; `None` if the chain does not hold it.
+    /// Returns the segment `id` of `partition`, or `None` if the chain does not contain the
+    /// segment.
     pub fn of(image: &Image, partition: PartitionId, id: SegmentId) -> Option<Self> {
         let chain = &image.partition(partition)?.segments;
         let record = chain.iter().rev().find(|record| record.id == id)?;
@@ -82,21 +82,22 @@ impl Segment {
         }
     }
 
-    /// ISR ∪ ELR: who holds everything below the high watermark (I-SEAL-5), and so may certify an
-    /// end (R26 c).
+    /// Returns the members of the ISR and the ELR, which hold every record below the high watermark
+    /// (I-SEAL-5), and so may certify an end (R26 c).
     pub fn eligible(&self) -> BTreeSet<Member> {
         self.isr.union(&self.elr).copied().collect()
     }
 }
 
-/// R6: whether `me` may follow, ack, answer and lead from this image. An image in which it is the
-/// broker's current life is at least as new as its registration; one with a later life ends it.
+/// Returns whether `me` may follow, acknowledge, answer and lead on this image (R6). An image that
+/// names `me` as the broker's current incarnation is at least as new as the registration. An image
+/// with a later incarnation ends `me`.
 pub fn is_current(image: &Image, me: Member) -> bool {
     let broker = image.brokers.get(&me.broker);
     broker.is_some_and(|broker| broker.incarnation == me.incarnation)
 }
 
-/// Whether it is that broker's present life, and answers, as far as metadata knows.
+/// Returns whether `member` is the broker's current incarnation and is not fenced.
 pub fn is_live(image: &Image, member: Member) -> bool {
     let broker = image.brokers.get(&member.broker);
     is_current(image, member) && broker.is_some_and(|broker| !broker.fenced)

@@ -1,37 +1,38 @@
-//! The timers of the protocol. None is part of safety: they decide only when to act.
+//! The timers of the protocol. Safety depends on none of them, because a timer decides only when to
+//! act.
 
 use std::time::Duration;
 
-/// When machines act on what they see. Defaults are those of the specification.
+/// The delays after which the state machines act. The defaults come from the specification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timers {
-    /// `broker.session.timeout.ms`: without a heartbeat for so long a broker is fenced.
+    /// `broker.session.timeout.ms`: the time without a heartbeat after which a broker is fenced.
     pub session_timeout: Duration,
-    /// `replica.lag.time.max.ms`: a member that has not reached the log end for so long is shrunk
-    /// out.
+    /// `replica.lag.time.max.ms`: the time without reaching the log end after which a member leaves
+    /// the ISR.
     pub lag_max: Duration,
-    /// `replica.stall.max.ms`: a member with bytes to take that acks nothing while others do is
-    /// shrunk out.
+    /// `replica.stall.max.ms`: the time after which a member leaves the ISR if it is behind and
+    /// acknowledges nothing while other followers do.
     pub stall_max: Duration,
     /// `seal.answer.wait.ms`: after the first certificate, the wait for more answers.
     pub answer_wait: Duration,
-    /// `seal.copy.wait.ms`: copying before a smaller end is taken.
+    /// `seal.copy.wait.ms`: the wait for tail copies before a lower end is accepted.
     pub copy_wait: Duration,
-    /// `seal.freeze.max.ms`: frozen so long, appends are refused and the controller is asked.
+    /// `seal.freeze.max.ms`: the time after which a frozen leader rejects appends and asks the
+    /// controller to seal.
     pub freeze_max: Duration,
-    /// `replica.away.max.ms`: a broker that is offline for so long is replaced in open segments.
+    /// `replica.away.max.ms`: the time after which an offline broker is replaced in open segments.
     pub away_max: Duration,
-    /// When and what the controller balances.
     pub balancing: Balancing,
-    /// `unclean.recovery.timeout.ms`: how long an absent broker is waited for where
-    /// `unclean.leader.election.enable` allows to declare it lost, and where those that have
-    /// answered may be short (R47).
+    /// `unclean.recovery.timeout.ms`: the wait for an absent broker, if
+    /// `unclean.leader.election.enable` allows declaring the broker lost, or if the replicas that
+    /// have answered may lack records (R47).
     pub unclean_timeout: Duration,
-    /// What has no answer is sent again after this.
+    /// The delay before a request or proposal without a response is repeated.
     pub retry: Duration,
 }
 
-/// When and what the controller balances.
+/// The settings of the controller's balancing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Balancing {
     /// `leader.imbalance.check.interval.seconds`: the time from a change of the live brokers, or from

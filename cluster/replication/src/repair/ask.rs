@@ -1,4 +1,4 @@
-//! Asking brokers that hold segments.
+//! Sends copy requests to the brokers that hold segments.
 
 use std::time::Duration;
 
@@ -8,18 +8,18 @@ use mainstem_record::{BrokerId, PartitionId, SegmentId};
 
 use crate::wire::{Asked, CopyAnswer, CopyQuestion, WireError};
 
-/// How long one answer is waited for: it carries some MiB at most.
+/// The timeout of one request. A response carries a few MiB at most.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest thing that is read in parts.
+/// The maximum size of a value that is fetched in parts.
 const WHOLE_BYTES_MAX: u64 = 96 << 20;
 
-/// Asks other brokers.
+/// The client of other brokers' copy service.
 #[derive(Clone)]
 pub(super) struct Asker {
     peers: Option<Peers>,
 }
 
-/// Why there is no answer.
+/// The reason why a copy request has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum AskError {
     #[error("cluster networking is not enabled on this node")]
@@ -47,7 +47,7 @@ impl Asker {
         self.ask_within(to, question, TIMEOUT).await
     }
 
-    /// As [`Self::ask`], with another limit.
+    /// Like [`Self::ask`], with the timeout `limit`.
     pub(super) async fn ask_within(
         &self,
         to: BrokerId,
@@ -60,7 +60,8 @@ impl Asker {
         Ok(CopyAnswer::decode(answer)?)
     }
 
-    /// What is told in parts: `asked` asks for what begins at a position.
+    /// Fetches a value that is sent in parts. `asked` builds the request for the part at a byte
+    /// position.
     pub(super) async fn whole(
         &self,
         to: BrokerId,

@@ -1,4 +1,4 @@
-//! Copying one sealed segment.
+//! Copies one sealed segment from another broker.
 
 use bytes::Bytes;
 use mainstem_log::{Partition, PartitionError, SegmentCopy};
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::wire::{Asked, CopyAnswer, CopyQuestion};
 
-/// Why a segment was not copied.
+/// The reason why a segment was not copied.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NotCopied {
     #[error("the partition is not open")]
@@ -38,8 +38,8 @@ pub(super) enum NotCopied {
 }
 
 impl<H: Copies> Inner<H> {
-    /// Copies what is missing of a segment, from the first of its holders that can give it, beginning
-    /// with number `first` of them.
+    /// Copies the missing chunks of a segment from the first holder that can provide them. The
+    /// holders are tried in order, beginning at index `first`.
     pub(super) async fn copy_segment(
         &self,
         wanted: &Wanted,
@@ -61,7 +61,7 @@ impl<H: Copies> Inner<H> {
                     };
                     return log.add_copy(copy).await.map_err(NotCopied::Log);
                 }
-                // Another one does not help.
+                // A local failure would repeat with another holder.
                 Err(error @ NotCopied::Log(_)) => return Err(error),
                 Err(error) => failed = error,
             }
@@ -69,7 +69,7 @@ impl<H: Copies> Inner<H> {
         Err(failed)
     }
 
-    /// Takes all that is missing from one holder.
+    /// Begins the copy if needed, and fetches all missing chunks from one holder.
     async fn copy_from(
         &self,
         log: &Partition,
@@ -91,7 +91,7 @@ impl<H: Copies> Inner<H> {
         self.take_missing(place, from, copy).await
     }
 
-    /// Takes the chunks that are missing from one holder.
+    /// Fetches the missing chunks from one holder.
     pub(super) async fn take_missing(
         &self,
         place: (PartitionId, SegmentId),
@@ -111,7 +111,7 @@ impl<H: Copies> Inner<H> {
             self.copying.take(count).await;
             let put = copy.put(number, bytes);
             let next = numbers.next();
-            // The next one is on its way while this one is written.
+            // The next chunk is fetched while this one is written.
             let (put, fetched) = match next {
                 Some(next) => {
                     let (put, fetched) = tokio::join!(put, chunk(next));
@@ -128,7 +128,7 @@ impl<H: Copies> Inner<H> {
         }
     }
 
-    /// Looks whether the file that is here is the segment; if so it is taken.
+    /// Checks whether the local file is the complete segment, and if so adds the file to the log.
     pub(super) async fn verify_own(&self, wanted: &Wanted) -> Result<bool, NotCopied> {
         let log = self.host.log(wanted.partition).ok_or(NotCopied::NotOpen)?;
         let known = (wanted.bytes, wanted.digest());
@@ -161,7 +161,8 @@ pub(super) async fn fetch(
     }
 }
 
-/// Whether another holder may do better.
+/// Classifies an error as the holder's fault, so that another holder is tried, or as a local
+/// failure.
 pub(super) fn of_source(from: BrokerId, error: PartitionError) -> NotCopied {
     match error {
         PartitionError::BadCopy(_) => NotCopied::Bad { from, error },

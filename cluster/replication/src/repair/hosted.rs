@@ -1,4 +1,4 @@
-//! The host, as copies see it.
+//! Implements the repair service's interface for the host.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The first copy of a restored segment, which comes from a backup.
+//! Imports the first copy of a restored segment from a backup.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use mainstem_record::PartitionId;
 
 use super::{Copies, Repair, digest_of, tail::Turn};
 
-/// The pause while the partition is being opened, or the worker looks for the segment.
+/// The pause while the partition is being opened, or while the worker searches for the segment.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long that may last.
+/// The maximum total time of these pauses.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 impl<H: Copies> Repair<H> {
-    /// Stores the batches of a sealed segment durably, unless it is here.
+    /// Stores the batches of a sealed segment durably, unless this node already holds the segment.
     pub(crate) async fn import(
         &self,
         id: PartitionId,
@@ -31,7 +31,7 @@ impl<H: Copies> Repair<H> {
                 if log
                     .segments()
                     .iter()
-                    .any(|it| it.id == sealed.id && it.held)
+                    .any(|local| local.id == sealed.id && local.held)
                 {
                     return Ok(());
                 }

@@ -1,17 +1,17 @@
-//! Metrics of copies.
+//! Metrics of repair.
 
 use prometheus::{IntCounter, IntGauge, Registry};
 
-/// Handles, resolved once.
+/// The metric handles, resolved once.
 #[derive(Clone)]
 pub(super) struct Metrics {
-    /// Sealed segments that this node is to hold and does not.
+    /// The sealed segments that this node should hold and lacks.
     pub(super) missing: IntGauge,
-    /// Sealed segments that were copied, or found to be here.
+    /// The sealed segments that were copied, or were verified locally.
     pub(super) copied: IntCounter,
-    /// Bytes of them that were copied.
+    /// The bytes of sealed segments that were copied.
     pub(super) copied_bytes: IntCounter,
-    /// Copies that came to nothing.
+    /// The failed attempts to copy a segment.
     pub(super) failed: IntCounter,
     /// Bytes of tails of fenced segments that were copied.
     pub(super) tail_bytes: IntCounter,

@@ -1,4 +1,5 @@
-//! Copies between brokers: what this node should hold and does not is copied from those that do.
+//! Repair, which copies the data that this node should hold and lacks from the brokers that have
+//! it.
 //!
 //! ```text
 //!   Sealing: fenced broker that is short ── tail, producer state ──> one that is not       (R24)
@@ -10,15 +11,16 @@
 //!   controller: before it releases a copy ── verify ──> the other replicas, or the store    (R44)
 //!   compactor: has others copy the new segment ([`spread`]) ── stage ──> replica ([`stage`])
 //! ```
-//! What is copied is read from the image, again whenever something about a partition has changed
-//! ([`plan`]): the segments with the fewest complete copies first, a few at a time, no faster than
-//! [`RepairOptions::copy_rate`]. What could not be copied is tried again later, from another holder.
-//! A file that is whole already costs one question.
+//! The segments to copy are derived from the image whenever a partition has changed ([`plan`]). The
+//! segments with the fewest complete copies go first, a few at a time, and no faster than
+//! [`RepairOptions::copy_rate`]. A failed copy is retried later from another holder. A file that is
+//! already complete costs one request.
 //!
 //! # Invariant
-//! I-SEAL-3: a broker is proposed as complete only after its own file was found, byte for byte, to
-//! be the segment, and is synced. A copy that turns out to be corrupt stays listed, marked as such, and
-//! is read, until a whole one replaces it ([`rebuild`]). Only one whose file is gone leaves them (R35).
+//! I-SEAL-3: a broker is proposed as complete only after its own file was found to match the
+//! segment byte for byte, and is synced. A copy that turns out to be corrupt stays listed with a
+//! mark, and is read until a sound copy replaces it ([`rebuild`]). Only a copy whose file is gone
+//! leaves the list of complete replicas (R35).
 
 mod ask;
 mod copier;
@@ -67,22 +69,23 @@ use crate::{host::NotAppended, machine::FenceAnswer, throttle::Throttle};
 const COPY_RATE_CONFIG: &str = mainstem_config::THROTTLE_KEYS[0];
 const SERVE_RATE_CONFIG: &str = mainstem_config::THROTTLE_KEYS[1];
 
-/// Whoever hosts the partitions of this node. All but `copied` return at once.
+/// The host of this node's partitions, as repair uses it. All methods except `copied` return at
+/// once.
 pub(crate) trait Copies: Clone + Send + Sync + 'static {
-    /// This broker, in this life.
+    /// Returns this broker's id and incarnation.
     fn me(&self) -> Member;
     /// The newest image.
     fn image(&self) -> Arc<Image>;
     /// Whether a topic is compacted.
     fn is_compacted(&self, topic: &Topic) -> bool;
 
-    /// Which partitions have changed, in the image or here.
+    /// Subscribes to the partitions that change, in the image or locally.
     fn watch(&self) -> Arc<Moved>;
     /// The log of a partition that is open here.
     fn log(&self, id: PartitionId) -> Option<Partition>;
-    /// The answer of a segment that is fenced here, as it is now.
+    /// Returns the current fence answer of a segment, or `None` if the segment is not fenced here.
     fn answer(&self, id: PartitionId, segment: SegmentId) -> Option<FenceAnswer>;
-    /// Appends a copied tail to a fenced segment (R24); waits only for room.
+    /// Appends a copied tail to a fenced segment (R24). Waits only for room in the queue.
     fn copied(
         &self,
         id: PartitionId,
@@ -90,30 +93,30 @@ pub(crate) trait Copies: Clone + Send + Sync + 'static {
         at: Offset,
         batches: Bytes,
     ) -> impl Future<Output = Result<AppendTicket, NotAppended>> + Send;
-    /// Proposes that a copy is whole (R34).
+    /// Proposes that a copy is complete (R34).
     fn add_complete(&self, copy: SegmentCopy);
     /// Proposes that a complete copy is synced (R32).
     fn mark_durable(&self, copy: SegmentCopy);
     /// Proposes that a complete copy is corrupt (R35).
     fn mark_corrupt(&self, copy: SegmentCopy);
-    /// Proposes that a copy is not to be read any more (R35).
+    /// Proposes that a copy must no longer be read (R35).
     fn remove_complete(&self, copy: RemoveCopy);
 }
 
-/// How copies are made.
+/// The settings of repair.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RepairOptions {
-    /// Bytes per second of sealed segments that this node copies, all together.
+    /// The total rate at which this node copies sealed segments, in bytes per second.
     pub(crate) copy_rate: u64,
-    /// Bytes per second of sealed segments that this node reads from disk for those who copy them,
-    /// all together.
+    /// The total rate at which this node reads sealed segments for other brokers' copies, in bytes
+    /// per second.
     pub(crate) serve_rate: u64,
-    /// How long a segment is not copied of which there are copies enough, one maybe with a broker that is
-    /// away: most come back, and have it still.
+    /// The delay before a segment is copied if it has enough copies counting an offline broker.
+    /// Most offline brokers return with their copy.
     pub(crate) offline_max: Duration,
 }
 
-/// The copies of a node, both ways. Cheap to clone.
+/// A node's repair service, which both fetches and serves copies. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Repair<H: Copies> {
     inner: Arc<Inner<H>>,
@@ -127,19 +130,19 @@ struct Inner<H> {
     metrics: Metrics,
     copying: Throttle,
     offline_max: Duration,
-    /// Segments that are being fetched, or something of them ([`tail::Turn`]).
+    /// The segments for which a fetch is in flight ([`tail::Turn`]).
     turns: Mutex<BTreeSet<SegmentId>>,
-    /// Compacted segments that metadata has not named when they were asked for.
+    /// The compacted segments that were requested before the metadata listed them.
     staged: Mutex<BTreeMap<SegmentId, Staged>>,
-    /// What [`Repair::request`] has named since the worker last looked.
+    /// The segments passed to [`Repair::request`] since the worker's last check.
     requested: Mutex<BTreeMap<PartitionId, SegmentId>>,
     /// The last source of producer state; unset while tiering is off.
     tiered: OnceLock<Box<dyn TieredIndexes>>,
     /// The last source of rebuilds; unset while tiering is off.
     tiered_copies: OnceLock<Box<dyn TieredCopies>>,
-    /// Segments that are corrupt here, and whose rebuild has failed.
+    /// The locally corrupt segments whose rebuild has failed.
     not_rebuilt: Mutex<BTreeSet<SegmentId>>,
-    /// What is here of segments that nobody has all of.
+    /// The local remnants of segments that have no complete copy anywhere.
     remnants: Mutex<BTreeMap<(PartitionId, SegmentId), Remnant>>,
     stop: CancellationToken,
     tasks: TaskTracker,
@@ -148,11 +151,11 @@ struct Inner<H> {
 // === impl Repair ===
 
 impl<H: Copies> Repair<H> {
-    /// Serves copies from now on, and makes those that this node lacks. Without `peers` there is
-    /// nobody to copy from: only own files are verified.
+    /// Starts to serve copies, and to fetch the copies that this node lacks. Without `peers`, only
+    /// local files are verified.
     ///
     /// # Errors
-    /// The metrics are registered already.
+    /// Fails if the metrics are already registered.
     pub(crate) fn start(
         env: &Env,
         peers: Option<&Peers>,
@@ -184,7 +187,7 @@ impl<H: Copies> Repair<H> {
         };
         if let Some(peers) = peers {
             let serving = throttle(env, host, (SERVE_RATE_CONFIG, options.serve_rate));
-            // Peers hold the service, and copies hold them.
+            // The reference is weak, because the peers hold the service and repair holds the peers.
             let copies = Arc::downgrade(&repair.inner);
             let service = CopyService::new(host.clone(), serving, copies);
             peers.serve(Service::COPY, Arc::new(service));
@@ -194,12 +197,13 @@ impl<H: Copies> Repair<H> {
         Ok(repair)
     }
 
-    /// Has a sealed segment copied here, although it has enough copies. To be repeated until it is here.
+    /// Requests a local copy of a sealed segment that already has enough copies. The caller repeats
+    /// the request until the copy exists.
     pub(crate) fn request(&self, id: PartitionId, segment: SegmentId) {
         self.inner.requested.lock().insert(id, segment);
     }
 
-    /// Makes no more copies.
+    /// Stops all copying, and waits for the tasks.
     pub(crate) async fn close(&self) {
         self.inner.stop.cancel();
         self.inner.tasks.close();
@@ -230,7 +234,7 @@ fn throttle(env: &Env, host: &impl Copies, (name, configured): (&'static str, u6
     })
 }
 
-/// A digest as metadata has it.
+/// Converts a digest from the metadata's byte form to a number.
 fn digest_of(bytes: [u8; 16]) -> u128 {
     u128::from_be_bytes(bytes)
 }

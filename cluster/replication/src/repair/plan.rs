@@ -1,4 +1,4 @@
-//! What is to be done about the sealed segments of one partition, told by the image and the log.
+//! Plans the repair of one partition's sealed segments, by comparing the image with the local log.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,76 +11,82 @@ use mainstem_record::{BrokerId, Member, Offset, PartitionId, SegmentId};
 
 use super::digest_of;
 
-/// A sealed segment that this node is to hold, and lacks or has corrupt.
+/// A sealed segment that this node should hold, and that is missing or corrupt locally.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Wanted {
     pub(super) partition: PartitionId,
     pub(super) segment: SegmentId,
     pub(super) base: Offset,
     pub(super) bytes: u64,
-    /// As metadata has it.
+    /// The digest in the metadata.
     pub(super) digest: Option<[u8; 16]>,
-    /// Who has all of it, by id, without those that are fenced if there are others.
+    /// The brokers with a complete copy, sorted by id. Fenced brokers are left out if there are
+    /// others.
     pub(super) sources: Vec<BrokerId>,
-    /// How many have all of it.
+    /// The number of complete copies.
     pub(super) copies: usize,
-    /// As many have it as should, maybe one that is away and comes back ([`View::has_holders`]).
+    /// True if the segment has enough holders, counting one that may be offline and return
+    /// ([`View::has_holders`]).
     pub(super) is_spare: bool,
-    /// It is held here, and is rebuilt.
+    /// True if the segment is held locally and must be rebuilt.
     pub(super) is_corrupt: bool,
-    /// When it is copied all the same.
+    /// The earliest time at which a spare segment is copied.
     pub(super) not_before: Duration,
 }
 
-/// One thing to do.
+/// One repair action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Copy it, rebuild it, or find that it is here.
+    /// Copy the segment, rebuild it, or verify the local file.
     Copy(Wanted),
-    /// R35: metadata lists this node, and its file is gone or cannot be opened.
+    /// The metadata lists this node's copy, but the file is gone or cannot be opened (R35).
     RemoveComplete(RemoveCopy),
-    /// The same, and metadata does not list this node: it is not read here any more.
+    /// The file is gone or cannot be opened, and the metadata does not list this node's copy. The
+    /// log stops reading the copy.
     Discard(RemoveCopy),
-    /// R44: it is whole, and this node is not to hold it: the file is deleted.
+    /// Delete a complete local copy that this node should no longer hold (R44).
     Release(SegmentId),
 }
 
-/// One partition, as this node's image and log have it.
+/// One partition, as this node's image and log show it.
 pub(super) struct View<'a> {
     pub(super) image: &'a Image,
     pub(super) me: Member,
     pub(super) id: PartitionId,
     pub(super) topic: &'a Topic,
     pub(super) record: &'a PartitionRecord,
-    /// Whether the replicas of the open segment need the sealed ones: to compact or to upload them.
+    /// True if the replicas of the open segment need the sealed segments, to compact or to upload
+    /// them.
     pub(super) needs_history: bool,
-    /// A segment that this node, as the leader, needs in order to trim it.
+    /// A segment that this node, as the leader, needs for trimming.
     pub(super) requested: Option<SegmentId>,
-    /// What the log has, read after the image.
+    /// The log's segments, read after the image was loaded.
     pub(super) segments: &'a [SegmentInfo],
-    /// What is corrupt of it.
+    /// The log's corrupt segments.
     pub(super) damaged: &'a BTreeMap<SegmentId, DamageKind>,
 }
 
 // === impl View ===
 
 impl View<'_> {
-    /// R35: the copies that are corrupt here, and that metadata still counts.
+    /// Returns the locally corrupt copies that the metadata still counts as sound (R35).
     pub(super) fn newly_corrupt(&self) -> Vec<SegmentCopy> {
         if self.damaged.is_empty() || self.image.feature_level < FeatureLevel::V3 {
             return Vec::new();
         }
-        let is_counted = |it: &Complete| it.member() == self.me && !it.corrupt;
+        let is_counted = |copy: &Complete| copy.member() == self.me && !copy.corrupt;
         let segments = self.record.segments.iter();
         segments
-            .filter(|it| self.damaged.contains_key(&it.id) && it.complete.iter().any(is_counted))
-            .map(|it| SegmentCopy::of(self.image, self.id, it, self.me))
+            .filter(|segment| {
+                self.damaged.contains_key(&segment.id) && segment.complete.iter().any(is_counted)
+            })
+            .map(|segment| SegmentCopy::of(self.image, self.id, segment, self.me))
             .collect()
     }
 
-    /// What is to be done.
+    /// Returns the repair actions for the partition.
     pub(super) fn steps(&self) -> Vec<Step> {
-        // R6: of another life nothing is said.
+        // R6: a stale incarnation reports nothing.
         if !self.image.is_current(self.me) {
             return Vec::new();
         }
@@ -99,7 +105,9 @@ impl View<'_> {
     fn step(&self, segment: &SegmentRecord, held: bool) -> Option<Step> {
         let (image, me) = (self.image, self.me);
         let complete = segment.complete.iter().map(|copy| copy.member());
-        let complete: Vec<Member> = complete.filter(|it| image.is_current(*it)).collect();
+        let complete: Vec<Member> = complete
+            .filter(|member| image.is_current(*member))
+            .collect();
         let is_complete = complete.contains(&me);
         let others = complete.iter().map(|member| member.broker);
         let others: Vec<BrokerId> = others.filter(|broker| *broker != me.broker).collect();
@@ -115,7 +123,7 @@ impl View<'_> {
         let is_wanted = is_replica || self.requested == Some(segment.id);
         let damage = self.damaged.get(&segment.id);
         let has_sound_parts = matches!(damage, Some(DamageKind::Short | DamageKind::Damaged));
-        let is_marked = |it: &Complete| it.member() == me && it.corrupt;
+        let is_marked = |entry: &Complete| entry.member() == me && entry.corrupt;
         let copy = || {
             Step::Copy(Wanted {
                 partition: self.id,
@@ -131,33 +139,35 @@ impl View<'_> {
             })
         };
         match (held, is_complete) {
-            // The log forgets corruption at a restart, and when it repairs it from parity.
+            // The log forgets corruption at a restart, and after a repair from parity.
             (true, true) if damage.is_none() && segment.complete.iter().any(is_marked) => {
                 Some(copy())
             }
-            // A pack that no manifest names may have it.
+            // A pack that no manifest names may have the segment.
             (true, _) if is_last && damage.is_some() && self.topic.is_tiered() => Some(copy()),
-            // What is left of it is all that there is.
+            // The local remains are the only copy.
             (true, _) if is_last => None,
             (true, false) if !is_replica && image.feature_level >= FeatureLevel::V2 => {
                 Some(Step::Release(segment.id))
             }
             (true, _) if damage.is_none() => None,
-            // R35: the other copies may be corrupt too, or out of reach.
+            // R35: the other copies may be corrupt too, or unreachable.
             (true, _) if has_sound_parts => Some(copy()),
             (_, true) => Some(Step::RemoveComplete(removal)),
             (true, false) => Some(Step::Discard(removal)),
-            // R40: the store has it.
+            // R40: the store has the segment.
             (false, false) if is_tiered => None,
-            // Its first copy is still to come from the backup. A search in vain would report it as lost.
+            // The first copy is still to come from the backup. A failed search would report the
+            // segment as lost.
             (false, false) if complete.is_empty() && image.is_restoring() => None,
             (false, false) if !is_wanted && !self.is_to_replace(segment) => None,
             (false, false) => Some(copy()),
         }
     }
 
-    /// Whether this node is to copy a segment that it is no replica of. The replicas of the open segment
-    /// make up for missing copies, as many of them as are missing, and those of other racks first.
+    /// Returns whether this node should copy a segment of which it is not a replica. The replicas
+    /// of the open segment make up for missing copies. As many brokers copy as copies are missing,
+    /// and brokers in other racks go first.
     fn is_to_replace(&self, segment: &SegmentRecord) -> bool {
         let (image, record, me) = (self.image, self.record, self.me.broker);
         if !record.is_open_on(me) || !image.keeps(record, me) {
@@ -172,29 +182,40 @@ impl View<'_> {
             .replication_factor(self.topic)
             .saturating_sub(live.len());
         let open = record.active().into_iter().flat_map(|open| &open.replicas);
-        let is_usable = |id: &BrokerId| image.brokers.get(id).is_some_and(|it| it.is_available());
+        let is_usable = |id: &BrokerId| {
+            image
+                .brokers
+                .get(id)
+                .is_some_and(|broker| broker.is_available())
+        };
         let mut able: Vec<BrokerId> = open.copied().filter(is_usable).collect();
-        able.retain(|id| segment.complete.iter().all(|it| it.broker != *id));
+        able.retain(|id| segment.complete.iter().all(|copy| copy.broker != *id));
         able.sort_by_key(|id| {
-            let shares_rack = live.iter().any(|it| image.rack(*it) == image.rack(*id));
+            let shares_rack = live
+                .iter()
+                .any(|holder| image.rack(*holder) == image.rack(*id));
             (!segment.replicas.contains(id), shares_rack, *id)
         });
         able.iter().take(missing).any(|id| *id == me)
     }
 
-    /// Whether as many brokers have a segment as its partition wants, one of them maybe only when it is
-    /// back: it is offline, or lacks the end of it. A full disk is waiting to be rid of it, and does not count.
+    /// Returns whether a segment has as many holders as the replication factor, of which one may be
+    /// offline or lack the segment's end. A broker with a full disk is waiting to release the
+    /// segment, and does not count.
     fn has_holders(&self, segment: &SegmentRecord) -> bool {
         let (image, record) = (self.image, self.record);
         let wanted = record.replication_factor(self.topic);
-        let has_room = |it: &&BrokerId| image.disk_fault(**it) != Some(DiskFault::Full);
+        let has_room = |broker: &&BrokerId| image.disk_fault(**broker) != Some(DiskFault::Full);
         let holders = segment.replicas.iter().filter(has_room);
-        holders.filter(|it| image.keeps(record, **it)).count() >= wanted
+        holders
+            .filter(|broker| image.keeps(record, **broker))
+            .count()
+            >= wanted
             && image.live_copies(record, segment).count() + 1 >= wanted
     }
 }
 
-/// Those of `complete` that are worth asking, by id.
+/// Returns the unfenced brokers of `complete`, or all of them if all are fenced, sorted by id.
 pub(super) fn sources(image: &Image, complete: &[BrokerId]) -> Vec<BrokerId> {
     let live = complete.iter().copied().filter(|broker| {
         let broker = image.brokers.get(broker);

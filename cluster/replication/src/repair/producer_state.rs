@@ -12,13 +12,14 @@ use mainstem_record::{BrokerId, Member, PartitionId, SegmentId};
 use super::{Copies, Inner, Repair, ask::AskError, tail::Turn};
 use crate::wire::Asked;
 
-/// The pause before all are asked again.
+/// The pause before all sources are asked again.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// After so many rounds in a row in which every broker says that it lacks the state, nobody has it.
+/// The number of consecutive rounds in which every broker lacks the state, after which the state
+/// counts as lost.
 const ROUNDS_MAX: u32 = 10;
 
-/// How a round of questions to all brokers has ended.
+/// The outcome of one round of requests to all brokers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Round {
     Installed,
@@ -28,8 +29,9 @@ enum Round {
 
 /// The indexes of tiered segments.
 pub trait TieredIndexes: Send + Sync + 'static {
-    /// The exported index of the segment that ends at the partition's tier end. `Ok(None)` if it is
-    /// corrupt or missing for good; an error, for the log, if the call should be retried.
+    /// Returns the exported index of the segment that ends at the partition's tier end, or
+    /// `Ok(None)` if the index is corrupt or permanently missing. An error is a message for the
+    /// log, and means that the call should be retried.
     fn newest<'a>(
         &'a self,
         id: PartitionId,
@@ -37,7 +39,7 @@ pub trait TieredIndexes: Send + Sync + 'static {
     ) -> BoxFuture<'a, Result<Option<Bytes>, String>>;
 }
 
-/// Why producer state was not fetched.
+/// The reason why producer state was not fetched.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FetchError {
     #[error(transparent)]
@@ -63,8 +65,9 @@ impl<H: Copies> Repair<H> {
         let _ = self.inner.tiered.set(indexes);
     }
 
-    /// If a partition is to be led here and its log has no producer state, asks other brokers until
-    /// it has, or another segment is the open one. The host tries to lead by itself.
+    /// Fetches the producer state of a partition that this node should lead, if the log lacks the
+    /// state. Asks other brokers until the state is installed or another segment is open. The host
+    /// retries the leadership by itself.
     pub(super) fn fetch_producer_state(&self, id: PartitionId) {
         let inner = &self.inner;
         let Some(segment) = missing_producer_state(&**inner, id) else {
@@ -80,11 +83,12 @@ impl<H: Copies> Repair<H> {
             if ask_all(inner, place).await == Round::Installed {
                 return;
             }
-            // A restore creates its topics one by one, and waits for their leaders.
+            // A restore creates its topics one by one, and waits for each topic's leaders.
             if inner.host.image().is_restoring() && start_empty_if_lost(inner, place, false).await {
                 return;
             }
-            // Side by side: a store that hangs must not keep a broker that returns from being asked.
+            // Both sources are asked concurrently, because a store that hangs must not delay the
+            // request to a broker that returns.
             tokio::select! {
                 biased;
                 () = keep_asking_store(inner, place) => {}
@@ -94,7 +98,7 @@ impl<H: Copies> Repair<H> {
     }
 }
 
-/// Until the state is installed, or no longer missing.
+/// Asks the brokers until the state is installed or no longer needed.
 async fn keep_asking_brokers<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) {
     let (id, segment) = place;
     let (mut has_warned, mut rejected_rounds) = (false, 0_u32);
@@ -120,9 +124,9 @@ async fn keep_asking_brokers<H: Copies>(inner: &Inner<H>, place: (PartitionId, S
     }
 }
 
-/// Installs an empty state if the last records went with a broker that was declared lost, or if nobody has
-/// the state after an unclean recovery; but not while a replica that may have it is offline. Returns whether
-/// it did.
+/// Installs an empty state if the last records were lost with a broker that was declared lost, or
+/// if no broker has the state after an unclean recovery. Does nothing while a replica that may have
+/// the state is offline. Returns whether the empty state was installed.
 async fn start_empty_if_lost<H: Copies>(
     inner: &Inner<H>,
     (id, segment): (PartitionId, SegmentId),
@@ -133,14 +137,15 @@ async fn start_empty_if_lost<H: Copies>(
         image
             .brokers
             .get(id)
-            .is_some_and(|it| it.fenced && !it.lost)
+            .is_some_and(|broker| broker.fenced && !broker.lost)
     };
     let is_lost = image.partition(id).is_some_and(|record| {
         let mut replicas = record.active().into_iter().flat_map(|open| &open.replicas);
         let base = record.active().map(|open| open.base);
-        let is_gone =
-            |it: &SegmentRecord| it.complete.is_empty() || (nobody_has_it && it.end < base);
-        last_with_records(record).is_some_and(|it| is_gone(it) && !record.is_tiered(it))
+        let is_gone = |sealed: &SegmentRecord| {
+            sealed.complete.is_empty() || (nobody_has_it && sealed.end < base)
+        };
+        last_with_records(record).is_some_and(|sealed| is_gone(sealed) && !record.is_tiered(sealed))
             && !replicas.any(is_offline)
     });
     let Some(log) = inner.host.log(id).filter(|_| is_lost) else {
@@ -162,7 +167,7 @@ fn last_with_records(record: &PartitionRecord) -> Option<&SegmentRecord> {
     record.segments.iter().rev().find(has_records)
 }
 
-/// Until the state is installed.
+/// Asks the store until the state is installed.
 async fn keep_asking_store<H: Copies>(inner: &Inner<H>, place: (PartitionId, SegmentId)) {
     while let Err(error) = ask_store(inner, place).await {
         tracing::debug!(
@@ -235,7 +240,8 @@ async fn ask_store<H: Copies>(
     Ok(())
 }
 
-/// The open segment of a partition, if it is to be led here by a log without producer state.
+/// Returns the open segment of a partition, if this node should lead it and the log lacks the
+/// producer state.
 fn missing_producer_state<H: Copies>(inner: &Inner<H>, id: PartitionId) -> Option<SegmentId> {
     let image = inner.host.image();
     let open = image.partition(id)?.active()?;
@@ -289,7 +295,8 @@ async fn ask_one<H: Copies>(
     Ok(())
 }
 
-/// Other brokers that may know: those that have all of the last records, then those that follow.
+/// Returns the other brokers that may have the state: first the complete replicas of the last
+/// records, then the replicas of the open segment.
 fn producer_state_sources(image: &Image, record: &PartitionRecord, me: Member) -> Vec<BrokerId> {
     let holders = last_with_records(record).into_iter().flat_map(|sealed| {
         let current = sealed.complete.iter().map(|copy| copy.member());

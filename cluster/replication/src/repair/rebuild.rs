@@ -1,8 +1,8 @@
-//! Rebuilding a sealed segment from the sound parts of all its copies (R35): the file that is here, those
-//! of other brokers, and those in the object store.
+//! Rebuilds a sealed segment from the sound parts of all its copies (R35): the local file, the
+//! files of other brokers, and the copies in the object store.
 //!
-//! No copy is given up for another one that may be corrupt too. The corrupt file is read until the new one
-//! has passed every check.
+//! No copy is dropped in favour of another copy that may be corrupt too. The corrupt file is still
+//! read until the new file has passed every check.
 
 use std::ops::Range;
 
@@ -21,30 +21,31 @@ use super::{
 };
 use crate::wire::Asked;
 
-/// The copies of sealed segments that the object store has. Errors are for the log.
+/// Access to the copies of sealed segments in the object store. Errors are messages for the log.
 pub trait TieredCopies: Send + Sync + 'static {
-    /// Where the store has a segment of the partition's chain.
+    /// Returns the locations in the store of a segment of the partition's chain.
     fn find(
         &self,
         id: PartitionId,
         segment: SegmentId,
     ) -> BoxFuture<'_, Result<Vec<TieredCopy>, String>>;
 
-    /// Reads a tiered segment against its digests. The partition's leader hears of a corrupt one.
+    /// Verifies a tiered segment against its digests. A corrupt segment is reported to the
+    /// partition's leader.
     fn verify(&self, id: PartitionId, segment: SegmentId) -> BoxFuture<'_, Result<(), String>>;
 
-    /// Reads a range of an object, without checking it.
+    /// Reads a byte range of an object, without verification.
     fn read<'a>(&'a self, key: &'a str, range: Range<u64>) -> BoxFuture<'a, Result<Bytes, String>>;
 }
 
 /// A segment in the object store.
 #[derive(Debug, Clone)]
 pub struct TieredCopy {
-    /// The object that has it.
+    /// The key of the object that contains the segment.
     pub key: String,
-    /// Where its batches are in the object.
+    /// The byte range of the segment's batches in the object.
     pub batches: Range<u64>,
-    /// Where its exported index is.
+    /// The byte range of the segment's exported index in the object.
     pub index: Range<u64>,
 }
 
@@ -55,7 +56,7 @@ enum Source<'a> {
     Store(&'a dyn TieredCopies, TieredCopy),
 }
 
-/// One attempt.
+/// One attempt to rebuild a segment.
 struct Rebuild<'a, H> {
     inner: &'a Inner<H>,
     log: Partition,
@@ -77,35 +78,41 @@ impl<H: Copies> Repair<H> {
 impl<H: Copies> Inner<H> {
     /// Whether this node's copy is known to be corrupt or missing.
     pub(super) fn is_corrupt_here(&self, segment: SegmentId) -> bool {
-        self.log.damages().iter().any(|it| it.segment == segment)
+        self.log
+            .damages()
+            .iter()
+            .any(|damage| damage.segment == segment)
     }
 
-    /// Whether a segment is corrupt here, and has other copies that no rebuild has tried yet. A rebuild may
-    /// recover a batch that no single copy can serve, so a reader must not skip it before.
+    /// Returns whether a segment is corrupt locally, and has other copies that no rebuild has tried
+    /// yet. A rebuild may recover a batch that no single copy can serve, so a reader must not skip
+    /// the batch before the rebuild.
     pub(super) fn awaits_rebuild(&self, id: PartitionId, segment: SegmentId) -> bool {
         let (image, me) = (self.host.image(), self.host.me());
         let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
             return false;
         };
-        let found = record.segments.iter().find(|it| it.id == segment);
-        let Some(sealed) = found.filter(|it| it.state == SegmentState::Sealed) else {
+        let found = record.segments.iter().find(|known| known.id == segment);
+        let Some(sealed) = found.filter(|known| known.state == SegmentState::Sealed) else {
             return false;
         };
         let mut holders = sealed.complete.iter().map(|copy| copy.member());
-        let has_others = holders.any(|it| it.broker != me.broker && image.is_current(it));
+        let has_others =
+            holders.any(|holder| holder.broker != me.broker && image.is_current(holder));
         (has_others || topic.is_tiered())
             && self.is_corrupt_here(segment)
             && !self.not_rebuilt.lock().contains(&segment)
     }
 
-    /// Takes each chunk from whichever copy has it. What was found stays for the next attempt.
+    /// Rebuilds a segment by taking each chunk from any copy that has it. The chunks found are kept
+    /// for the next attempt.
     pub(super) async fn rebuild(&self, wanted: &Wanted) -> Result<(), NotCopied> {
         let log = self.host.log(wanted.partition).ok_or(NotCopied::NotOpen)?;
         let mut sources: Vec<_> = wanted.sources.iter().copied().map(Source::Broker).collect();
         if let Some(store) = self.tiered_copies.get() {
             match store.find(wanted.partition, wanted.segment).await {
                 Ok(found) => {
-                    sources.extend(found.into_iter().map(|it| Source::Store(&**store, it)));
+                    sources.extend(found.into_iter().map(|copy| Source::Store(&**store, copy)));
                 }
                 Err(why) if sources.is_empty() => return Err(NotCopied::Store(why)),
                 Err(_) => {}
@@ -126,7 +133,7 @@ impl<H: Copies> Inner<H> {
     }
 }
 
-/// `None` if what was offered is corrupt.
+/// Maps the error of corrupt input to `None`.
 fn unless_corrupt<T>(taken: Result<T, PartitionError>) -> Result<Option<T>, NotCopied> {
     match taken {
         Err(PartitionError::BadCopy(_)) => Ok(None),
@@ -152,7 +159,7 @@ impl<H: Copies> Rebuild<'_, H> {
         added.map_err(NotCopied::Log)
     }
 
-    /// Begins with the first facts that are sound.
+    /// Begins the copy with the first sound facts that a source provides.
     async fn begin(&self, sources: &[Source<'_>]) -> Result<SegmentCopy, NotCopied> {
         let (segment, digest) = (self.wanted.segment, self.wanted.digest());
         for source in sources {
@@ -182,7 +189,8 @@ impl<H: Copies> Rebuild<'_, H> {
         }
     }
 
-    /// Puts a chunk, if one source has it or two have it between them. Forgets sources that do not answer.
+    /// Writes a chunk if one source has it, or if two corrupt versions can be merged. Removes the
+    /// sources that do not answer.
     async fn take_chunk(
         &self,
         copy: &mut SegmentCopy,
@@ -211,7 +219,8 @@ impl<H: Copies> Rebuild<'_, H> {
         Ok(())
     }
 
-    /// A chunk as the source has it; `None` if it cannot read this one.
+    /// Reads a chunk from a source, unverified. Returns `None` if the source cannot read this
+    /// chunk.
     async fn chunk(&self, source: &Source<'_>, number: u32) -> Result<Option<Bytes>, NotCopied> {
         let place = (self.wanted.partition, self.wanted.segment);
         let bytes = match source {

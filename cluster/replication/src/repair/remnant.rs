@@ -1,7 +1,8 @@
-//! Sealed segments of which no whole copy is left.
+//! Serves the remains of sealed segments that have no complete copy left.
 //!
-//! A replica that has looked for a whole copy in vain, in its own file and in the store, serves what it has of
-//! the segment and reports the rest as corrupt. A reader passes the rest once every replica has done so.
+//! A replica first searches its own file and the store for a complete copy. If the search fails,
+//! the replica serves the part that it has, and reports the rest as corrupt. A reader skips the
+//! rest once every replica has reported it.
 
 use std::time::Duration;
 
@@ -16,21 +17,22 @@ use super::{
 };
 use crate::wire::{Asked, CopyAnswer, CopyQuestion};
 
-/// The segment, if it is sealed and neither a broker nor the store is known to have all of it.
+/// Returns the segment if it is sealed, and neither a broker nor the store is known to have a
+/// complete copy.
 pub(super) fn without_copy(
     image: &Image,
     (id, segment): (PartitionId, SegmentId),
 ) -> Option<&SegmentRecord> {
     let record = image.partition(id)?;
-    let sealed = record.segments.iter().find(|it| it.id == segment)?;
+    let sealed = record.segments.iter().find(|known| known.id == segment)?;
     let has_copy = record.is_tiered(sealed)
-        || (sealed.complete.iter()).any(|it| image.is_current(it.member()));
+        || (sealed.complete.iter()).any(|copy| image.is_current(copy.member()));
     (sealed.state == SegmentState::Sealed && !has_copy).then_some(sealed)
 }
 
-/// The brokers that may have a part of it.
+/// Returns the brokers that may have a part of the segment.
 fn replicas(image: &Image, segment: &SegmentRecord) -> Vec<BrokerId> {
-    let is_removed = |id: &BrokerId| image.brokers.get(id).is_some_and(|it| it.removed);
+    let is_removed = |id: &BrokerId| image.brokers.get(id).is_some_and(|broker| broker.removed);
     let replicas = segment.replicas.iter().copied();
     replicas.filter(|id| !is_removed(id)).collect()
 }
@@ -43,17 +45,18 @@ fn unanswered(segment: &SegmentRecord) -> ReadError {
 }
 
 impl<H: Copies> Inner<H> {
-    /// This node has found no whole copy of a segment: if none is listed either, it serves what it has.
+    /// Keeps the local remnant of a segment for reading, after this node has found no complete
+    /// copy. Does nothing if the metadata lists one.
     pub(super) async fn keep_remnant(&self, place: (PartitionId, SegmentId)) {
         let (image, me) = (self.host.image(), self.host.me().broker);
         let sealed = without_copy(&image, place)
-            .filter(|it| it.replicas.contains(&me) && it.end > Some(it.base));
+            .filter(|segment| segment.replicas.contains(&me) && segment.end > Some(segment.base));
         let (Some(sealed), Some(log)) = (sealed, self.host.log(place.0)) else {
             return;
         };
         let topic = image.topic_by_id(place.0.topic);
         let may_be_stored =
-            topic.is_some_and(|it| it.is_tiered()) && self.tiered_copies.get().is_none();
+            topic.is_some_and(|topic| topic.is_tiered()) && self.tiered_copies.get().is_none();
         if may_be_stored || self.remnants.lock().contains_key(&place) {
             return;
         }
@@ -77,7 +80,8 @@ impl<H: Copies> Inner<H> {
         remnants.retain(|place, _| without_copy(&image, *place).is_some());
     }
 
-    /// The answer to a reader from this node's remnant; `None` if it has none, or cannot read it.
+    /// Answers a reader from this node's remnant. Returns `None` if there is no remnant, or if the
+    /// remnant cannot be read.
     pub(super) async fn answer_from_remnant(&self, question: CopyQuestion) -> Option<CopyAnswer> {
         let place = (question.partition, question.segment);
         let remnant = self.remnants.lock().get(&place).cloned()?;
@@ -98,8 +102,8 @@ impl<H: Copies> Inner<H> {
         }
     }
 
-    /// Batches from the first replica that has them, or else a chunk without any that ends behind the
-    /// lost ones.
+    /// Reads batches from the first replica that has them. If every replica has lost them, returns
+    /// an empty chunk that ends after the lost offsets.
     pub(super) async fn read_remnants(
         &self,
         (partition, segment): (PartitionId, &SegmentRecord),
@@ -121,7 +125,8 @@ impl<H: Copies> Inner<H> {
                 Some(CopyAnswer::Corrupt { end }) => {
                     lost_until = lost_until.min(Some(end.max(from.next())));
                 }
-                answer => match answer.and_then(|it| checked_answer(segment, from, it)) {
+                answer => match answer.and_then(|response| checked_answer(segment, from, response))
+                {
                     Some(chunk) => return Ok(chunk),
                     None => lost_until = None,
                 },
@@ -135,7 +140,8 @@ impl<H: Copies> Inner<H> {
         Ok(Chunk::empty(next))
     }
 
-    /// Looks by time in what the replicas have. The longest remnant has whatever the others find.
+    /// Searches the replicas' remnants by timestamp. The longest remnant contains every record that
+    /// the others find.
     pub(super) async fn find_in_remnants(
         &self,
         (partition, segment): (PartitionId, &SegmentRecord),
@@ -173,7 +179,10 @@ impl<H: Copies> Inner<H> {
         if replica == self.host.me().broker {
             return self.answer_from_remnant(question).await;
         }
-        image.brokers.get(&replica).filter(|it| !it.fenced)?;
+        image
+            .brokers
+            .get(&replica)
+            .filter(|broker| !broker.fenced)?;
         self.asker.ask_within(replica, question, limit).await.ok()
     }
 }

@@ -1,5 +1,5 @@
-//! Reads of sealed segments that are not held here, and look-ups by time in them, for readers of this
-//! node.
+//! Remote reads and timestamp lookups in sealed segments that are missing locally, for this node's
+//! readers.
 
 use std::time::Duration;
 
@@ -14,27 +14,32 @@ use uuid::Uuid;
 use super::{Copies, Repair, ask::TIMEOUT, plan, remnant::without_copy};
 use crate::wire::{Asked, CopyAnswer, CopyQuestion, FRAME_BYTES};
 
-/// How many holders are asked for one read, besides those whose copies are corrupt there.
+/// The maximum number of holders asked for one read, not counting holders whose copy is corrupt at
+/// that offset.
 const SOURCES_MAX: usize = 3;
-/// How long one may take to answer with batches if there is another one to ask. One that is cut off
-/// and not fenced yet does not answer at all.
+/// The timeout of a read if there is another holder to ask. A holder that is cut off and not yet
+/// fenced never answers.
 pub(super) const READ_PATIENCE: Duration = Duration::from_secs(1);
-/// The same for a look-up by time, which may have to read more of its disk.
+/// The corresponding timeout of a timestamp lookup, which may have to read more from the disk.
 pub(super) const TIME_PATIENCE: Duration = Duration::from_secs(4);
 
 impl<H: Copies> Repair<H> {
-    /// Reads whole batches of the sealed segment that holds `from`, or else begins after it, from a
-    /// broker that has all of it: at least one batch, and else at most about `bytes_max` bytes.
-    /// Checksums, offsets and epochs are checked as those of an own file are. For what
-    /// [`mainstem_log::Partition::read`] answered with [`ReadError::NotHeld`] or
-    /// [`ReadError::Damaged`]; whether it may be read is the caller's to know. The chunk has the aborted
-    /// transactions of [`mainstem_log::Partition::read_with_aborted`]. If nobody has all of the segment, it
-    /// comes from a replica that has a part, or has no batches and ends behind those that are lost.
+    /// Reads whole batches from a complete replica of the sealed segment that contains `from`, or
+    /// else of the next segment. Returns at least one batch, and otherwise about `bytes_max` bytes
+    /// at most. Checksums, offsets and epochs are checked as for a local file.
+    ///
+    /// Call this method after [`mainstem_log::Partition::read`] has returned [`ReadError::NotHeld`]
+    /// or [`ReadError::Damaged`]. The caller must know that the offsets may be read. The chunk
+    /// includes the aborted transactions, as with [`mainstem_log::Partition::read_with_aborted`].
+    /// If the segment has no complete copy, the chunk comes from a replica that has a part, or is
+    /// empty and ends after the lost offsets.
     ///
     /// # Errors
-    /// [`ReadError::NotHeld`] if no other broker has it; [`ReadError::OutOfRange`] if it is not sealed, or
-    /// deleted; [`ReadError::Io`] if nobody who has it answers; [`ReadError::Damaged`] if every broker's
-    /// copy is corrupt there, up to where the first of them is sound again.
+    /// - [`ReadError::NotHeld`] if no other broker has the segment.
+    /// - [`ReadError::OutOfRange`] if the segment is not sealed, or is deleted.
+    /// - [`ReadError::Io`] if no holder answers.
+    /// - [`ReadError::Damaged`] if every broker's copy is corrupt at `from`. The range ends where
+    ///   the first copy is sound again.
     pub(crate) async fn read_remote(
         &self,
         id: PartitionId,
@@ -56,7 +61,7 @@ impl<H: Copies> Repair<H> {
             .await
     }
 
-    /// Looks in sealed segment `segment`, at or above `from`, for a record by its timestamp.
+    /// Searches the sealed segment `segment` for a record by timestamp, at or above `from`.
     ///
     /// # Errors
     /// As [`Repair::read_remote`].
@@ -91,7 +96,7 @@ impl<H: Copies> Repair<H> {
         .await
     }
 
-    /// The sealed segment that `is_it`.
+    /// Returns the sealed segment that `is_it` selects.
     fn sealed(
         &self,
         id: PartitionId,
@@ -115,8 +120,8 @@ impl<H: Copies> Repair<H> {
         })
     }
 
-    /// Asks those who have all of a segment, one after the other, until `take` takes an answer. All
-    /// but the last have no longer than the patience.
+    /// Asks the complete replicas of a segment one after another, until `take` accepts an answer.
+    /// Every replica except the last gets only `patience` to answer.
     async fn ask_holders<T>(
         &self,
         partition: PartitionId,
@@ -173,7 +178,7 @@ impl<H: Copies> Repair<H> {
                 }
             }
         }
-        let is_listed = segment.complete.iter().any(|it| it.member() == me);
+        let is_listed = segment.complete.iter().any(|copy| copy.member() == me);
         if let Asked::Batches { from, .. } = asked
             && let Some(end) = corrupt_ends.iter().copied().min()
             && corrupt_ends.len() == others.len()
@@ -190,13 +195,14 @@ impl<H: Copies> Repair<H> {
     }
 }
 
-/// Where the records end that only the object store has, if the readable ones from `from` on begin there.
+/// Returns the end of the records that only the object store has, if the first readable record from
+/// `from` on is one of them.
 fn dropped_end(record: &PartitionRecord, from: Offset) -> Option<Offset> {
     let end = record.tier_end().min(record.local_start());
     (from.max(record.log_start) < end).then_some(end)
 }
 
-/// Whether it may be what was looked for.
+/// Returns whether `found` is a plausible result of the timestamp lookup.
 pub(super) fn fits(
     segment: &SegmentRecord,
     (from, sought): (Offset, Sought),
@@ -212,7 +218,7 @@ pub(super) fn fits(
     })
 }
 
-/// The chunk of an answer with batches, if it passes [`checked`].
+/// Returns the chunk of an answer with batches, if the batches pass [`checked`].
 pub(super) fn checked_answer(
     segment: &SegmentRecord,
     from: Offset,
@@ -229,7 +235,8 @@ pub(super) fn checked_answer(
     }
 }
 
-/// The chunk, if these are batches of the segment of which the first holds or follows `from`.
+/// Returns the chunk if the batches are valid batches of the segment, and the first batch contains
+/// or follows `from`.
 fn checked(
     segment: &SegmentRecord,
     from: Offset,
@@ -257,7 +264,8 @@ fn checked(
         expected = Some(header.next_offset());
         rest = rest.get(header.size_bytes()..)?;
     }
-    // At least one: the last batch of a segment reaches its end.
+    // There must be at least one batch, because the last batch of a segment reaches the segment's
+    // end.
     (expected? == next).then(|| Chunk {
         bytes: batches.len(),
         batches: vec![batches],

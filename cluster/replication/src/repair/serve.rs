@@ -1,4 +1,4 @@
-//! Answering those who copy, and readers of other nodes.
+//! Serves the copy requests and the remote reads of other nodes.
 
 use std::sync::Weak;
 
@@ -15,16 +15,16 @@ use crate::{
     wire::{Asked, CopyAnswer, CopyQuestion, FRAME_BYTES},
 };
 
-/// What is told in parts is told in parts of so many bytes.
+/// The size of each part of a value that is sent in parts.
 const PART_BYTES: usize = 8 << 20;
 
-/// The body cannot be read.
+/// The rejection code for a malformed body.
 pub(super) const MALFORMED_BODY: u16 = 1;
-/// It is not to be had here (now).
+/// The rejection code for data that this broker does not have at present.
 pub(super) const NOT_HERE: u16 = 2;
-/// It is damaged here, or the disk does not work.
+/// The rejection code for data that is corrupt here, or for a disk error.
 pub(super) const DAMAGED: u16 = 3;
-/// It was not copied here.
+/// The rejection code for a compacted segment that this broker failed to copy.
 const NOT_COPIED: u16 = 4;
 
 /// Serves [`mainstem_peers::Service::COPY`].
@@ -124,8 +124,8 @@ impl<H: Copies> CopyService<H> {
         }
     }
 
-    /// Where the batches of a failed read end, if its reader may take them as lost here. They are read
-    /// again, because only the index may be corrupt.
+    /// Returns the end of the corrupt batches of a failed read, if the reader may treat them as
+    /// lost on this broker. The batches are read again, because only the index may be corrupt.
     async fn corrupt_until(
         &self,
         log: &Partition,
@@ -139,7 +139,7 @@ impl<H: Copies> CopyService<H> {
         (is_final && self.host.image().feature_level >= FeatureLevel::V3).then_some(end)
     }
 
-    /// R24: both have answered a fence.
+    /// Serves the tail of a segment. Both brokers have answered a fence (R24).
     async fn tail(
         &self,
         question: &CopyQuestion,

@@ -1,8 +1,9 @@
-//! Having other replicas copy a compacted segment before metadata is asked to name it.
+//! Has other replicas copy a compacted segment before the segment is proposed to the metadata.
 //!
-//! Compaction takes the old segments away from all replicas, so it must not leave fewer copies of what
-//! it keeps than [`copies_needed`]. Who has the new segment in time is named with it; others copy it
-//! afterwards, as they copy whatever they lack.
+//! Compaction removes the old segments from all replicas, so it must leave at least
+//! [`copies_needed`] copies of the remaining records. The replicas that have the new segment in
+//! time are listed in the proposal. The others copy the segment afterwards, like any missing
+//! segment.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,34 +19,36 @@ use crate::{
     wire::{Asked, Compacted, CopyAnswer, CopyQuestion},
 };
 
-/// How long the others may take to copy one segment.
+/// The time that the other replicas may take to copy one segment.
 const LIMIT: Duration = Duration::from_secs(600);
-/// How long the others are waited for once enough have it. Whoever is slower goes on with its copy when
-/// metadata has named the segment; the next partition to be compacted waits for this one.
+/// The wait for the remaining replicas once enough have the segment. A slower replica continues its
+/// copy after the metadata has listed the segment. The wait is short because it delays the next
+/// partition's compaction.
 const SLOWER: Duration = Duration::from_secs(10);
-/// How long one that does not answer is asked.
+/// The time for which a replica that does not answer is still asked.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How often one may refuse.
+/// The number of rejections after which a replica is no longer asked.
 const REJECTIONS_MAX: usize = 3;
-/// How long one answer is waited for.
+/// The timeout of one request.
 const ANSWER_WAIT: Duration = Duration::from_secs(5);
-/// The pause between two questions: the first, and the longest.
+/// The first pause between two requests. The pause doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// A compacted segment is not to be held by so few.
+/// The error for a compacted segment that too few replicas hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("not enough replicas of the compacted segment: have {have}, need {need}")]
 pub struct TooFewCopies {
-    /// Who has it, the compactor included.
+    /// The number of replicas that have the segment, including the compactor.
     pub have: usize,
-    /// How many must.
+    /// The required number of replicas.
     pub need: usize,
 }
 
 impl<H: Copies> Repair<H> {
-    /// How many segments of a partition can be compacted here now, from the oldest on: sealed, whole
-    /// here and as metadata has them, and with enough other replicas that answer and have them all.
+    /// Returns the number of a partition's oldest segments that this node can compact at present.
+    /// Each such segment is sealed, is complete locally and matches the metadata, and enough live
+    /// replicas hold all of these segments.
     pub(crate) fn compactable(&self, id: PartitionId) -> usize {
         let host = &self.inner.host;
         let (image, me) = (host.image(), host.me());
@@ -66,8 +69,9 @@ impl<H: Copies> Repair<H> {
         .count()
     }
 
-    /// The sealed segments that can each be replaced by itself now: whole here, on enough replicas that
-    /// answer, and on each of its replicas that is in sync, which may be about to report its copy.
+    /// Returns the sealed segments that can each be replaced individually at present. Such a
+    /// segment is complete locally, on enough live replicas, and on each of its in-sync replicas,
+    /// which may be about to report its copy.
     pub(crate) fn replaceable(&self, id: PartitionId) -> BTreeSet<SegmentId> {
         let host = &self.inner.host;
         let (image, me) = (host.image(), host.me());
@@ -75,25 +79,31 @@ impl<H: Copies> Repair<H> {
             return BTreeSet::new();
         };
         let whole = log.segments().into_iter();
-        let whole = whole.filter(|it| it.held && it.end.is_some());
-        let whole: BTreeSet<SegmentId> = whole.map(|it| it.id).collect();
+        let whole = whole.filter(|local| local.held && local.end.is_some());
+        let whole: BTreeSet<SegmentId> = whole.map(|local| local.id).collect();
         let open = record.active();
         let replaceable = record.segments.iter().filter(|sealed| {
             let holders = live_holders(&image, sealed);
-            let mut in_sync = open.into_iter().flat_map(|it| image.current(&it.isr));
+            let mut in_sync = open
+                .into_iter()
+                .flat_map(|segment| image.current(&segment.isr));
             whole.contains(&sealed.id)
                 && holders.contains(&me)
                 && holders.len() >= copies_needed(open, sealed)
-                && in_sync.all(|it| holders.contains(&it) || !sealed.replicas.contains(&it.broker))
+                && in_sync.all(|member| {
+                    holders.contains(&member) || !sealed.replicas.contains(&member.broker)
+                })
         });
         replaceable.map(|sealed| sealed.id).collect()
     }
 
-    /// Has the other replicas that have all that `new` is to replace copy it from here, and waits for
-    /// enough of them, and a little for the rest. Returns who has it then, this node among them.
+    /// Has `new` copied from this node by the other replicas that hold all the replaced segments.
+    /// Waits for enough replicas, and briefly for the rest. Returns the members that have the
+    /// segment, including this node.
     ///
     /// # Errors
-    /// [`TooFewCopies`]: metadata is not to be asked. It is to be taken back ([`Repair::take_back`]).
+    /// After [`TooFewCopies`], the caller must not propose the segment, and must withdraw it
+    /// ([`Repair::take_back`]).
     pub(crate) async fn spread(
         &self,
         id: PartitionId,
@@ -134,7 +144,8 @@ impl<H: Copies> Repair<H> {
                     () = tell.closed() => {}
                     there = ask_until_there(&inner, (member, &old), question) => {
                         if let Some(there) = there {
-                            // Nobody waits for it any more, or there is room.
+                            // The channel always has room, so the send fails only if the receiver
+                            // is gone.
                             let _ = tell.send(there).await;
                         }
                     }
@@ -160,7 +171,7 @@ impl<H: Copies> Repair<H> {
         }
     }
 
-    /// Tells the other replicas that a compacted segment is of no use any more. Who does not hear it
+    /// Tells the other replicas to discard a compacted segment. A replica that misses the message
     /// finds out later.
     pub(crate) fn take_back(&self, partition: PartitionId, segment: SegmentId) {
         let host = &self.inner.host;
@@ -175,7 +186,11 @@ impl<H: Copies> Repair<H> {
         let mut others: Vec<_> = replicas.flat_map(|segment| &segment.replicas).collect();
         others.sort_unstable();
         others.dedup();
-        for broker in others.into_iter().copied().filter(|it| *it != me.broker) {
+        for broker in others
+            .into_iter()
+            .copied()
+            .filter(|broker| *broker != me.broker)
+        {
             let inner = self.inner.clone();
             self.spawn("take back", async move {
                 let told = inner.asker.ask_within(broker, question, ANSWER_WAIT).await;
@@ -191,7 +206,8 @@ impl<H: Copies> Repair<H> {
     }
 }
 
-/// Asks one replica until it has the segment, or will not have it in time.
+/// Asks one replica until it has the segment, or until it is clear that it will not have the
+/// segment in time.
 async fn ask_until_there<H: Copies>(
     inner: &Inner<H>,
     (member, old): (Member, &[SegmentId]),
@@ -230,7 +246,7 @@ async fn ask_until_there<H: Copies>(
     }
 }
 
-/// Whether the segments are there still, and the member answers and has them.
+/// Returns whether the segments `old` still exist, and the member is live and holds them.
 fn still_holds(image: &Image, id: PartitionId, (member, old): (Member, &[SegmentId])) -> bool {
     let Some(record) = image.partition(id) else {
         return false;
@@ -239,8 +255,9 @@ fn still_holds(image: &Image, id: PartitionId, (member, old): (Member, &[Segment
     is_live(image, member) && there.filter(|s| is_complete(s, member)).count() == old.len()
 }
 
-/// How many must have a compacted segment before it takes the place of others: what metadata asks for
-/// (R35), and never one alone where there are more replicas, whatever `min.insync.replicas` is.
+/// Returns the number of replicas that must have a compacted segment before it replaces other
+/// segments. The number is what the metadata requires (R35), and at least two if there are several
+/// replicas, whatever `min.insync.replicas` is.
 fn copies_needed(open: Option<&SegmentRecord>, sealed: &SegmentRecord) -> usize {
     let replicas = open.map_or(1, |open| open.replicas.len());
     sealed.min_insync_count().max(replicas.min(2))
@@ -250,7 +267,7 @@ fn is_complete(sealed: &SegmentRecord, member: Member) -> bool {
     sealed.complete.iter().any(|copy| copy.member() == member)
 }
 
-/// Who has all of a sealed segment, and answers.
+/// Returns the live members that have a complete copy of a sealed segment.
 fn live_holders(image: &Image, sealed: &SegmentRecord) -> Vec<Member> {
     let complete = sealed.complete.iter().map(|copy| copy.member());
     complete.filter(|member| is_live(image, *member)).collect()

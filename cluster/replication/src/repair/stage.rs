@@ -1,15 +1,16 @@
-//! Compacted segments that are copied here before metadata names them, so that enough replicas have
-//! them when it does.
+//! Stages compacted segments, which are copied to this node before the metadata lists them, so that
+//! enough replicas have each segment when it is committed.
 //!
 //! ```text
 //!   asked ──> copying ──> whole ──> named by metadata: the host puts it into the chain
 //!                │          └─────> never to be named: its files are removed
 //!                └─> failed: its files are removed, and who asked is told
 //! ```
-//! What was said to be here stays until metadata cannot name it any more. It cannot once one of the
-//! segments that it is to replace is gone from the chain, or its compactor has begun another life, since
-//! the command names both; and the compactor says when it was refused, or has written the next one.
-//! None of it goes by time: a command may be late.
+//! A segment that was reported as present stays until the metadata can no longer list it. That is
+//! the case once one of the replaced segments has left the chain, or the compactor has a new
+//! incarnation, because the command names both. The compactor also reports a rejected command, and
+//! its next segment supersedes the previous one. Staged segments never expire by time, because a
+//! command may be late.
 
 use mainstem_log::SegmentSpec;
 use mainstem_metadata::{Image, PartitionRecord, SegmentRecord, SegmentState};
@@ -22,20 +23,20 @@ use super::{
 };
 use crate::wire::{Asked, Compacted};
 
-/// Compacted segments that are copied or kept here at a time: each other node compacts one partition
-/// at a time, and seldom leaves something behind.
+/// The maximum number of staged segments. Each other node compacts one partition at a time, and
+/// seldom leaves a segment behind.
 const STAGED_MAX: usize = 64;
-/// Those that are being copied.
+/// The maximum number of staged segments that are copied concurrently.
 const COPIES_MAX: usize = 4;
 
-/// A compacted segment that is here, or on its way.
+/// A compacted segment that is stored locally or is being copied.
 pub(super) struct Staged {
     partition: PartitionId,
     order: Compacted,
-    /// What it is to replace.
+    /// The segments that the compacted segment is to replace.
     old: Vec<SegmentId>,
     state: State,
-    /// Its compactor has said that it was refused.
+    /// True if the compactor has reported that the metadata rejected the segment.
     is_rejected: bool,
 }
 
@@ -46,11 +47,12 @@ enum State {
 }
 
 impl<H: Copies> Repair<H> {
-    /// Has a compacted segment copied from who has written it. Returns this node once it is here,
-    /// synced. Until then it is asked again: it is on its way, or this node cannot begin yet.
+    /// Starts or checks the copy of a compacted segment from its compactor. Returns this node's
+    /// member once the segment is stored and synced. `None` means that the copy is in flight or
+    /// cannot begin yet, and that the compactor should ask again.
     ///
     /// # Errors
-    /// Why it was not copied; it may be asked again.
+    /// Returns the reason why the copy failed. The compactor may ask again.
     pub(super) fn stage(
         &self,
         (partition, segment): (PartitionId, SegmentId),
@@ -70,7 +72,7 @@ impl<H: Copies> Repair<H> {
         }
         let known = image.partition(partition);
         let old = known.and_then(|record| replaced_by(record, &order));
-        // The image here may be behind.
+        // The local image may be behind.
         let Some(old) = old.filter(|old| {
             let mut old = old.iter();
             let is_whole = old.all(|sealed| sealed.complete.iter().any(|c| c.member() == me));
@@ -120,19 +122,21 @@ impl<H: Copies> Inner<H> {
         order: &Compacted,
     ) -> Result<(), NotCopied> {
         let (partition, segment) = place;
-        // Once metadata names it, it is copied like any other.
+        // Once the metadata lists the segment, the worker copies it like any other.
         let _turn = Turn::take(self, segment).ok_or(NotCopied::InFlight)?;
         let log = self.host.log(partition).ok_or(NotCopied::NotOpen)?;
         let from = order.by.broker;
         let facts = |position| Asked::Facts { position };
         let facts = self.asker.whole(from, place, facts).await;
         let facts = facts.map_err(|error| NotCopied::Ask { from, error })?;
-        // It has this one, so it is done with those that it had written before: metadata has refused
-        // what is not named by now.
+        // The compactor has written this segment, so it is done with its earlier ones. The metadata
+        // has rejected each earlier segment that is not listed by this time.
         let image = self.host.image();
         self.drop_staged(|id, staged| {
             let is_before = staged.partition == partition && staged.order.by == order.by;
-            let is_named = image.partition(partition).is_some_and(|it| has(it, *id));
+            let is_named = image
+                .partition(partition)
+                .is_some_and(|record| has(record, *id));
             is_before && *id != segment && !is_named
         })
         .await;
@@ -142,8 +146,8 @@ impl<H: Copies> Inner<H> {
         log.add_replacement(copy).await.map_err(NotCopied::Log)
     }
 
-    /// Forgets a compacted segment that metadata has refused, as its compactor says; one that is being
-    /// copied once that is over.
+    /// Discards a compacted segment that the metadata has rejected, according to the compactor. A
+    /// segment that is being copied is discarded after the copy.
     pub(super) async fn forget_staged(&self, segment: SegmentId, by: BrokerId) {
         if let Some(staged) = self.staged.lock().get_mut(&segment) {
             staged.is_rejected |= staged.order.by.broker == by;
@@ -151,7 +155,7 @@ impl<H: Copies> Inner<H> {
         self.sweep_staged().await;
     }
 
-    /// Forgets those that metadata has named, and those that it cannot name any more.
+    /// Drops the staged segments that the metadata has listed, or can no longer list.
     pub(super) async fn sweep_staged(&self) {
         let image = self.host.image();
         self.drop_staged(|id, staged| {
@@ -160,7 +164,8 @@ impl<H: Copies> Inner<H> {
         .await;
     }
 
-    /// Whether metadata has named it, and the chain here has not taken it up yet.
+    /// Returns whether the metadata lists the segment, and the local chain has not installed it
+    /// yet.
     fn is_awaited(&self, image: &Image, segment: SegmentId, staged: &Staged) -> bool {
         let named = image.partition(staged.partition);
         let is_named = named.is_some_and(|record| has(record, segment));
@@ -168,8 +173,8 @@ impl<H: Copies> Inner<H> {
         is_named && log.is_some_and(|log| log.segments().iter().all(|here| here.id != segment))
     }
 
-    /// Forgets some, with their files, unless they are in the chain. One that is being copied is looked
-    /// at again.
+    /// Drops the staged segments that `is_over` selects, and deletes their files unless they are in
+    /// the chain. A segment that is being copied is left for a later call.
     async fn drop_staged(&self, is_over: impl Fn(&SegmentId, &Staged) -> bool) {
         let gone: Vec<(SegmentId, Staged)> = {
             let mut staged = self.staged.lock();
@@ -197,7 +202,7 @@ impl Staged {
         matches!(self.state, State::Copying)
     }
 
-    /// Whether metadata has named it, or never will.
+    /// Returns whether the metadata has listed the segment, or never will.
     fn is_over(&self, image: &Image, segment: SegmentId) -> bool {
         let Some(record) = image.partition(self.partition) else {
             return true;
@@ -226,7 +231,8 @@ fn spec(segment: SegmentId, order: &Compacted) -> SegmentSpec {
     }
 }
 
-/// The sealed segments that a compacted one is to replace, if it covers just them.
+/// Returns the sealed segments that a compacted segment is to replace, if it covers exactly these
+/// segments.
 fn replaced_by<'a>(
     record: &'a PartitionRecord,
     order: &Compacted,

@@ -1,4 +1,5 @@
-//! CopyTail (R24): a fenced broker that is short copies from one that is not.
+//! CopyTail (R24), in which a fenced replica with a short log copies from a replica with a longer
+//! one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,18 +12,21 @@ use super::{
 };
 use crate::wire::{Asked, CopyAnswer, CopyOrder, CopyQuestion, FRAME_BYTES, Fenced, Unfenced};
 
-/// How long the answer to an order waits for the copy. The next order goes on where this one stopped.
+/// The time that the answer to an order waits for the copy. The next order continues where this one
+/// stopped.
 const WAIT: Duration = Duration::from_secs(3);
 
-/// Holds the right to fetch for a segment: its tail, what is remembered at its base, or all of it.
+/// A guard for the exclusive right to fetch data of a segment: the tail, the producer state at the
+/// base, or the whole segment.
 pub(super) struct Turn<'a, H> {
     inner: &'a Inner<H>,
     segment: SegmentId,
 }
 
 impl<H: Copies> Repair<H> {
-    /// Copies tails, and says how far this node is then, in the order of the orders. Every segment
-    /// must be fenced here and where it is copied from. With `flush=always` what is said is synced.
+    /// Copies tails, and returns this node's resulting fence answer for each of `orders`. Every
+    /// segment must be fenced both here and at the source. With `flush=always`, the reported
+    /// records are synced.
     pub(crate) async fn copy_tails(&self, orders: &[CopyOrder]) -> Vec<Fenced> {
         let tasks: Vec<_> = orders
             .iter()
@@ -34,7 +38,7 @@ impl<H: Copies> Repair<H> {
             .collect();
         let mut answers = Vec::with_capacity(orders.len());
         for (task, order) in tasks.into_iter().zip(orders) {
-            // Dropped only when the runtime ends, and then nobody asks.
+            // A task is dropped only when the runtime stops, and then no caller needs the result.
             let outcome = task.await.unwrap_or(Err(Unfenced::NotYet));
             answers.push(Fenced {
                 segment: order.segment,
@@ -78,7 +82,7 @@ async fn copy_tail<H: Copies>(
     answer().ok_or(Unfenced::NotYet)
 }
 
-/// Why a tail was not copied, or not all of it.
+/// The reason why a tail was not copied completely.
 #[derive(Debug, thiserror::Error)]
 enum NotCopied {
     #[error("the partition is not open")]
@@ -125,7 +129,7 @@ async fn copy<H: Copies>(inner: &Inner<H>, order: CopyOrder) -> Result<(), NotCo
         }
         let bytes = batches.len() as u64;
         let copied = inner.host.copied(partition, segment, at, batches).await?;
-        // Through when it is written, with `flush=always` synced.
+        // The ticket completes when the batches are written, or synced with `flush=always`.
         copied.await?;
         inner.metrics.tail_bytes.inc_by(bytes);
     }
@@ -134,7 +138,7 @@ async fn copy<H: Copies>(inner: &Inner<H>, order: CopyOrder) -> Result<(), NotCo
 // === impl Turn ===
 
 impl<'a, H> Turn<'a, H> {
-    /// `None` if that is under way already.
+    /// Acquires the guard, or returns `None` if a fetch for the segment is already in flight.
     pub(super) fn take(inner: &'a Inner<H>, segment: SegmentId) -> Option<Self> {
         let is_free = inner.turns.lock().insert(segment);
         is_free.then_some(Self { inner, segment })

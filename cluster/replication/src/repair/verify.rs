@@ -1,6 +1,7 @@
-//! Reading the copies that remain, before a surplus one is released (R44).
+//! Verifies the remaining copies of a segment before a surplus copy is released (R44).
 //!
-//! A copy is listed as complete because it was whole when it was written. It may have rotted since.
+//! A copy is listed as complete because it was complete when written, but it may have suffered bit
+//! rot since.
 
 use std::time::Duration;
 
@@ -10,26 +11,38 @@ use mainstem_record::{BrokerId, PartitionId};
 use super::{Copies, Repair, ask::TIMEOUT};
 use crate::wire::{Asked, CopyAnswer, CopyQuestion};
 
-/// A broker that reads its copy more slowly is not waited for.
+/// The slowest rate at which a broker may read its copy before the verification times out.
 const BYTES_PER_SECOND_MIN: u64 = 4 << 20;
 
 impl<H: Copies> Repair<H> {
-    /// Whether `copy` is surplus, and the copies that make it so were just read and are sound. A broker that
-    /// finds its own copy corrupt repairs it, and `copy` is still there for that.
+    /// Returns whether `copy` is surplus, and the remaining copies were just read and are sound. A
+    /// broker that finds its own copy corrupt repairs that copy, and can still use `copy` as a
+    /// source.
     pub(crate) async fn is_dispensable(&self, copy: &SurplusCopy) -> bool {
         let (image, id) = (self.inner.host.image(), copy.partition);
         let Some((topic, record)) = image.topic_by_id(id.topic).zip(image.partition(id)) else {
             return false;
         };
-        let found = record.segments.iter().find(|it| it.id == copy.segment);
-        let is_surplus = |it: &&SegmentRecord| image.is_surplus((topic, record), it, copy.broker);
+        let found = record
+            .segments
+            .iter()
+            .find(|known| known.id == copy.segment);
+        let is_surplus =
+            |segment: &&SegmentRecord| image.is_surplus((topic, record), segment, copy.broker);
         let Some(segment) = found.filter(is_surplus) else {
             return false;
         };
         let is_tiered = record.is_tiered(segment);
         let discards_nothing = segment.end <= Some(segment.base.max(record.log_start))
-            || image.brokers.get(&copy.broker).is_none_or(|it| it.removed)
-            || (is_tiered && segment.complete.iter().all(|it| it.broker != copy.broker));
+            || image
+                .brokers
+                .get(&copy.broker)
+                .is_none_or(|broker| broker.removed)
+            || (is_tiered
+                && segment
+                    .complete
+                    .iter()
+                    .all(|complete| complete.broker != copy.broker));
         if discards_nothing || image.feature_level < FeatureLevel::V3 {
             return true;
         }
@@ -40,7 +53,7 @@ impl<H: Copies> Repair<H> {
                 self.is_sound_at(&image, holder, id, segment).await,
                 is_tiered,
             ) {
-                // The store counts as enough copies, so a sound one anywhere will do.
+                // The store counts as enough copies, so one sound copy anywhere is sufficient.
                 (true, true) => return true,
                 (false, false) => return false,
                 _ => {}

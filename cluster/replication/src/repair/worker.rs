@@ -1,4 +1,5 @@
-//! The task that knows what is missing here, and has it copied.
+//! The task that tracks the segments that are missing or corrupt locally, and schedules their
+//! copies.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,49 +19,52 @@ use super::{
     tail::Turn,
 };
 
-/// Segments that are copied at the same time.
+/// The maximum number of concurrent copies.
 const COPIES_MAX: usize = 4;
-/// How often spoilt segments are looked for, and what failed is tried again.
+/// The interval at which the worker checks for corrupt segments and retries failures.
 const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// The pause before a segment is tried again: the first, and the longest.
+/// The first pause before a segment is tried again. The pause doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// The longest for a corrupt segment: each attempt reads all of it, and its sound parts are served meanwhile.
+/// The longest pause for a corrupt segment. Each attempt reads the whole segment, and the sound
+/// parts are served meanwhile.
 const REBUILD_BACKOFF_MAX: Duration = Duration::from_secs(600);
 
-/// What one task knows. The image and the logs tell it anew after a restart.
+/// The worker's state, which is rebuilt from the image and the logs after a restart.
 pub(super) struct Worker<H: Copies> {
     repair: Repair<H>,
     changed: Arc<Moved>,
-    /// What is missing, by partition.
+    /// The missing segments, by partition.
     wanted: BTreeMap<PartitionId, Vec<Wanted>>,
     running: BTreeSet<SegmentId>,
     failed: BTreeMap<SegmentId, Failed>,
-    /// Own files that were looked at without success.
+    /// The segments whose local file was checked and is not a complete copy.
     looked_at: BTreeSet<SegmentId>,
-    /// What is whole and synced here, until metadata says so too.
+    /// The segments that are complete and synced locally, and that the metadata does not list as
+    /// such yet.
     synced: BTreeMap<PartitionId, BTreeSet<SegmentId>>,
-    /// What has left `synced` because metadata lists it, for as long as it does.
+    /// The segments that have left `synced` because the metadata lists them, for as long as they
+    /// stay listed.
     listed: BTreeMap<PartitionId, BTreeSet<SegmentId>>,
     damaged: BTreeMap<PartitionId, BTreeMap<SegmentId, DamageKind>>,
-    /// What [`Repair::request`] has named between the last two looks.
+    /// The segments passed to [`Repair::request`] between the last two checks.
     requested: BTreeMap<PartitionId, SegmentId>,
     /// The image whose brokers all partitions were last planned with.
     brokers_of: Arc<Image>,
     done: (mpsc::Sender<Done>, mpsc::Receiver<Done>),
 }
 
-/// What did not work.
+/// The retry state of a segment whose copy has failed.
 struct Failed {
     times: u32,
     again: Duration,
 }
 
-/// How a copy ended.
+/// The outcome of a copy.
 struct Done {
     wanted: Wanted,
     result: Result<(), NotCopied>,
-    /// The own file was looked at, and is not the segment.
+    /// True if the local file was checked and is not a complete copy.
     looked: bool,
 }
 
@@ -116,9 +120,10 @@ impl<H: Copies> Worker<H> {
         }
     }
 
-    /// All partitions, if brokers have come, gone or begun to drain: the record of a partition does not
-    /// change when that happens to a broker that holds only its history. Nor does it at the end of a restore,
-    /// from which on a segment without a copy is lost.
+    /// Returns all partitions if brokers have joined, left or begun to drain, or if the restore
+    /// state has changed. A partition's record does not change when that happens to a broker that
+    /// holds only the partition's history. The record does not change at the end of a restore
+    /// either, after which a segment without a copy is lost.
     fn look_at_brokers(&mut self) -> Vec<PartitionId> {
         let image = self.repair.inner.host.image();
         let before = std::mem::replace(&mut self.brokers_of, image.clone());
@@ -128,22 +133,23 @@ impl<H: Copies> Worker<H> {
         }
     }
 
-    /// Partitions of which something was found to be spoilt, or is no more.
+    /// Returns the partitions that have corrupt segments, or had some at the last check.
     fn look_for_damage(&mut self) -> BTreeSet<PartitionId> {
         let mut damaged: BTreeMap<PartitionId, BTreeMap<_, _>> = BTreeMap::new();
         for damage in self.repair.inner.log.damages() {
             let of = damaged.entry(damage.partition).or_default();
             of.insert(damage.segment, damage.kind);
         }
-        let is_damaged = |id: &SegmentId| damaged.values().any(|it| it.contains_key(id));
+        let is_damaged =
+            |id: &SegmentId| damaged.values().any(|segments| segments.contains_key(id));
         self.repair.inner.not_rebuilt.lock().retain(is_damaged);
         let before = std::mem::replace(&mut self.damaged, damaged);
-        // Also those that were known: what was said of them may have been lost.
+        // Known corruption is included too, because its report may have been lost.
         let now = self.damaged.keys().copied();
         now.chain(before.into_keys()).collect()
     }
 
-    /// Finds out what is missing of a partition, and says what is not any more.
+    /// Plans the repair of a partition, and reports the copies that have become complete.
     async fn look_at(&mut self, id: PartitionId) {
         let before = self.wanted.remove(&id).unwrap_or_default();
         let spare_at = self.repair.inner.env.now() + self.repair.inner.offline_max;
@@ -182,7 +188,7 @@ impl<H: Copies> Worker<H> {
         let mut wanted = Vec::new();
         for step in steps {
             match step {
-                // Metadata is about to learn that it is repaired.
+                // The metadata is about to learn that the segment is repaired.
                 Step::Copy(new) if self.is_repaired(&new) => {}
                 Step::Copy(mut new) => {
                     if new.is_spare {
@@ -202,10 +208,11 @@ impl<H: Copies> Worker<H> {
                 }
                 Step::Discard(copy) => {
                     self.deleted((id, copy.segment), log.remove_copy(copy.segment).await);
-                    // A proposal to add it may still be in flight (R34).
+                    // A proposal to add the copy may still be in flight (R34).
                     host.remove_complete(copy);
                 }
-                // Metadata is about to list it, and the controller then releases it again.
+                // The metadata is about to list the copy, and the controller then releases it
+                // again.
                 Step::Release(segment) if self.is_being_added(id, segment) => {}
                 Step::Release(segment) => {
                     self.deleted((id, segment), log.delete_copy(segment).await);
@@ -221,13 +228,14 @@ impl<H: Copies> Worker<H> {
 
     fn is_being_added(&self, id: PartitionId, segment: SegmentId) -> bool {
         let synced = self.synced.get(&id);
-        self.running.contains(&segment) || synced.is_some_and(|it| it.contains(&segment))
+        self.running.contains(&segment)
+            || synced.is_some_and(|segments| segments.contains(&segment))
     }
 
     fn is_repaired(&self, wanted: &Wanted) -> bool {
         let synced = self.synced.get(&wanted.partition);
         wanted.is_corrupt
-            && synced.is_some_and(|it| it.contains(&wanted.segment))
+            && synced.is_some_and(|segments| segments.contains(&wanted.segment))
             && !self.repair.inner.is_corrupt_here(wanted.segment)
     }
 
@@ -241,7 +249,7 @@ impl<H: Copies> Worker<H> {
             tracing::warn!(%partition, %segment, %error, "failed to delete segment replica");
             return;
         }
-        // It is missing from now on, and what comes in its place is not corrupt.
+        // The segment counts as missing from here on, and its replacement is not corrupt.
         self.changed.add(id);
         self.forget_damage(id, segment);
     }
@@ -259,15 +267,17 @@ impl<H: Copies> Worker<H> {
         gauge.set(i64::try_from(missing).unwrap_or(i64::MAX));
     }
 
-    /// Has repaired copies reported again that metadata no longer lists: the removal of the copy that
-    /// one has replaced may be applied after the repair (R34).
+    /// Schedules a new report for repaired copies that the metadata no longer lists. The removal of
+    /// the replaced copy may be applied after the repair (R34).
     fn look_for_unlisted(&mut self, id: PartitionId, record: &PartitionRecord) {
         let Some(listed) = self.listed.remove(&id) else {
             return;
         };
         let me = self.repair.inner.host.me();
         let segments = record.segments.iter();
-        let own = segments.filter(|it| listed.contains(&it.id) && it.replicas.contains(&me.broker));
+        let own = segments.filter(|segment| {
+            listed.contains(&segment.id) && segment.replicas.contains(&me.broker)
+        });
         for sealed in own {
             if sealed.complete.iter().any(|copy| copy.member() == me) {
                 self.listed.entry(id).or_default().insert(sealed.id);
@@ -277,7 +287,7 @@ impl<H: Copies> Worker<H> {
         }
     }
 
-    /// Says of what is whole here what metadata does not know yet (R32, R34).
+    /// Reports the complete local copies that the metadata does not yet list as durable (R32, R34).
     fn report_synced(&mut self, image: &Image, log: &Partition) {
         let (host, id) = (&self.repair.inner.host, log.id());
         let Some(synced) = self.synced.get_mut(&id) else {
@@ -289,8 +299,8 @@ impl<H: Copies> Worker<H> {
                 let mut segments = record.segments.iter();
                 segments.find(|sealed| sealed.id == *segment)
             });
-            // It may have been deleted since, alone or with the partition.
-            let is_held = here.iter().any(|it| it.id == *segment && it.held);
+            // The segment may have been deleted since, alone or with the partition.
+            let is_held = here.iter().any(|local| local.id == *segment && local.held);
             let Some(sealed) = sealed.filter(|_| is_held) else {
                 return false;
             };
@@ -310,7 +320,7 @@ impl<H: Copies> Worker<H> {
         }
     }
 
-    /// When a copy may begin: zero if nothing is against it.
+    /// Returns the earliest time at which a copy may begin, or zero if it may begin at once.
     fn due(&self, wanted: &Wanted) -> Duration {
         let failed = self.failed.get(&wanted.segment);
         failed.map_or(wanted.not_before, |failed| {
@@ -318,7 +328,7 @@ impl<H: Copies> Worker<H> {
         })
     }
 
-    /// When something that has to wait is due.
+    /// Returns the time at which the next waiting copy is due, or `None` if no copy can begin.
     fn next_due(&self) -> Option<Duration> {
         if self.running.len() >= COPIES_MAX {
             return None;
@@ -328,7 +338,7 @@ impl<H: Copies> Worker<H> {
         waiting.map(|wanted| self.due(wanted)).min()
     }
 
-    /// Begins copies: those first that the fewest have.
+    /// Begins the copies that are due, starting with the segments that have the fewest copies.
     fn begin(&mut self) {
         let now = self.repair.inner.env.now();
         while self.running.len() < COPIES_MAX {
@@ -416,8 +426,8 @@ impl<H: Copies> Worker<H> {
     }
 }
 
-/// Copies a segment from a holder, or else finds that it is here if it `looks`, or else rebuilds it. Also
-/// returns [`Done::looked`].
+/// Obtains a segment by copying it from a holder, or else by verifying the local file if `looks` is
+/// set, or else by a rebuild. Also returns [`Done::looked`].
 async fn obtain<H: Copies>(
     inner: &Inner<H>,
     wanted: &Wanted,
@@ -455,7 +465,7 @@ async fn obtain<H: Copies>(
     (result, looked)
 }
 
-/// Waits for what is there; for ever if nothing is.
+/// Awaits the future, or waits forever if there is none.
 async fn when<F: Future + Unpin>(there: &mut Option<F>) -> F::Output {
     match there {
         Some(future) => future.await,

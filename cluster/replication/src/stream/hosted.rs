@@ -1,4 +1,4 @@
-//! The host, as streams see it.
+//! Implements the streams' interface for the host.
 
 use std::sync::Arc;
 

@@ -2,12 +2,12 @@
 
 use prometheus::{IntCounter, IntGauge, Opts, Registry};
 
-/// Handles, resolved once.
+/// The metric handles, resolved once.
 #[derive(Clone)]
 pub(super) struct Metrics {
-    /// Streams to leaders that are open.
+    /// The open streams to leaders.
     pub(super) following: IntGauge,
-    /// Streams of followers that are open.
+    /// The open streams from followers.
     pub(super) leading: IntGauge,
     /// Bytes of batches sent from memory.
     pub(super) sent_tail: IntCounter,
@@ -15,9 +15,10 @@ pub(super) struct Metrics {
     pub(super) sent_catch_up: IntCounter,
     /// Bytes of batches received.
     pub(super) received: IntCounter,
-    /// Segments that a leader refused to send.
+    /// The segments that this node, as a leader, has rejected.
     pub(super) rejected: IntCounter,
-    /// How often a segment was followed anew since what came did not go on at the log end.
+    /// The number of times that a segment was followed again because the received batches did not
+    /// begin at the log end.
     pub(super) resumed: IntCounter,
 }
 

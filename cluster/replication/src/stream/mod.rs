@@ -1,4 +1,4 @@
-//! Replication streams: batches from leaders to followers, acks back.
+//! Replication streams, which carry batches from leaders to followers, and acks back.
 //!
 //! ```text
 //!   follower broker                                   leader broker
@@ -7,24 +7,24 @@
 //!     Replicas::append, told           <──────────────────   Sender: Append, Exposed, Refused
 //! ```
 //!
-//! A stream carries all segments that one broker leads and the other follows. Nothing is polled:
-//! both sides are woken by what has moved in their logs ([`Moved`]) and by images that changed
-//! something here.
+//! One stream carries all segments that one broker leads and the other follows. Neither side polls.
+//! Both are woken when their logs move ([`Moved`]), and when an image changes a local partition.
 //!
 //! # Rules
-//! - R9: batches are appended only where the log ends, in the segment and under the epoch that are
-//!   followed; the log itself decides, in order with its role. What does not fit is followed anew
-//!   from the log end, once nothing of it is under way any more.
-//! - R10: an ack is sent for the life that the stream was opened with, and counted for it.
-//! - R11: what is acked is asked of [`Replicas::written`] after the log has told that it moved, so it
-//!   is written, with `flush=always` synced, and nothing where this node is fenced.
-//! - Bytes: a leader sends Append frames within the credit of the follower, which gives back what its
-//!   log has written.
-//! - The tail comes from memory. Who is behind it is read for from disk, one read at a time per
-//!   stream, and those that are not in sync no faster than [`StreamOptions::catch_up_rate`].
+//! - R9: batches are appended only at the log end, in the followed segment and under the followed
+//!   epoch. The log makes these checks itself, in order with changes of its role. After a mismatch,
+//!   the segment is followed again from the log end, once no append is in flight.
+//! - R10: an ack is sent and counted for the incarnation that opened the stream.
+//! - R11: the acked offset is read from [`Replicas::written`] after the log has reported a move. So
+//!   the records are written, or synced with `flush=always`, and a fenced replica acks nothing.
+//! - A leader sends Append frames within the follower's credit. The follower returns the credit of
+//!   the frames that its log has written.
+//! - The tail is sent from memory. A follower that is behind the tail is served from disk, with one
+//!   read at a time per stream. Followers that are not in sync are limited to
+//!   [`StreamOptions::catch_up_rate`].
 //!
-//! The bodies are in [`crate::wire`]. What a segment's leader and replicas may do is decided by
-//! [`crate::machine`], behind [`Replicas`].
+//! The message bodies are in [`crate::wire`]. The state machines in [`crate::machine`], behind
+//! [`Replicas`], decide what a segment's leader and replicas may do.
 
 mod follower;
 mod hosted;
@@ -48,35 +48,37 @@ use crate::{
     machine::leader::FollowRejection,
 };
 
-/// Bytes of Append frames that a follower has under way from one leader.
+/// The maximum bytes of Append frames in flight from one leader to a follower.
 const CREDIT_BYTES: u32 = 8 << 20;
-/// How long a high watermark waits for batches to go with, unless the follower has readers.
+/// The time that a high watermark waits for batches to carry it, unless the follower has readers.
 const EXPOSED_DELAY: Duration = Duration::from_millis(10);
-/// When a segment is followed again that was refused, or that the log did not take: an image may have
-/// changed nothing here.
+/// The delay before a segment that the leader or the log has rejected is followed again. A timer is
+/// needed because an image may change nothing locally.
 const REJECTED_RETRY: Duration = Duration::from_secs(1);
-/// The same where the log is not in the role that the image names: it is about to be.
+/// The shorter delay for a log that is about to take the role that the image names.
 const ROLE_RETRY: Duration = Duration::from_millis(50);
-/// The pause before a stream is opened again: the first, and the longest.
+/// The first pause before a stream is reopened. The pause doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// The largest producer state that is sent to a follower.
 const PRODUCER_STATE_BYTES_MAX: usize = 96 << 20;
 
-/// Whoever hosts the partitions of this node. All but `append` return at once.
+/// The host of this node's partitions, as the streams use it. All methods except `append` return at
+/// once.
 pub(crate) trait Replicas: Clone + Send + Sync + 'static {
-    /// This broker, in this life.
+    /// Returns this broker's id and incarnation.
     fn me(&self) -> Member;
-    /// Which partitions have changed: opened, closed, another segment, role or leader.
+    /// Subscribes to the partitions that are opened or closed, or change their segment, role or
+    /// leader.
     fn watch(&self) -> Arc<Moved>;
     /// The log of a partition that is open here.
     fn log(&self, id: PartitionId) -> Option<Partition>;
-    /// A partition's name for messages. It allocates.
+    /// Returns a partition's name for messages. Allocates.
     fn partition_name(&self, id: PartitionId) -> PartitionName;
 
-    /// Whom this node follows in a partition.
+    /// Returns the leader and the position to follow in a partition, if this node is a follower.
     fn following(&self, id: PartitionId) -> Option<Following>;
-    /// Appends what the leader has sent (R9); waits only for room.
+    /// Appends batches from the leader (R9). Waits only for room in the queue.
     fn append(
         &self,
         id: PartitionId,
@@ -84,14 +86,14 @@ pub(crate) trait Replicas: Clone + Send + Sync + 'static {
         at: Offset,
         batches: Bytes,
     ) -> impl Future<Output = Result<AppendTicket, NotAppended>> + Send;
-    /// What may be acked now (R11, R22).
+    /// Returns the offset that may be acknowledged (R11, R22).
     fn written(&self, id: PartitionId, segment: SegmentId) -> Option<Offset>;
-    /// The leader has told its high watermark.
+    /// Records the high watermark that the leader has sent.
     fn learn_hw(&self, id: PartitionId, segment: SegmentId, hw: Offset);
     /// Whether the cluster's feature level allows [`crate::wire::FollowerSays::Readers`].
     fn may_report_readers(&self) -> bool;
 
-    /// Follow, at the leader: the log to read from, and the high watermark.
+    /// Handles a Follow on the leader, and returns the log to read from and the high watermark.
     fn follow(
         &self,
         id: PartitionId,
@@ -99,7 +101,7 @@ pub(crate) trait Replicas: Clone + Send + Sync + 'static {
         follower: Member,
         leo: Offset,
     ) -> Result<(Partition, Offset), FollowRejection>;
-    /// Ack, at the leader.
+    /// Handles an Ack on the leader, and returns the high watermark.
     fn acked(
         &self,
         id: PartitionId,
@@ -113,15 +115,15 @@ pub(crate) trait Replicas: Clone + Send + Sync + 'static {
     fn is_in_sync(&self, id: PartitionId, segment: SegmentId, follower: Member) -> bool;
 }
 
-/// How streams behave.
+/// The settings of replication streams.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StreamOptions {
-    /// Bytes per second that this node reads from disk for followers that are not in sync, all
-    /// together.
+    /// The total rate at which this node reads from disk for followers that are not in sync, in
+    /// bytes per second.
     pub(crate) catch_up_rate: u64,
 }
 
-/// The streams of a node, both ways. Cheap to clone.
+/// A node's streams in both directions. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Streams {
     stop: CancellationToken,
@@ -131,10 +133,10 @@ pub(crate) struct Streams {
 // === impl Streams ===
 
 impl Streams {
-    /// Serves followers from now on, and follows whom `replicas` says.
+    /// Starts to serve followers, and to follow the leaders that `replicas` names.
     ///
     /// # Errors
-    /// The metrics are registered already.
+    /// Fails if the metrics are already registered.
     pub(crate) fn start<R: Replicas>(
         env: &Env,
         peers: &Peers,
@@ -187,7 +189,7 @@ impl Streams {
     }
 }
 
-/// Waits for what is there; for ever if nothing is.
+/// Awaits the future, or waits forever if there is none.
 async fn when<F: Future + Unpin>(there: &mut Option<F>) -> F::Output {
     match there {
         Some(future) => future.await,
@@ -195,7 +197,7 @@ async fn when<F: Future + Unpin>(there: &mut Option<F>) -> F::Output {
     }
 }
 
-/// Waits until `deadline`; for ever without one.
+/// Waits until `deadline`, or forever if there is none.
 async fn until(env: &Env, deadline: Option<Duration>) {
     match deadline {
         Some(deadline) => env.sleep(deadline.saturating_sub(env.now())).await,

@@ -1,6 +1,9 @@
-//! Copies between brokers: tails of fenced segments (R24), and what is sealed: whole segments for
-//! those who lack them (R33, R34), for readers batches of them and what is there at a time, and
-//! compacted segments that other replicas are to have before metadata names them.
+//! The messages of the copy service, which transfers:
+//!
+//! - tails of fenced segments (R24),
+//! - whole sealed segments, for replicas that lack them (R33, R34),
+//! - batches and timestamp lookups of sealed segments, for remote readers,
+//! - compacted segments, which other replicas must hold before the metadata lists them.
 
 use bytes::Bytes;
 use mainstem_log::{AbortedTransaction, Chunk, Sought, TimeFound};
@@ -24,90 +27,85 @@ const TRANSACTIONAL_BATCHES: u8 = 10;
 const CORRUPT: u8 = 11;
 const VERIFY: u8 = 12;
 
-/// A question about one segment that another broker holds.
+/// A request about one segment that another broker holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopyQuestion {
-    /// Of which partition.
     pub partition: PartitionId,
-    /// Which.
     pub segment: SegmentId,
-    /// What is asked.
     pub asked: Asked,
 }
 
-/// What is asked of a segment.
+/// The operation of a [`CopyQuestion`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Asked {
-    /// What comes after the own log end of a fenced broker. Answered by [`CopyAnswer::Batches`].
+    /// Requests the batches after a fenced broker's log end. Answered by [`CopyAnswer::Batches`].
     Tail {
-        /// Whom it asks, in which life: fenced too.
+        /// The incarnation of the source, which must be fenced too.
         from: Member,
-        /// From where on.
+        /// The first offset to return.
         at: Offset,
         /// The most bytes of batches; a single batch may be longer.
         bytes_max: u32,
     },
-    /// What is remembered where it begins ([`mainstem_log::Partition::producer_state`]). Answered by
-    /// [`CopyAnswer::Part`].
+    /// Requests the producer state at the segment's base offset
+    /// ([`mainstem_log::Partition::producer_state`]). Answered by [`CopyAnswer::Part`].
     ProducerState {
-        /// From which byte on.
+        /// The byte position of the part.
         position: u64,
     },
-    /// What whoever copies it must know ([`mainstem_log::Partition::copy_facts`]). Answered by
-    /// [`CopyAnswer::Part`].
+    /// Requests the facts that a copy of the segment needs
+    /// ([`mainstem_log::Partition::copy_facts`]). Answered by [`CopyAnswer::Part`].
     Facts {
-        /// From which byte on.
+        /// The byte position of the part.
         position: u64,
     },
-    /// A chunk of its file ([`mainstem_log::Partition::read_chunk`]). Answered by
-    /// [`CopyAnswer::Chunk`].
-    Chunk {
-        /// Its number.
-        number: u32,
-    },
-    /// Whole batches of it, sealed, for a reader. Answered by [`CopyAnswer::Batches`] or
-    /// [`CopyAnswer::TransactionalBatches`].
+    /// Requests a chunk of the segment's file ([`mainstem_log::Partition::read_chunk`]). Answered
+    /// by [`CopyAnswer::Chunk`].
+    Chunk { number: u32 },
+    /// Requests whole batches of a sealed segment, for a reader. Answered by
+    /// [`CopyAnswer::Batches`] or [`CopyAnswer::TransactionalBatches`].
     Batches {
-        /// From the batch on that holds this offset.
+        /// An offset in the first batch to return.
         from: Offset,
         /// The most bytes; a single batch may be longer.
         bytes_max: u32,
     },
-    /// A record of it, sealed, by its timestamp ([`mainstem_log::Partition::find_in_segment`]).
-    /// Answered by [`CopyAnswer::Found`].
+    /// Looks up a record of a sealed segment by timestamp
+    /// ([`mainstem_log::Partition::find_in_segment`]). Answered by [`CopyAnswer::Found`].
     Time {
-        /// Records below do not count.
+        /// The lowest offset to consider.
         from: Offset,
-        /// Which.
         sought: Sought,
     },
-    /// It is to be copied from who asks, who has compacted others into it and has not asked metadata
-    /// yet. Asked again until [`CopyAnswer::Staged`] says who has it, or a refusal that it failed.
+    /// Asks the receiver to copy a compacted segment from the sender, which has not proposed the
+    /// segment yet. The sender repeats the request until [`CopyAnswer::Staged`] names the receiver,
+    /// or a rejection reports that the copy has failed.
     Stage(Compacted),
-    /// The same is of no use any more: metadata did not take it. Answered by [`CopyAnswer::Staged`].
+    /// Asks the receiver to discard a staged segment that the metadata did not accept. Answered by
+    /// [`CopyAnswer::Staged`].
     Forget,
-    /// From feature level 3 on: whether it is sound ([`mainstem_log::Partition::verify_copy`]). Answered by
-    /// [`CopyAnswer::Staged`] if it is.
+    /// Asks the receiver to verify its copy ([`mainstem_log::Partition::verify_copy`]), from
+    /// feature level 3. A sound copy is answered by [`CopyAnswer::Staged`].
     Verify,
 }
 
-/// A compacted segment that metadata does not know.
+/// A compacted segment that the metadata does not list yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Compacted {
-    /// Who has written it, in which life.
+    /// The broker incarnation that wrote the segment.
     pub by: Member,
-    /// The version of that node's image: in one that is at least as new, every compacted segment that
-    /// it had written before is named if it ever will be.
+    /// The version of the writer's image. An image that is at least as new lists every earlier
+    /// compacted segment of the writer that will ever be listed.
     pub image: u64,
-    /// The offset of its first record.
+    /// The offset of the first record.
     pub base: Offset,
-    /// The offset after its last record.
+    /// The offset after the last record.
     pub end: Offset,
-    /// The lowest leader epoch of its batches.
+    /// The lowest leader epoch of the batches.
     pub first_epoch: LeaderEpoch,
-    /// The leader epoch of its last batches.
+    /// The leader epoch of the last batches.
     pub epoch: LeaderEpoch,
-    /// As [`mainstem_log::Replacement::digest`].
+    /// The digest, as in [`mainstem_log::Replacement::digest`].
     pub digest: u128,
 }
 
@@ -116,45 +114,44 @@ pub struct Compacted {
 pub enum CopyAnswer {
     /// Whole batches, or none at the end.
     Batches {
-        /// For a tail the log end of who answers, as far as it may say so; for a reader where to go
-        /// on.
+        /// For a tail, the source's log end as far as it may be reported. For a reader, the next
+        /// offset to read.
         end: Offset,
-        /// The batches.
         batches: Bytes,
     },
     /// Batches for a reader, of which some were aborted. Transactions exist from feature level 2 on.
     TransactionalBatches {
-        /// Where to go on.
+        /// The next offset to read.
         end: Offset,
-        /// The transactions among them that the index of the segment lists.
+        /// The aborted transactions among the batches, from the segment's index.
         aborted: Vec<AbortedTransaction>,
-        /// The batches.
         batches: Bytes,
     },
     /// For a reader, from feature level 3 on: the batches are corrupt, and no rebuild is about to repair them.
     Corrupt {
-        /// The offset after them.
+        /// The offset after the corrupt batches.
         end: Offset,
     },
-    /// Some of what may be longer than a message.
+    /// A part of a value that may be longer than one message.
     Part {
-        /// The length of all of it.
+        /// The length of the whole value.
         total: u64,
-        /// The bytes from the position on that was asked for.
+        /// The bytes from the requested position on.
         bytes: Bytes,
     },
-    /// A chunk.
+    /// A chunk of the segment's file.
     Chunk(Bytes),
     /// The record that was looked for, if there is one.
     Found(TimeFound),
-    /// Who has all of a compacted segment, synced, or has verified its copy; nobody yet.
+    /// The member that holds a compacted segment complete and synced, or that has verified its
+    /// copy. `None` if the segment is not there yet.
     Staged(Option<Member>),
 }
 
 // === impl CopyQuestion ===
 
 impl CopyQuestion {
-    /// Its bytes.
+    /// Encodes the request.
     pub fn encode(&self) -> Bytes {
         let kind = match self.asked {
             Asked::Tail { .. } => TAIL,
@@ -209,7 +206,7 @@ impl CopyQuestion {
         body.done()
     }
 
-    /// Reads it.
+    /// Decodes a request.
     ///
     /// # Errors
     /// [`WireError`].
@@ -267,7 +264,7 @@ impl CopyQuestion {
 // === impl CopyAnswer ===
 
 impl CopyAnswer {
-    /// Its bytes; what it carries has at most [`super::BATCHES_BYTES_MAX`].
+    /// Encodes the answer, whose payload must be at most [`super::BATCHES_BYTES_MAX`].
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Batches { end, batches } => Self::encode_batches(*end, &[batches]),
@@ -312,7 +309,7 @@ impl CopyAnswer {
         }
     }
 
-    /// The answer to a reader.
+    /// Encodes the answer to a reader.
     pub fn encode_chunk(chunk: &Chunk) -> Bytes {
         match chunk.aborted.is_empty() {
             true => Self::encode_batches(chunk.next, &chunk.batches),
@@ -336,7 +333,7 @@ impl CopyAnswer {
         body.done()
     }
 
-    /// [`Self::Batches`] of several runs of them.
+    /// Encodes a [`Self::Batches`] from several runs of batches.
     pub fn encode_batches<T: AsRef<[u8]>>(end: Offset, runs: &[T]) -> Bytes {
         let bytes: usize = runs.iter().map(|run| run.as_ref().len()).sum();
         let mut body = Body::new(BATCHES, 8 + bytes);
@@ -347,7 +344,7 @@ impl CopyAnswer {
         body.done()
     }
 
-    /// Reads it.
+    /// Decodes an answer.
     ///
     /// # Errors
     /// [`WireError`].
@@ -360,7 +357,8 @@ impl CopyAnswer {
             }),
             TRANSACTIONAL_BATCHES => {
                 let end = fields.offset()?;
-                // Grows with the bytes that are there, not by the count.
+                // The list grows with the bytes that are present, and is not allocated from the
+                // untrusted count.
                 let mut aborted = Vec::new();
                 for _ in 0..fields.u32()? {
                     aborted.push(AbortedTransaction {

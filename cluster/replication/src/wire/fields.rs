@@ -1,4 +1,4 @@
-//! Fields of bodies, taken off and put on.
+//! Encodes and decodes the fields of message bodies.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use mainstem_record::{
@@ -29,7 +29,7 @@ impl Fields {
         Ok((fields, kind))
     }
 
-    /// The same of a service that says but one thing.
+    /// Reads the version and the kind, and requires the kind `kind`.
     pub(super) fn of_kind(body: Bytes, kind: u8) -> Result<Self, WireError> {
         match Self::of(body)? {
             (fields, found) if found == kind => Ok(fields),
@@ -106,7 +106,7 @@ impl Fields {
         Ok(Member::new(broker, incarnation))
     }
 
-    /// The next `length` bytes, which stay where they are.
+    /// Takes the next `length` bytes without copying.
     pub(super) fn split(&mut self, length: usize) -> Result<Bytes, WireError> {
         if length > self.0.len() {
             return Err(WireError::Truncated);
@@ -114,7 +114,7 @@ impl Fields {
         Ok(self.0.split_to(length))
     }
 
-    /// A count and as many things, each of at least `bytes_min` bytes.
+    /// Reads a count and that many items, each of at least `bytes_min` bytes.
     pub(super) fn list<T>(
         &mut self,
         bytes_min: usize,
@@ -134,12 +134,12 @@ impl Fields {
         Ok(items)
     }
 
-    /// The rest, whatever it is.
+    /// Returns the remaining bytes.
     pub(super) fn rest(self) -> Bytes {
         self.0
     }
 
-    /// Nothing may be left.
+    /// Returns `value`, or an error if bytes remain.
     pub(super) fn end<T>(self, value: T) -> Result<T, WireError> {
         match self.0.len() {
             0 => Ok(value),
@@ -214,10 +214,10 @@ impl Body {
         self.0.put_u32_le(length);
     }
 
-    /// A count and the things.
+    /// Writes a count and the items.
     ///
     /// # Panics
-    /// More than [`SEGMENTS_MAX`]: who says it has to split it.
+    /// Panics if there are more than [`SEGMENTS_MAX`] items. The caller must split a longer list.
     pub(super) fn list<T>(&mut self, items: &[T], mut item: impl FnMut(&mut Self, &T)) {
         assert!(
             items.len() <= SEGMENTS_MAX,

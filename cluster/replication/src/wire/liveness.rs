@@ -10,35 +10,35 @@ use super::{
 
 const HEARTBEAT: u8 = 1;
 const ANSWER: u8 = 2;
-/// An answer whose orders say where the next segments go. Sent from feature level 2.
+/// The kind of an answer whose roll orders place the next segments. Sent from feature level 2.
 const PLACING_ANSWER: u8 = 3;
 
-/// A member and an i32.
+/// The encoded size of a suspect: a member and a 32-bit integer.
 const SUSPECT_BYTES: usize = 16;
-/// A partition and a segment.
+/// The encoded size of a roll order: a partition and a segment.
 const ROLL_BYTES: usize = 36;
 
-/// A broker tells the controller that it lives, every `broker.heartbeat.interval.ms`.
+/// The message that a broker sends to the controller every `broker.heartbeat.interval.ms`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// Who, in which life.
+    /// The sender's id and incarnation.
     pub member: Member,
-    /// The version of its image.
+    /// The version of the sender's image.
     pub image: u64,
-    /// Whether it serves: everything that it holds is open.
+    /// True once the sender has opened all its partitions.
     pub ready: bool,
-    /// Whether it is about to stop.
+    /// True if the sender is shutting down.
     pub draining: bool,
-    /// Nodes that refuse its connections: their processes are likely gone.
+    /// The nodes that reject the sender's connections, and whose processes are probably gone.
     pub refused: Vec<Suspect>,
 }
 
-/// A node that refuses connections, though it is registered in that life.
+/// A registered broker incarnation that rejects connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Suspect {
-    /// Which, in the life that it was known in before it refused.
+    /// The incarnation that was known before the rejection.
     pub member: Member,
-    /// How many milliseconds ago it did so last.
+    /// The time since the last rejected connection, in milliseconds.
     pub ago_ms: u32,
 }
 
@@ -47,20 +47,19 @@ pub struct Suspect {
 pub struct HeartbeatAnswer {
     /// The version of the controller's image.
     pub image: u64,
-    /// What the controller holds of that life.
+    /// The state of the sender's session.
     pub session: Session,
-    /// When the next heartbeat is expected, in milliseconds.
+    /// The time until the next heartbeat is expected, in milliseconds.
     pub interval_ms: u32,
-    /// Segments that this broker leads and should seal, so that the next ones are placed anew.
+    /// The segments that the sender leads and should roll, so that the next ones get a new
+    /// placement.
     pub rolls: Vec<RollOrder>,
 }
 
-/// A segment that its leader should seal (R28), if it still leads it.
+/// An order to a segment's leader to roll the segment (R28), if the broker still leads it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RollOrder {
-    /// Of which partition.
     pub partition: PartitionId,
-    /// Which.
     pub segment: SegmentId,
     /// The replicas of the next segment; empty if the leader chooses.
     pub replicas: Vec<BrokerId>,
@@ -68,26 +67,27 @@ pub struct RollOrder {
     pub leader: Option<BrokerId>,
 }
 
-/// What a controller holds of the life that sent a heartbeat.
+/// The controller's view of the incarnation that sent a heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Session {
-    /// It has a session.
+    /// The incarnation has a session.
     Live,
-    /// It was fenced, and is going to be unfenced.
+    /// The incarnation is fenced, and will be unfenced.
     Fenced,
-    /// It is not that broker's current life, or not registered: it must register again.
+    /// The incarnation is not the broker's current one, or is not registered. The broker must
+    /// register again.
     Unknown,
-    /// Who answers does not lead the metadata quorum (any more).
+    /// The responder does not lead the metadata quorum.
     NotController,
 }
 
 // === impl Heartbeat ===
 
 impl Heartbeat {
-    /// Its bytes.
+    /// Encodes the heartbeat.
     ///
     /// # Panics
-    /// More nodes than [`super::SEGMENTS_MAX`].
+    /// Panics if there are more than [`super::SEGMENTS_MAX`] suspects.
     pub fn encode(&self) -> Bytes {
         let mut body = Body::new(HEARTBEAT, 32 + SUSPECT_BYTES * self.refused.len());
         body.member(self.member);
@@ -101,7 +101,7 @@ impl Heartbeat {
         body.done()
     }
 
-    /// Reads it.
+    /// Decodes a heartbeat.
     ///
     /// # Errors
     /// [`WireError`].
@@ -126,10 +126,10 @@ impl Heartbeat {
 // === impl HeartbeatAnswer ===
 
 impl HeartbeatAnswer {
-    /// Its bytes.
+    /// Encodes the answer.
     ///
     /// # Panics
-    /// More segments than [`super::SEGMENTS_MAX`].
+    /// Panics if there are more than [`super::SEGMENTS_MAX`] roll orders.
     pub fn encode(&self) -> Bytes {
         let places = self.places();
         let kind = if places { PLACING_ANSWER } else { ANSWER };
@@ -153,7 +153,7 @@ impl HeartbeatAnswer {
         body.done()
     }
 
-    /// Reads it.
+    /// Decodes an answer.
     ///
     /// # Errors
     /// [`WireError`].
@@ -193,6 +193,6 @@ impl HeartbeatAnswer {
     /// Whether an order says where the next segment goes.
     fn places(&self) -> bool {
         let mut rolls = self.rolls.iter();
-        rolls.any(|it| !it.replicas.is_empty() || it.leader.is_some())
+        rolls.any(|roll| !roll.replicas.is_empty() || roll.leader.is_some())
     }
 }

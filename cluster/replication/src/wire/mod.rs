@@ -1,8 +1,8 @@
-//! The bodies of what nodes say to each other about segments: layouts, limits, nothing else.
+//! The layouts and limits of the messages that nodes exchange about segments.
 //!
-//! Each begins with its version and a number that tells what it is; integers are little-endian. It is
-//! all written down byte by byte in `docs/internals/rpc.md`. What is decoded was bounded before anything was
-//! allocated for it, and batches are slices of the message.
+//! Each body begins with a version and a kind, and integers are little-endian.
+//! `docs/internals/rpc.md` specifies every byte. The decoders check each length before they
+//! allocate, and batches are slices of the message.
 //!
 //! ```text
 //!   Service      from -> to               question                        answer
@@ -30,37 +30,35 @@ pub use stream::{
     ProducerStateOf, ReadersOf, RejectedOf, WantOf,
 };
 
-/// The version that this build writes, and the only one that it reads.
+/// The only version that this build writes and reads.
 pub const VERSION: u8 = 1;
-/// Segments that one message may be about. Who has more to say says it in several messages.
+/// The maximum number of segments in one message. A longer list is split over several messages.
 pub const SEGMENTS_MAX: usize = 16_384;
-/// What a frame of batches is filled up to. A single larger batch goes alone.
+/// The size up to which a frame is filled with batches. A single larger batch is sent alone.
 pub const FRAME_BYTES: usize = 1 << 20;
-/// The longest run of batches in a frame: a message of a stream less what is around it.
+/// The maximum size of a run of batches in a frame: a stream's message size less the overhead.
 pub const BATCHES_BYTES_MAX: usize = mainstem_peers::BODY_BYTES_MAX - 64;
 
-/// What topics accept goes into one frame.
+/// Every batch that a topic accepts must fit into one frame.
 const _: () = assert!(mainstem_config::BATCH_BYTES_MAX <= BATCHES_BYTES_MAX);
 
-/// Why bytes are no body.
+/// The reason why a body cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// Written by a version that is not known here.
     #[error("unsupported message version {0}; this node supports version {VERSION}")]
     Version(u8),
-    /// Nothing that is said here.
+    /// The kind of message is unknown to this service.
     #[error("unknown message type {0}")]
     Kind(u8),
-    /// It ends too early.
     #[error("message is truncated")]
     Truncated,
-    /// Bytes follow where nothing may follow.
+    /// Bytes follow the end of the message.
     #[error("message has {0} trailing bytes")]
     LeftOver(usize),
-    /// About more than one message may be.
+    /// The message has more than [`SEGMENTS_MAX`] entries.
     #[error("message has {0} entries, more than the maximum of {SEGMENTS_MAX}")]
     TooMany(usize),
-    /// A field has a value that makes no sense.
+    /// A field has an invalid value.
     #[error("invalid {0}")]
     Value(&'static str),
 }

@@ -1,4 +1,4 @@
-//! Unplanned seals: what a controller orders and asks (R21 to R27).
+//! The controller's requests in an unplanned seal, and the brokers' answers (R21 to R27).
 
 use bytes::Bytes;
 use mainstem_record::{Member, Offset, PartitionId, SegmentId, TimestampMs};
@@ -19,95 +19,85 @@ const SEGMENT_BYTES: usize = 16;
 const PARTITION_BYTES: usize = 20;
 const MEMBER_BYTES: usize = 12;
 
-/// What a controller asks of one broker, about many segments at once.
+/// A controller's request to one broker, about many segments at once.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SealQuestion {
-    /// R22: lead, append and ack no more. Answered by [`SealAnswer::Fenced`].
+    /// Stop leading, appending and acknowledging (R22). Answered by [`SealAnswer::Fenced`].
     Fence {
-        /// The broker's image must be at least this new when it answers.
+        /// The image version that the broker must reach before it answers.
         image: u64,
-        /// The segments.
         orders: Vec<FenceOrder>,
     },
-    /// R24: copy tails from others that are fenced. Answered by [`SealAnswer::Fenced`].
+    /// Copy tails from other fenced replicas (R24). Answered by [`SealAnswer::Fenced`].
     CopyTail(Vec<CopyOrder>),
-    /// What a segment holds up to an end. Answered by [`SealAnswer::Digests`].
+    /// Report the digests of segments up to the given ends. Answered by [`SealAnswer::Digests`].
     DigestAt(Vec<DigestQuestion>),
 }
 
-/// Fence one segment.
+/// An order to fence one segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FenceOrder {
-    /// Of which partition.
     pub partition: PartitionId,
-    /// Which.
     pub segment: SegmentId,
-    /// The version of its `Sealing` image, at least.
+    /// The minimum version of the segment's `Sealing` record.
     pub version: u32,
 }
 
-/// Copy the tail of one segment.
+/// An order to copy the tail of one segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopyOrder {
-    /// Of which partition.
     pub partition: PartitionId,
-    /// Which.
     pub segment: SegmentId,
-    /// From whom: fenced, in this life.
+    /// The fenced broker incarnation to copy from.
     pub from: Member,
-    /// From where on: the copier's log end when it was asked last.
+    /// The first offset to copy, which is the copier's last reported log end.
     pub at: Offset,
 }
 
-/// What is in a segment up to `end`?
+/// A request for the digest of a segment up to `end`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DigestQuestion {
-    /// Of which partition.
     pub partition: PartitionId,
-    /// Which.
     pub segment: SegmentId,
     /// The offset after the last record that counts.
     pub end: Offset,
 }
 
-/// The answer to a [`SealQuestion`]. What is missing in it has no answer yet.
+/// The answer to a [`SealQuestion`]. A segment that is missing from the answer has no result yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SealAnswer {
-    /// To Fence and CopyTail.
+    /// The answer to Fence and CopyTail.
     Fenced {
-        /// Who answers, in which life.
+        /// The broker incarnation that answers.
         member: Member,
-        /// By segment.
         answers: Vec<Fenced>,
     },
-    /// To DigestAt.
+    /// The answer to DigestAt.
     Digests {
-        /// Who answers, in which life.
+        /// The broker incarnation that answers.
         member: Member,
-        /// By segment.
         answers: Vec<DigestOf>,
     },
 }
 
-/// Whether a segment is fenced.
+/// The result of fencing one segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fenced {
-    /// Which.
     pub segment: SegmentId,
-    /// The answer, or why there is none.
+    /// The fence answer, or the reason why there is none.
     pub outcome: Result<FenceAnswer, Unfenced>,
 }
 
-/// Why a segment is not fenced.
+/// The reason why a segment is not fenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unfenced {
-    /// Not yet: an image is on the way, or a log is being opened, synced or copied. Ask again.
+    /// The broker is waiting for an image, or is opening, syncing or copying the log. The
+    /// controller should ask again.
     #[error("not ready yet")]
     NotYet,
-    /// It is sealed already.
     #[error("segment is already sealed")]
     Sealed,
-    /// This broker holds no replica of it and is not to hold one.
+    /// This broker holds no replica of the segment, and is not meant to hold one.
     #[error("broker is not a replica of the segment")]
     NotHeld,
     /// The log of the partition has failed here.
@@ -115,28 +105,27 @@ pub enum Unfenced {
     Failed,
 }
 
-/// What a segment holds up to an end.
+/// The digest, size and highest timestamp of a segment up to an end offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DigestOf {
-    /// Which.
     pub segment: SegmentId,
     /// The offset after the last record that counts.
     pub end: Offset,
-    /// Bytes of its file up to there.
+    /// The size of the segment's file up to `end`.
     pub bytes: u64,
-    /// The highest timestamp of its batches up to there; [`TimestampMs::NONE`] if there is none.
+    /// The highest timestamp of the batches up to `end`, or [`TimestampMs::NONE`] if there is none.
     pub max_timestamp: TimestampMs,
-    /// As in [`mainstem_log::SealInfo`].
+    /// The digest, as in [`mainstem_log::SealInfo`].
     pub digest: u128,
 }
 
 // === impl SealQuestion ===
 
 impl SealQuestion {
-    /// Its bytes.
+    /// Encodes the request.
     ///
     /// # Panics
-    /// More segments than [`super::SEGMENTS_MAX`].
+    /// Panics if there are more than [`super::SEGMENTS_MAX`] segments.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Fence { image, orders } => {
@@ -171,7 +160,7 @@ impl SealQuestion {
         }
     }
 
-    /// Reads it.
+    /// Decodes a request.
     ///
     /// # Errors
     /// [`WireError`].
@@ -213,10 +202,10 @@ impl SealQuestion {
 // === impl SealAnswer ===
 
 impl SealAnswer {
-    /// Its bytes.
+    /// Encodes the answer.
     ///
     /// # Panics
-    /// More segments than [`super::SEGMENTS_MAX`].
+    /// Panics if there are more than [`super::SEGMENTS_MAX`] segments.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Fenced { member, answers } => {
@@ -234,7 +223,7 @@ impl SealAnswer {
         }
     }
 
-    /// Reads it.
+    /// Decodes an answer.
     ///
     /// # Errors
     /// [`WireError`].

@@ -1,4 +1,5 @@
-//! The replication stream of one follower broker from one leader broker: many segments, one order.
+//! The messages of a replication stream, which carries many segments in one order between one
+//! leader and one follower.
 
 use bytes::Bytes;
 use mainstem_env::FilePosition;
@@ -24,39 +25,43 @@ const READERS: u8 = 10;
 
 const SEGMENT_BYTES: usize = 16;
 const FOLLOW_BYTES: usize = 20 + SEGMENT_BYTES + 4 + 8;
-/// Segment, offset, high watermark and the length of the batches.
+/// The size of an append's header: the segment, the offset, the high watermark and the length of
+/// the batches.
 const APPEND_BYTES: usize = SEGMENT_BYTES + 8 + 8 + 4;
 
-/// The first words of a follower. The stream is the session: what is said on it holds until it ends.
+/// The follower's first message. The stream is the session, so every request on the stream holds
+/// until the stream ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FollowerHello {
-    /// Who follows, in which life (R10).
+    /// The follower's id and incarnation (R10).
     pub follower: Member,
-    /// Whom, in which life.
+    /// The leader's id and incarnation.
     pub leader: Member,
-    /// Bytes of Append frames that may be under way. A frame is begun while any are left, so one
-    /// frame more may be.
+    /// The bytes of Append frames that may be in flight. A frame is begun while any credit is left,
+    /// so the limit can be exceeded by one frame.
     pub credit: u32,
 }
 
-/// What a follower says after that.
+/// A follower's message after the hello.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FollowerSays {
-    /// Begin to send these segments, from their leo on. Each is answered by an Append, Exposed or
-    /// Rejected; until the leader leads it, not at all.
+    /// Requests these segments from their leo on. Each request is answered by an Append, Exposed or
+    /// Rejected, but not before the receiver leads the segment.
     Follow(Vec<FollowOf>),
-    /// Send these no more.
+    /// Stops the sending of these segments.
     Unfollow(Vec<SegmentId>),
-    /// What the follower holds.
+    /// Acknowledges appended batches, and returns credit.
     Ack {
-        /// Bytes of Append frames that were taken since the last Ack, and may be sent anew.
+        /// The bytes of Append frames that were processed since the last Ack, and that the leader
+        /// may use again.
         credit: u32,
-        /// Segments that have moved.
+        /// The segments whose leo has moved.
         acks: Vec<AckOf>,
     },
-    /// What does the partition remember where these segments begin?
+    /// Requests the producer state at the base offsets of these segments.
     Want(Vec<WantOf>),
-    /// Which segments have gained or lost their readers at the follower. From feature level 2.
+    /// Reports the segments that have gained or lost their readers at the follower. From feature
+    /// level 2.
     Readers(Vec<ReadersOf>),
 }
 
@@ -69,110 +74,100 @@ pub struct ReadersOf {
     pub has_readers: bool,
 }
 
-/// Follow one segment.
+/// A request to follow one segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FollowOf {
-    /// Of which partition.
     pub partition: PartitionId,
-    /// Which.
     pub segment: SegmentId,
     /// The epoch that is followed.
     pub epoch: LeaderEpoch,
-    /// What the follower holds (R11).
+    /// The end of the records that the follower may acknowledge (R11).
     pub leo: Offset,
-    /// Where its log ends: what is to be sent first. Under `flush=always` it may be above leo.
+    /// The follower's log end, which is the first offset to send. Under `flush=always`, the value
+    /// may be above `leo`.
     pub log_end: Offset,
 }
 
-/// What a follower holds of a segment: cumulative.
+/// A follower's cumulative acknowledgement of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AckOf {
-    /// Which.
     pub segment: SegmentId,
-    /// What write() has returned for, with `flush=always` what is synced (R11).
+    /// The end of the records for which `write()` has returned, or of the synced records with
+    /// `flush=always` (R11).
     pub leo: Offset,
 }
 
-/// Ask for what is remembered where a segment begins.
+/// A request for the producer state at a segment's base offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WantOf {
-    /// Of which partition.
     pub partition: PartitionId,
-    /// Which.
     pub segment: SegmentId,
     /// The epoch that is followed.
     pub epoch: LeaderEpoch,
 }
 
-/// What a leader says.
+/// A leader's message to a follower.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaderSays {
     /// Batches of some segments.
     Append(Vec<AppendOf>),
     /// High watermarks, without batches.
     Exposed(Vec<ExposedOf>),
-    /// These are not sent (any more).
+    /// The segments that the leader does not send, or no longer sends.
     Rejected(Vec<RejectedOf>),
-    /// A part of what is remembered where a segment begins.
+    /// A part of the producer state at a segment's base offset.
     ProducerState(ProducerStateOf),
 }
 
 /// Whole batches of a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppendOf {
-    /// Which.
     pub segment: SegmentId,
-    /// Where they begin.
+    /// The offset of the first record.
     pub at: Offset,
     /// The leader's high watermark.
     pub high_watermark: Offset,
-    /// The batches.
     pub batches: Bytes,
 }
 
 /// The high watermark of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExposedOf {
-    /// Which.
     pub segment: SegmentId,
-    /// Everything below is exposed (R12).
+    /// The offset below which every record is committed (R12).
     pub high_watermark: Offset,
 }
 
-/// A segment that is not sent.
+/// A segment that the leader does not send, and the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RejectedOf {
-    /// Which.
     pub segment: SegmentId,
-    /// Why.
     pub why: FollowRejection,
 }
 
-/// A part of what a partition remembers where a segment begins.
+/// A part of the producer state at a segment's base offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProducerStateOf {
-    /// Which.
     pub segment: SegmentId,
-    /// Whether it is the last part.
     pub is_last: bool,
-    /// The part. What all parts are is a matter of the log.
+    /// The part's bytes. The log defines the format of the concatenated parts.
     pub bytes: Bytes,
 }
 
-/// An Append frame that is being filled. Batches go into it as they are: neither copied nor read, since the
-/// log of the follower checks each.
+/// An Append frame that is being filled. Batches are neither copied nor read, because the
+/// follower's log validates each batch.
 pub struct AppendFrame {
-    /// What is told of all batches; they follow it.
+    /// The headers of all appends, which precede the batches.
     body: Body,
     runs: Vec<(Bytes, Option<FilePosition>)>,
-    /// Segments that it will have more.
+    /// The number of segments that are still to be added.
     left: usize,
 }
 
 // === impl FollowerHello ===
 
 impl FollowerHello {
-    /// Its bytes.
+    /// Encodes the hello.
     pub fn encode(&self) -> Bytes {
         let mut body = Body::new(HELLO, 28);
         body.member(self.follower);
@@ -181,7 +176,7 @@ impl FollowerHello {
         body.done()
     }
 
-    /// Reads it.
+    /// Decodes a hello.
     ///
     /// # Errors
     /// [`WireError`].
@@ -199,10 +194,10 @@ impl FollowerHello {
 // === impl FollowerSays ===
 
 impl FollowerSays {
-    /// Its bytes.
+    /// Encodes the message.
     ///
     /// # Panics
-    /// More segments than [`SEGMENTS_MAX`].
+    /// Panics if there are more than [`SEGMENTS_MAX`] segments.
     pub fn encode(&self) -> Bytes {
         let mut body;
         match self {
@@ -247,7 +242,7 @@ impl FollowerSays {
         body.done()
     }
 
-    /// Reads it.
+    /// Decodes a message.
     ///
     /// # Errors
     /// [`WireError`].
@@ -295,10 +290,10 @@ impl FollowerSays {
 // === impl LeaderSays ===
 
 impl LeaderSays {
-    /// Its bytes. Batches are put together by [`AppendFrame`].
+    /// Encodes the message. [`AppendFrame`] assembles batches without copying.
     ///
     /// # Panics
-    /// More segments than [`SEGMENTS_MAX`].
+    /// Panics if there are more than [`SEGMENTS_MAX`] segments.
     pub fn encode(&self) -> Bytes {
         match self {
             Self::Append(appends) => {
@@ -338,7 +333,7 @@ impl LeaderSays {
         }
     }
 
-    /// Reads it; batches are slices of `body`.
+    /// Decodes a message. The batches are slices of `body`.
     ///
     /// # Errors
     /// [`WireError`].
@@ -422,10 +417,10 @@ fn decode_rejection(fields: &mut Fields) -> Result<FollowRejection, WireError> {
 // === impl AppendFrame ===
 
 impl AppendFrame {
-    /// One for the batches of `count` segments.
+    /// Creates a frame for the batches of `count` segments.
     ///
     /// # Panics
-    /// More than [`SEGMENTS_MAX`].
+    /// Panics if `count` exceeds [`SEGMENTS_MAX`].
     pub fn new(count: usize) -> Self {
         assert!(
             count <= SEGMENTS_MAX,
@@ -440,11 +435,13 @@ impl AppendFrame {
         }
     }
 
-    /// Puts the batches of a segment in: where they begin, and the high watermark with them. `stored` is
-    /// where the page cache has the first, and the others behind it.
+    /// Adds the batches of a segment. `to` holds the segment, the first offset and the high
+    /// watermark. `stored` is the file position of the first batch in the page cache, which the
+    /// other batches follow.
     ///
     /// # Panics
-    /// They are longer than [`BATCHES_BYTES_MAX`], or of one segment too many.
+    /// Panics if the batches exceed [`BATCHES_BYTES_MAX`], or if the frame already has all its
+    /// segments.
     pub fn push(
         &mut self,
         to: (SegmentId, Offset, Offset),
@@ -473,10 +470,10 @@ impl AppendFrame {
         }
     }
 
-    /// What is to be sent.
+    /// Returns the message to send.
     ///
     /// # Panics
-    /// Fewer segments than were announced.
+    /// Panics if fewer segments were added than announced.
     pub fn done(self) -> Message {
         assert_eq!(
             self.left, 0,

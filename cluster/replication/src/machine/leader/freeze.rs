@@ -1,4 +1,4 @@
-//! The planned seal: R28 and R30.
+//! The leader's side of a planned seal (R28 and R30).
 
 use std::time::Duration;
 
@@ -7,15 +7,16 @@ use mainstem_record::{Offset, SegmentId};
 
 use super::{Leader, LeaderEffect};
 
-/// SealAndOpen: applied only if the segment is `Active` and its version unchanged (R29). The shell
-/// adds bytes, digest and the next segment, and keeps them for the repetitions.
+/// A proposal of SealAndOpen, which is applied only if the segment is `Active` at an unchanged
+/// version (R29). The host adds the size, the digest and the next segment, and keeps these values
+/// for retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SealProposal {
-    /// Which segment.
     pub segment: SegmentId,
-    /// The version that it was made from.
+    /// The segment version that the proposal is based on.
     pub version: u32,
-    /// Offset after its last record: the high watermark and the log end of every member.
+    /// The offset after the last record, which equals the high watermark and the log end of every
+    /// ISR member.
     pub end: Offset,
 }
 
@@ -24,29 +25,29 @@ pub struct SealProposal {
 pub(super) struct Freeze {
     since: Duration,
     reported: bool,
-    /// Once hw = leo = E: what was proposed, and when last.
+    /// The proposal and the time at which it was last sent. `None` until hw = leo = E.
     sent: Option<(SealProposal, Duration)>,
 }
 
-/// Why a leader does not freeze.
+/// The reason why a leader does not freeze its segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FreezeRejection {
-    /// It leads no more, or is frozen already.
+    /// The leader has stopped, or the segment is already frozen.
     #[error("no longer the leader, or the segment is already being sealed")]
     NotAppending,
     /// An ISR change is in flight.
     #[error("an ISR change is in flight")]
     ProposalPending,
-    /// Fewer in-sync replicas than min_insync: the sealed segment would have too few copies.
+    /// The ISR is smaller than min_insync, so the sealed segment would have too few copies.
     #[error("not enough in-sync replicas")]
     TooFewInSync,
 }
 
 impl Leader {
-    /// R28: begins a planned seal: appends wait from here on.
+    /// Begins a planned seal (R28). Appends wait from here on.
     ///
     /// # Errors
-    /// Not now.
+    /// Fails if the segment cannot be frozen at present.
     pub fn freeze(&mut self, now: Duration) -> Result<Vec<LeaderEffect>, FreezeRejection> {
         if !self.may_append() {
             return Err(FreezeRejection::NotAppending);
@@ -75,7 +76,7 @@ impl Leader {
         self.sealing().is_some()
     }
 
-    /// R28: E is final once hw = leo = E.
+    /// Proposes the seal once hw = leo = E, which makes E final (R28).
     pub(super) fn seal_when_exposed(&mut self, now: Duration) -> Option<LeaderEffect> {
         let end = self.ends.log_end;
         let exposed = self.hw == end && self.leo() == end;
@@ -93,8 +94,8 @@ impl Leader {
         Some(LeaderEffect::Seal(proposal))
     }
 
-    /// R30: while the outcome is unknown it stays frozen and repeats the same command. What was
-    /// never sent may be given up.
+    /// Repeats the same command, and stays frozen, while the outcome is unknown (R30). A seal that
+    /// was never proposed is abandoned after the time limit.
     pub(super) fn repeat_seal(&mut self, now: Duration) -> Vec<LeaderEffect> {
         let timers = self.timers;
         let Some(freeze) = self.freeze.as_mut() else {

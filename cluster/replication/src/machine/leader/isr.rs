@@ -1,4 +1,4 @@
-//! ISR changes: R15 to R18.
+//! The leader's changes of the ISR (R15 to R18).
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -7,35 +7,34 @@ use mainstem_record::{Member, Offset, SegmentId};
 
 use super::{Leader, LeaderEffect, Progress};
 
-/// AlterIsr: applied only if the segment is `Active`, its version equals this one's and every
-/// listed incarnation is current (R15).
+/// A proposal of AlterIsr, which is applied only if the segment is `Active` at this version and
+/// every listed incarnation is current (R15).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IsrProposal {
-    /// Which segment.
     pub segment: SegmentId,
-    /// The version that it was made from.
+    /// The segment version that the proposal is based on.
     pub version: u32,
     /// The whole new ISR, the leader included.
     pub isr: BTreeSet<Member>,
 }
 
-/// The answer to an [`IsrProposal`]; anything else is no answer.
+/// The metadata's response to an [`IsrProposal`]. Any other result counts as no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AlterIsrOutcome {
-    /// Applied: its image is on the way, and ends the proposal.
+    /// The proposal was applied. The proposal stays pending until the new image arrives.
     Applied,
-    /// Rejected permanently: a listed incarnation is not current, or a member is not a replica.
-    /// Metadata says so only where the version was still the proposal's; no copy of it can be
-    /// applied later, since incarnations only grow and replicas are fixed.
+    /// The proposal was rejected permanently: a listed incarnation is not current, or a member is
+    /// not a replica. The metadata reports this only if the version still matched. No duplicate can
+    /// be applied later, because incarnations only grow and replicas are fixed.
     RejectedPermanently,
-    /// Refused since the version has moved: perhaps by an earlier copy of the same proposal. As good
-    /// as no answer.
+    /// The proposal was rejected because the version has changed, perhaps through an earlier
+    /// duplicate of the same proposal. Counts as no response.
     VersionMoved,
-    /// Refused for a passing reason. As good as no answer.
+    /// The proposal was rejected for a transient reason. Counts as no response.
     NotNow,
 }
 
-/// A proposal in flight; R15: at most one.
+/// A proposal in flight. A segment has at most one (R15).
 #[derive(Clone, Debug)]
 pub(super) struct Pending {
     pub(super) proposal: IsrProposal,
@@ -48,10 +47,11 @@ impl Leader {
         self.pending.as_ref().map(|pending| &pending.proposal)
     }
 
-    /// R16: proposes an ISR without `member`; nothing while another proposal is in flight (R15), or
-    /// a seal. A freeze that waits for the high watermark gives way: see [`Leader::may_append`].
+    /// Proposes an ISR without `member` (R16). Does nothing while another proposal (R15) or a seal
+    /// is in flight. A freeze that waits for the high watermark is abandoned: see
+    /// [`Leader::may_append`].
     pub fn shrink(&mut self, member: Member, now: Duration) -> Option<LeaderEffect> {
-        // Never by itself.
+        // The leader never removes itself.
         if member == self.me || !self.image.isr.contains(&member) {
             return None;
         }
@@ -60,8 +60,8 @@ impl Leader {
         self.propose(isr, now)
     }
 
-    /// R16: proposes an ISR with `member`, if its acked leo, in this life, has reached the high
-    /// watermark. From this moment on it holds the watermark down (R12).
+    /// Proposes an ISR with `member`, if this incarnation's acknowledged leo has reached the high
+    /// watermark (R16). From this moment on, the member holds back the high watermark (R12).
     pub fn expand(&mut self, member: Member, now: Duration) -> Option<LeaderEffect> {
         let known = self.followers.get(&member.broker)?;
         if known.incarnation != member.incarnation && Rule::R10.holds() {
@@ -74,18 +74,20 @@ impl Leader {
             return None;
         }
         let mut isr = self.image.isr.clone();
-        // Another life of it, if its registration is not in this image yet, is over.
+        // The ISR may still name an older incarnation of the broker, if the registration is not in
+        // this image yet.
         isr.retain(|other| other.broker != member.broker);
         isr.insert(member);
         self.propose(isr, now)
     }
 
     fn propose(&mut self, isr: BTreeSet<Member>, now: Duration) -> Option<LeaderEffect> {
-        // R15: one in flight. R28: none beside a seal, which goes with the same version.
+        // R15: only one proposal may be in flight. R28: none may accompany a seal, which uses the
+        // same version.
         if self.stopped || self.pending.is_some() || self.is_sealing() {
             return None;
         }
-        // A planned seal that still waits for the watermark gives way.
+        // A planned seal that still waits for the high watermark is abandoned.
         self.freeze = None;
         let proposal = IsrProposal {
             segment: self.image.id,
@@ -99,7 +101,7 @@ impl Leader {
         Some(LeaderEffect::AlterIsr(proposal))
     }
 
-    /// The outcome of `proposal`.
+    /// Handles the outcome of `proposal`.
     pub fn isr_outcome(
         &mut self,
         proposal: &IsrProposal,
@@ -108,12 +110,13 @@ impl Leader {
     ) -> Vec<LeaderEffect> {
         let is_pending = self.pending() == Some(proposal);
         let ends = match outcome {
-            // R18, R17 (b): while the version is still the proposal's own.
+            // R18, R17 (b): a permanent rejection ends the proposal only while the version is still
+            // the proposal's own.
             AlterIsrOutcome::RejectedPermanently => {
                 self.image.version == proposal.version && Rule::R18.holds()
             }
             AlterIsrOutcome::VersionMoved => !Rule::R17Passing.holds(),
-            // R17 (a): only the newer image ends it.
+            // R17 (a): only a newer image ends the proposal.
             AlterIsrOutcome::Applied | AlterIsrOutcome::NotNow => false,
         };
         if !is_pending || !ends {
@@ -121,8 +124,9 @@ impl Leader {
         }
         self.pending = None;
         if let Some(rejected) = self.rejected_member(proposal) {
-            // Until a later life of it follows there is nothing to add; one that does already stays: of a
-            // segment to which nobody writes it would not be heard again.
+            // The rejected incarnation is forgotten, so that it is not proposed again. A later
+            // incarnation that already follows is kept, because it would not be heard again in an
+            // idle segment.
             let known = self.followers.get(&rejected.broker);
             if known.is_some_and(|known| known.incarnation == rejected.incarnation) {
                 self.followers.remove(&rejected.broker);
@@ -131,12 +135,12 @@ impl Leader {
         self.advance(now)
     }
 
-    /// Whom a refused proposal would have added.
+    /// Returns the member that a rejected proposal would have added.
     fn rejected_member(&self, proposal: &IsrProposal) -> Option<Member> {
         proposal.isr.difference(&self.image.isr).next().copied()
     }
 
-    /// R17: a proposal without an answer stays, and is sent again.
+    /// Sends a proposal without a response again, and keeps the proposal pending (R17).
     pub(super) fn repeat_proposal(&mut self, now: Duration) -> Option<LeaderEffect> {
         let retry = self.timers.retry;
         let pending = self.pending.as_mut()?;
@@ -151,7 +155,8 @@ impl Leader {
         Some(LeaderEffect::AlterIsr(pending.proposal.clone()))
     }
 
-    /// Proposes what the followers' progress asks for: first who leaves, then who comes.
+    /// Proposes the ISR change that the followers' progress requires. Removals come before
+    /// additions.
     pub(super) fn change_isr(
         &mut self,
         now: Duration,
@@ -174,8 +179,8 @@ impl Leader {
             (member, self.has_caught_up(member, progress, now))
         });
         let ready = ready.filter(|(_, ready)| *ready).map(|(member, _)| member);
-        // Of a segment to which nobody writes, one that died has all there is, and would be taken back
-        // as soon as it was fenced: the controller would never look for another in its place.
+        // In an idle segment, a dead follower has every record, and would be added again right
+        // after its fence. The controller would then never replace that follower.
         let ready: Vec<Member> = ready.filter(|member| is_live(*member)).collect();
         let proposed = ready
             .into_iter()
@@ -183,7 +188,8 @@ impl Leader {
         proposed.or_else(|| self.verify(now)).into_iter().collect()
     }
 
-    /// R46: proposes the ISR as it is, once its members that have restarted hold all that is exposed.
+    /// Proposes the unchanged ISR once its unverified members have reached the high watermark
+    /// (R46).
     fn verify(&mut self, now: Duration) -> Option<LeaderEffect> {
         let image = &self.image;
         let is_unverified = |member: &&Member| image.unverified.contains(&member.broker);
@@ -195,7 +201,8 @@ impl Leader {
         self.propose(self.image.isr.clone(), now)
     }
 
-    /// Whether a follower is to be added: R16, and it would not be shrunk out again at once.
+    /// Returns whether a follower should be added: it satisfies R16, and would not be removed again
+    /// at once.
     fn has_caught_up(&self, member: Member, progress: &Progress, now: Duration) -> bool {
         let has_all = progress.leo >= self.hw || !Rule::R16.holds();
         let moves = now < progress.moved.saturating_add(self.timers.stall_max);
@@ -203,13 +210,14 @@ impl Leader {
         !is_member && has_all && (moves || progress.leo >= self.ends.log_end)
     }
 
-    /// replica.lag.time.max.ms: it has not been at the log end for too long.
+    /// Returns whether a member has not reached the log end for `replica.lag.time.max.ms`.
     fn lags(&self, member: Member, now: Duration) -> bool {
         let (leo, caught_up) = self.progress_of(member);
         leo < self.ends.log_end && now >= caught_up.saturating_add(self.timers.lag_max)
     }
 
-    /// replica.stall.max.ms: it has bytes to take and acks nothing, while another follower does.
+    /// Returns whether a member is behind and has acknowledged nothing for `replica.stall.max.ms`,
+    /// while another follower makes progress.
     fn stalls(&self, member: Member, now: Duration) -> bool {
         let max = self.timers.stall_max;
         let moved = self.moved_of(member);
@@ -226,7 +234,8 @@ impl Leader {
         self.progress(known.filter(|known| known.incarnation == member.incarnation))
     }
 
-    /// What is acked, and when it held all; who was never heard has nothing.
+    /// Returns a follower's acknowledged leo, and the time at which it was last caught up. A
+    /// follower that was never heard has no records.
     pub(super) fn progress(&self, known: Option<&Progress>) -> (Offset, Duration) {
         known.map_or((self.image.base, self.began), |known| {
             (known.leo, known.caught_up)

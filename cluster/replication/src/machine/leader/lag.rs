@@ -1,4 +1,4 @@
-//! How far followers are behind, for operators.
+//! The lag of the followers, as reported to operators.
 
 use std::time::Duration;
 
@@ -6,32 +6,33 @@ use mainstem_record::{BrokerId, Offset};
 
 use super::Leader;
 
-/// What a replica of the segment lacks.
+/// The lag of one replica of the segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Behind {
-    /// Who holds that replica.
     pub follower: BrokerId,
-    /// The first offset that it has not acked.
+    /// The first offset that the follower has not acknowledged.
     pub from: Offset,
-    /// For how long it has not held all; zero if it does.
+    /// The time since the follower was last caught up, or zero if it is caught up.
     pub time: Duration,
 }
 
 impl Leader {
-    /// How far each other replica is behind, whether in sync or not.
+    /// Returns the lag of each other replica, whether in sync or not.
     pub fn behind(&self, now: Duration) -> impl Iterator<Item = Behind> {
         let others = self.image.replicas.iter().copied();
-        others.filter(|it| *it != self.me.broker).map(move |it| {
-            let (from, caught_up) = self.progress(self.followers.get(&it));
-            let has_all = from >= self.leo();
-            Behind {
-                follower: it,
-                from,
-                time: match has_all {
-                    true => Duration::ZERO,
-                    false => now.saturating_sub(caught_up),
-                },
-            }
-        })
+        others
+            .filter(|broker| *broker != self.me.broker)
+            .map(move |broker| {
+                let (from, caught_up) = self.progress(self.followers.get(&broker));
+                let has_all = from >= self.leo();
+                Behind {
+                    follower: broker,
+                    from,
+                    time: match has_all {
+                        true => Duration::ZERO,
+                        false => now.saturating_sub(caught_up),
+                    },
+                }
+            })
     }
 }

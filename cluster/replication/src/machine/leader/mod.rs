@@ -1,4 +1,5 @@
-//! The leader of one segment: what it counts, when records are exposed, whom it keeps in the ISR.
+//! The state machine of a segment's leader, which counts acknowledgements, advances the high
+//! watermark and maintains the ISR.
 //!
 //! ```text
 //!             image: leads, Active            freeze (R28)            hw = leo = E
@@ -8,8 +9,8 @@
 //!                                                    does not lead: Stopped, for good
 //! ```
 //!
-//! A leader never truncates in its own segment (R8), so its end only grows, and so does what each
-//! life of a follower acks.
+//! A leader never truncates its own segment (R8). So the leader's log end only grows, and so does
+//! the offset that each follower incarnation acknowledges.
 
 mod freeze;
 mod isr;
@@ -30,42 +31,44 @@ pub use lag::Behind;
 use self::{freeze::Freeze, isr::Pending};
 use super::{Ends, Segment, Timers};
 
-/// What a leader asks of the shell around it.
+/// An action that the host must perform for a leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaderEffect {
-    /// Everything below is exposed now: complete what waits, wake readers, tell followers.
+    /// The high watermark has advanced to this offset. Complete the waiting appends, wake the
+    /// readers and notify the followers.
     Exposed(Offset),
-    /// Propose this (or again: R17).
+    /// Propose this ISR change, possibly as a retry (R17).
     AlterIsr(IsrProposal),
-    /// Propose this (or again: R30).
+    /// Propose this seal, possibly as a retry (R30).
     Seal(SealProposal),
-    /// Frozen for too long: answer what waits with NOT_LEADER_OR_FOLLOWER and ask the controller to
-    /// seal (R21).
+    /// The segment has been frozen for too long. Fail the waiting appends with
+    /// NOT_LEADER_OR_FOLLOWER, and ask the controller to seal (R21).
     FrozenTooLong,
-    /// It appends again, in the same segment: what waits may go on.
+    /// The leader accepts appends in the same segment again, so the waiting appends may proceed.
     Thawed,
-    /// A member takes bytes and acks nothing: a planned seal may replace it.
+    /// An ISR member receives batches but acknowledges nothing. A planned seal may replace the
+    /// member.
     Unhealthy(Member),
-    /// A later life of a follower came back with less than an earlier one acked, though the segment
-    /// is `flush=always` (R2): its disk went back in time.
+    /// A follower has restarted with fewer records than its earlier incarnation acknowledged,
+    /// although the segment has `flush=always` (R2). The follower's disk has reverted to an older
+    /// state.
     ShorterThanAcked(Member),
-    /// It leads no more: what waits has an unknown outcome.
+    /// The leader has stopped. The waiting appends have an unknown outcome.
     Stopped,
 }
 
-/// Why a follower is not streamed to, or its ack not counted.
+/// The reason why a leader does not stream to a follower, or does not count an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FollowRejection {
-    /// This broker does not lead the segment, or no more.
+    /// This broker does not lead the segment, or no longer does.
     #[error("not the partition leader")]
     NotLeading,
-    /// Another epoch than the segment's.
+    /// The request's epoch differs from the segment's.
     #[error("leader epoch mismatch: the segment has epoch {0}")]
     Epoch(LeaderEpoch),
-    /// Not a replica of the segment.
     #[error("not a replica of the segment")]
     NotReplica,
-    /// A later life of that broker has followed.
+    /// A later incarnation of the broker has followed.
     #[error("stale follower incarnation: current is {0}")]
     StaleIncarnation(Incarnation),
     /// The follower holds more than the leader ever wrote.
@@ -73,16 +76,17 @@ pub enum FollowRejection {
     AboveLogEnd(Offset),
 }
 
-/// What is known of a follower: what its newest life acked, and when.
+/// The acknowledgements of a follower's newest incarnation.
 #[derive(Clone, Copy, Debug)]
 struct Progress {
     incarnation: Incarnation,
     leo: Offset,
-    /// When leo moved, or, if it held all, when the log grew.
+    /// The time at which `leo` last moved or, if the follower was caught up, at which the log grew.
     moved: Duration,
-    /// The last moment at which it held all.
+    /// The last time at which the follower was caught up.
     caught_up: Duration,
-    /// Once it has acked this, it had caught up with the moment beside it.
+    /// A past log end and its time. Once the follower has acknowledged that offset, it counts as
+    /// caught up at that time.
     mark: (Offset, Duration),
 }
 
@@ -91,7 +95,8 @@ struct Progress {
 pub struct Leader {
     me: Member,
     timers: Timers,
-    /// Its image (R13: version, ISR and min_insync are read together).
+    /// The segment as the latest image shows it. Version, ISR and min_insync are read together
+    /// (R13).
     image: Segment,
     ends: Ends,
     hw: Offset,
@@ -99,7 +104,7 @@ pub struct Leader {
     pending: Option<Pending>,
     freeze: Option<Freeze>,
     stopped: bool,
-    /// What a leader that breaks R13 counts by.
+    /// The initial min_insync, which is used only while R13 is switched off.
     first_min_insync: usize,
     began: Duration,
 }
@@ -108,7 +113,7 @@ impl Leader {
     /// Begins to lead, if `image` names `me` as leader of the `Active` segment (R8).
     ///
     /// # Panics
-    /// `ends` lies below the segment's base.
+    /// Panics if `ends` lies below the segment's base.
     pub fn new(
         me: Member,
         image: Segment,
@@ -129,7 +134,8 @@ impl Leader {
         Some(Self {
             me,
             timers,
-            // R14: all below is sealed and readable, so no hw is stale after a fail-over.
+            // R14: all earlier records are sealed and readable, so the high watermark is never
+            // stale after a failover.
             hw: image.base,
             first_min_insync: image.min_insync,
             image,
@@ -142,17 +148,17 @@ impl Leader {
         })
     }
 
-    /// The segment that it leads.
+    /// Returns the id of the led segment.
     pub fn segment(&self) -> SegmentId {
         self.image.id
     }
 
-    /// The high watermark: everything below is exposed.
+    /// Returns the high watermark, below which every record is committed.
     pub fn high_watermark(&self) -> Offset {
         self.hw
     }
 
-    /// The version of its image.
+    /// Returns the segment's version in the leader's image.
     pub fn version(&self) -> u32 {
         self.image.version
     }
@@ -167,26 +173,27 @@ impl Leader {
         self.followers.contains_key(&broker)
     }
 
-    /// R8: whether it appends. The shell asks before each append; what comes while it is frozen
-    /// waits.
+    /// Returns whether the leader accepts appends (R8). The host checks before each append. Appends
+    /// that arrive while the segment is frozen wait.
     pub fn may_append(&self) -> bool {
         !self.stopped && self.freeze.is_none()
     }
 
-    /// Whether it leads no more.
+    /// Returns whether the leader has stopped permanently.
     pub fn is_stopped(&self) -> bool {
         self.stopped
     }
 
-    /// Whether acks=all can be answered now: else NOT_ENOUGH_REPLICAS, before the append.
+    /// Returns whether the ISR is large enough for acks=all. Otherwise a produce fails with
+    /// NOT_ENOUGH_REPLICAS before the append.
     pub fn has_min_insync(&self) -> bool {
         self.image.isr.len() >= self.min_insync()
     }
 
-    /// Its own log grew, or was synced.
+    /// Records that the leader's own log has grown or was synced.
     ///
     /// # Panics
-    /// An end went back: a leader never truncates (R8).
+    /// Panics if an end has moved back, because a leader never truncates (R8).
     pub fn wrote(&mut self, ends: Ends, now: Duration) -> Vec<LeaderEffect> {
         assert!(
             ends.log_end >= self.ends.log_end && ends.synced_end >= self.ends.synced_end,
@@ -200,8 +207,8 @@ impl Leader {
         self.advance(now)
     }
 
-    /// Who held all of the log until now has something to take from now on: its clocks of lag and
-    /// stall begin here, however long nothing was appended.
+    /// Starts the lag and stall clocks of the followers that were caught up until this append,
+    /// however long the segment was idle.
     fn note_growth(&mut self, log_end: Offset, now: Duration) {
         let before = self.ends.log_end;
         let caught_up = self.followers.values_mut();
@@ -212,10 +219,11 @@ impl Leader {
         }
     }
 
-    /// Follow: a follower asks for the log from `leo` on. Its stream may begin if this is `Ok`.
+    /// Handles a Follow, in which a follower requests the log from `leo` on. The follower's stream
+    /// may begin after `Ok`.
     ///
     /// # Errors
-    /// It is not to be streamed to.
+    /// Fails if the segment must not be streamed to this follower.
     pub fn follow(
         &mut self,
         epoch: LeaderEpoch,
@@ -229,10 +237,11 @@ impl Leader {
         self.ack(follower, leo, now)
     }
 
-    /// Ack: what `follower` holds, cumulative (R11: the follower says only what counts).
+    /// Handles a cumulative Ack from `follower`. The follower reports only the records that count
+    /// under R11.
     ///
     /// # Errors
-    /// It does not count.
+    /// Fails if the acknowledgement does not count.
     pub fn ack(
         &mut self,
         follower: Member,
@@ -257,8 +266,8 @@ impl Leader {
         Ok(effects)
     }
 
-    /// Keeps the newest life's ack (R10); whether an earlier life had acked more than a `flush=always`
-    /// segment may lose.
+    /// Records the acknowledgement of the follower's newest incarnation (R10). Returns whether a
+    /// `flush=always` follower has returned with less than an earlier incarnation acknowledged.
     fn note_progress(
         &mut self,
         follower: Member,
@@ -307,8 +316,8 @@ impl Leader {
         Ok(false)
     }
 
-    /// R7, R17 (a): an image of the segment. A newer version is taken; one in which it does not lead
-    /// the `Active` segment any more stops it for good.
+    /// Adopts the segment's record if the version is newer (R7, R17 (a)). The leader stops
+    /// permanently if the record no longer names it as the leader of an `Active` segment.
     pub fn image(&mut self, image: &Segment, now: Duration) -> Vec<LeaderEffect> {
         assert_eq!(
             image.id, self.image.id,
@@ -322,12 +331,14 @@ impl Leader {
         }
         self.image = image.clone();
         self.pending = None;
-        // R30: in an image with a newer version in which it still leads, SealAndOpen is dead.
+        // R30: this broker still leads at a newer version, so a pending SealAndOpen can no longer
+        // be applied.
         let thawed = self.freeze.take().map(|_| LeaderEffect::Thawed);
         thawed.into_iter().chain(self.advance(now)).collect()
     }
 
-    /// The segment is gone from the chain, its seal is known, or this life is over.
+    /// Stops the leader, because the segment has left the chain, the segment is sealed, or this
+    /// incarnation has ended.
     pub fn stop(&mut self) -> Vec<LeaderEffect> {
         if std::mem::replace(&mut self.stopped, true) {
             return Vec::new();
@@ -335,9 +346,9 @@ impl Leader {
         vec![LeaderEffect::Stopped]
     }
 
-    /// Lets it do what time asks for: repeat what has no answer, shrink out who lags, add who has
-    /// caught up. `is_live` is what metadata says now: sessions end and begin without a new version of
-    /// the segment.
+    /// Handles the timers: repeats unanswered proposals, removes lagging members and adds followers
+    /// that have caught up. `is_live` reflects the current metadata, because sessions end and begin
+    /// without a new version of the segment.
     pub fn tick(&mut self, now: Duration, is_live: impl Fn(Member) -> bool) -> Vec<LeaderEffect> {
         if self.stopped {
             return Vec::new();
@@ -354,7 +365,8 @@ impl Leader {
         effects
     }
 
-    /// R12: moves the high watermark, and with it the planned seal that waits for it (R28).
+    /// Advances the high watermark (R12), and proposes a planned seal that was waiting for it
+    /// (R28).
     fn advance(&mut self, now: Duration) -> Vec<LeaderEffect> {
         if self.stopped {
             return Vec::new();
@@ -376,8 +388,8 @@ impl Leader {
         effects
     }
 
-    /// R12: the members whose leo counts: the maximal ISR, which is the confirmed one and what is
-    /// proposed, the leader included.
+    /// Returns the maximal ISR, whose leos bound the high watermark (R12): the confirmed ISR, the
+    /// proposed members and the leader.
     fn counted(&self) -> BTreeSet<Member> {
         let mut members = self.image.isr.clone();
         match &self.pending {
@@ -392,7 +404,8 @@ impl Leader {
         members
     }
 
-    /// R12: only while the confirmed ISR has at least min_insync members.
+    /// Returns whether the high watermark may advance, which requires min_insync members in the
+    /// confirmed ISR (R12).
     fn counts_enough(&self) -> bool {
         if !Rule::R12Min.holds() {
             return true;
@@ -403,7 +416,7 @@ impl Leader {
         self.has_min_insync()
     }
 
-    /// R13: the value in the image of the segment record.
+    /// Returns the min_insync in the segment's record (R13).
     fn min_insync(&self) -> usize {
         if !Rule::R13Image.holds() {
             self.first_min_insync
@@ -412,7 +425,8 @@ impl Leader {
         }
     }
 
-    /// R10: what the life that is named holds; an ack of another life says nothing about it.
+    /// Returns the leo that exactly this incarnation has acknowledged. Acknowledgements of other
+    /// incarnations do not count (R10).
     fn leo_of(&self, member: Member) -> Offset {
         if member == self.me {
             return self.leo();
@@ -425,7 +439,7 @@ impl Leader {
         }
     }
 
-    /// R11, for the leader's own log.
+    /// Returns the leo of the leader's own log (R11).
     fn leo(&self) -> Offset {
         self.ends.leo(self.image.flush_always)
     }

@@ -1,4 +1,4 @@
-//! Where a segment ends: R25, R26, R36 and R47.
+//! Chooses the end offset of an unplanned seal (R25, R26, R36 and R47).
 
 use std::time::Duration;
 
@@ -8,7 +8,8 @@ use mainstem_record::{Member, Offset};
 use super::{FenceAnswer, SealDecision, Sealing, View, Wait};
 
 impl Sealing {
-    /// The end, who holds it, and what follows; and whether it is an unclean recovery.
+    /// Decides the end, the complete replicas and the next segment. The flag is true for an unclean
+    /// recovery.
     pub(super) fn decide(
         &self,
         view: View<'_>,
@@ -34,7 +35,7 @@ impl Sealing {
             complete,
             next: self.place_next(view).ok_or(Wait::Placement)?,
         };
-        // I-SEAL-4, and what apply asks for once more (R26 b, d).
+        // I-SEAL-4. The metadata checks R26 (b) and (d) again when the command is applied.
         assert!(
             end >= self.segment.base,
             "I-SEAL-4: end offset is below base offset"
@@ -42,8 +43,8 @@ impl Sealing {
         Ok((decision, lossy))
     }
 
-    /// R25: the largest leo that at least min_insync brokers hold after copying. Any end that R26
-    /// allows is safe; a longer one keeps more records that nobody was promised.
+    /// Returns the largest leo that at least min_insync brokers hold after copying (R25). Any end
+    /// that R26 allows is safe, and a higher end keeps more unacknowledged records.
     fn end(&self, view: View<'_>, now: Duration) -> Result<Offset, Wait> {
         let live = self.leos(|answer| view.live.contains(&answer.member));
         let longest = live.first().copied();
@@ -52,10 +53,11 @@ impl Sealing {
             .is_some_and(|since| now >= since.saturating_add(self.timers.copy_wait));
         let held = self.held(&live);
         let end = match held {
-            // No copy can make it longer.
+            // No further copy can raise the end.
             Some(held) if Some(held) == longest => held,
             Some(held) if has_waited => held,
-            // Who has answered and is away since holds it too (R26 b), but serves nobody.
+            // A replica that has answered and then gone offline also holds the records (R26 b), but
+            // serves no reader.
             None if has_waited => self.held(&self.leos(|_| true)).ok_or(Wait::Copies)?,
             None | Some(_) => return Err(Wait::Copies),
         };
@@ -68,8 +70,9 @@ impl Sealing {
         Err(if any { Wait::Copies } else { Wait::Eligible })
     }
 
-    /// R26 (c): a member of ISR ∪ ELR acked nothing above its certificate, and hw needs every
-    /// member: so nothing above it is exposed. One is enough.
+    /// Returns whether an ISR or ELR member has a certificate of at most `end` (R26 (c)). One
+    /// member is enough: the member acknowledged nothing above its certificate, and the high
+    /// watermark needs every member, so nothing above the certificate is committed.
     fn is_certified(&self, end: Offset) -> bool {
         if !Rule::R26c.holds() {
             return true;
@@ -78,27 +81,30 @@ impl Sealing {
         let is_eligible = |member: Member| {
             let of_any_incarnation = !Rule::R26b.holds();
             let mut eligible = eligible.iter();
-            eligible.any(|it| *it == member || (of_any_incarnation && it.broker == member.broker))
+            eligible.any(|other| {
+                *other == member || (of_any_incarnation && other.broker == member.broker)
+            })
         };
         let mut answers = self.answers.values();
         answers.any(|answer| is_eligible(answer.member) && answer.certificate <= end)
     }
 
-    /// R47: whether a certified `end` may still be below the high watermark, since no verified member
-    /// certifies it and another member was not heard. That one is waited for first.
+    /// Returns whether a certified `end` may still be below the high watermark, because no verified
+    /// member certifies the end and another member was not heard (R47). The seal first waits for
+    /// that member.
     fn may_cut_exposed(&self, view: View<'_>, end: Offset, now: Duration) -> Result<bool, Wait> {
         let unverified = &self.segment.unverified;
         let eligible = self.segment.eligible();
         let certificate = |member: &Member| Some(self.answers.get(&member.broker)?.certificate);
         let (certifying, others): (Vec<Member>, Vec<Member>) = eligible
             .iter()
-            .partition(|member| certificate(member).is_some_and(|it| it <= end));
+            .partition(|member| certificate(member).is_some_and(|offset| offset <= end));
         let is_verified = |member: &Member| !unverified.contains(&member.broker);
         if unverified.is_empty() || certifying.iter().any(is_verified) {
             return Ok(false);
         }
         if others.is_empty() {
-            // Any further one was declared lost.
+            // Any further unverified broker was declared lost.
             return Ok(unverified.len() > certifying.len() || self.is_contradicted(view, now)?);
         }
         let has_more =
@@ -113,24 +119,28 @@ impl Sealing {
         Ok(true)
     }
 
-    /// R47: whether a replica outside the ISR and the ELR holds more than all inside, the leader among
-    /// them: those have gone back in time. Live replicas are given time to say so.
+    /// Returns whether a replica outside the ISR and the ELR holds more than all members, including
+    /// the leader (R47). The members have then reverted to an older state. Live replicas get time
+    /// to answer.
     fn is_contradicted(&self, view: View<'_>, now: Duration) -> Result<bool, Wait> {
         let segment = &self.segment;
         let eligible = segment.eligible();
-        if !eligible.iter().any(|it| it.broker == segment.leader.broker) {
+        if !eligible
+            .iter()
+            .any(|member| member.broker == segment.leader.broker)
+        {
             return Ok(false);
         }
         let longest = |is_eligible: bool| {
             let answers = self.answers.values();
-            let answers = answers.filter(|it| eligible.contains(&it.member) == is_eligible);
-            answers.map(|it| it.certificate).max()
+            let answers = answers.filter(|answer| eligible.contains(&answer.member) == is_eligible);
+            answers.map(|answer| answer.certificate).max()
         };
         if longest(false) > longest(true) {
             return Ok(true);
         }
-        let is_unheard = |it: &Member| {
-            segment.replicas.contains(&it.broker) && !self.answers.contains_key(&it.broker)
+        let is_unheard = |member: &Member| {
+            segment.replicas.contains(&member.broker) && !self.answers.contains_key(&member.broker)
         };
         let since = self.first_certificate.unwrap_or(now);
         if view.live.iter().any(is_unheard) && now < since.saturating_add(self.timers.copy_wait) {
@@ -139,8 +149,9 @@ impl Sealing {
         Ok(false)
     }
 
-    /// R36: nobody is left who could certify. Every broker that lost data has to answer; the longest
-    /// log of all is kept, once enough hold it.
+    /// Returns the end of an unclean recovery, when no member is left that could certify one (R36).
+    /// Every broker that lost data must answer. The longest log is kept, once enough brokers hold
+    /// it.
     fn recovered_end(&self) -> Result<Offset, Wait> {
         let mut lost = self.segment.lost.iter();
         if Rule::R36.holds() && lost.any(|broker| !self.answers.contains_key(broker)) {
@@ -155,7 +166,7 @@ impl Sealing {
         }
     }
 
-    /// The leos of those answers, longest first.
+    /// Returns the leos of the answers that `counts` accepts, highest first.
     fn leos(&self, counts: impl Fn(&FenceAnswer) -> bool) -> Vec<Offset> {
         let answers = self.answers.values().filter(|answer| counts(answer));
         let mut leos: Vec<Offset> = answers.map(|answer| answer.leo).collect();
@@ -163,12 +174,12 @@ impl Sealing {
         leos
     }
 
-    /// What enough of them hold.
+    /// Returns the highest offset that enough of the sorted `leos` reach.
     fn held(&self, leos: &[Offset]) -> Option<Offset> {
         leos.get(self.holders_needed().saturating_sub(1)).copied()
     }
 
-    /// R26 (d).
+    /// Returns the number of brokers that must hold the whole segment (R26 (d)).
     fn holders_needed(&self) -> usize {
         if Rule::R26d.holds() {
             self.segment.min_insync.max(1)
@@ -178,7 +189,7 @@ impl Sealing {
     }
 }
 
-/// R26 (b): who answered, in the life that answered.
+/// Returns the member to list as complete, which is the incarnation that answered (R26 (b)).
 fn current_incarnation(image: &Image, member: Member) -> Option<Member> {
     if Rule::R26b.holds() {
         Some(member)

@@ -11,8 +11,8 @@
 //!      └──> UncleanRecover <── unclean_timeout (R47) ───┴──> CommitSeal
 //! ```
 //!
-//! It keeps nothing that another controller could not find out again: any number of them may drive
-//! the same seal, and the first command wins (R27).
+//! The driver keeps no state that another controller could not collect again. Any number of
+//! controllers may drive the same seal, and the first command wins (R27).
 
 mod end;
 
@@ -29,21 +29,21 @@ use super::{
     placement::{Ask, Healthy, Placed, place},
 };
 
-/// What a controller does for a seal.
+/// An action that the controller must perform for a seal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SealingEffect {
     /// Send Fence, with this segment's `Sealing` image.
     Fence {
-        /// Which live broker, in its present life.
+        /// The current incarnation of a live broker.
         to: Member,
     },
     /// Have `to` copy the tail from `from`. Both have answered (R24).
     CopyTail {
-        /// Who has more.
+        /// The replica with the longer log.
         from: Member,
-        /// Who copies, and then answers again.
+        /// The replica that copies, and then answers again.
         to: Member,
-        /// Its log end: where the copy begins.
+        /// The log end of `to`, at which the copy begins.
         at: Offset,
     },
     /// Propose CommitSeal.
@@ -52,52 +52,52 @@ pub enum SealingEffect {
     Recover(SealDecision),
 }
 
-/// Where the segment ends and what follows. The shell adds bytes, digest and a fresh segment id.
+/// The end of a segment, and the placement of the next one. The controller adds the size, the
+/// digest and a fresh segment id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealDecision {
-    /// The segment.
     pub segment: SegmentId,
-    /// The version that it was decided from.
+    /// The segment version that the decision is based on.
     pub version: u32,
-    /// Offset after its last record.
+    /// The offset after the last record.
     pub end: Offset,
-    /// All answers that it was decided from.
+    /// All answers that the decision is based on.
     pub answers: Vec<FenceAnswer>,
-    /// Who holds everything below the end.
+    /// The members that hold every record below the end.
     pub complete: Vec<Member>,
-    /// Who holds and leads the next segment.
+    /// The replicas and the leader of the next segment.
     pub next: Placed,
 }
 
-/// What a controller sees when it looks at a seal.
+/// The controller's view of the cluster for one tick of a seal.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
-    /// Its image.
     pub image: &'a Image,
-    /// Lives with a session.
+    /// The broker incarnations that have a heartbeat session with the controller.
     pub live: &'a BTreeSet<Member>,
-    /// Who may hold the next segment.
+    /// The brokers that may hold the next segment.
     pub healthy: &'a Healthy,
-    /// How many replicas the next segment is meant to have.
+    /// The target number of replicas of the next segment.
     pub replicas: usize,
     /// Spreads leaders of different partitions (see [`Ask::spread`]).
     pub spread: u64,
 }
 
-/// Why a seal is not committed yet; for logs and metrics.
+/// The condition that a seal is waiting for, for logs and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Wait {
-    /// For answers.
+    /// The seal waits for answers to the fence.
     Answers,
-    /// For a member of ISR ∪ ELR: all of them are away.
+    /// The seal waits for an ISR or ELR member, because all members are offline.
     Eligible,
-    /// For the other members of ISR ∪ ELR: those that have answered may be short (R47).
+    /// The seal waits for the other ISR and ELR members, because the members that have answered may
+    /// lack records (R47).
     Unverified,
-    /// For every broker that lost data (R36).
+    /// The seal waits for every broker that lost data (R36).
     Lost,
-    /// For copies of the tail.
+    /// The seal waits for copies of the tail.
     Copies,
-    /// For enough healthy brokers to hold the next segment.
+    /// The seal waits for enough healthy brokers to hold the next segment.
     Placement,
 }
 
@@ -109,7 +109,7 @@ pub struct Sealing {
     segment: Segment,
     answers: BTreeMap<BrokerId, FenceAnswer>,
     recruited: BTreeSet<BrokerId>,
-    /// When each was last asked for what it has not done yet.
+    /// The time of the last unanswered request to each broker.
     asked: BTreeMap<BrokerId, Duration>,
     first_certificate: Option<Duration>,
     copying_since: Option<Duration>,
@@ -118,8 +118,8 @@ pub struct Sealing {
 }
 
 impl Sealing {
-    /// Takes up the open segment of `partition`, if the image has it as `Sealing`: also one that
-    /// another controller has left (R27).
+    /// Starts to drive the open segment of `partition`, if the image shows the segment as
+    /// `Sealing`. Another controller may have begun the seal (R27).
     pub fn new(image: &Image, partition: PartitionId, timers: Timers) -> Option<Self> {
         let segment = Segment::open(image, partition)?;
         (segment.state == SegmentState::Sealing).then(|| Self {
@@ -136,12 +136,12 @@ impl Sealing {
         })
     }
 
-    /// The segment.
+    /// Returns the segment that is being sealed.
     pub fn segment(&self) -> &Segment {
         &self.segment
     }
 
-    /// What it waits for.
+    /// Returns the condition that the seal is waiting for.
     pub fn wait(&self) -> Wait {
         self.wait
     }
@@ -151,7 +151,8 @@ impl Sealing {
         self.answers.values()
     }
 
-    /// Whether the segment is still to be sealed; takes what the image says of it.
+    /// Adopts the segment's record from `image`, and returns whether the segment is still to be
+    /// sealed.
     pub fn image(&mut self, image: &Image) -> bool {
         let Some(segment) = Segment::open(image, self.partition) else {
             return false;
@@ -165,11 +166,11 @@ impl Sealing {
         true
     }
 
-    /// An answer to Fence or CopyTail. A fence holds for the whole life of who answers, so the
-    /// answer holds whatever version it names.
+    /// Records an answer to Fence or CopyTail. A fence holds for the broker's whole incarnation, so
+    /// the answer is valid whatever version it names.
     pub fn answer(&mut self, answer: FenceAnswer, now: Duration) {
         let ends = [self.segment.base, answer.certificate, answer.leo];
-        // Ends in another order are none that a broker can have of this segment.
+        // No broker can have offsets in any other order for this segment.
         if answer.segment != self.segment.id || !ends.is_sorted() {
             return;
         }
@@ -178,10 +179,11 @@ impl Sealing {
         match self.answers.get_mut(&broker) {
             Some(kept) if kept.member == answer.member => {
                 if answer.leo <= kept.leo {
-                    // It could not copy, and may say so at once: it is asked again after a while.
+                    // The broker could not copy, and may answer at once, so the next request waits
+                    // for the retry interval.
                     return;
                 }
-                // R24: leo grows by copying; the certificate is the one of the fence.
+                // R24: the leo grows by copying, and the certificate stays as it was at the fence.
                 kept.leo = answer.leo;
             }
             Some(kept) if kept.member.incarnation > answer.member.incarnation => return,
@@ -192,13 +194,13 @@ impl Sealing {
         self.asked.remove(&broker);
     }
 
-    /// What is to be done now.
+    /// Advances the seal, and returns the effects to perform.
     pub fn tick(&mut self, view: View<'_>, now: Duration) -> Vec<SealingEffect> {
         if !self.image(view.image) {
             return Vec::new();
         }
         if Rule::R26b.holds() {
-            // Of brokers that have registered since, the answer is void.
+            // The answer of a broker that has registered again is void.
             self.answers
                 .retain(|_, answer| view.image.is_current(answer.member));
         }
@@ -224,7 +226,8 @@ impl Sealing {
         effects
     }
 
-    /// R22, R23: whom to ask: every live replica, the ELR like the ISR, and who led.
+    /// Returns the brokers to fence (R22, R23): every live replica, including ELR members and the
+    /// former leader, and any recruits.
     fn asked_brokers(&mut self, view: View<'_>) -> BTreeSet<Member> {
         let mut brokers = self.segment.replicas.clone();
         if !Rule::R23Outside.holds() {
@@ -243,10 +246,15 @@ impl Sealing {
         };
         let mut targets = asked(&brokers);
         let has_fault = |broker: BrokerId| view.image.disk_fault(broker).is_some();
-        let sound = targets.iter().filter(|it| !has_fault(it.broker)).count();
-        // Recruits copy the whole segment, so only where too few replicas live and have a working disk.
+        let sound = targets
+            .iter()
+            .filter(|member| !has_fault(member.broker))
+            .count();
+        // Recruits copy the whole segment, so they are used only if too few replicas are alive and
+        // have a working disk.
         if sound < self.segment.min_insync && Rule::R23Outside.holds() {
-            let mut spare: Vec<BrokerId> = view.healthy.keys().map(|it| it.broker).collect();
+            let mut spare: Vec<BrokerId> =
+                view.healthy.keys().map(|member| member.broker).collect();
             spare.retain(|broker| !self.segment.replicas.contains(broker));
             spare.sort_by_key(|broker| has_fault(*broker));
             spare.truncate(self.segment.min_insync - sound);
@@ -268,7 +276,7 @@ impl Sealing {
         effects
     }
 
-    /// Whether to ask that broker (again); notes that it was.
+    /// Returns whether a request to the broker is due, and if so records the request.
     fn may_ask(&mut self, to: Member, now: Duration) -> bool {
         let last = self.asked.get(&to.broker);
         if last.is_some_and(|last| now < last.saturating_add(self.timers.retry)) {
@@ -278,7 +286,8 @@ impl Sealing {
         true
     }
 
-    /// Everybody who lives has answered, or it is long enough since the first certificate.
+    /// Returns whether every live broker has answered, or enough time has passed since the first
+    /// certificate.
     fn has_waited_for_answers(&mut self, view: View<'_>, now: Duration) -> bool {
         let targets = self.asked_brokers(view);
         let all = targets.iter().all(|member| {
@@ -297,14 +306,15 @@ impl Sealing {
             .is_none_or(|last| now >= last.saturating_add(retry))
     }
 
-    /// R24: who is short copies from who is longest. A disk with a fault may never deliver, so it is asked
-    /// only for what no other one has.
+    /// Orders the replicas with shorter logs to copy from the longest log (R24). A disk with a
+    /// fault may never deliver, so it is asked only for records that no other replica has.
     fn copy(&mut self, view: View<'_>, now: Duration) -> Vec<SealingEffect> {
-        let Some(longest) = self.longest(|it| view.live.contains(&it)) else {
+        let Some(longest) = self.longest(|member| view.live.contains(&member)) else {
             return Vec::new();
         };
-        let sound = self
-            .longest(|it| view.live.contains(&it) && view.image.disk_fault(it.broker).is_none());
+        let sound = self.longest(|member| {
+            view.live.contains(&member) && view.image.disk_fault(member.broker).is_none()
+        });
         let short: Vec<(Member, Offset)> = self
             .answers
             .values()
@@ -314,21 +324,24 @@ impl Sealing {
         let mut effects = Vec::new();
         for (to, at) in short {
             if self.may_ask(to, now) {
-                let from = sound.filter(|it| it.leo > at).unwrap_or(longest).member;
+                let from = sound
+                    .filter(|answer| answer.leo > at)
+                    .unwrap_or(longest)
+                    .member;
                 effects.push(SealingEffect::CopyTail { from, to, at });
             }
         }
         effects
     }
 
-    /// The answer with the largest leo, of the members that count.
+    /// Returns the answer with the largest leo, among the members that `counts` accepts.
     fn longest(&self, counts: impl Fn(Member) -> bool) -> Option<FenceAnswer> {
         let answers = self.answers.values().copied();
         let answers = answers.filter(|answer| counts(answer.member));
         answers.max_by_key(|answer| answer.leo)
     }
 
-    /// The next segment, on brokers that are healthy now (R26 e).
+    /// Places the next segment on the currently healthy brokers (R26 e).
     fn place_next(&self, view: View<'_>) -> Option<Placed> {
         let answered: BTreeSet<BrokerId> = self.answers.keys().copied().collect();
         let min_insync = if Rule::R26eMin.holds() {

@@ -1,14 +1,14 @@
-//! Where a run of batches ends, without reading its records.
+//! Finds the end offset of a run of batches without reading the records.
 
 use mainstem_record::Offset;
 
-/// Base offset and length.
+/// The size of a batch's base offset and length fields.
 const PREFIX_BYTES: usize = 12;
-/// Where a batch says how many offsets it covers, less one.
+/// The position of a batch's last offset delta.
 const LAST_DELTA_AT: usize = 23;
 
-/// The offset after the last record of whole batches; `None` if the bytes are none. Whether they are
-/// what they say is for the log to check.
+/// Returns the offset after the last record of whole batches, or `None` if the bytes are not whole
+/// batches. The log validates the batches' content.
 pub(in crate::stream) fn end_of(mut batches: &[u8]) -> Option<Offset> {
     let mut end = None;
     while !batches.is_empty() {

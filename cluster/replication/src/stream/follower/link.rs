@@ -1,4 +1,4 @@
-//! One stream from a leader, as long as it is open.
+//! The follower's side of one open stream from a leader.
 
 mod producer_state;
 mod receive;
@@ -23,10 +23,10 @@ use crate::{
     wire::{AckOf, FollowOf, FollowerSays, ReadersOf, SEGMENTS_MAX, WantOf},
 };
 
-/// Credit is given back in parts of this, or with an ack.
+/// The amount of credit that is returned without waiting for an ack.
 const CREDIT_PART_BYTES: u32 = CREDIT_BYTES / 4;
 
-/// A stream.
+/// The follower's state of one stream.
 pub(super) struct Link<'a, R> {
     session: &'a Session<R>,
     sender: &'a StreamSender,
@@ -34,18 +34,20 @@ pub(super) struct Link<'a, R> {
     moved: Arc<Moved>,
     followed: BTreeMap<PartitionId, Followed>,
     by_segment: BTreeMap<SegmentId, PartitionId>,
-    /// What the log was given, in order, and the credit that goes back then.
+    /// The appends that were passed to the log, in order, and the credit to return after each
+    /// frame.
     given: VecDeque<Given>,
-    /// Bytes of Append frames that were not given back.
+    /// The bytes of Append frames whose credit was not yet returned.
     outstanding: u64,
-    /// Refused by the leader, or not taken by the log: looked at again at an image, or then.
+    /// The partitions that the leader or the log has rejected, which are retried at the next image
+    /// or at `retry_at`.
     stalled: BTreeSet<PartitionId>,
     retry_at: Option<Duration>,
-    /// Without the producer state at the base offset of their segment.
+    /// The partitions that lack the producer state at their segment's base offset.
     without_producer_state: VecDeque<PartitionId>,
     incoming: Option<IncomingProducerState>,
     installing: Option<BoxFuture<'static, Installed>>,
-    // What is to be said.
+    // The following fields hold the messages that wait to be sent.
     follows: Vec<FollowOf>,
     unfollows: Vec<SegmentId>,
     readers: Vec<ReadersOf>,
@@ -58,18 +60,19 @@ pub(super) struct Link<'a, R> {
 struct Followed {
     segment: SegmentId,
     epoch: LeaderEpoch,
-    /// Where what comes next must begin.
+    /// The offset at which the next append must begin.
     next: Offset,
-    /// What was acked.
+    /// The last acknowledged offset.
     acked: Offset,
-    /// What the leader has told, and what of it was told here.
+    /// The high watermark that the leader has sent. `reported_hw` is the part that was passed to
+    /// the local log.
     high_watermark: Offset,
     reported_hw: Offset,
-    /// Appends that the log was given and has not answered.
+    /// The number of appends that the log has received and not yet answered.
     in_flight: usize,
-    /// To be followed anew once nothing is under way.
+    /// True if the segment must be followed again once no append is in flight.
     is_broken: bool,
-    /// Followed anew: what was sent before is passed over.
+    /// True after a new Follow, while appends that the leader sent earlier are skipped.
     is_resuming: bool,
     /// Whether the leader was told that this replica has readers.
     has_readers: bool,
@@ -86,7 +89,7 @@ enum Given {
     Frame(u32),
 }
 
-/// The producer state at the base offset of a segment, while it is being received.
+/// The producer state at the base offset of a segment, while the state is being received.
 struct IncomingProducerState {
     id: PartitionId,
     segment: SegmentId,
@@ -124,8 +127,8 @@ impl<'a, R: Replicas> Link<'a, R> {
         }
     }
 
-    /// Follows `ids`, and what is told beside them, until the stream ends. Returns why, if the
-    /// leader breaks the protocol.
+    /// Follows `ids`, and any partitions that the session adds, until the stream ends. Returns the
+    /// reason if the leader violates the protocol.
     pub(super) async fn run(
         &mut self,
         receiver: &mut StreamReceiver,
@@ -167,12 +170,12 @@ impl<'a, R: Replicas> Link<'a, R> {
 
     // === whom to follow ===
 
-    /// Follows what is to be followed here, and what is not no more.
+    /// Starts or stops following each of `ids`, as the host's current state requires.
     fn look_again(&mut self, ids: &BTreeSet<PartitionId>) {
         for id in ids {
             self.stalled.remove(id);
             let following = self.session.replicas.following(*id);
-            let following = following.filter(|it| it.leader == self.session.leader);
+            let following = following.filter(|target| target.leader == self.session.leader);
             let before = self.followed.get(id).map(|followed| followed.segment);
             match (before, following) {
                 (Some(before), Some(now)) if before == now.segment => continue,
@@ -193,7 +196,7 @@ impl<'a, R: Replicas> Link<'a, R> {
         let Some(log) = replicas.log(id) else {
             return self.stall(id, REJECTED_RETRY);
         };
-        // Subscribed first, so that nothing is missed.
+        // The subscription comes first, so that no change is missed.
         let subscription = log.subscribe_moved(&self.moved);
         let Some(now) = replicas.following(id) else {
             return self.stall(id, REJECTED_RETRY);
@@ -240,7 +243,8 @@ impl<'a, R: Replicas> Link<'a, R> {
         }
     }
 
-    /// It cannot be followed now; perhaps after `pause`, if no image says so before.
+    /// Stops following a partition, and retries after `pause`, or earlier if an image changes the
+    /// partition.
     fn stall(&mut self, id: PartitionId, pause: Duration) {
         if let Some(followed) = self.followed.get(&id) {
             self.unfollows.push(followed.segment);
@@ -251,8 +255,8 @@ impl<'a, R: Replicas> Link<'a, R> {
         self.retry_at = Some(self.retry_at.map_or(at, |before| before.min(at)));
     }
 
-    /// What came does not go on where the log ends, or the log did not take it: it is followed anew
-    /// from there, once nothing of it is under way.
+    /// Follows a partition again from its log end, once no append of it is in flight. Used when
+    /// received batches do not begin at the log end, or when the log has rejected them.
     fn resume(&mut self, id: PartitionId) {
         let Some(followed) = self.followed.get_mut(&id) else {
             return;
@@ -284,14 +288,15 @@ impl<'a, R: Replicas> Link<'a, R> {
 
     // === what the log says ===
 
-    /// R11: what may be acked is asked after the log has told that it moved.
+    /// Queues acks for the partitions whose logs have moved. The offset is read after the log's
+    /// notification (R11).
     fn have_moved(&mut self, ids: &BTreeSet<PartitionId>) {
         let replicas = &self.session.replicas;
         for id in ids {
             let Some(followed) = self.followed.get_mut(id) else {
                 continue;
             };
-            // R22: nothing where this node is fenced.
+            // R22: a fenced replica acknowledges nothing.
             let Some(leo) = replicas.written(*id, followed.segment) else {
                 continue;
             };
@@ -321,7 +326,7 @@ impl<'a, R: Replicas> Link<'a, R> {
         }
     }
 
-    /// Gives back the credit of frames of which all was taken.
+    /// Returns the credit of the frames whose appends have all completed.
     fn pass_frames(&mut self) {
         while let Some(Given::Frame(bytes)) = self.given.front() {
             self.credit += bytes;
@@ -363,7 +368,8 @@ impl<'a, R: Replicas> Link<'a, R> {
     }
 }
 
-/// The answer to the oldest append that the log was given; waits for ever if there is none.
+/// Awaits the result of the oldest append that the log has received. Waits forever if there is
+/// none.
 async fn front(given: &mut VecDeque<Given>) -> Result<Appended, AppendError> {
     match given.front_mut() {
         Some(Given::Append { ticket, .. }) => ticket.await,
@@ -374,7 +380,8 @@ async fn front(given: &mut VecDeque<Given>) -> Result<Appended, AppendError> {
 // === impl Followed ===
 
 impl Followed {
-    /// What to report, if this replica has gained or lost its readers since the last report.
+    /// Returns the report to send, if this replica has gained or lost its readers since the last
+    /// report.
     fn readers_change<R: Replicas>(&mut self, replicas: &R) -> Option<ReadersOf> {
         let has_readers = self.log.has_readers();
         if has_readers == self.has_readers || !replicas.may_report_readers() {
@@ -387,7 +394,8 @@ impl Followed {
         })
     }
 
-    /// R14: readers here go up to what the leader has told, as far as this log holds it.
+    /// Lets local readers advance to the leader's high watermark, as far as the local log holds the
+    /// records (R14).
     fn report_hw<R: Replicas>(&mut self, replicas: &R, id: PartitionId) {
         let high_watermark = self.high_watermark.min(self.acked);
         if high_watermark > self.reported_hw {

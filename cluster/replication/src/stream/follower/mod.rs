@@ -1,4 +1,4 @@
-//! The side that follows: one session per leader.
+//! The follower's side of replication, with one session per leader.
 
 pub(super) mod batches;
 mod link;
@@ -18,24 +18,24 @@ use tokio_util::sync::CancellationToken;
 use self::session::Session;
 use super::{Replicas, Streams, metrics::Metrics};
 
-/// Whom this node follows, and where.
+/// The leaders that this node follows, and the partitions followed from each.
 pub(super) struct Followers<R> {
     pub(super) env: Env,
     pub(super) peers: Peers,
     pub(super) replicas: R,
     pub(super) metrics: Metrics,
     pub(super) streams: Streams,
-    /// By leader and its life.
+    /// The sessions, by leader incarnation.
     pub(super) sessions: BTreeMap<Member, Handle>,
-    /// Who is followed in a partition.
+    /// The leader that is followed in each partition.
     pub(super) leaders: BTreeMap<PartitionId, Member>,
 }
 
-/// A session, as its owner sees it.
+/// The owner's handle to a session.
 pub(super) struct Handle {
-    /// Partitions to look at.
+    /// The partitions that the session must check again.
     changed: Arc<Moved>,
-    /// How many partitions are followed.
+    /// The number of partitions that the session follows.
     count: usize,
     stop: CancellationToken,
 }
@@ -43,7 +43,7 @@ pub(super) struct Handle {
 // === impl Followers ===
 
 impl<R: Replicas> Followers<R> {
-    /// Something has changed in these partitions: whom to follow, from where on.
+    /// Updates the sessions after the leader or the position of these partitions has changed.
     pub(super) fn changed(&mut self, ids: &BTreeSet<PartitionId>) {
         for id in ids {
             let now = self

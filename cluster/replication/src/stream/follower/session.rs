@@ -1,4 +1,4 @@
-//! Following one life of one leader: its stream is opened again whenever it ends.
+//! Follows one incarnation of one leader, and reopens the stream whenever it ends.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -13,25 +13,25 @@ use crate::{
     wire::FollowerHello,
 };
 
-/// Follows until it is dropped.
+/// The task that follows one leader until it is dropped.
 pub(super) struct Session<R> {
     pub(super) env: Env,
     pub(super) peers: Peers,
     pub(super) replicas: R,
     pub(super) metrics: Metrics,
     pub(super) leader: Member,
-    /// Partitions to look at.
+    /// The partitions that the session must check again.
     pub(super) changed: Arc<Moved>,
 }
 
-/// Counts a stream while it is open.
+/// A guard that counts a stream in the metrics while the stream is open.
 struct Counted<'a>(&'a Metrics);
 
 // === impl Session ===
 
 impl<R: Replicas> Session<R> {
     pub(super) async fn run(self) {
-        // What is followed over any of the streams.
+        // The set of followed partitions outlives each stream.
         let mut ids: BTreeSet<PartitionId> = BTreeSet::new();
         let mut backoff = BACKOFF_MIN;
         loop {
@@ -80,7 +80,7 @@ impl<R: Replicas> Session<R> {
             (None, Some(StreamEnd::Rejected(rejection)))
                 if rejection.code == leader::WRONG_INCARNATION =>
             {
-                // Its next life is in an image soon.
+                // An image will soon show the leader's next incarnation.
                 "the leader has a different incarnation".to_owned()
             }
             (None, end) => end.map_or_else(|| "stream closed".to_owned(), |end| end.to_string()),
@@ -92,7 +92,7 @@ impl<R: Replicas> Session<R> {
     }
 }
 
-/// A pause of that length, less up to a quarter: so that not all come back at once.
+/// Shortens a pause by up to a quarter, so that the followers do not all reconnect at once.
 fn jittered(pause: Duration, env: &Env) -> Duration {
     let quarter = pause / 4;
     let part = u32::try_from(env.random_u64() % 1024).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! What a follower says: acks are counted at once, the rest waits for the sender.
+//! Receives a follower's messages. Acks are counted at once, and all other requests are queued for
+//! the sender.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,33 +14,33 @@ use crate::{
     wire::{AckOf, FollowOf, FollowerHello, FollowerSays, ReadersOf, SEGMENTS_MAX, WantOf},
 };
 
-/// What may wait for the sender; a follower says no more than it has segments.
+/// The maximum number of queued requests. A correct follower has no more requests than segments.
 const ASKS_MAX: usize = 16 * SEGMENTS_MAX;
 
-/// What the sender is to do.
+/// A request that waits for the sender.
 pub(super) enum Ask {
     Follow(FollowOf),
     Unfollow(SegmentId),
     Want(WantOf),
     Readers(ReadersOf),
-    /// An ack did not count: the segment is sent no more.
+    /// An ack did not count, so the segment is no longer sent.
     Reject(SegmentId, FollowRejection),
 }
 
-/// Between what comes from a follower and what goes to it.
+/// The state that the receiving and the sending half of a follower's stream share.
 pub(super) struct Inbox {
     follower: Member,
     credit_max: i64,
     state: Mutex<State>,
-    /// Something waits for the sender, or credit has come.
+    /// Wakes the sender when a request is queued or credit has arrived.
     pub(super) notify: Notify,
 }
 
 struct State {
-    /// Bytes that may still be sent; below zero after a long frame.
+    /// The bytes that may still be sent. The value is negative after a long frame.
     credit: i64,
     asks: VecDeque<Ask>,
-    /// The segments that are sent.
+    /// The segments that are being sent.
     sent: BTreeMap<SegmentId, PartitionId>,
 }
 
@@ -60,10 +61,10 @@ impl Inbox {
         }
     }
 
-    /// Reads until the stream ends.
+    /// Receives messages until the stream ends.
     ///
     /// # Errors
-    /// The follower breaks the protocol.
+    /// Fails if the follower violates the protocol.
     pub(super) async fn receive<R: Replicas>(
         &self,
         replicas: &R,
@@ -92,8 +93,8 @@ impl Inbox {
         Ok(())
     }
 
-    /// R10: acks count for the life that opened the stream. Those of segments that are sent no more
-    /// are late.
+    /// Counts acks for the incarnation that opened the stream (R10). Acks of segments that are no
+    /// longer sent are late, and are ignored.
     fn acks<R: Replicas>(&self, replicas: &R, credit: u32, acks: &[AckOf]) -> Result<(), String> {
         let mut sent = Vec::with_capacity(acks.len());
         {
@@ -115,7 +116,7 @@ impl Inbox {
         self.ask(rejected)
     }
 
-    /// Takes what waits.
+    /// Takes the queued requests.
     pub(super) fn take(&self) -> VecDeque<Ask> {
         std::mem::take(&mut self.state.lock().asks)
     }
@@ -125,12 +126,12 @@ impl Inbox {
         self.state.lock().credit > 0
     }
 
-    /// A frame is sent.
+    /// Subtracts a sent frame from the credit.
     pub(super) fn spend(&self, bytes: usize) {
         self.state.lock().credit -= i64::try_from(bytes).unwrap_or(i64::MAX);
     }
 
-    /// Where the partition of a segment is told from then on, and acks of it are counted.
+    /// Registers a segment as being sent, so that its acks are counted for the partition `id`.
     pub(super) fn begin(&self, segment: SegmentId, id: PartitionId) {
         self.state.lock().sent.insert(segment, id);
     }
@@ -140,7 +141,7 @@ impl Inbox {
         self.state.lock().sent.get(&segment).copied()
     }
 
-    /// The segment is sent no more.
+    /// Unregisters a segment that is no longer sent.
     pub(super) fn end(&self, segment: SegmentId) -> Option<PartitionId> {
         self.state.lock().sent.remove(&segment)
     }

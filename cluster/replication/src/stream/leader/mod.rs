@@ -1,4 +1,4 @@
-//! The side that leads: serves the streams of followers.
+//! The leader's side of replication, which serves the followers' streams.
 
 mod inbox;
 mod sender;
@@ -20,11 +20,11 @@ use self::{inbox::Inbox, sender::Sender};
 use super::{Replicas, StreamOptions, metrics::Metrics};
 use crate::{throttle::Throttle, wire::FollowerHello};
 
-/// The hello names another life of this node.
+/// The rejection code for a hello that names another incarnation of this node.
 pub(super) const WRONG_INCARNATION: u16 = 1;
-/// The hello names another node than that of the connection.
+/// The rejection code for a hello whose follower is not the connected node.
 const NOT_YOU: u16 = 2;
-/// What was said makes no sense.
+/// The rejection code for a malformed message.
 const MALFORMED: u16 = 3;
 
 /// Serves followers.
@@ -36,7 +36,7 @@ pub(super) struct Leaders<R> {
     open: Mutex<Open>,
 }
 
-/// The streams that are open: one per follower, the newest.
+/// The open streams. Each follower has at most one, the newest.
 #[derive(Default)]
 struct Open {
     next_number: u64,
@@ -45,13 +45,13 @@ struct Open {
 
 struct OpenStream {
     number: u64,
-    /// Partitions in which something has changed here.
+    /// The partitions whose local state has changed.
     changed: Arc<Moved>,
-    /// The follower has opened another one.
+    /// Cancelled when the follower opens another stream.
     replaced: CancellationToken,
 }
 
-/// Tells that a stream is over.
+/// A guard that unregisters a stream when the stream ends.
 struct Registered<'a, R> {
     leaders: &'a Leaders<R>,
     follower: BrokerId,
@@ -71,7 +71,7 @@ impl<R: Replicas> Leaders<R> {
         }
     }
 
-    /// Something has changed in these partitions here.
+    /// Notifies all streams that the local state of these partitions has changed.
     pub(super) fn changed(&self, ids: &BTreeSet<PartitionId>) {
         for stream in self.open.lock().streams.values() {
             stream.changed.add_all(ids.iter().copied());
@@ -144,7 +144,7 @@ impl<R: Replicas> Leaders<R> {
             changed,
             replaced,
         };
-        // One that the follower has given up may not be known to be over yet.
+        // A stream that the follower has abandoned may still look open here.
         if let Some(older) = open.streams.insert(follower.broker, stream) {
             older.replaced.cancel();
         }

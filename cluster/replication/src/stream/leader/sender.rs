@@ -1,4 +1,4 @@
-//! What goes to one follower.
+//! Sends batches and high watermarks to one follower.
 //!
 //! ```text
 //!              log moved                 in memory                  nothing more
@@ -9,7 +9,7 @@
 //!                            Behind ──────────────────────> in a frame of its own, then Ready
 //! ```
 //!
-//! Segments that are ready take turns; a frame holds as many of them as go into it.
+//! Ready segments are served in round-robin order, and a frame holds as many segments as fit.
 
 mod frames;
 mod reads;
@@ -36,9 +36,9 @@ use crate::{
     wire::{ExposedOf, FollowOf, LeaderSays, ProducerStateOf, RejectedOf, SEGMENTS_MAX, WantOf},
 };
 
-/// What is around the batches of a segment in a frame.
+/// The overhead of one segment's batches in a frame.
 const AROUND_BYTES: usize = 36;
-/// Segments that a follower may follow over one stream.
+/// The maximum number of segments that a follower may follow over one stream.
 const FOLLOWED_MAX: usize = 16 * SEGMENTS_MAX;
 
 /// Sends to one follower.
@@ -46,19 +46,19 @@ pub(super) struct Sender<'a, R> {
     leaders: &'a Leaders<R>,
     follower: Member,
     inbox: &'a Inbox,
-    /// Partitions in which something has changed here.
+    /// The partitions whose local state has changed.
     changed: Arc<Moved>,
     /// Partitions whose logs have moved.
     moved: Arc<Moved>,
     sent: BTreeMap<PartitionId, Sent>,
-    /// Followed, and not led here (yet).
+    /// The Follow requests for partitions that this node does not lead, or not yet.
     parked: BTreeMap<PartitionId, FollowOf>,
     ready: VecDeque<PartitionId>,
     behind: VecDeque<PartitionId>,
     reading: Option<BoxFuture<'static, Fetched>>,
     fetched: Option<Fetched>,
     tail_frames: u32,
-    /// With a high watermark that was not told, and when it is to be told.
+    /// The partitions with an unsent high watermark. `expose_at` is the time at which to send them.
     unexposed: BTreeSet<PartitionId>,
     expose_at: Option<Duration>,
     rejected: Vec<RejectedOf>,
@@ -68,19 +68,19 @@ pub(super) struct Sender<'a, R> {
     next_turn: u64,
 }
 
-/// A segment that is sent.
+/// The send state of one segment.
 struct Sent {
     segment: SegmentId,
     epoch: LeaderEpoch,
     log: Partition,
-    /// What is sent next.
+    /// The next offset to send.
     next: Offset,
-    /// The high watermark that was told.
+    /// The last high watermark that was sent.
     reported_hw: Offset,
-    /// Readers at the follower wait for each high watermark.
+    /// True if readers at the follower wait for each high watermark.
     has_readers: bool,
     place: Place,
-    /// Tells reads for an earlier Follow apart.
+    /// A number that distinguishes the reads for this Follow from the reads for an earlier one.
     turn: u64,
     _subscription: Subscription,
 }
@@ -92,7 +92,7 @@ enum Place {
     Behind,
 }
 
-/// What was read from disk.
+/// The result of a read from disk.
 struct Fetched {
     id: PartitionId,
     turn: u64,
@@ -157,7 +157,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
         }
     }
 
-    /// Takes what has happened.
+    /// Processes the pending requests and notifications.
     fn look(&mut self) {
         for ask in self.inbox.take() {
             self.answer(ask);
@@ -229,7 +229,8 @@ impl<'a, R: Replicas> Sender<'a, R> {
         let replicas = &self.leaders.replicas;
         match replicas.follow(id, segment, self.follower, follow.leo) {
             Ok((log, _)) if log.epoch() == follow.epoch => self.begin(log, follow),
-            // Its image is newer than ours, or what it names is being opened.
+            // The follower's image is newer than the local one, or the segment is still being
+            // opened.
             Ok(_) | Err(FollowRejection::NotLeading) if self.parked.len() < FOLLOWED_MAX => {
                 self.parked.insert(id, follow);
             }
@@ -240,7 +241,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
 
     fn begin(&mut self, log: Partition, follow: FollowOf) {
         let id = follow.partition;
-        // Subscribed first, so that nothing is missed.
+        // The subscription comes first, so that no change is missed.
         let subscription = log.subscribe_moved(&self.moved);
         let log_end = log.ends().log_end;
         if follow.log_end > log_end {
@@ -263,7 +264,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
         self.has_moved(id);
     }
 
-    /// Something has changed here: what is led now, and what no more.
+    /// Stops sending the partitions that this node no longer leads, and retries the parked ones.
     fn look_again(&mut self, ids: &BTreeSet<PartitionId>) {
         for id in ids {
             let sent = self.sent.get(id).map(|sent| sent.segment);
@@ -353,7 +354,7 @@ impl<'a, R: Replicas> Sender<'a, R> {
         if due { self.exposed() } else { None }
     }
 
-    /// High watermarks that had no batches to go with.
+    /// Builds a message with the high watermarks that no batch has carried.
     fn exposed(&mut self) -> Option<Message> {
         let mut exposed = Vec::new();
         while exposed.len() < SEGMENTS_MAX

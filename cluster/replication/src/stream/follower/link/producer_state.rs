@@ -1,4 +1,5 @@
-//! The producer state at the base offset of a segment, for a replica without the earlier segments.
+//! Fetches the producer state at the base offset of a segment, for a replica without the earlier
+//! segments.
 
 use bytes::BytesMut;
 
@@ -9,7 +10,8 @@ use crate::{
 };
 
 impl<R: Replicas> Link<'_, R> {
-    /// Asks for the producer state of a segment: one at a time, which bounds it.
+    /// Requests the producer state of one segment. Only one request is in flight, which bounds the
+    /// memory.
     pub(super) fn request_producer_state(&mut self) {
         if self.incoming.is_some() || self.installing.is_some() {
             return;
@@ -76,7 +78,7 @@ impl<R: Replicas> Link<'_, R> {
                 "failed to install producer state from the leader"
             );
         }
-        // Followed from the beginning, with what has changed meanwhile.
+        // The partition is followed from scratch, to pick up any change in the meantime.
         if self.followed.contains_key(&id) {
             self.forget(id);
             match installed.result {

@@ -1,4 +1,4 @@
-//! What a leader sends: batches, high watermarks and rejections.
+//! Handles the leader's messages: batches, high watermarks and rejections.
 
 use bytes::Bytes;
 use mainstem_log::AppendError;
@@ -43,7 +43,7 @@ impl<R: Replicas> Link<'_, R> {
         for append in appends {
             self.append(append).await?;
         }
-        // Bounded by the length of a message.
+        // The maximum message size bounds `bytes`.
         self.given
             .push_back(Given::Frame(u32::try_from(bytes).unwrap_or(u32::MAX)));
         Ok(())
@@ -52,7 +52,7 @@ impl<R: Replicas> Link<'_, R> {
     async fn append(&mut self, append: AppendOf) -> Result<(), String> {
         let segment = append.segment;
         let Some(id) = self.by_segment.get(&segment).copied() else {
-            // It crosses with our Unfollow.
+            // The append has crossed this node's Unfollow.
             return Ok(());
         };
         let Some(end) = end_of(&append.batches) else {
@@ -79,7 +79,8 @@ impl<R: Replicas> Link<'_, R> {
             .received
             .inc_by(append.batches.len() as u64);
         let replicas = &self.session.replicas;
-        // Checked for each batch, so the leader knows before the batch can be committed.
+        // The check runs for each batch, so that the leader knows of the readers before the batch
+        // can be committed.
         self.readers.extend(followed.readers_change(replicas));
         let taken = replicas
             .append(id, segment, append.at, append.batches)
@@ -103,7 +104,7 @@ impl<R: Replicas> Link<'_, R> {
     pub(super) fn not_appended(&mut self, id: PartitionId, error: &NotAppended) {
         match error {
             NotAppended::Log(AppendError::NotAtEnd { .. }) => self.resume(id),
-            // Fenced, sealed, or leading: an image tells.
+            // The replica is fenced, sealed or leading, and an image will show which.
             NotAppended::NotFollowing
             | NotAppended::Log(
                 AppendError::NotFollower
@@ -144,7 +145,8 @@ impl<R: Replicas> Link<'_, R> {
             why = %rejected.why,
             "leader rejected replication request"
         );
-        // Who is asked for its producer state does not wait until it leads.
+        // A leader rejects a request for producer state instead of waiting until it leads, so that
+        // request is retried soon.
         let incoming = self.incoming.as_ref();
         let pause = match incoming.is_some_and(|incoming| incoming.id == id) {
             true => ROLE_RETRY,

@@ -1,4 +1,4 @@
-//! The Append frames for a follower: from memory, and from what was read from disk.
+//! Builds the Append frames for a follower, from the tail cache and from reads from disk.
 
 use bytes::Bytes;
 use mainstem_env::{FilePosition, FileSender};
@@ -13,28 +13,28 @@ use crate::{
     wire::{AppendFrame, BATCHES_BYTES_MAX, FRAME_BYTES, SEGMENTS_MAX},
 };
 
-/// What one segment takes of a frame while others wait.
+/// The maximum bytes of one segment in a frame while other segments wait.
 const SHARE_BYTES: usize = 256 << 10;
-/// Frames from memory that go before one from disk, where there is always more of both: who is
-/// behind costs the others little, and gets there.
+/// The number of frames from memory that precede one from disk when both sources have data. A
+/// lagging segment then costs the others little, and still catches up.
 const TAIL_FRAMES: u32 = 8;
 
 /// The batches of one segment in a frame.
 struct Part {
-    /// The segment, where they begin, and the high watermark that goes with them.
+    /// The segment, the first offset of the batches, and the accompanying high watermark.
     to: (SegmentId, Offset, Offset),
     batches: Vec<Bytes>,
     stored: Option<FilePosition>,
 }
 
-/// What a segment gives to a frame.
+/// A segment's contribution to a frame from memory.
 enum Tail {
     Some(Chunk),
     /// The next batch is longer than the room that is left.
     NoRoom,
-    /// All is sent.
+    /// All batches are sent.
     Nothing,
-    /// It is not in memory.
+    /// The next batch is not in memory.
     Behind,
 }
 
@@ -59,7 +59,7 @@ impl<R: Replicas> Sender<'_, R> {
         self.fetched_frame(fetched)
     }
 
-    /// A frame of what is in memory, of as many segments as go into it.
+    /// Builds a frame from the tail cache, with as many segments as fit.
     fn tail_frame(&mut self) -> Option<Message> {
         let mut parts = Vec::new();
         let mut bytes = 0;
@@ -67,7 +67,7 @@ impl<R: Replicas> Sender<'_, R> {
             && parts.len() < SEGMENTS_MAX
             && let Some(id) = self.ready.pop_front()
         {
-            // One that was followed anew may be waiting twice.
+            // A partition that was followed again may be queued twice.
             let sent = self.sent.get_mut(&id);
             let Some(sent) = sent.filter(|sent| sent.place == Place::Ready) else {
                 continue;
@@ -97,7 +97,7 @@ impl<R: Replicas> Sender<'_, R> {
         frame(parts)
     }
 
-    /// A frame of what was read from disk.
+    /// Builds a frame from a read from disk.
     fn fetched_frame(&mut self, fetched: Fetched) -> Option<Message> {
         let Fetched { id, turn, chunk } = fetched;
         let sent = self.sent.get_mut(&id);
@@ -128,13 +128,15 @@ impl<R: Replicas> Sender<'_, R> {
         }
     }
 
-    /// Takes a chunk as sent. `None` if it is not what was to be sent.
+    /// Records a chunk as sent, and returns its part of a frame. Returns `None` if the chunk is not
+    /// the expected one.
     fn advance(&mut self, id: PartitionId, chunk: Chunk) -> Option<Part> {
         let sent = self.sent.get_mut(&id)?;
         let is_long = chunk.bytes >= FileSender::WORTH_BYTES;
         let stored = is_long.then(|| sent.log.fresh_at(sent.next)).flatten();
         let ends = sent.log.ends();
-        // Looked at after the read: what was read before the next segment began is of this one.
+        // This check follows the read, because only batches read before the next segment began
+        // belong to this segment.
         if !sent.is_open() {
             self.end(id, FollowRejection::NotLeading);
             return None;

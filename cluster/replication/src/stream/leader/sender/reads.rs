@@ -1,4 +1,4 @@
-//! What is read from disk for a follower: batches, and the producer state of a segment.
+//! Reads batches and the producer state of a segment from disk, for a follower.
 
 use super::{AROUND_BYTES, Fetched, LoadedProducerState, Place, Sender};
 use crate::{
@@ -8,7 +8,8 @@ use crate::{
 };
 
 impl<R: Replicas> Sender<'_, R> {
-    /// Reads for the one that is behind longest; one read at a time.
+    /// Starts a read for the partition that has waited longest. Only one read is in flight at a
+    /// time.
     pub(super) fn begin_reading(&mut self) {
         while self.reading.is_none()
             && self.fetched.is_none()
@@ -21,7 +22,8 @@ impl<R: Replicas> Sender<'_, R> {
             let (log, from, turn) = (sent.log.clone(), sent.next, sent.turn);
             let throttle = self.leaders.throttle.clone();
             let replicas = &self.leaders.replicas;
-            // Who is in sync holds the high watermark down: it must not wait.
+            // An in-sync follower holds back the high watermark, so its reads must not be
+            // throttled.
             let is_throttled = !replicas.is_in_sync(id, sent.segment, self.follower);
             self.reading = Some(Box::pin(async move {
                 let chunk = log.read_tail(from, FRAME_BYTES - AROUND_BYTES).await;
@@ -33,7 +35,8 @@ impl<R: Replicas> Sender<'_, R> {
         }
     }
 
-    /// Asks the log for the producer state of a segment; one at a time.
+    /// Requests the producer state of a segment from the log. Only one request is in flight at a
+    /// time.
     pub(super) fn begin_loading_producer_state(&mut self) {
         while self.loading.is_none()
             && self.producer_state.is_empty()
