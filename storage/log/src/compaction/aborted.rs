@@ -7,7 +7,7 @@ use mainstem_record::{BatchHeader, Offset, ProducerId};
 use super::{CompactError, run};
 use crate::{
     error::ReadError,
-    partition::{Tools, shared::Shared},
+    partition::{Tools, shared::SharedPartition},
     producer_state::{aborted::AbortedTransaction, transactions::is_transactional_data},
 };
 
@@ -22,7 +22,7 @@ impl Aborted {
     /// Collects the aborted transactions that overlap a range of stable offsets in local sealed
     /// segments. Also returns the offset up to which the collection is complete.
     pub(super) async fn collect(
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedPartition>,
         tools: &Tools,
         Range { start, mut end }: Range<Offset>,
     ) -> Result<(Self, Offset), CompactError> {

@@ -56,7 +56,7 @@ pub(super) struct FilterOptions {
 
 /// The result of filtering one batch.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Kept {
+pub(crate) enum FilteredBatch {
     Nothing,
     /// The batch is kept unchanged.
     Same,
@@ -64,7 +64,7 @@ pub(crate) enum Kept {
 }
 
 /// The decision about a batch as a whole.
-struct Fate {
+struct BatchFate {
     /// True if all records of the batch are dropped.
     goes: bool,
     /// True if the batch is the marker of a transaction that has no batch left.
@@ -144,10 +144,10 @@ impl Filter {
         header: &BatchHeader,
         batch: &[u8],
         ends_segment: bool,
-    ) -> Result<Kept, BatchError> {
+    ) -> Result<FilteredBatch, BatchError> {
         let fate = self.fate(header, batch)?;
         if header.base_offset >= self.clean_end {
-            return Ok(Kept::Same);
+            return Ok(FilteredBatch::Same);
         }
         let opened = records(batch, self.decompressed_bytes_max)?;
         let (kept, tombstones) = self.choose(header, &opened, &fate)?;
@@ -158,10 +158,10 @@ impl Filter {
         let all = usize::try_from(header.record_count).unwrap_or(0);
         let is_newest = self.newest.has(header) && !planted(Bug::SequenceDropped);
         if kept == 0 && !(ends_segment || is_newest) {
-            return Ok(Kept::Nothing);
+            return Ok(FilteredBatch::Nothing);
         }
         if kept == all && !sets_horizon {
-            return Ok(Kept::Same);
+            return Ok(FilteredBatch::Same);
         }
         let horizon = sets_horizon.then_some(TimestampMs(self.horizon_ms));
         let mut retained = RetainedBatch::new(header, horizon, opened.body_bytes());
@@ -170,14 +170,14 @@ impl Filter {
                 retained.push(&record?);
             }
         }
-        retained.finish().map(Kept::Changed)
+        retained.finish().map(FilteredBatch::Changed)
     }
 
     /// Tracks open transactions, and makes the decisions that need only the header or the marker.
-    fn fate(&mut self, header: &BatchHeader, batch: &[u8]) -> Result<Fate, BatchError> {
+    fn fate(&mut self, header: &BatchHeader, batch: &[u8]) -> Result<BatchFate, BatchError> {
         let id = header.producer_id;
         let is_whole = header.next_offset() <= self.clean_end;
-        let mut fate = Fate {
+        let mut fate = BatchFate {
             goes: false,
             is_empty_marker: false,
         };
@@ -202,7 +202,7 @@ impl Filter {
         &mut self,
         header: &BatchHeader,
         opened: &Records<'_>,
-        fate: &Fate,
+        fate: &BatchFate,
     ) -> Result<(usize, bool), BatchError> {
         let mut stays = std::mem::take(&mut self.stays);
         stays.clear();

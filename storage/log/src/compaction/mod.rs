@@ -30,12 +30,12 @@ use mainstem_record::{BatchError, BatchHeader, Offset, SegmentId, TimestampMs};
 
 use self::{
     aborted::Aborted,
-    filter::{Filter, FilterOptions, Kept, NewestBatches},
+    filter::{Filter, FilterOptions, FilteredBatch, NewestBatches},
     offset_map::OffsetMap,
     output::{Finished, Output},
     survey::Survey,
     throttle::Throttle,
-    walk::{Source, Step, Visit, Walk},
+    walk::{SourceSegment, Step, Visit, Walk},
 };
 pub(crate) use self::{repack::repack, trim::trim};
 use crate::{
@@ -44,7 +44,7 @@ use crate::{
     log::expiry_ms,
     partition::{
         Tools,
-        shared::{Shared, Status},
+        shared::{SharedPartition, Status},
         spec::SegmentSpec,
     },
     producer_state::ProducerState,
@@ -128,14 +128,14 @@ pub struct Replacement {
 
 /// A running compaction of one partition. See [`crate::Partition::compact`].
 pub struct Compaction {
-    shared: Arc<Shared>,
+    shared: Arc<SharedPartition>,
     tools: Tools,
     options: CompactOptions,
     /// `None` only while a step runs.
     filter: Option<Filter>,
     clean_end: Offset,
     keys: usize,
-    groups: VecDeque<Arc<[Source]>>,
+    groups: VecDeque<Arc<[SourceSegment]>>,
     /// The producer state at the end of the previous group.
     state_before: Option<ProducerState>,
     throttle: Throttle,
@@ -163,18 +163,19 @@ impl From<io::Error> for CompactError {
 
 impl Compaction {
     pub(crate) async fn begin(
-        shared: Arc<Shared>,
+        shared: Arc<SharedPartition>,
         tools: Tools,
         options: CompactOptions,
         stable_end: Offset,
     ) -> Result<Self, CompactError> {
-        let sources: Vec<Source> = {
+        let sources: Vec<SourceSegment> = {
             let chain = shared.chain.read();
-            let sealed = chain.iter().map_while(|segment| Source::of(segment));
+            let sealed = chain.iter().map_while(|segment| SourceSegment::of(segment));
             sealed.take_while(|s| s.end <= options.end).collect()
         };
         let from = options.first_dirty;
-        let dirty: Arc<[Source]> = sources.iter().filter(|s| s.end > from).cloned().collect();
+        let dirty: Arc<[SourceSegment]> =
+            sources.iter().filter(|s| s.end > from).cloned().collect();
         let limit = dirty.last().map_or(from, |last| last.end);
         let stable = from..limit.min(stable_end).max(from);
         let (aborted, limit) = Aborted::collect(&shared, &tools, stable).await?;
@@ -257,7 +258,7 @@ impl Compaction {
 
     async fn rewrite(
         &mut self,
-        group: Arc<[Source]>,
+        group: Arc<[SourceSegment]>,
         id: SegmentId,
     ) -> Result<Option<Replacement>, CompactError> {
         let (Some(first), Some(last)) = (group.first(), group.last()) else {
@@ -326,9 +327,9 @@ impl Compaction {
 /// Turns `output` into a durable replacement for `group`, with no record counted as compacted.
 /// `dedupe` is the producer state at the end of the group.
 async fn finish(
-    shared: &Shared,
+    shared: &SharedPartition,
     tools: &Tools,
-    group: &[Source],
+    group: &[SourceSegment],
     mut output: Output,
     dedupe: Option<ProducerState>,
 ) -> Result<Replacement, CompactError> {
@@ -396,12 +397,12 @@ impl Rewrite {
         let (end, is_changed) = (self.end, &mut self.is_changed);
         let step = self.walk.step(&mut budget, |header, batch| {
             match filter.filter(header, batch, header.next_offset() == end)? {
-                Kept::Nothing => *is_changed = true,
-                Kept::Same => {
+                FilteredBatch::Nothing => *is_changed = true,
+                FilteredBatch::Same => {
                     output.push(header, batch)?;
                     written += batch.len() as u64;
                 }
-                Kept::Changed(batch) => {
+                FilteredBatch::Changed(batch) => {
                     *is_changed = true;
                     output.push(&BatchHeader::parse(&batch)?, &batch)?;
                     written += batch.len() as u64;
@@ -416,12 +417,12 @@ impl Rewrite {
 
 /// Groups the sources that begin below `clean_end` into adjacent runs that each fit one segment.
 fn groups(
-    sources: &[Source],
+    sources: &[SourceSegment],
     clean_end: Offset,
     segment_bytes_max: u64,
-) -> VecDeque<Arc<[Source]>> {
+) -> VecDeque<Arc<[SourceSegment]>> {
     let bytes_max = segment_bytes_max.min(SEGMENT_BYTES_MAX);
-    let mut groups: Vec<Vec<Source>> = Vec::new();
+    let mut groups: Vec<Vec<SourceSegment>> = Vec::new();
     let mut bytes = 0;
     for source in sources.iter().filter(|s| s.spec.base < clean_end) {
         let fits = groups.last().is_some_and(|group| {
@@ -449,9 +450,9 @@ fn groups(
 
 /// Returns the producer state at the end of a sealed segment, or `None` without a valid index file.
 async fn state_after(
-    shared: &Shared,
+    shared: &SharedPartition,
     tools: &Tools,
-    source: Option<&Source>,
+    source: Option<&SourceSegment>,
 ) -> Result<Option<ProducerState>, CompactError> {
     let (source, reading) = (source.cloned(), tools.clone());
     run(shared, tools, move || {
@@ -461,7 +462,7 @@ async fn state_after(
 }
 
 /// Reads the producer state at the end of a sealed segment from the index file. Blocks.
-fn dedupe_after(tools: &Tools, source: &Source) -> Option<ProducerState> {
+fn dedupe_after(tools: &Tools, source: &SourceSegment) -> Option<ProducerState> {
     let path = source.path().with_extension(paths::INDEX);
     let bytes = tools.env.fs.read(&path, INDEX_FILE_BYTES_MAX).ok()?;
     let interval = tools.options.index_interval_bytes;
@@ -474,7 +475,7 @@ fn dedupe_after(tools: &Tools, source: &Source) -> Option<ProducerState> {
 /// Runs a step on the blocking pool, unless the partition was removed. If the step meets a corrupt
 /// segment, tries to repair the segment from parity.
 async fn run<T: Send + 'static>(
-    shared: &Shared,
+    shared: &SharedPartition,
     tools: &Tools,
     work: impl FnOnce() -> Result<T, CompactError> + Send + 'static,
 ) -> Result<T, CompactError> {

@@ -9,9 +9,9 @@ use super::{
     output::Output,
     run, state_after,
     throttle::Throttle,
-    walk::{Source, Step, Visit, Walk},
+    walk::{SourceSegment, Step, Visit, Walk},
 };
-use crate::partition::{Tools, shared::Shared, spec::SegmentSpec};
+use crate::partition::{Tools, shared::SharedPartition, spec::SegmentSpec};
 
 /// A repack continues only while saving at least one byte in this many. So a segment written by
 /// Kafka producers is abandoned after the first step.
@@ -29,13 +29,16 @@ struct Repack {
 
 /// See [`crate::Partition::repack`].
 pub(crate) async fn repack(
-    shared: &Shared,
+    shared: &SharedPartition,
     tools: &Tools,
     (old, id): (SegmentId, SegmentId),
     options: RepackOptions,
     io_bytes_per_second: Option<u64>,
 ) -> Result<Option<Replacement>, CompactError> {
-    let Some(source) = shared.segment(old).and_then(|segment| Source::of(&segment)) else {
+    let Some(source) = shared
+        .segment(old)
+        .and_then(|segment| SourceSegment::of(&segment))
+    else {
         return Ok(None);
     };
     // The segment's own batches do not show the producers and QoS 2 sessions of earlier segments.
@@ -51,7 +54,7 @@ pub(crate) async fn repack(
     let layout = (tools.options.index_interval_bytes, shared.keeps_parity());
     let created = source.created_wall_ms;
     let create = move || Ok(Output::create(fs, (&dir, spec), layout, created)?);
-    let group: Arc<[Source]> = Arc::new([source]);
+    let group: Arc<[SourceSegment]> = Arc::new([source]);
     let mut repack = Repack {
         output: run(shared, tools, create).await?,
         walk: Walk::new(tools.env.fs.clone(), group.clone()),

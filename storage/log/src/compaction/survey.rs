@@ -9,7 +9,7 @@ use super::{
     CompactError,
     aborted::Aborted,
     offset_map::OffsetMap,
-    walk::{Source, Step, Visit, Walk},
+    walk::{SourceSegment, Step, Visit, Walk},
 };
 
 /// A scan of the dirty records that fills the offset map.
@@ -28,7 +28,7 @@ pub(super) struct Survey {
 impl Survey {
     /// Creates a survey of the offsets `from..limit`, which `sources` must cover.
     pub(super) fn new(
-        (fs, sources): (Arc<dyn Fs>, Arc<[Source]>),
+        (fs, sources): (Arc<dyn Fs>, Arc<[SourceSegment]>),
         (from, limit): (Offset, Offset),
         map: OffsetMap,
         aborted: Aborted,

@@ -8,22 +8,24 @@ use super::{
     CompactError, Replacement, STEP_BYTES, finish,
     output::Output,
     run, state_after,
-    walk::{Source, Step, Visit, Walk},
+    walk::{SourceSegment, Step, Visit, Walk},
 };
-use crate::partition::{Tools, shared::Shared, spec::SegmentSpec};
+use crate::partition::{Tools, shared::SharedPartition, spec::SegmentSpec};
 
 /// See [`crate::Partition::trim`].
 pub(crate) async fn trim(
-    shared: &Shared,
+    shared: &SharedPartition,
     tools: &Tools,
     (old, id): (SegmentId, SegmentId),
     bytes_max: u64,
 ) -> Result<Option<(Offset, Replacement)>, CompactError> {
-    let source = shared.segment(old).and_then(|segment| Source::of(&segment));
+    let source = shared
+        .segment(old)
+        .and_then(|segment| SourceSegment::of(&segment));
     let Some(source) = source.filter(|source| bytes_max < source.bytes) else {
         return Ok(None);
     };
-    let group: Arc<[Source]> = Arc::new([source.clone()]);
+    let group: Arc<[SourceSegment]> = Arc::new([source.clone()]);
     let walk = Walk::new(tools.env.fs.clone(), group.clone());
     let Some((mut walk, start)) = skip(shared, tools, walk, bytes_max).await? else {
         return Ok(None);
@@ -63,7 +65,7 @@ pub(crate) async fn trim(
 /// Skips whole batches of at most `bytes_max` in total, and returns the offset after the last one.
 /// Returns `None` if the first batch alone is larger.
 async fn skip(
-    shared: &Shared,
+    shared: &SharedPartition,
     tools: &Tools,
     mut walk: Walk,
     bytes_max: u64,

@@ -17,7 +17,7 @@ use crate::{
 
 /// A sealed segment that is an input of a rewrite.
 #[derive(Clone)]
-pub(super) struct Source {
+pub(super) struct SourceSegment {
     pub(super) spec: SegmentSpec,
     pub(super) end: Offset,
     pub(super) bytes: u64,
@@ -31,7 +31,7 @@ pub(super) struct Source {
 #[derive(Clone)]
 pub(super) struct Walk {
     fs: Arc<dyn Fs>,
-    sources: Arc<[Source]>,
+    sources: Arc<[SourceSegment]>,
     /// The index of the current source. `position` and `next` are the byte position and the lowest
     /// possible offset of the next batch.
     at: usize,
@@ -59,9 +59,9 @@ pub(super) enum Step {
     Done,
 }
 
-// === impl Source ===
+// === impl SourceSegment ===
 
-impl Source {
+impl SourceSegment {
     /// Returns `None` if the segment is not sealed, or is not stored on this node.
     pub(super) fn of(segment: &Segment) -> Option<Self> {
         let info = segment.info();
@@ -100,7 +100,7 @@ impl Source {
 // === impl Walk ===
 
 impl Walk {
-    pub(super) fn new(fs: Arc<dyn Fs>, sources: Arc<[Source]>) -> Self {
+    pub(super) fn new(fs: Arc<dyn Fs>, sources: Arc<[SourceSegment]>) -> Self {
         let next = sources
             .first()
             .map_or(Offset::ZERO, |first| first.spec.base);

@@ -118,8 +118,11 @@ fn make(fs: &dyn Fs, dir: &Path) -> Result<(), LogError> {
     }
     // Every log has a checkpoint, so that a missing checkpoint shows a loss.
     let points = paths::checkpoint(dir);
-    fs.write_atomic(&points, &checkpoint::encode(&checkpoint::Saved::default()))
-        .map_err(LogError::io(points))?;
+    fs.write_atomic(
+        &points,
+        &checkpoint::encode(&checkpoint::CheckpointContents::default()),
+    )
+    .map_err(LogError::io(points))?;
     let format = paths::format(dir);
     fs.write_atomic(&format, &encode_format(FORMAT_VERSION))
         .map_err(LogError::io(format))

@@ -118,7 +118,7 @@ impl SpaceGuard {
     }
 
     /// Returns the time at which to check the space again even if nothing is appended.
-    pub(crate) fn next_look(&self) -> Option<Duration> {
+    pub(crate) fn next_check(&self) -> Option<Duration> {
         if self.low {
             return Some(self.asked_at + RECHECK_INTERVAL);
         }
@@ -156,7 +156,7 @@ impl SpaceAlarm {
             state.available = available.unwrap_or(u64::MAX);
             state.taken = state.taken.saturating_sub(written).max(state.in_flight);
             state.low = state.available < self.low_bytes;
-            self.tell(&mut state, available, now);
+            self.report_space(&mut state, available, now);
         }
         let free = state.free();
         state.taken += bytes;
@@ -182,7 +182,7 @@ impl SpaceAlarm {
         }
     }
 
-    fn tell(&self, state: &mut AlarmState, free_bytes: Option<u64>, now: Duration) {
+    fn report_space(&self, state: &mut AlarmState, free_bytes: Option<u64>, now: Duration) {
         self.gauge.set(i64::from(state.low));
         let (limit_bytes, dir) = (self.low_bytes, self.dir.display());
         let long_ago = |at| now.saturating_sub(at) >= WARNING_INTERVAL;

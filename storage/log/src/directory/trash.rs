@@ -46,10 +46,10 @@ const FILE_BYTES_MAX: usize = 16 << 20;
 /// clock is unusable: on a board without a battery, files written before the clock is set look
 /// decades old a minute later.
 #[derive(Default)]
-pub(crate) struct Seen(Mutex<Looks>);
+pub(crate) struct TrashAges(Mutex<TrashAgesState>);
 
 #[derive(Default)]
-struct Looks {
+struct TrashAgesState {
     /// The monotonic time at which the trash was last listed. `None` before the first listing.
     last: Option<Duration>,
     seen: Times,
@@ -111,7 +111,7 @@ pub(crate) fn put_ring(fs: &dyn Fs, dir: &Path, path: &Path, wall_ms: i64) -> io
 
 /// Deletes the entries that have been seen for [`KEPT`], and returns the number deleted. `now` is
 /// monotonic time. Blocks.
-pub(crate) fn empty(fs: &dyn Fs, dir: &Path, seen: &Seen, now: Duration) -> io::Result<usize> {
+pub(crate) fn empty(fs: &dyn Fs, dir: &Path, seen: &TrashAges, now: Duration) -> io::Result<usize> {
     let trash = paths::trash(dir);
     if !fs.exists(&trash)? {
         return Ok(0);
@@ -131,9 +131,9 @@ pub(crate) fn empty(fs: &dyn Fs, dir: &Path, seen: &Seen, now: Duration) -> io::
     Ok(removed)
 }
 
-// === impl Seen ===
+// === impl TrashAges ===
 
-impl Seen {
+impl TrashAges {
     /// Returns the entries that are due for deletion, and saves the times for the next run.
     fn due(
         &self,
@@ -242,13 +242,14 @@ mod tests {
             entries.into_iter().map(|e| e.name).collect::<Vec<_>>()
         };
         assert_eq!(names(&fs), ["5-x.log", "5-x.log-1"]);
-        let (seen, start) = (Seen::default(), Duration::from_secs(7));
-        let empty_at =
-            |seen: &Seen, after: Duration| empty(&fs, dir, seen, start + after).expect("emptied");
+        let (seen, start) = (TrashAges::default(), Duration::from_secs(7));
+        let empty_at = |seen: &TrashAges, after: Duration| {
+            empty(&fs, dir, seen, start + after).expect("emptied")
+        };
         assert_eq!(empty_at(&seen, Duration::ZERO), 0);
         assert_eq!(empty_at(&seen, KEPT - Duration::from_nanos(1)), 0);
         // Another run has not seen them for a day, however old they are.
-        let again = Seen::default();
+        let again = TrashAges::default();
         assert_eq!(empty_at(&again, 9 * KEPT), 0);
         assert_eq!(empty_at(&again, 9 * KEPT), 0);
         // What the runs have seen counts together.

@@ -30,15 +30,15 @@ const PAGE_BYTES: u64 = 4096;
 const LOST_PAGES_MAX: usize = 16;
 
 /// The time for which a file must keep failing before readers get zeros for the lost pages.
-const LASTING: Duration = Duration::from_secs(60);
+const PERMANENT_AFTER: Duration = Duration::from_secs(60);
 
 /// The time without a failure after which earlier failures are forgotten.
-const PASSED: Duration = Duration::from_secs(60);
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 
 /// The `errno` of an unreadable sector.
 const EIO: i32 = 5;
 
-struct Lossy {
+struct BadSectorFile {
     file: Arc<dyn File>,
     /// `None` in offline tools, which read no metadata.
     partition: Option<PartitionName>,
@@ -75,7 +75,7 @@ pub(crate) fn of_sealed(
     path: &Path,
     clock: Option<Arc<dyn Clock>>,
 ) -> Arc<dyn File> {
-    Arc::new(Lossy {
+    Arc::new(BadSectorFile {
         file,
         partition: partition.cloned(),
         path: path.to_owned(),
@@ -85,25 +85,25 @@ pub(crate) fn of_sealed(
     })
 }
 
-// === impl Lossy ===
+// === impl BadSectorFile ===
 
-impl Lossy {
-    /// Records a failure, and returns true if the file has been failing for [`LASTING`].
-    fn is_lasting(&self) -> bool {
+impl BadSectorFile {
+    /// Records a failure, and returns true if the file has been failing for [`PERMANENT_AFTER`].
+    fn is_permanent_failure(&self) -> bool {
         let Some(clock) = &self.clock else {
             return true;
         };
         let now = clock.now();
         let mut failing = self.failing.lock();
-        let before = failing.filter(|(_, last)| now.saturating_sub(*last) < PASSED);
+        let before = failing.filter(|(_, last)| now.saturating_sub(*last) < FORGOTTEN_AFTER);
         let first = before.map_or(now, |(first, _)| first);
         *failing = Some((first, now));
-        now.saturating_sub(first) >= LASTING
+        now.saturating_sub(first) >= PERMANENT_AFTER
     }
 
     /// Retries a read that failed with `error` page by page, with zeros for the unreadable pages.
     fn read_around(&self, buffer: &mut [u8], offset: u64, error: io::Error) -> io::Result<usize> {
-        if !is_lost_sector(&error) || !self.is_lasting() {
+        if !is_lost_sector(&error) || !self.is_permanent_failure() {
             return Err(error);
         }
         let (mut filled, mut lost) = (0, 0);
@@ -135,7 +135,7 @@ impl Lossy {
     }
 }
 
-impl File for Lossy {
+impl File for BadSectorFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         match self.file.read_at(buffer, offset) {
             Err(error) => self.read_around(buffer, offset, error),

@@ -35,11 +35,11 @@ pub struct Damage {
 }
 
 /// The damaged segments, ordered by partition and base offset.
-type Known = BTreeMap<(PartitionId, Offset, SegmentId), (Arc<Segment>, DamageKind)>;
+type DamageMap = BTreeMap<(PartitionId, Offset, SegmentId), (Arc<Segment>, DamageKind)>;
 
 /// The registry of all segments that are known to be damaged.
 pub(crate) struct Damages {
-    known: Mutex<Known>,
+    known: Mutex<DamageMap>,
     count: IntGauge,
 }
 

@@ -22,7 +22,7 @@ pub(crate) struct Digest {
     chunks: Vec<u128>,
     /// The number of bytes hashed.
     bytes: u64,
-    last: Last,
+    last: LastChunk,
     /// The number of a chunk that must be read from the file to be hashed, because bytes were
     /// appended when only the digest of the chunk's beginning was known. The chunk's entry in
     /// `chunks`, if any, is meaningless.
@@ -34,7 +34,7 @@ pub struct SegmentHasher(Digest);
 
 /// The hash state of the last, incomplete chunk.
 #[derive(Clone)]
-enum Last {
+enum LastChunk {
     /// The chunk is empty, or is the `unread` chunk.
     None,
     Running(Box<XxHash3_128>),
@@ -101,7 +101,7 @@ impl Digest {
         Self {
             chunks: Vec::new(),
             bytes: 0,
-            last: Last::None,
+            last: LastChunk::None,
             unread: None,
         }
     }
@@ -114,8 +114,8 @@ impl Digest {
         }
         let is_whole = bytes.is_multiple_of(CHUNK_BYTES);
         let last = match is_whole {
-            true => Last::None,
-            false => Last::Known(chunks.pop()?),
+            true => LastChunk::None,
+            false => LastChunk::Known(chunks.pop()?),
         };
         Some(Self {
             chunks,
@@ -128,7 +128,7 @@ impl Digest {
     /// Rereads and verifies an incomplete last chunk, so that later updates need no further read.
     /// Returns `None` if the file does not match. Blocks.
     pub(crate) fn verify_last(mut self, file: &dyn File) -> io::Result<Option<Self>> {
-        let Last::Known(known) = self.last else {
+        let LastChunk::Known(known) = self.last else {
             return Ok(Some(self));
         };
         let start = self.bytes - self.bytes % CHUNK_BYTES;
@@ -138,7 +138,7 @@ impl Digest {
         if chunk.len() as u64 != self.bytes - start || hasher.finish_128() != known {
             return Ok(None);
         }
-        self.last = Last::Running(hasher);
+        self.last = LastChunk::Running(hasher);
         Ok(Some(self))
     }
 
@@ -148,15 +148,15 @@ impl Digest {
             let filled = self.bytes % CHUNK_BYTES;
             let room = usize::try_from(CHUNK_BYTES - filled).unwrap_or(usize::MAX);
             let (part, rest) = bytes.split_at(room.min(bytes.len()));
-            if matches!(self.last, Last::Known(_)) {
-                self.last = Last::None;
+            if matches!(self.last, LastChunk::Known(_)) {
+                self.last = LastChunk::None;
                 self.unread = Some(self.chunks.len());
             }
             if self.unread != Some(self.chunks.len()) {
-                if matches!(self.last, Last::None) {
-                    self.last = Last::Running(Box::default());
+                if matches!(self.last, LastChunk::None) {
+                    self.last = LastChunk::Running(Box::default());
                 }
-                if let Last::Running(hasher) = &mut self.last {
+                if let LastChunk::Running(hasher) = &mut self.last {
                     hasher.write(part);
                 }
             }
@@ -170,13 +170,13 @@ impl Digest {
 
     fn end_chunk(&mut self) {
         let digest = match &mut self.last {
-            Last::Running(hasher) => {
+            LastChunk::Running(hasher) => {
                 let digest = hasher.finish_128();
                 **hasher = XxHash3_128::new();
                 digest
             }
             // This is the unread chunk, so the entry is a placeholder.
-            Last::None | Last::Known(_) => 0,
+            LastChunk::None | LastChunk::Known(_) => 0,
         };
         self.chunks.push(digest);
     }
@@ -200,7 +200,7 @@ impl Digest {
         let digest = XxHash3_128::oneshot(&chunk);
         match self.chunks.get_mut(unread) {
             Some(place) => *place = digest,
-            None => self.last = Last::Known(digest),
+            None => self.last = LastChunk::Known(digest),
         }
         self.unread = None;
         Ok(())
@@ -236,9 +236,9 @@ impl Digest {
         chunks.extend_from_slice(&self.chunks);
         if !self.bytes.is_multiple_of(CHUNK_BYTES) {
             match &self.last {
-                Last::Running(hasher) => chunks.push(hasher.finish_128()),
-                Last::Known(digest) => chunks.push(*digest),
-                Last::None => return None,
+                LastChunk::Running(hasher) => chunks.push(hasher.finish_128()),
+                LastChunk::Known(digest) => chunks.push(*digest),
+                LastChunk::None => return None,
             }
         }
         Some(chunks)

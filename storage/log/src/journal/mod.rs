@@ -56,13 +56,13 @@ pub(crate) use file::{RingFile, open};
 pub(crate) use header::{RING_BYTES_MAX, RING_BYTES_MIN};
 pub(crate) use inspect::{Inspected, Record, inspect};
 pub(crate) use record::{BLOCK_BYTES, ENTRIES_MAX, ENTRY_PAYLOAD_BYTES_MAX, Entry};
-pub(crate) use replay::{Piece, Plan, Target, look_at_ring, replay};
+pub(crate) use replay::{Piece, Plan, Target, plan_ring_replay, replay};
 
 use record::{Head, blocks_of};
 use ring::Ring;
 use worker::{Payloads, Write};
 
-use crate::shard::syncer::Mark;
+use crate::shard::syncer::SyncMark;
 
 /// The magic, version and fixed size in bytes of the header slot and of the record head.
 #[cfg(test)]
@@ -84,18 +84,18 @@ pub(crate) struct Journal {
     /// For each partition with live records, the oldest such sequence and the partition's slot.
     holders: BTreeSet<(u64, usize)>,
     worker: mpsc::Sender<Write>,
-    writing: Option<Writing>,
+    writing: Option<WriteInFlight>,
 }
 
 /// One partition's contribution to a round.
 pub(crate) struct JournalJob {
-    pub(crate) mark: Mark,
+    pub(crate) mark: SyncMark,
     pub(crate) entry: Entry,
     pub(crate) payload: Payloads,
 }
 
 /// A record that is being written.
-struct Writing {
+struct WriteInFlight {
     done: oneshot::Receiver<std::io::Result<()>>,
     round: RoundDone,
     sequence: u64,
@@ -105,7 +105,7 @@ struct Writing {
 
 /// The result of a finished round.
 pub(crate) struct RoundDone {
-    pub(crate) marks: Vec<Mark>,
+    pub(crate) marks: Vec<SyncMark>,
     pub(crate) started: Duration,
     /// The size of the record.
     pub(crate) bytes: u64,
@@ -123,7 +123,7 @@ pub(crate) struct Round {
 
 /// The thread that writes a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum By {
+pub(crate) enum WriteThread {
     /// The journal's thread writes, while the shard continues.
     Worker,
     /// The shard writes and blocks, because the shard is otherwise idle. This saves two hand-offs
@@ -215,7 +215,7 @@ impl Journal {
 
     /// Returns up to `count_max` holders of the older half of the used space, oldest first. Returns
     /// none unless the ring is more than half full.
-    pub(crate) fn in_the_way(&self, count_max: usize) -> Vec<(u64, usize)> {
+    pub(crate) fn holders_to_trim(&self, count_max: usize) -> Vec<(u64, usize)> {
         let Some(middle) = self.ring.crowded(self.trim()) else {
             return Vec::new();
         };
@@ -224,9 +224,9 @@ impl Journal {
     }
 
     /// Begins to write a record. A record that has payload or advances the trim point is also
-    /// synced. [`By::Shard`] blocks until the write is over. In both cases [`Journal::done`]
+    /// synced. [`WriteThread::Shard`] blocks until the write is over. In both cases [`Journal::done`]
     /// returns the result.
-    pub(crate) fn write(&mut self, round: Round, by: By, now: Duration) {
+    pub(crate) fn write(&mut self, round: Round, by: WriteThread, now: Duration) {
         let Round {
             jobs,
             notes,
@@ -263,8 +263,8 @@ impl Journal {
             reply,
         };
         match by {
-            By::Shard => write.run(&*self.file),
-            By::Worker => {
+            WriteThread::Shard => write.run(&*self.file),
+            WriteThread::Worker => {
                 // The channel has room, since the previous write is over. If the worker is gone,
                 // the process is ending, and `done` never completes.
                 let _ = self.worker.try_send(write);
@@ -276,7 +276,7 @@ impl Journal {
             bytes,
             result: Ok(()),
         };
-        self.writing = Some(Writing {
+        self.writing = Some(WriteInFlight {
             done,
             round,
             sequence: place.sequence,

@@ -176,7 +176,7 @@ fn look(fs: &dyn Fs, dir: &Path, shards: usize, ring_bytes: u64) -> Result<Plan,
         let file = fs
             .open(&path, OpenMode::ReadWrite)
             .map_err(LogError::io(&path))?;
-        if let Some(ring) = look_at_ring(file, &path, &mut plan)? {
+        if let Some(ring) = plan_ring_replay(file, &path, &mut plan)? {
             plan.rings.open.push(ring);
         }
     }
@@ -185,7 +185,7 @@ fn look(fs: &dyn Fs, dir: &Path, shards: usize, ring_bytes: u64) -> Result<Plan,
 
 /// Adds the contents of the ring in `file` to the plan, and returns the ring unless the ring is
 /// marked empty. Changes no file.
-pub(crate) fn look_at_ring(
+pub(crate) fn plan_ring_replay(
     file: Arc<dyn File>,
     path: &Path,
     plan: &mut Plan,

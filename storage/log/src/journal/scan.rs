@@ -14,7 +14,7 @@ const WINDOW_BYTES: usize = 1 << 20;
 
 /// A record with an intact head and intact entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct FoundRecord {
     /// The record's byte position in the ring.
     pub(crate) position: u64,
     pub(crate) head: Head,
@@ -24,7 +24,7 @@ pub(crate) struct Found {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Live {
     /// The records in write order.
-    pub(crate) records: Vec<Found>,
+    pub(crate) records: Vec<FoundRecord>,
     /// The sequence up to which all records were durable. Later records may be torn.
     pub(crate) durable: u64,
 }
@@ -38,7 +38,11 @@ pub(crate) struct Hole {
 }
 
 /// Returns all records of `ring` in the file, live or not, by sequence.
-pub(crate) fn find(file: &dyn File, ring: u128, bytes: u64) -> io::Result<BTreeMap<u64, Found>> {
+pub(crate) fn find(
+    file: &dyn File,
+    ring: u128,
+    bytes: u64,
+) -> io::Result<BTreeMap<u64, FoundRecord>> {
     let mut found = BTreeMap::new();
     let mut window = vec![0; WINDOW_BYTES.min(bytes as usize)];
     let mut start = SLOTS * BLOCK_BYTES as u64;
@@ -53,7 +57,7 @@ pub(crate) fn find(file: &dyn File, ring: u128, bytes: u64) -> io::Result<BTreeM
             };
             let position = start + (at * BLOCK_BYTES) as u64;
             if let Some((head, _)) = read(file, position, &head, bytes)? {
-                found.insert(head.sequence, Found { position, head });
+                found.insert(head.sequence, FoundRecord { position, head });
             }
         }
         start += length as u64;
@@ -80,7 +84,7 @@ pub(crate) fn read(
 
 /// Selects the live records: those from the newest record's trim point on. Fails if a record that
 /// was known to be durable is missing.
-pub(crate) fn live(mut found: BTreeMap<u64, Found>) -> Result<Live, Hole> {
+pub(crate) fn live(mut found: BTreeMap<u64, FoundRecord>) -> Result<Live, Hole> {
     let Some(newest) = found.last_key_value().map(|(_, newest)| newest.head) else {
         return Ok(Live::default());
     };

@@ -29,10 +29,9 @@ use crate::{
     metrics::Metrics,
     options::LogOptions,
     partition::{
-        Partition, Tools,
-        shared::{Shared, State, Status},
+        Partition, Tools, run_to_completion,
+        shared::{PartitionState, SharedPartition, Status},
         spec::{OnLoss, OpenOptions, PartitionSpec},
-        to_its_end,
     },
     producer_state::ProducerExpiry,
     recovery::{
@@ -41,7 +40,7 @@ use crate::{
     segment::{file_pool::Pool, labels::Labels, open_files::Files},
     select::Selector,
     shard::{
-        Core, Shard,
+        Shard, ShardCore,
         activity::ShardActivity,
         inbox::{Control, Health, Inbox},
     },
@@ -53,13 +52,13 @@ const READERS_MAX: usize = 64;
 /// The log of a node. Cheap to clone.
 #[derive(Clone)]
 pub struct Log {
-    inner: Arc<Inner>,
+    inner: Arc<LogInner>,
 }
 
 /// A handle that does not keep the log alive.
-pub(crate) struct WeakLog(Weak<Inner>);
+pub(crate) struct WeakLog(Weak<LogInner>);
 
-struct Inner {
+struct LogInner {
     tools: Tools,
     shards: Vec<Inbox>,
     partitions: RwLock<HashMap<PartitionId, Entry>>,
@@ -73,7 +72,7 @@ struct Inner {
     run_id: u128,
     closed: AtomicBool,
     scrub: Arc<ScrubState>,
-    trash: Arc<trash::Seen>,
+    trash: Arc<trash::TrashAges>,
     selector: Selector,
 }
 
@@ -85,7 +84,7 @@ enum Entry {
 
 /// A claim on a partition's entry in the map. Dropping an unfilled reservation frees the entry.
 struct Reservation<'a> {
-    inner: &'a Inner,
+    inner: &'a LogInner,
     id: PartitionId,
     filled: bool,
 }
@@ -167,7 +166,7 @@ impl Log {
         for shard in 0..options.shards {
             let (health, reports) = Health::new(shard);
             let (inbox, messages) = Inbox::new(env, options, health.clone());
-            let core = Core::new(&tools, health, (events.clone(), checkpoint.clone()));
+            let core = ShardCore::new(&tools, health, (events.clone(), checkpoint.clone()));
             let run = Shard::new(core, (messages, reports), inbox.hw_updates().clone()).run();
             env.tasks
                 .may_block("log-shard", shard, Box::pin(run))
@@ -175,7 +174,7 @@ impl Log {
             shards.push(inbox);
         }
         let selector = Selector::new(env.clone(), options, tools.metrics.labels.clone());
-        let inner = Inner {
+        let inner = LogInner {
             tools,
             shards,
             partitions: RwLock::default(),
@@ -239,7 +238,7 @@ impl Log {
     }
 
     /// Sends an event to the owner. The event is dropped if the queue is full.
-    pub(crate) fn tell(&self, event: LogEvent) {
+    pub(crate) fn send_event(&self, event: LogEvent) {
         let _ = self.inner.events.try_send(event);
     }
 
@@ -267,20 +266,20 @@ impl Log {
     ) -> BoxFuture<'_, Result<Partition, LogError>> {
         Box::pin(async move {
             let log = self.clone();
-            self.to_its_end("log-open", async move { log.open(spec, open).await })
+            self.run_to_completion("log-open", async move { log.open(spec, open).await })
                 .await
         })
     }
 
     /// Runs `work` to completion even if the caller stops waiting. Otherwise a second operation
     /// could reach the files of a half-finished one.
-    async fn to_its_end<T: Send + 'static>(
+    async fn run_to_completion<T: Send + 'static>(
         &self,
         name: &'static str,
         work: impl Future<Output = Result<T, LogError>> + Send + 'static,
     ) -> Result<T, LogError> {
         let env = &self.inner.tools.env;
-        to_its_end(env, name, work)
+        run_to_completion(env, name, work)
             .await
             .unwrap_or(Err(LogError::Closed))
     }
@@ -332,12 +331,12 @@ impl Log {
             Some(_) => Status::Failed,
             None => Status::Open,
         };
-        let state = State {
+        let state = PartitionState {
             ends,
             status,
             dropped_end,
         };
-        let shared = Arc::new(Shared::new(id, name, dir, state, chain, dedupe));
+        let shared = Arc::new(SharedPartition::new(id, name, dir, state, chain, dedupe));
         shared
             .needs_producer_state
             .store(needs_producer_state, Ordering::Release);
@@ -453,9 +452,9 @@ impl WeakLog {
     }
 }
 
-// === impl Inner ===
+// === impl LogInner ===
 
-impl Inner {
+impl LogInner {
     /// Claims a partition. Returns `None` if the partition is open, or is being opened or removed.
     fn reserve(&self, id: PartitionId) -> Option<Reservation<'_>> {
         let mut partitions = self.partitions.write();

@@ -9,7 +9,7 @@ use std::{
 use mainstem_env::Fs;
 use mainstem_record::{Offset, PartitionId, SegmentId, TopicId};
 
-use super::{Entry, Inner, Log, Reservation};
+use super::{Entry, Log, LogInner, Reservation};
 use crate::{
     directory::{paths, trash},
     error::{LogError, PartitionError},
@@ -27,7 +27,7 @@ impl Log {
     /// [`Log::remove_unknown`] will remove the remaining files.
     pub async fn remove_partition(&self, id: PartitionId) -> Result<(), LogError> {
         let log = self.clone();
-        self.to_its_end("log-remove", async move { log.remove(id, true).await })
+        self.run_to_completion("log-remove", async move { log.remove(id, true).await })
             .await
     }
 
@@ -38,7 +38,7 @@ impl Log {
     /// [`LogError::NotOpen`], [`LogError::Closed`].
     pub async fn close_partition(&self, id: PartitionId) -> Result<(), LogError> {
         let log = self.clone();
-        self.to_its_end("log-remove", async move { log.remove(id, false).await })
+        self.run_to_completion("log-remove", async move { log.remove(id, false).await })
             .await
     }
 
@@ -168,9 +168,9 @@ impl Log {
     }
 }
 
-// === impl Inner ===
+// === impl LogInner ===
 
-impl Inner {
+impl LogInner {
     fn remove_tiered(&self, id: PartitionId, end: Offset) -> io::Result<()> {
         let fs = &*self.tools.env.fs;
         let dir = paths::partition(&self.tools.options.dir, id);

@@ -12,13 +12,13 @@ use std::{
 use mainstem_env::Fs;
 use mainstem_record::{Offset, PartitionName, SegmentId};
 
-use super::{Inner, Tools};
+use super::{PartitionInner, Tools};
 use crate::{
     directory::paths,
     error::PartitionError,
     integrity::digest::digest_of_chunks,
     partition::{
-        shared::{Shared, Status},
+        shared::{SharedPartition, Status},
         spec::{SealInfo, SegmentSpec},
     },
     producer_state::ProducerState,
@@ -37,7 +37,7 @@ use crate::{
 
 // === seal ===
 
-pub(super) async fn seal_begin(inner: &Inner) -> Result<SealInfo, PartitionError> {
+pub(super) async fn seal_begin(inner: &PartitionInner) -> Result<SealInfo, PartitionError> {
     let mut admin = inner.admin.lock().await;
     let mut frozen = inner.inbox.ask(&inner.shared, Control::Freeze).await??;
     if frozen.digest.chunks().is_none() {
@@ -64,14 +64,17 @@ pub(super) async fn seal_begin(inner: &Inner) -> Result<SealInfo, PartitionError
 
 /// One roll of the chain: the last segment in sealed form, and the next segment.
 #[derive(Clone, Copy)]
-pub(super) struct Step {
+pub(super) struct RollStep {
     /// The last segment as sealed. `None` means that the segment is complete here and ends at the
     /// log end.
     pub(super) sealed: Option<SegmentSpec>,
     pub(super) next: SegmentSpec,
 }
 
-pub(super) async fn seal_commit(inner: &Inner, step: Step) -> Result<(), PartitionError> {
+pub(super) async fn seal_commit(
+    inner: &PartitionInner,
+    step: RollStep,
+) -> Result<(), PartitionError> {
     let mut admin = inner.admin.lock().await;
     let shared = &inner.shared;
     match shared.status() {
@@ -132,14 +135,14 @@ pub(super) async fn seal_commit(inner: &Inner, step: Step) -> Result<(), Partiti
 
 /// Returns true if the partition is tiered and no local index file has the producer state at the
 /// base of the last segment.
-fn lacks_previous(shared: &Shared) -> bool {
+fn lacks_previous(shared: &SharedPartition) -> bool {
     let chain = shared.chain.read();
     let previous = chain.iter().rev().nth(1);
     shared.is_tiered.load(Ordering::Acquire) && previous.is_none_or(|previous| !previous.held)
 }
 
 /// Starts to store the last segment on this node, from the segment's base on.
-pub(super) async fn hold(inner: &Inner, id: SegmentId) -> Result<(), PartitionError> {
+pub(super) async fn hold(inner: &PartitionInner, id: SegmentId) -> Result<(), PartitionError> {
     let last = inner.shared.chain.read().last().cloned();
     let last = last.filter(|last| last.id == id && last.end().is_none());
     let Some(last) = last else {
@@ -155,13 +158,13 @@ pub(super) async fn hold(inner: &Inner, id: SegmentId) -> Result<(), PartitionEr
     let mut next = last.spec();
     next.held = true;
     let sealed = Some(sealed);
-    seal_commit(inner, Step { sealed, next }).await
+    seal_commit(inner, RollStep { sealed, next }).await
 }
 
 /// Validates a step. Returns the end of the last segment, and whether that segment is complete on
 /// this node.
 fn check_step(
-    step: &Step,
+    step: &RollStep,
     active: Option<&Segment>,
     log_end: Offset,
 ) -> Result<(Offset, bool), PartitionError> {
@@ -199,7 +202,7 @@ fn check_step(
 
 /// Deletes the files of an empty segment. A failure loses nothing, and the files are then removed
 /// when the log start passes the segment.
-async fn remove_empty(inner: &Inner, segment: Arc<Segment>) {
+async fn remove_empty(inner: &PartitionInner, segment: Arc<Segment>) {
     let files = inner.tools.files.clone();
     let _ = blocking(inner, move || {
         files.evict(&segment);
@@ -211,7 +214,7 @@ async fn remove_empty(inner: &Inner, segment: Arc<Segment>) {
 
 /// Writes the index file of a segment that is being sealed. Nothing is appended meanwhile, so the
 /// current producer state is the state at the segment's end.
-fn write_index(fs: &dyn Fs, frozen: &Frozen, shared: &Shared) -> io::Result<()> {
+fn write_index(fs: &dyn Fs, frozen: &Frozen, shared: &SharedPartition) -> io::Result<()> {
     let bytes = frozen.index_file(&shared.dedupe.lock());
     let bytes = bytes.ok_or(io::ErrorKind::InvalidInput)?;
     fs.write_atomic(&frozen.segment.path.with_extension(paths::INDEX), &bytes)?;
@@ -221,7 +224,7 @@ fn write_index(fs: &dyn Fs, frozen: &Frozen, shared: &Shared) -> io::Result<()> 
 
 /// The blocking job that creates the next segment.
 struct NextJob {
-    shared: Arc<Shared>,
+    shared: Arc<SharedPartition>,
     tools: Tools,
     pool: ShardPool,
     /// True if the next segment is the last segment again, which was not held before.
@@ -297,7 +300,7 @@ impl NextJob {
 // === log start ===
 
 pub(super) async fn drop_segments(
-    inner: &Inner,
+    inner: &PartitionInner,
     segments: &[SegmentId],
     log_start: Offset,
 ) -> Result<(), PartitionError> {
@@ -325,7 +328,7 @@ pub(super) async fn drop_segments(
 /// Deletes the files of segments that have left the chain: at once, or after the partition's delete
 /// delay, so that readers can finish.
 pub(super) async fn delete_files(
-    inner: &Inner,
+    inner: &PartitionInner,
     gone: Vec<Arc<Segment>>,
 ) -> Result<(), PartitionError> {
     if gone.is_empty() {
@@ -353,7 +356,7 @@ pub(super) async fn delete_files(
 /// the job deletes nothing: the files are already gone, and files with the same names belong to a
 /// later opening.
 pub(super) fn deletion(
-    inner: &Inner,
+    inner: &PartitionInner,
     gone: Vec<Arc<Segment>>,
 ) -> impl FnOnce() -> io::Result<()> + Send + 'static {
     let (files, shared) = (inner.tools.files.clone(), inner.shared.clone());
@@ -373,7 +376,10 @@ pub(super) fn deletion(
     }
 }
 
-pub(super) fn raise_log_start(shared: &Shared, log_start: Offset) -> Result<(), PartitionError> {
+pub(super) fn raise_log_start(
+    shared: &SharedPartition,
+    log_start: Offset,
+) -> Result<(), PartitionError> {
     {
         let mut state = shared.state.write();
         let ends = &mut state.ends;
@@ -401,7 +407,7 @@ pub(super) fn raise_log_start(shared: &Shared, log_start: Offset) -> Result<(), 
 
 /// Runs file work of a partition on the blocking pool, and logs a failure.
 pub(super) async fn blocking<T: Send + 'static>(
-    inner: &Inner,
+    inner: &PartitionInner,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, PartitionError> {
     blocking_in(&inner.tools, &inner.shared.name, &inner.shared.dir, work).await

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use mainstem_record::{SegmentId, TimestampMs};
 
 use super::{
-    Inner, Partition, Tools, chain, copy::SegmentCopy, cut::recover_options, reader, to_its_end,
+    Partition, PartitionInner, Tools, chain, copy::SegmentCopy, cut::recover_options, reader,
+    run_to_completion,
 };
 use crate::{
     directory::paths,
@@ -21,7 +22,7 @@ use crate::{
     integrity::{damage::DamageKind, digest::chunk_range, upkeep::repair_segment},
     partition::{
         read::Read,
-        shared::{Shared, Status},
+        shared::{SharedPartition, Status},
         spec::SegmentSpec,
     },
     segment::{
@@ -156,7 +157,7 @@ impl Partition {
         digest: Option<u128>,
         facts: Bytes,
     ) -> Result<SegmentCopy, PartitionError> {
-        let find = |shared: &Shared| lacking(shared, id);
+        let find = |shared: &SharedPartition| lacking(shared, id);
         let reserve_bytes = self.inner.tools.options.low_space_bytes;
         begin(&self.inner, find, (digest, facts), reserve_bytes).await
     }
@@ -183,7 +184,7 @@ impl Partition {
         digest: Option<u128>,
         facts: Bytes,
     ) -> Result<SegmentCopy, PartitionError> {
-        let find = |shared: &Shared| sealed(shared, id, true);
+        let find = |shared: &SharedPartition| sealed(shared, id, true);
         let reserve_bytes = self.inner.tools.options.low_space_bytes;
         begin(&self.inner, find, (digest, facts), reserve_bytes).await
     }
@@ -200,16 +201,16 @@ impl Partition {
         let inner = self.inner.clone();
         let work = async move {
             let id = copy.id();
-            let place = |shared: &Shared, segment: Arc<Segment>| {
+            let place = |shared: &SharedPartition, segment: Arc<Segment>| {
                 let mut chain = shared.chain.write();
                 if let Some(place) = chain.iter_mut().find(|segment| segment.id == id) {
                     *place = segment;
                 }
             };
-            let check = |shared: &Shared| sealed(shared, id, is_held).map(drop);
+            let check = |shared: &SharedPartition| sealed(shared, id, is_held).map(drop);
             add(&inner, copy, check, place).await
         };
-        to_its_end(&self.inner.tools.env, "log-copy", work)
+        run_to_completion(&self.inner.tools.env, "log-copy", work)
             .await
             .unwrap_or(Err(PartitionError::Closed))
     }
@@ -294,8 +295,8 @@ async fn read_chunk(tools: &Tools, segment: Arc<Segment>, number: u32) -> Result
 
 /// Begins a copy of the segment that `find` returns, if the copy leaves `reserve_bytes` free.
 pub(super) async fn begin(
-    inner: &Inner,
-    find: impl FnOnce(&Shared) -> Result<Arc<Segment>, PartitionError>,
+    inner: &PartitionInner,
+    find: impl FnOnce(&SharedPartition) -> Result<Arc<Segment>, PartitionError>,
     (digest, facts): (Option<u128>, Bytes),
     reserve_bytes: u64,
 ) -> Result<SegmentCopy, PartitionError> {
@@ -310,16 +311,16 @@ pub(super) async fn begin(
         .await?
         .ok_or(PartitionError::BadCopy(id))?
     };
-    chain::blocking(inner, move || opened.look_at_what_is_there()).await
+    chain::blocking(inner, move || opened.find_existing_chunks()).await
 }
 
 /// Verifies a complete copy and makes the copy durable under the segment's name, if `may_come`
 /// still allows that. `place` then installs the segment.
 pub(super) async fn add(
-    inner: &Inner,
+    inner: &PartitionInner,
     copy: SegmentCopy,
-    may_come: impl FnOnce(&Shared) -> Result<(), PartitionError>,
-    place: impl FnOnce(&Shared, Arc<Segment>),
+    may_come: impl FnOnce(&SharedPartition) -> Result<(), PartitionError>,
+    place: impl FnOnce(&SharedPartition, Arc<Segment>),
 ) -> Result<(), PartitionError> {
     let options = recover_options(inner);
     let (id, shared) = (copy.id(), inner.shared.clone());
@@ -346,7 +347,7 @@ pub(super) async fn add(
 }
 
 /// Returns the sealed segment if held here. Also finds a replacement that is not in the chain yet.
-pub(super) fn held(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, ReadError> {
+pub(super) fn held(shared: &SharedPartition, id: SegmentId) -> Result<Arc<Segment>, ReadError> {
     if let Some(waiting) = shared.replacement(id) {
         return Ok(waiting);
     }
@@ -358,12 +359,19 @@ pub(super) fn held(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, ReadE
 }
 
 /// Returns the sealed segment if not held here.
-pub(super) fn lacking(shared: &Shared, id: SegmentId) -> Result<Arc<Segment>, PartitionError> {
+pub(super) fn lacking(
+    shared: &SharedPartition,
+    id: SegmentId,
+) -> Result<Arc<Segment>, PartitionError> {
     sealed(shared, id, false)
 }
 
 /// Returns the sealed segment whose `held` flag equals `is_held`.
-fn sealed(shared: &Shared, id: SegmentId, is_held: bool) -> Result<Arc<Segment>, PartitionError> {
+fn sealed(
+    shared: &SharedPartition,
+    id: SegmentId,
+    is_held: bool,
+) -> Result<Arc<Segment>, PartitionError> {
     // The directory of a removed partition is gone, or belongs to a later opening.
     if shared.status() == Status::Removed {
         return Err(PartitionError::Removed);

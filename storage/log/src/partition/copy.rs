@@ -28,7 +28,7 @@ use crate::{
         merge::merge,
     },
     log::expiry_ms,
-    partition::{shared::Shared, spec::SegmentSpec},
+    partition::{shared::SharedPartition, spec::SegmentSpec},
     planted::{Bug, planted},
     producer_state::ProducerState,
     recovery::{RecoverOptions, scan_without_index},
@@ -213,7 +213,7 @@ impl SegmentCopy {
     }
 
     /// Finds the chunks that are already on disk and need not be copied. Blocks.
-    pub(super) fn look_at_what_is_there(mut self) -> io::Result<Self> {
+    pub(super) fn find_existing_chunks(mut self) -> io::Result<Self> {
         let there = self.file.len()?;
         if there > 0 && own_index(&self.tools, &self.path, &self.spec).is_none() {
             self.doubtful_bytes = there;
@@ -235,7 +235,7 @@ impl SegmentCopy {
     /// Returns a complete copy if the file on disk holds the whole segment. Blocks.
     pub(super) fn of_own_file(
         tools: &Tools,
-        (options, shared): (&RecoverOptions, &Shared),
+        (options, shared): (&RecoverOptions, &SharedPartition),
         segment: Arc<Segment>,
         (bytes, digest): (u64, Option<u128>),
     ) -> io::Result<Option<Self>> {
@@ -294,7 +294,7 @@ impl SegmentCopy {
     pub(super) fn check(
         self,
         options: &RecoverOptions,
-        shared: &Shared,
+        shared: &SharedPartition,
     ) -> io::Result<Option<Checked>> {
         let named = self.named.clone();
         let checked = self.verify(options, shared)?;
@@ -306,7 +306,11 @@ impl SegmentCopy {
 
     /// Verifies every batch and syncs the file. Returns `None` if the file is not the segment.
     /// Blocks.
-    fn verify(mut self, options: &RecoverOptions, shared: &Shared) -> io::Result<Option<Checked>> {
+    fn verify(
+        mut self,
+        options: &RecoverOptions,
+        shared: &SharedPartition,
+    ) -> io::Result<Option<Checked>> {
         let scan_options = ScanOptions {
             rule: BatchRule::of(&self.spec),
             limit: self.bytes,
@@ -355,7 +359,7 @@ impl SegmentCopy {
     }
 
     /// Returns the segments that precede this segment in the chain.
-    fn before(&self, shared: &Shared) -> Vec<SegmentSpec> {
+    fn before(&self, shared: &SharedPartition) -> Vec<SegmentSpec> {
         let chain = shared.chain.read();
         let before = chain.iter().filter(|s| s.base < self.spec.base);
         before.map(|segment| segment.spec()).collect()

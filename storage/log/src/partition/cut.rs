@@ -17,13 +17,13 @@ use std::{io, sync::Arc};
 
 use mainstem_record::Offset;
 
-use super::{Inner, Tools, chain::blocking};
+use super::{PartitionInner, Tools, chain::blocking};
 use crate::{
     error::{LogError, PartitionError},
     event::PartitionFailure,
     log::expiry_ms,
     partition::{
-        shared::Shared,
+        shared::SharedPartition,
         spec::{OpenOptions, SegmentSpec},
     },
     planted::{Bug, planted},
@@ -32,7 +32,7 @@ use crate::{
     shard::inbox::{Control, Cut},
 };
 
-pub(super) async fn cut(inner: &Inner, end: Offset) -> Result<(), PartitionError> {
+pub(super) async fn cut(inner: &PartitionInner, end: Offset) -> Result<(), PartitionError> {
     let mut admin = inner.admin.lock().await;
     let shared = &inner.shared;
     let ends = shared.ends();
@@ -83,7 +83,11 @@ pub(super) async fn cut(inner: &Inner, end: Offset) -> Result<(), PartitionError
 }
 
 /// Rebuilds the state up to `end`, and lowers the synced point to `end`. Changes nothing else.
-async fn prepare(inner: &Inner, frozen: &Frozen, end: Offset) -> Result<Rebuilt, PartitionError> {
+async fn prepare(
+    inner: &PartitionInner,
+    frozen: &Frozen,
+    end: Offset,
+) -> Result<Rebuilt, PartitionError> {
     let (shared, tools) = (inner.shared.clone(), inner.tools.clone());
     let options = recover_options(inner);
     let chain: Vec<SegmentSpec> = {
@@ -109,7 +113,7 @@ async fn prepare(inner: &Inner, frozen: &Frozen, end: Offset) -> Result<Rebuilt,
 }
 
 /// Returns the options with which recovery code inspects the files of an open partition.
-pub(super) fn recover_options(inner: &Inner) -> RecoverOptions {
+pub(super) fn recover_options(inner: &PartitionInner) -> RecoverOptions {
     let tools = &inner.tools;
     RecoverOptions {
         partition: inner.shared.name.clone(),
@@ -130,7 +134,7 @@ pub(super) fn recover_options(inner: &Inner) -> RecoverOptions {
     }
 }
 
-fn lower_checkpoint(tools: &Tools, shared: &Shared, point: SyncedPoint) -> io::Result<()> {
+fn lower_checkpoint(tools: &Tools, shared: &SharedPartition, point: SyncedPoint) -> io::Result<()> {
     if planted(Bug::SyncedPointAboveCut) {
         return Ok(());
     }

@@ -5,7 +5,7 @@ use std::io;
 
 use mainstem_record::{Offset, SegmentId, TimestampMs};
 
-use super::{Inner, Partition, chain::blocking};
+use super::{Partition, PartitionInner, chain::blocking};
 use crate::{
     error::PartitionError,
     partition::spec::SealInfo,
@@ -36,7 +36,7 @@ impl Partition {
 }
 
 async fn digest_at(
-    inner: &Inner,
+    inner: &PartitionInner,
     id: SegmentId,
     end: Offset,
 ) -> Result<Option<SealInfo>, PartitionError> {

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     directory::paths,
     error::ReadError,
-    partition::{read::Chunk, shared::Shared},
+    partition::{read::Chunk, shared::SharedPartition},
     segment::{
         Located, Segment,
         index_file::{self, Labelled},
@@ -87,7 +87,7 @@ impl std::fmt::Debug for Hits {
 
 /// Looks in the dictionary of the sealed segment that holds `from`.
 pub(super) async fn matching(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedPartition>,
     tools: &Tools,
     from: Offset,
     matches: impl FnMut(&[u8]) -> bool + Send + 'static,
@@ -142,7 +142,7 @@ pub(super) async fn matching(
 
 /// Reads the batches of `hits` that have records at or above `from`.
 pub(super) async fn read_hits(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedPartition>,
     tools: &Tools,
     (hits, from): (&Hits, Offset),
     bytes_max: usize,

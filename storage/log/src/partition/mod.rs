@@ -45,7 +45,7 @@ use crate::{
         append::{Append, AppendTicket},
         append_chain::AppendChain,
         read::{Chunk, Read},
-        shared::Shared,
+        shared::SharedPartition,
         spec::{Ends, PartitionSettings, ProducerSnapshot, SealInfo, SegmentInfo, SegmentSpec},
         subscribers::{Subscription, Wake},
     },
@@ -63,7 +63,7 @@ pub use time::{Highest, Sought, TimeFound, find_in_batch};
 /// A partition of the log. Cheap to clone.
 #[derive(Clone)]
 pub struct Partition {
-    inner: Arc<Inner>,
+    inner: Arc<PartitionInner>,
 }
 
 /// The resources that all partitions of a log share.
@@ -82,8 +82,8 @@ pub(crate) struct Tools {
     pub(crate) producer_expiry: ProducerExpiry,
 }
 
-struct Inner {
-    shared: Arc<Shared>,
+struct PartitionInner {
+    shared: Arc<SharedPartition>,
     inbox: Inbox,
     tools: Tools,
     /// Serialises administrative calls, and holds the segment that is being sealed.
@@ -92,7 +92,7 @@ struct Inner {
 
 /// Runs `work` to completion even if the caller stops waiting. Returns `None` only if the runtime
 /// dropped the task.
-pub(crate) async fn to_its_end<T: Send + 'static>(
+pub(crate) async fn run_to_completion<T: Send + 'static>(
     env: &Env,
     name: &'static str,
     work: impl Future<Output = T> + Send + 'static,
@@ -108,9 +108,9 @@ pub(crate) async fn to_its_end<T: Send + 'static>(
 // === impl Partition ===
 
 impl Partition {
-    pub(crate) fn new(shared: Arc<Shared>, inbox: Inbox, tools: Tools) -> Self {
+    pub(crate) fn new(shared: Arc<SharedPartition>, inbox: Inbox, tools: Tools) -> Self {
         Self {
-            inner: Arc::new(Inner {
+            inner: Arc::new(PartitionInner {
                 shared,
                 inbox,
                 tools,
@@ -119,7 +119,7 @@ impl Partition {
         }
     }
 
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
+    pub(crate) fn shared(&self) -> &Arc<SharedPartition> {
         &self.inner.shared
     }
 
@@ -185,7 +185,7 @@ impl Partition {
     /// # Errors
     /// The errors that can be detected at once. Nothing was appended in that case.
     pub async fn append(&self, append: Append) -> Result<AppendTicket, AppendError> {
-        let Inner { inbox, shared, .. } = &*self.inner;
+        let PartitionInner { inbox, shared, .. } = &*self.inner;
         inbox.append(shared, append, None).await
     }
 
@@ -199,7 +199,7 @@ impl Partition {
         chain: Option<&AppendChain>,
         append: Append,
     ) -> Result<AppendTicket, AppendError> {
-        let Inner { inbox, shared, .. } = &*self.inner;
+        let PartitionInner { inbox, shared, .. } = &*self.inner;
         inbox.append(shared, append, chain).await
     }
 
@@ -327,14 +327,14 @@ impl Partition {
     /// [`PartitionError::NotFrozen`], [`PartitionError::NotNext`]; after an I/O error the
     /// partition stays frozen, and the call may be repeated.
     pub async fn seal_commit(&self, next: SegmentSpec) -> Result<(), PartitionError> {
-        let step = chain::Step { sealed: None, next };
+        let step = chain::RollStep { sealed: None, next };
         self.step(step).await
     }
 
-    async fn step(&self, step: chain::Step) -> Result<(), PartitionError> {
+    async fn step(&self, step: chain::RollStep) -> Result<(), PartitionError> {
         let inner = self.inner.clone();
         let work = async move { chain::seal_commit(&inner, step).await };
-        to_its_end(&self.inner.tools.env, "log-seal", work)
+        run_to_completion(&self.inner.tools.env, "log-seal", work)
             .await
             .unwrap_or(Err(PartitionError::Closed))
     }
@@ -361,7 +361,7 @@ impl Partition {
     ) -> Result<(), PartitionError> {
         let (inner, segments) = (self.inner.clone(), segments.to_vec());
         let work = async move { chain::drop_segments(&inner, &segments, log_start).await };
-        to_its_end(&self.inner.tools.env, "log-drop", work)
+        run_to_completion(&self.inner.tools.env, "log-drop", work)
             .await
             .unwrap_or(Err(PartitionError::Closed))
     }

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use mainstem_record::{Offset, SegmentId};
 
-use super::{Inner, chain::blocking};
+use super::{PartitionInner, chain::blocking};
 use crate::{
     directory::paths,
     error::PartitionError,
@@ -36,7 +36,10 @@ pub(super) const PRODUCER_STATE_BYTES_MAX: usize = PRODUCERS_MAX * PRODUCER_BYTE
     + TRANSACTIONS_BYTES_MAX
     + 4096;
 
-pub(super) async fn producer_state(inner: &Inner, id: SegmentId) -> Result<Bytes, PartitionError> {
+pub(super) async fn producer_state(
+    inner: &PartitionInner,
+    id: SegmentId,
+) -> Result<Bytes, PartitionError> {
     let (segment, before) = {
         let chain = inner.shared.chain.read();
         let at = chain.iter().position(|segment| segment.id == id);
@@ -95,7 +98,10 @@ fn at_end(
     Ok(ours.map(|contents| Arc::new(contents.dedupe)))
 }
 
-pub(super) async fn install(inner: &Inner, producer_state: Bytes) -> Result<(), PartitionError> {
+pub(super) async fn install(
+    inner: &PartitionInner,
+    producer_state: Bytes,
+) -> Result<(), PartitionError> {
     let _admin = inner.admin.lock().await;
     let shared = &inner.shared;
     if shared.status() == Status::Removed {

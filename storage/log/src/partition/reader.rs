@@ -17,7 +17,7 @@ use crate::{
     integrity::{checked, damage::DamageKind, upkeep::repair_segment},
     partition::{
         read::{Chunk, Read},
-        shared::{Shared, State, Status},
+        shared::{PartitionState, SharedPartition, Status},
     },
     segment::{
         Located, Segment,
@@ -30,7 +30,7 @@ use crate::{
 const READ_BYTES_MAX: usize = 16 << 20;
 
 pub(super) async fn read(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedPartition>,
     tools: &Tools,
     read: Read,
 ) -> Result<Chunk, ReadError> {
@@ -40,7 +40,7 @@ pub(super) async fn read(
 
 /// Reads from the tail cache up to the log end, for followers. Returns `None` on a cache miss.
 pub(super) fn cached_tail(
-    shared: &Shared,
+    shared: &SharedPartition,
     tools: &Tools,
     (from, bytes_max): (Offset, usize),
     at_least_one_batch: bool,
@@ -63,7 +63,7 @@ pub(super) fn cached_tail(
 /// Reads up to the log end, for followers. A read that overlaps a truncation is retried, so the
 /// truncation does not look like corruption.
 pub(super) async fn read_tail(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedPartition>,
     tools: &Tools,
     (from, bytes_max): (Offset, usize),
 ) -> Result<Chunk, ReadError> {
@@ -84,7 +84,7 @@ pub(super) async fn read_tail(
 }
 
 async fn read_below(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedPartition>,
     tools: &Tools,
     read: Read,
     bound: Offset,
@@ -119,7 +119,7 @@ async fn read_below(
 
 /// Reads from the file of the segment that holds `read.from`, or else of the next segment.
 pub(super) async fn read_file(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedPartition>,
     tools: &Tools,
     read: Read,
     bound: Offset,
@@ -182,7 +182,7 @@ pub(super) fn not_held(segment: &Segment) -> ReadError {
 
 /// Fails unless `from` is at most the log end. Offsets below the log start are allowed, because a
 /// new replica needs whole segments.
-fn in_log(shared: &Shared, from: Offset) -> Result<(), ReadError> {
+fn in_log(shared: &SharedPartition, from: Offset) -> Result<(), ReadError> {
     let state = *shared.state.read();
     match state.status {
         Status::Removed => Err(ReadError::Removed),
@@ -195,7 +195,7 @@ fn in_log(shared: &Shared, from: Offset) -> Result<(), ReadError> {
 }
 
 /// Returns the committed end. Fails if `from` is out of range, or is only in the object store.
-pub(super) fn in_range(shared: &Shared, from: Offset) -> Result<Offset, ReadError> {
+pub(super) fn in_range(shared: &SharedPartition, from: Offset) -> Result<Offset, ReadError> {
     let state = *shared.state.read();
     check_range(&state, from)?;
     check_local(&state, from)?;
@@ -203,7 +203,7 @@ pub(super) fn in_range(shared: &Shared, from: Offset) -> Result<Offset, ReadErro
 }
 
 /// Fails if only the object store has the readable records from `from` on.
-pub(super) fn check_local(state: &State, from: Offset) -> Result<(), ReadError> {
+pub(super) fn check_local(state: &PartitionState, from: Offset) -> Result<(), ReadError> {
     if from.max(state.ends.log_start) < state.dropped_end {
         return Err(ReadError::NotHeld {
             segment: SegmentId(Uuid::nil()),
@@ -214,7 +214,7 @@ pub(super) fn check_local(state: &State, from: Offset) -> Result<(), ReadError> 
 }
 
 /// Fails unless `from` lies between the log start and the log end.
-pub(super) fn check_range(state: &State, from: Offset) -> Result<(), ReadError> {
+pub(super) fn check_range(state: &PartitionState, from: Offset) -> Result<(), ReadError> {
     if state.status == Status::Removed {
         return Err(ReadError::Removed);
     }
@@ -229,7 +229,7 @@ pub(super) fn check_range(state: &State, from: Offset) -> Result<(), ReadError> 
 
 /// Opens the sealed segment that begins at `base` and prefetches the first bytes, for a reader that
 /// will arrive soon.
-fn read_ahead(shared: &Shared, tools: &Tools, base: Offset) {
+fn read_ahead(shared: &SharedPartition, tools: &Tools, base: Offset) {
     // Skip a segment that is not held: a leftover file would stay open, without an index, in place
     // of the later copy.
     let next = shared

@@ -9,18 +9,18 @@ use mainstem_env::BoxFuture;
 use mainstem_record::{RepackOptions, SegmentId};
 
 use super::{
-    Inner, Partition,
+    Partition, PartitionInner,
     chain::{blocking, delete_files, deletion},
     copies,
     copy::SegmentCopy,
-    to_its_end,
+    run_to_completion,
 };
 use crate::{
     compaction::{CompactError, Replacement, repack},
     directory::space::INTERNAL_PART,
     error::PartitionError,
     partition::{
-        shared::{Shared, Status},
+        shared::{SharedPartition, Status},
         spec::SegmentSpec,
     },
     segment::Segment,
@@ -68,7 +68,7 @@ impl Partition {
     ) -> Result<bool, PartitionError> {
         let (inner, old) = (self.inner.clone(), old.to_vec());
         let work = async move { replace_segments(&inner, &old, new).await };
-        to_its_end(&self.inner.tools.env, "log-replace", work)
+        run_to_completion(&self.inner.tools.env, "log-replace", work)
             .await
             .unwrap_or(Err(PartitionError::Closed))
     }
@@ -91,7 +91,7 @@ impl Partition {
         digest: u128,
         facts: Bytes,
     ) -> Result<SegmentCopy, PartitionError> {
-        let unknown = |shared: &Shared| {
+        let unknown = |shared: &SharedPartition| {
             may_wait(shared, new.id)?;
             Ok(Arc::new(Segment::not_held(&shared.name, &shared.dir, &new)))
         };
@@ -111,17 +111,18 @@ impl Partition {
         let inner = self.inner.clone();
         let work = async move {
             let id = copy.id();
-            let place = |shared: &Shared, segment| shared.replacements.lock().push(segment);
+            let place =
+                |shared: &SharedPartition, segment| shared.replacements.lock().push(segment);
             copies::add(&inner, copy, |shared| may_wait(shared, id), place).await
         };
-        to_its_end(&self.inner.tools.env, "log-copy", work)
+        run_to_completion(&self.inner.tools.env, "log-copy", work)
             .await
             .unwrap_or(Err(PartitionError::Closed))
     }
 }
 
 /// Fails unless segment `id` may be added as a pending replacement.
-fn may_wait(shared: &Shared, id: SegmentId) -> Result<(), PartitionError> {
+fn may_wait(shared: &SharedPartition, id: SegmentId) -> Result<(), PartitionError> {
     if shared.status() == Status::Removed {
         return Err(PartitionError::Removed);
     }
@@ -132,7 +133,7 @@ fn may_wait(shared: &Shared, id: SegmentId) -> Result<(), PartitionError> {
 }
 
 async fn replace_segments(
-    inner: &Inner,
+    inner: &PartitionInner,
     old: &[SegmentId],
     new: SegmentSpec,
 ) -> Result<bool, PartitionError> {
@@ -161,7 +162,7 @@ async fn replace_segments(
 /// Replaces `old` with `new` in the chain, and returns the replaced segments. Readers see either
 /// all old segments or the new segment.
 fn splice(
-    inner: &Inner,
+    inner: &PartitionInner,
     old: &[SegmentId],
     new: Arc<Segment>,
 ) -> Result<Vec<Arc<Segment>>, PartitionError> {
@@ -183,7 +184,7 @@ fn splice(
     Ok(chain.splice(range, [new]).collect())
 }
 
-async fn discard(inner: &Inner, new: SegmentSpec) {
+async fn discard(inner: &PartitionInner, new: SegmentSpec) {
     // The lock ensures that the segment is not being put into the chain concurrently.
     let _admin = inner.admin.lock().await;
     if inner.shared.has_segment(new.id) {

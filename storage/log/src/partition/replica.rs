@@ -70,7 +70,7 @@ impl Partition {
     /// any value under [`crate::Commit::Own`]. Never waits.
     pub fn set_high_watermark(&self, high_watermark: Offset) {
         let shared = &self.inner.shared;
-        if shared.tell_high_watermark(high_watermark) {
+        if shared.raise_high_watermark(high_watermark) {
             self.inner.inbox.hw_updates().push(shared);
         }
     }
@@ -159,7 +159,7 @@ impl Partition {
         next: SegmentSpec,
     ) -> Result<(), PartitionError> {
         let sealed = Some(sealed);
-        self.step(chain::Step { sealed, next }).await
+        self.step(chain::RollStep { sealed, next }).await
     }
 
     /// Starts to store the active segment `id` on this node, from the base on, so that this node
@@ -171,7 +171,7 @@ impl Partition {
     pub async fn hold(&self, id: SegmentId) -> Result<(), PartitionError> {
         let inner = self.inner.clone();
         let work = async move { chain::hold(&inner, id).await };
-        super::to_its_end(&self.inner.tools.env, "log-seal", work)
+        super::run_to_completion(&self.inner.tools.env, "log-seal", work)
             .await
             .unwrap_or(Err(PartitionError::Closed))
     }
@@ -188,7 +188,7 @@ impl Partition {
     pub async fn cut(&self, end: Offset) -> Result<(), PartitionError> {
         let inner = self.inner.clone();
         let work = async move { super::cut::cut(&inner, end).await };
-        super::to_its_end(&self.inner.tools.env, "log-cut", work)
+        super::run_to_completion(&self.inner.tools.env, "log-cut", work)
             .await
             .unwrap_or(Err(PartitionError::Closed))
     }

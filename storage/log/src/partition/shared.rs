@@ -23,14 +23,14 @@ use crate::{
 
 /// The shared state of a partition. Only the shard advances the ends, and only administrative calls
 /// move the log start.
-pub(crate) struct Shared {
+pub(crate) struct SharedPartition {
     pub(crate) id: PartitionId,
     /// The partition's name in log messages.
     pub(crate) name: PartitionName,
     pub(crate) dir: PathBuf,
     /// The index of the partition's writer in the shard. Set before the first handle is given out.
     pub(crate) slot: AtomicUsize,
-    pub(crate) state: RwLock<State>,
+    pub(crate) state: RwLock<PartitionState>,
     /// The segments, oldest first.
     pub(crate) chain: RwLock<Vec<Arc<Segment>>>,
     /// Compacted segments that are complete on disk but not in the chain, because the metadata has
@@ -71,7 +71,7 @@ pub(crate) struct Shared {
 
 /// The part of a partition's state that changes with each append.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct State {
+pub(crate) struct PartitionState {
     pub(crate) ends: Ends,
     pub(crate) status: Status,
     /// The records from the log start up to this offset are only in the object store.
@@ -87,14 +87,14 @@ pub(crate) enum Status {
     Removed,
 }
 
-// === impl Shared ===
+// === impl SharedPartition ===
 
-impl Shared {
+impl SharedPartition {
     pub(crate) fn new(
         id: PartitionId,
         name: PartitionName,
         dir: PathBuf,
-        state: State,
+        state: PartitionState,
         chain: Vec<Arc<Segment>>,
         dedupe: ProducerState,
     ) -> Self {
@@ -220,7 +220,7 @@ impl Shared {
 
     /// Raises the high watermark. Returns true if the value rose and the caller must notify the
     /// shard.
-    pub(crate) fn tell_high_watermark(&self, high_watermark: Offset) -> bool {
+    pub(crate) fn raise_high_watermark(&self, high_watermark: Offset) -> bool {
         let before = self
             .high_watermark
             .fetch_max(high_watermark.0, Ordering::AcqRel);

@@ -9,7 +9,7 @@ use mainstem_record::{Offset, PartitionId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{moved::Moved, shared::Shared};
+use super::{moved::Moved, shared::SharedPartition};
 
 /// The progress of a partition. Neither field ever decreases without a wake-up of all subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub(crate) enum Wake {
 /// A registration for wake-ups, which lasts until dropped.
 #[must_use = "dropping it ends the subscription"]
 pub struct Subscription {
-    shared: Arc<Shared>,
+    shared: Arc<SharedPartition>,
     slot: usize,
 }
 
@@ -74,9 +74,9 @@ impl Progress {
     }
 }
 
-// === impl Shared ===
+// === impl SharedPartition ===
 
-impl Shared {
+impl SharedPartition {
     /// Counts written bytes. Called with the state locked, as the log end moves past the bytes.
     pub(crate) fn note_written(&self, bytes: u64) {
         let written = &self.subscribers.written_bytes;

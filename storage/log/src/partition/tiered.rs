@@ -9,7 +9,7 @@ use std::sync::{Arc, atomic::Ordering};
 use bytes::Bytes;
 use mainstem_record::{Offset, SegmentId};
 
-use super::{Inner, Partition, chain, producer_snapshot, to_its_end};
+use super::{Partition, PartitionInner, chain, producer_snapshot, run_to_completion};
 #[cfg(doc)]
 use crate::error::ReadError;
 use crate::{
@@ -46,7 +46,7 @@ impl Partition {
     pub async fn drop_tiered(&self, local_start: Offset) -> Result<(), PartitionError> {
         let inner = self.inner.clone();
         let work = async move { drop_tiered(&inner, local_start).await };
-        to_its_end(&self.inner.tools.env, "log-drop", work)
+        run_to_completion(&self.inner.tools.env, "log-drop", work)
             .await
             .unwrap_or(Err(PartitionError::Closed))
     }
@@ -81,7 +81,7 @@ impl Partition {
     }
 }
 
-async fn drop_tiered(inner: &Inner, local_start: Offset) -> Result<(), PartitionError> {
+async fn drop_tiered(inner: &PartitionInner, local_start: Offset) -> Result<(), PartitionError> {
     let _admin = inner.admin.lock().await;
     let shared = &inner.shared;
     let mut dropped: Vec<Arc<Segment>> = shared.chain.read().clone();
@@ -106,7 +106,7 @@ async fn drop_tiered(inner: &Inner, local_start: Offset) -> Result<(), Partition
 /// Saves the producer state at the base of the active segment, if known here. A failure is logged
 /// and does not stop the drop: the drop may be what frees disk space, and the object store has the
 /// state too.
-async fn save_base_state(inner: &Inner, active: SegmentId) {
+async fn save_base_state(inner: &PartitionInner, active: SegmentId) {
     let Ok(point) = producer_snapshot::producer_state(inner, active).await else {
         return;
     };

@@ -11,7 +11,7 @@ use super::{
 use crate::{
     error::ReadError,
     integrity::upkeep::repair_segment,
-    partition::shared::{Shared, Status},
+    partition::shared::{SharedPartition, Status},
     segment::{
         Segment,
         open_files::Files,
@@ -50,7 +50,7 @@ struct Range {
 }
 
 pub(super) async fn find(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedPartition>,
     tools: &Tools,
     (at_least, from): (TimestampMs, Offset),
 ) -> Result<TimeFound, ReadError> {
@@ -75,7 +75,10 @@ pub(super) async fn find(
     found
 }
 
-pub(super) async fn max(shared: &Arc<Shared>, tools: &Tools) -> Result<Highest, ReadError> {
+pub(super) async fn max(
+    shared: &Arc<SharedPartition>,
+    tools: &Tools,
+) -> Result<Highest, ReadError> {
     search(shared, tools, Offset::ZERO, |files, chain, range| {
         let mut best: TimeFound = None;
         // Search the newest segments first, as the likeliest. An older segment with the same
@@ -125,7 +128,7 @@ pub(super) async fn find_in_sealed(
 
 /// Runs `look` off the async workers, over the segments that hold readable records from `from` on.
 async fn search<T: Send + 'static>(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedPartition>,
     tools: &Tools,
     from: Offset,
     look: impl Fn(&Files, &[Arc<Segment>], Range) -> Result<T, ReadError> + Clone + Send + 'static,
@@ -154,7 +157,7 @@ async fn search<T: Send + 'static>(
 }
 
 async fn search_once<T: Send + 'static>(
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedPartition>,
     tools: &Tools,
     from: Offset,
     look: impl FnOnce(&Files, &[Arc<Segment>], Range) -> Result<T, ReadError> + Send + 'static,

@@ -15,7 +15,7 @@ use mainstem_record::{
 
 pub(crate) use checks::Fencing;
 pub(crate) use expiry::ProducerExpiry;
-pub(crate) use producers::{Mark, PRODUCER_BYTES_MAX, PRODUCERS_MAX, Producers, Verdict};
+pub(crate) use producers::{BatchMark, PRODUCER_BYTES_MAX, PRODUCERS_MAX, Producers, Verdict};
 pub(crate) use qos2::{Qos2, Qos2Undo, SESSION_BYTES_MAX, SESSIONS_MAX};
 
 use self::{

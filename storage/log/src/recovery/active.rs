@@ -34,7 +34,7 @@ use crate::{
 };
 
 /// The active segment after recovery.
-pub(super) struct Found {
+pub(super) struct RecoveredActive {
     pub(super) segment: Arc<Segment>,
     pub(super) active: Option<Active>,
     pub(super) end: Offset,
@@ -74,7 +74,7 @@ pub(super) fn open(
     dir: &Path,
     (spec, producer_state_known): (&SegmentSpec, bool),
     before: impl FnOnce() -> Result<ProducerState, LogError>,
-) -> Result<Found, LogError> {
+) -> Result<RecoveredActive, LogError> {
     let fs = &*options.fs;
     let path = paths::segment(dir, spec.base, spec.id);
     // An index file of an unsealed segment would soon be out of date.
@@ -220,7 +220,7 @@ impl Opening<'_> {
         Ok(dedupe)
     }
 
-    fn missing(self, dedupe: ProducerState) -> Result<Found, LogError> {
+    fn missing(self, dedupe: ProducerState) -> Result<RecoveredActive, LogError> {
         let (options, spec) = (self.options, self.spec);
         if self.synced_bytes() == 0 || self.salvages() {
             let interval = options.index_interval;
@@ -233,7 +233,7 @@ impl Opening<'_> {
                 options.wall_ms,
             )
             .map_err(LogError::io(&self.path))?;
-            return Ok(Found {
+            return Ok(RecoveredActive {
                 segment: active.segment.clone(),
                 end: spec.base,
                 active: Some(active),
@@ -254,7 +254,7 @@ impl Opening<'_> {
             partition = %self.options.partition, %failure,
             "the partition has failed and is read-only"
         );
-        Ok(Found {
+        Ok(RecoveredActive {
             segment: Arc::new(Segment::new(
                 &options.partition,
                 self.dir,
@@ -287,7 +287,7 @@ impl Opening<'_> {
         let goes_on = header.bytes <= len
             && (self.salvages()
                 || self
-                    .leads_to_its_end(&contents, file)
+                    .matches_point_end(&contents, file)
                     .map_err(LogError::io(&self.path))?);
         let digest = if !goes_on {
             None
@@ -324,7 +324,7 @@ impl Opening<'_> {
     /// Returns true if the batches from the recovery point's last index entry on end at the point's
     /// byte position and offset. Later batches are numbered from that offset, and the point's
     /// digests cover only bytes. This reads a few headers.
-    fn leads_to_its_end(&self, contents: &Contents, file: &dyn File) -> io::Result<bool> {
+    fn matches_point_end(&self, contents: &Contents, file: &dyn File) -> io::Result<bool> {
         let header = &contents.header;
         let last = header.bytes.saturating_sub(1);
         let (mut position, mut next) = contents.index.by_position(last);
@@ -344,7 +344,11 @@ impl Opening<'_> {
     }
 
     /// Scans the segment to find the valid prefix, and truncates a torn tail.
-    fn scan(mut self, (file, len): (Arc<dyn File>, u64), start: Start) -> Result<Found, LogError> {
+    fn scan(
+        mut self,
+        (file, len): (Arc<dyn File>, u64),
+        start: Start,
+    ) -> Result<RecoveredActive, LogError> {
         let scan_options = ScanOptions {
             rule: BatchRule::of(self.spec),
             limit: len,
@@ -409,7 +413,7 @@ impl Opening<'_> {
         let at = (scan.next, scan.position);
         let mut active = Active::new(segment.clone(), file, at, scan.digest);
         active.saved_position = saved_position;
-        Ok(Found {
+        Ok(RecoveredActive {
             segment,
             active: Some(active),
             end: scan.next,
@@ -488,7 +492,7 @@ impl Opening<'_> {
         (file, len): (Arc<dyn File>, u64),
         scan: Scan,
         dedupe: ProducerState,
-    ) -> Result<Found, LogError> {
+    ) -> Result<RecoveredActive, LogError> {
         if self.options.open.on_loss == OnLoss::Reject {
             return Err(LogError::ActiveSegmentLost(self.path));
         }
@@ -506,7 +510,7 @@ impl Opening<'_> {
             len,
         )
         .map_err(LogError::io(&self.path))?;
-        Ok(Found {
+        Ok(RecoveredActive {
             segment: active_segment(
                 &self.options.partition,
                 self.dir,

@@ -46,19 +46,19 @@ pub(crate) const VERSION: u32 = 1;
 
 /// The synced point of each partition. The map is sorted, so that equal points give an identical
 /// file.
-pub(crate) type Points = BTreeMap<PartitionId, SyncedPoint>;
+pub(crate) type SyncedPoints = BTreeMap<PartitionId, SyncedPoint>;
 
 /// The contents of the checkpoint file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Saved {
-    pub(crate) points: Points,
+pub(crate) struct CheckpointContents {
+    pub(crate) points: SyncedPoints,
     /// The shards whose rings may hold the only copy of some data. A shard is added before the
     /// ring's first record, and removed once all data is in the segments.
     pub(crate) rings: BTreeSet<usize>,
     /// The offset at which the node had left a partition, if the partition's point comes from a
     /// journal and names a segment that begins at that offset. Only the metadata shows whether that
     /// segment is active, or was sealed empty and deleted.
-    pub(crate) maybe_left: Points,
+    pub(crate) maybe_left: SyncedPoints,
 }
 
 /// The offset and byte position up to which a segment is synced.
@@ -81,7 +81,7 @@ impl SyncedPoint {
 pub(crate) struct Checkpoint {
     env: Env,
     path: PathBuf,
-    saved: Mutex<Saved>,
+    saved: Mutex<CheckpointContents>,
     /// True if the file or a journal was lost, so that segments may exist that no point names.
     is_incomplete: AtomicBool,
     /// True if a journal that was in use is missing, so that segments may lack records that no
@@ -337,7 +337,7 @@ const IN_USE: SyncedPoint = SyncedPoint {
     position: 0,
 };
 
-pub(crate) fn encode(saved: &Saved) -> Vec<u8> {
+pub(crate) fn encode(saved: &CheckpointContents) -> Vec<u8> {
     let entries = saved.rings.len() + saved.points.len();
     let mut out = Vec::with_capacity(12 + entries * 52);
     out.extend_from_slice(&MAGIC);
@@ -362,7 +362,7 @@ pub(crate) fn encode(saved: &Saved) -> Vec<u8> {
 }
 
 /// Decodes a checkpoint file. Returns `None` if the file is corrupt.
-pub(crate) fn decode(file: &[u8]) -> Option<Saved> {
+pub(crate) fn decode(file: &[u8]) -> Option<CheckpointContents> {
     let (body, trailer) = file.split_last_chunk::<4>()?;
     if crc32c::crc32c(body) != u32::from_le_bytes(*trailer) {
         return None;
@@ -371,7 +371,7 @@ pub(crate) fn decode(file: &[u8]) -> Option<Saved> {
     if fields.take()? != MAGIC || fields.u32()? != VERSION {
         return None;
     }
-    let mut saved = Saved::default();
+    let mut saved = CheckpointContents::default();
     while !fields.0.is_empty() {
         let id = PartitionId {
             topic: TopicId(Uuid::from_bytes(fields.take()?)),
@@ -462,7 +462,7 @@ mod tests {
         let points = BTreeMap::from([(id(0), point(1)), (id(1), point(2))]);
         let rings = BTreeSet::from([0, 3]);
         let maybe_left = BTreeMap::from([(id(1), IN_USE)]);
-        let saved = Saved {
+        let saved = CheckpointContents {
             points,
             rings,
             maybe_left,

@@ -50,7 +50,7 @@ const SLICE_ENTRIES: usize = 65_536;
 const UNSYNCED_BYTES_MAX: u64 = 1 << 20;
 
 /// A snapshot of an active segment, from which a recovery point is written.
-pub(crate) struct Draft {
+pub(crate) struct PointDraft {
     pub(crate) segment: Arc<Segment>,
     pub(crate) file: Arc<dyn File>,
     pub(crate) end: Offset,
@@ -64,7 +64,7 @@ pub(crate) struct Draft {
 }
 
 /// The scheduler of the recovery points of a shard's partitions.
-pub(crate) struct Points {
+pub(crate) struct RecoveryPoints {
     /// The growth from which a segment needs a point.
     growth_bytes: u64,
     /// The total growth of all segments from which the most grown segment needs a point.
@@ -78,7 +78,7 @@ pub(crate) struct Points {
     /// `not_before`.
     written: u64,
     not_before: u64,
-    current: Option<Current>,
+    current: Option<PointInFlight>,
 }
 
 #[derive(Clone, Default)]
@@ -89,7 +89,7 @@ struct Slot {
     worth_from: u64,
 }
 
-struct Current {
+struct PointInFlight {
     /// `None` if the slot has moved on to another segment.
     slot: Option<usize>,
     segment: SegmentId,
@@ -102,13 +102,13 @@ struct Current {
 
 enum Stage {
     /// The point waits until the synced and committed ends have passed the draft.
-    Unsynced(Box<Draft>),
+    Unsynced(Box<PointDraft>),
     Writing(oneshot::Receiver<bool>),
 }
 
-// === impl Points ===
+// === impl RecoveryPoints ===
 
-impl Points {
+impl RecoveryPoints {
     pub(crate) fn new(options: &LogOptions) -> Self {
         Self {
             growth_bytes: options.recovery_point_bytes.max(1),
@@ -161,8 +161,8 @@ impl Points {
         if !self.due {
             return None;
         }
-        self.look_at_current();
-        self.give_up_late();
+        self.poll_current();
+        self.abandon_late_point();
         if self.current.is_some() || self.written < self.not_before {
             return None;
         }
@@ -180,7 +180,7 @@ impl Points {
 
     /// Postpones the point of `slot` until the growth justifies copying `copied_bytes`. Returns
     /// true if the point must wait.
-    pub(crate) fn put_off(&mut self, slot: usize, copied_bytes: u64) -> bool {
+    pub(crate) fn postpone(&mut self, slot: usize, copied_bytes: u64) -> bool {
         let Some(slot) = self.slots.get_mut(slot) else {
             return false;
         };
@@ -189,8 +189,8 @@ impl Points {
     }
 
     /// Begins a point, which is written once a sync has passed the draft.
-    pub(crate) fn begin(&mut self, slot: usize, draft: Draft) {
-        self.current = Some(Current {
+    pub(crate) fn begin(&mut self, slot: usize, draft: PointDraft) {
+        self.current = Some(PointInFlight {
             slot: Some(slot),
             segment: draft.segment.id,
             bytes: self.unsaved(slot),
@@ -239,8 +239,8 @@ impl Points {
 
     /// Abandons a point that the committed end has long failed to pass, so that other segments get
     /// a turn.
-    fn give_up_late(&mut self) {
-        let late = |current: &&Current| {
+    fn abandon_late_point(&mut self) {
+        let late = |current: &&PointInFlight| {
             let waits = matches!(current.stage, Stage::Unsynced(_));
             waits && self.written - current.began > self.growth_bytes
         };
@@ -254,8 +254,8 @@ impl Points {
         }
     }
 
-    fn look_at_current(&mut self) {
-        let Some(Current {
+    fn poll_current(&mut self) {
+        let Some(PointInFlight {
             slot,
             bytes,
             stage: Stage::Writing(done),
@@ -286,9 +286,9 @@ impl Points {
     }
 }
 
-// === impl Draft ===
+// === impl PointDraft ===
 
-impl Draft {
+impl PointDraft {
     /// Returns the memory use in bytes, including the later copy of the index.
     pub(crate) fn size_bytes(&self) -> usize {
         let index = self.entries * size_of::<Entry>();
@@ -430,12 +430,12 @@ pub(crate) fn base_point(
 mod tests {
     use super::*;
 
-    fn points(growth: u64, total: u64) -> Points {
+    fn points(growth: u64, total: u64) -> RecoveryPoints {
         let mut options = LogOptions::new("/log".into());
         options.shards = 1;
         options.recovery_point_bytes = growth;
         options.recovery_scan_bytes_max = total;
-        Points::new(&options)
+        RecoveryPoints::new(&options)
     }
 
     #[test]
@@ -473,11 +473,11 @@ mod tests {
         let mut points = points(100, 1000);
         points.track(0, 0);
         points.grew(0, 200);
-        assert!(points.put_off(0, 100));
+        assert!(points.postpone(0, 100));
         assert_eq!(points.next(), None);
         points.grew(0, 200);
         assert_eq!(points.next(), Some(0));
-        assert!(!points.put_off(0, 100));
+        assert!(!points.postpone(0, 100));
     }
 
     #[test]

@@ -27,7 +27,7 @@ const RESERVED_BYTES_MAX: u64 = 64 << 20;
 const RESERVED_PART: u64 = 2;
 
 /// The preallocated disk space and the growth rate of a segment.
-struct Room {
+struct Preallocation {
     /// The file position up to which space is preallocated.
     end: u64,
     /// The segment's size and the time at the start of the current rate measurement.
@@ -45,7 +45,7 @@ pub(crate) struct Active {
     /// The offset up to which the segment is durable, in the segment file or in the journal.
     pub(crate) synced: Offset,
     pub(crate) synced_position: u64,
-    room: Room,
+    room: Preallocation,
     /// The position at which the recovery point ended when the segment was opened.
     pub(crate) saved_position: u64,
     /// The position up to which the segment file itself is synced.
@@ -85,7 +85,7 @@ impl Active {
             position,
             synced: next,
             synced_position: position,
-            room: Room::behind(position),
+            room: Preallocation::behind(position),
             saved_position: position,
             in_place: position,
             journaled: None,
@@ -122,9 +122,9 @@ impl Active {
     }
 }
 
-// === impl Room ===
+// === impl Preallocation ===
 
-impl Room {
+impl Preallocation {
     /// Creates the state of a segment of size `position` with nothing preallocated.
     fn behind(position: u64) -> Self {
         Self {
@@ -191,7 +191,12 @@ mod tests {
 
     /// Writes at this rate for so long, and returns how often the disk was asked, and the most that was given
     /// and not yet written to.
-    fn write(room: &mut Room, bytes_per_s: u64, from: Duration, seconds: u64) -> (u64, u64) {
+    fn write(
+        room: &mut Preallocation,
+        bytes_per_s: u64,
+        from: Duration,
+        seconds: u64,
+    ) -> (u64, u64) {
         let (mut asked, mut most) = (0, 0);
         let mut position = room.counted.0;
         let pause = Duration::from_secs_f64(WRITE_BYTES as f64 / bytes_per_s as f64);
@@ -212,16 +217,19 @@ mod tests {
     #[test]
     fn who_grows_fast_asks_rarely_and_who_grows_slowly_takes_nothing() {
         let hour = Duration::from_secs(3600);
-        let (asked, most) = write(&mut Room::behind(0), 30_000_000, hour, 20);
+        let (asked, most) = write(&mut Preallocation::behind(0), 30_000_000, hour, 20);
         assert!((5..20).contains(&asked), "{asked} times for 600 MB");
         assert_eq!(most, RESERVED_BYTES_MAX);
-        let (asked, most) = write(&mut Room::behind(0), 2_000_000, hour, 20);
+        let (asked, most) = write(&mut Preallocation::behind(0), 2_000_000, hour, 20);
         assert!((1..20).contains(&asked), "{asked} times for 40 MB");
         assert!(most <= 2 * 4 * 2_000_000, "{most} bytes for 4 s of them");
-        assert_eq!(write(&mut Room::behind(0), 100_000, hour, 600), (0, 0));
+        assert_eq!(
+            write(&mut Preallocation::behind(0), 100_000, hour, 600),
+            (0, 0)
+        );
         // A long segment, too.
         assert_eq!(
-            write(&mut Room::behind(1 << 30), 100_000, hour, 600),
+            write(&mut Preallocation::behind(1 << 30), 100_000, hour, 600),
             (0, 0)
         );
     }

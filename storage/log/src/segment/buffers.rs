@@ -19,17 +19,17 @@ const EXCESS_PART: usize = 8;
 
 /// The idle buffers of a node. Clones share the buffers.
 #[derive(Clone, Default)]
-pub(crate) struct Buffers(Arc<Mutex<Idle>>);
+pub(crate) struct Buffers(Arc<Mutex<IdleBuffers>>);
 
 #[derive(Default)]
-struct Idle {
+struct IdleBuffers {
     /// The idle buffers, with the most recently used last.
     buffers: VecDeque<Vec<u8>>,
     bytes: usize,
 }
 
 /// A borrowed buffer, which returns to the pool when dropped.
-struct Lent {
+struct LentBuffer {
     buffer: Vec<u8>,
     owner: Buffers,
 }
@@ -41,7 +41,7 @@ impl Buffers {
     /// overwrite every byte, since the buffer holds the records of another read.
     pub(crate) fn filled(&self, len: usize, fill: impl FnOnce(&mut [u8]) -> bool) -> Option<Bytes> {
         let idle = self.0.lock().take(len);
-        let mut lent = Lent {
+        let mut lent = LentBuffer {
             buffer: idle.unwrap_or_else(|| vec![0; len]),
             owner: self.clone(),
         };
@@ -49,9 +49,9 @@ impl Buffers {
     }
 }
 
-// === impl Idle ===
+// === impl IdleBuffers ===
 
-impl Idle {
+impl IdleBuffers {
     fn take(&mut self, len: usize) -> Option<Vec<u8>> {
         let fits = |buffer: &Vec<u8>| (len..=len + len / EXCESS_PART).contains(&buffer.len());
         let buffer = self.buffers.remove(self.buffers.iter().rposition(fits)?)?;
@@ -70,15 +70,15 @@ impl Idle {
     }
 }
 
-// === impl Lent ===
+// === impl LentBuffer ===
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for LentBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.buffer
     }
 }
 
-impl Drop for Lent {
+impl Drop for LentBuffer {
     fn drop(&mut self) {
         if self.buffer.len() >= KEPT_BYTES_MIN {
             self.owner.0.lock().put(take(&mut self.buffer));

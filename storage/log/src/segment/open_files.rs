@@ -276,7 +276,7 @@ pub(crate) fn remove_file(fs: &dyn Fs, path: &Path) -> io::Result<()> {
 
 /// Returns true if a sibling file shows that the segment file at `path` is being deleted or
 /// created.
-pub(crate) fn is_on_its_way(fs: &dyn Fs, path: &Path) -> io::Result<bool> {
+pub(crate) fn is_being_created_or_deleted(fs: &dyn Fs, path: &Path) -> io::Result<bool> {
     for extension in [paths::DELETED, paths::TEMPORARY, paths::COPY] {
         if fs.exists(&path.with_added_extension(extension))? {
             return Ok(true);

@@ -36,7 +36,7 @@ struct Stream {
 
 /// A prefetch request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ahead {
+pub(crate) struct Prefetch {
     /// The byte range in the file.
     pub(crate) range: Range<u64>,
     /// True if the range reaches the segment's end, so that the reader will continue in the next
@@ -49,7 +49,7 @@ pub(crate) struct Ahead {
 impl ReadAhead {
     /// Returns the range to prefetch before a read at `start` in a segment of size `limit`. Returns
     /// `None` if no earlier read ended at `start`, or if enough is already prefetched.
-    pub(crate) fn begin(&self, start: u64, limit: u64) -> Option<Ahead> {
+    pub(crate) fn begin(&self, start: u64, limit: u64) -> Option<Prefetch> {
         let mut streams = self.streams.lock();
         let at = streams.iter().position(|stream| stream.next == start)?;
         let stream = streams.get_mut(at)?;
@@ -59,7 +59,7 @@ impl ReadAhead {
         }
         let end = limit.min(start + WINDOW_BYTES);
         stream.asked = end;
-        Some(Ahead {
+        Some(Prefetch {
             range: asked..end,
             reaches_end: end == limit,
         })

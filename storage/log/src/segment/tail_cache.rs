@@ -9,7 +9,7 @@ use crate::{
     metrics::Metrics,
     partition::{
         read::{Chunk, Read},
-        shared::Shared,
+        shared::SharedPartition,
     },
 };
 
@@ -46,7 +46,7 @@ pub(crate) struct ShardCache {
 
 /// Batches of one partition that were cached together.
 struct Run {
-    shared: Arc<Shared>,
+    shared: Arc<SharedPartition>,
     /// The offset after the last batch. A count would not work: a hole or a truncation may already
     /// have removed these batches, and as many later batches would be evicted instead, again and
     /// again.
@@ -127,7 +127,7 @@ impl ShardCache {
     /// oldest batches as needed.
     pub(crate) fn push(
         &mut self,
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedPartition>,
         batches: impl Iterator<Item = (Offset, Offset, Bytes)>,
         now: Duration,
         metrics: &Metrics,

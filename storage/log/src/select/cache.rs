@@ -33,10 +33,10 @@ pub(super) struct RangeCache<V> {
     bytes_max: usize,
     idle_max: Duration,
     gauge: IntGauge,
-    state: Mutex<State<V>>,
+    state: Mutex<CacheState<V>>,
 }
 
-struct State<V> {
+struct CacheState<V> {
     entries: BTreeMap<Key, Entry<V>>,
     bytes: usize,
     /// The clock hand: eviction cycles through the entries downwards, and continues below this key.
@@ -63,7 +63,7 @@ impl<V> RangeCache<V> {
         gauge: IntGauge,
         now: Duration,
     ) -> Self {
-        let state = State {
+        let state = CacheState {
             entries: BTreeMap::new(),
             bytes: 0,
             hand: None,
@@ -156,7 +156,7 @@ impl<V> RangeCache<V> {
     }
 }
 
-impl<V> State<V> {
+impl<V> CacheState<V> {
     fn remove(&mut self, key: &Key) -> Option<Arc<V>> {
         let entry = self.entries.remove(key)?;
         self.bytes -= entry.bytes;

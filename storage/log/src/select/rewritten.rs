@@ -23,7 +23,7 @@ pub(super) const BATCHES_MAX: usize = 64;
 const BYTES_MAX: usize = 256 << 10;
 
 /// A batch that was found, and the position after the batch.
-struct Found {
+struct FoundBatch {
     header: BatchHeader,
     bytes: Bytes,
     after: u64,
@@ -38,7 +38,7 @@ pub(super) fn read(files: &Files, segment: &Segment, offsets: &[Offset]) -> Opti
     let unchecked = files.get(segment, limit).ok()?.unchecked();
     let mut unchecked = BatchReader::new(&*unchecked, limit, SEEK_WINDOW_BYTES);
     let mut checked = BatchReader::new(&*file, limit, SEEK_WINDOW_BYTES);
-    let mut find = |offset| -> io::Result<Option<Found>> {
+    let mut find = |offset| -> io::Result<Option<FoundBatch>> {
         let located = segment.locate_offset(files, offset)?;
         if let Some(rule) = segment.rule.without_gaps()
             && let Some(found) = walk(&mut unchecked, rule, &located, offset)?
@@ -79,7 +79,7 @@ fn walk(
     rule: BatchRule,
     located: &Located,
     offset: Offset,
-) -> io::Result<Option<Found>> {
+) -> io::Result<Option<FoundBatch>> {
     let (mut position, mut next) = (located.start, located.next);
     loop {
         let header = reader.header(position)?.ok();
@@ -93,7 +93,7 @@ fn walk(
         position += header.size_bytes() as u64;
         next = header.next_offset();
         if next > offset {
-            return Ok(Some(Found {
+            return Ok(Some(FoundBatch {
                 header,
                 bytes: Bytes::copy_from_slice(bytes),
                 after: position,

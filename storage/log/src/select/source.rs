@@ -45,15 +45,15 @@ pub struct SegmentView {
     partition: PartitionId,
     id: SegmentId,
     pub(super) offsets: Range<Offset>,
-    place: Place,
+    place: SegmentLocation,
 }
 
-enum Place {
+enum SegmentLocation {
     Held {
         partition: Partition,
         segment: Arc<Segment>,
     },
-    Elsewhere(Option<Box<dyn DictionarySource>>),
+    Remote(Option<Box<dyn DictionarySource>>),
 }
 
 // === impl Partition ===
@@ -71,7 +71,7 @@ impl Partition {
             partition: self.id(),
             id: segment.id,
             offsets,
-            place: Place::Held {
+            place: SegmentLocation::Held {
                 partition: self.clone(),
                 segment,
             },
@@ -94,7 +94,7 @@ impl SegmentView {
             partition,
             id,
             offsets,
-            place: Place::Elsewhere(dictionary),
+            place: SegmentLocation::Remote(dictionary),
         }
     }
 
@@ -110,7 +110,7 @@ impl SegmentView {
     }
 
     pub(super) fn is_held(&self) -> bool {
-        matches!(self.place, Place::Held { .. })
+        matches!(self.place, SegmentLocation::Held { .. })
     }
 
     pub(super) fn scope(&self, tag: u64) -> Scope {
@@ -124,11 +124,11 @@ impl SegmentView {
     /// The scope of the dictionary's parts in the caches, or `None` if the segment has no dictionary.
     pub(super) fn dictionary(&self) -> Option<Scope> {
         let id = match &self.place {
-            Place::Held { segment, .. } => {
+            SegmentLocation::Held { segment, .. } => {
                 let id = segment.dictionary_id();
                 (segment.labelled() == Labelled::Seekable).then_some(id)
             }
-            Place::Elsewhere(dictionary) => dictionary.as_ref().map(|source| source.id()),
+            SegmentLocation::Remote(dictionary) => dictionary.as_ref().map(|source| source.id()),
         };
         Some(self.scope(id?))
     }
@@ -139,7 +139,7 @@ impl SegmentView {
         range: Range<u64>,
     ) -> Result<Option<Bytes>, ReadError> {
         match &self.place {
-            Place::Held { partition, segment } => {
+            SegmentLocation::Held { partition, segment } => {
                 let fs = partition.tools().env.fs.clone();
                 let path = segment.path.with_extension(paths::INDEX);
                 let read = move || {
@@ -149,15 +149,15 @@ impl SegmentView {
                 };
                 blocking(partition.tools(), read).await
             }
-            Place::Elsewhere(Some(dictionary)) => dictionary.read(range).await,
-            Place::Elsewhere(None) => Ok(None),
+            SegmentLocation::Remote(Some(dictionary)) => dictionary.read(range).await,
+            SegmentLocation::Remote(None) => Ok(None),
         }
     }
 
     /// Marks a local dictionary for rebuilding, unless the dictionary has been replaced since
     /// `scope` was taken.
     pub(super) fn reject_dictionary(&self, scope: Scope, reason: &'static str) {
-        if let Place::Held { segment, .. } = &self.place
+        if let SegmentLocation::Held { segment, .. } = &self.place
             && self.dictionary() == Some(scope)
             && !segment.is_dropped()
         {
@@ -172,7 +172,7 @@ impl SegmentView {
     /// Reads the batches at the first few of the ascending `offsets` in a local compacted or repacked
     /// segment, and no batch between them. `None` leaves the first offset to a plain read.
     pub(super) async fn read_rewritten(&self, offsets: &[Offset]) -> Option<Chunk> {
-        let Place::Held { partition, segment } = &self.place else {
+        let SegmentLocation::Held { partition, segment } = &self.place else {
             return None;
         };
         segment.rule.compacted_from?;

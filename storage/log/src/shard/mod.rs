@@ -29,14 +29,14 @@ use crate::{
     options::LogOptions,
     partition::{
         Tools,
-        shared::{Shared, Status},
+        shared::{SharedPartition, Status},
         spec::{PartitionSettings, Role},
     },
     planted::{Bug, planted},
     producer_state::ProducerExpiry,
     recovery::{
         checkpoint::{CHECKPOINT_INTERVAL, Checkpoint, SyncedPoint},
-        points::{Draft, Points},
+        points::{PointDraft, RecoveryPoints},
     },
     segment::{active::Active, open_files::Files, tail_cache::ShardCache},
     shard::{
@@ -60,7 +60,7 @@ const YIELD_BYTES: usize = 4 << 20;
 const POINT_BYTES_MAX: usize = 32 << 20;
 
 /// The state that the writers of a shard share.
-pub(crate) struct Core {
+pub(crate) struct ShardCore {
     pub(crate) env: Env,
     pub(crate) options: Arc<LogOptions>,
     pub(crate) files: Arc<Files>,
@@ -71,7 +71,7 @@ pub(crate) struct Core {
     pub(crate) space: SpaceGuard,
     pub(crate) cache: ShardCache,
     pub(crate) syncs: SyncQueue,
-    pub(crate) points: Points,
+    pub(crate) points: RecoveryPoints,
     pub(crate) checkpoint: Arc<Checkpoint>,
     /// `None` until the journal is created.
     pub(crate) journal: Option<Journal>,
@@ -85,7 +85,7 @@ pub(crate) struct Core {
     /// The acknowledgements to deliver at the end of the turn.
     pub(crate) acks: Acks,
     /// The time of the last acknowledgement that waited for no sync.
-    pub(crate) hasty_at: Option<Duration>,
+    pub(crate) unsynced_ack_at: Option<Duration>,
     /// Empty buffers for the partitions that stage appends next.
     spare_buffers: Vec<Staged>,
     /// The time at which the checkpoint must be written.
@@ -97,7 +97,7 @@ pub(crate) struct Core {
 
 /// An I/O shard.
 pub(crate) struct Shard {
-    core: Core,
+    core: ShardCore,
     writers: Vec<Option<Box<Writer>>>,
     free: Vec<usize>,
     receiver: mpsc::Receiver<Message>,
@@ -109,7 +109,7 @@ pub(crate) struct Shard {
 }
 
 /// The event that begins a turn of the shard's loop.
-enum Turn {
+enum ShardWakeup {
     Completion(Completion),
     Messages(usize),
     /// High watermarks have moved.
@@ -117,9 +117,9 @@ enum Turn {
     Timer,
 }
 
-// === impl Core ===
+// === impl ShardCore ===
 
-impl Core {
+impl ShardCore {
     pub(crate) fn new(
         tools: &Tools,
         health: Arc<Health>,
@@ -136,7 +136,7 @@ impl Core {
         } = tools.clone();
         let space = SpaceGuard::new(alarm);
         let cache = ShardCache::new(options.tail_cache_bytes / options.shards);
-        let points = Points::new(&options);
+        let points = RecoveryPoints::new(&options);
         let linger = Linger::new(options.journal_linger);
         let (now, wall_ms) = (env.now(), env.wall_ms());
         Self {
@@ -158,7 +158,7 @@ impl Core {
             kept_bytes: 0,
             held_bytes: 0,
             acks: Acks::default(),
-            hasty_at: None,
+            unsynced_ack_at: None,
             spare_buffers: Vec::new(),
             checkpoint_due: None,
             now,
@@ -167,7 +167,7 @@ impl Core {
     }
 
     /// Sends an event to the owner. Returns false if the queue is full.
-    pub(crate) fn tell(&self, event: LogEvent) -> bool {
+    pub(crate) fn send_event(&self, event: LogEvent) -> bool {
         self.events.try_send(event).is_ok()
     }
 
@@ -190,7 +190,7 @@ impl Core {
         self.checkpoint_due.get_or_insert(due);
     }
 
-    async fn save_points(&self, drafts: Vec<Draft>) {
+    async fn save_points(&self, drafts: Vec<PointDraft>) {
         let (fs, interval) = (self.env.fs.clone(), self.options.index_interval_bytes);
         let work = move || {
             for draft in drafts {
@@ -200,7 +200,7 @@ impl Core {
         self.env.blocking("log-points", work).await;
     }
 
-    fn look_at_clock(&mut self) {
+    fn refresh_time(&mut self) {
         self.now = self.env.now();
         self.wall_ms = self.env.wall_ms();
     }
@@ -221,7 +221,7 @@ impl Core {
                 .deadline()
                 .filter(|_| self.awaits_journal_round()),
             self.checkpoint_due,
-            self.space.next_look(),
+            self.space.next_check(),
         ];
         deadlines.into_iter().flatten().min()
     }
@@ -231,7 +231,7 @@ impl Core {
 
 impl Shard {
     pub(crate) fn new(
-        core: Core,
+        core: ShardCore,
         (receiver, reports): (mpsc::Receiver<Message>, FailureReports),
         hw_updates: Arc<HighWatermarkUpdates>,
     ) -> Self {
@@ -263,21 +263,21 @@ impl Shard {
             }
             let turn = tokio::select! {
                 biased;
-                over = self.rounds.next(&mut self.core.journal) => Turn::Completion(over),
+                over = self.rounds.next(&mut self.core.journal) => ShardWakeup::Completion(over),
                 count = self.receiver.recv_many(&mut messages, DRAIN_MESSAGES_MAX) => {
-                    Turn::Messages(count)
+                    ShardWakeup::Messages(count)
                 }
-                () = self.hw_updates.wait() => Turn::HighWatermarkUpdates,
-                () = poll_timer(&mut timer) => Turn::Timer,
+                () = self.hw_updates.wait() => ShardWakeup::HighWatermarkUpdates,
+                () = poll_timer(&mut timer) => ShardWakeup::Timer,
             };
-            self.core.look_at_clock();
+            self.core.refresh_time();
             match turn {
-                Turn::Completion(over) => self.over(over),
-                Turn::Messages(0) if messages.is_empty() => break,
+                ShardWakeup::Completion(over) => self.over(over),
+                ShardWakeup::Messages(0) if messages.is_empty() => break,
                 // The inbox is closed, so there is nothing more to wait for.
-                Turn::Messages(0) => deferral = Deferral::new(Duration::ZERO),
-                Turn::Messages(_) | Turn::HighWatermarkUpdates => {}
-                Turn::Timer => timer = None,
+                ShardWakeup::Messages(0) => deferral = Deferral::new(Duration::ZERO),
+                ShardWakeup::Messages(_) | ShardWakeup::HighWatermarkUpdates => {}
+                ShardWakeup::Timer => timer = None,
             }
             if !messages.is_empty()
                 && deferral.releases(messages.iter().map(Message::ack), self.core.now)
@@ -344,12 +344,12 @@ impl Shard {
             // Clear the flag first, so that any later update is queued again.
             shared.hw_update_queued.store(false, Ordering::Release);
             if let Some(writer) = find(&mut self.writers, shared.slot(), &shared) {
-                writer.look_at_high_watermark(&mut self.core);
+                writer.apply_high_watermark(&mut self.core);
             }
         }
     }
 
-    fn control(&mut self, shared: Arc<Shared>, control: Control) {
+    fn control(&mut self, shared: Arc<SharedPartition>, control: Control) {
         if let Control::Open(active, settings, role, reply) = control {
             self.open(shared, active.map(|active| *active), (settings, role));
             let _ = reply.send(());
@@ -415,7 +415,7 @@ impl Shard {
 
     fn open(
         &mut self,
-        shared: Arc<Shared>,
+        shared: Arc<SharedPartition>,
         active: Option<Active>,
         settings: (PartitionSettings, Role),
     ) {
@@ -442,7 +442,7 @@ impl Shard {
                 writer.interval_over(&mut self.core);
             }
         }
-        if self.core.space.next_look().is_some_and(|due| due <= now) {
+        if self.core.space.next_check().is_some_and(|due| due <= now) {
             self.core.space.begin(&self.core.env, now, 0);
         }
         if self.core.checkpoint_due.is_some_and(|due| due <= now) {
@@ -482,7 +482,8 @@ impl Shard {
         for reply in cuts.chain(self.rounds.cutting.drain(..)) {
             let _ = reply.send(Err(PartitionError::ShardFailed));
         }
-        self.core.tell(LogEvent::ShardFailed { shard, failure });
+        self.core
+            .send_event(LogEvent::ShardFailed { shard, failure });
     }
 
     /// Syncs everything, and writes the files that let the next start trust the segments.
@@ -500,7 +501,7 @@ impl Shard {
             writer.fail_all(&mut self.core, PartitionError::Closed);
             clean &= writer.shared.status() == Status::Open;
             let draft = writer.unsaved_draft(&self.core);
-            bytes += draft.as_ref().map_or(0, Draft::size_bytes);
+            bytes += draft.as_ref().map_or(0, PointDraft::size_bytes);
             drafts.extend(draft);
             if bytes >= POINT_BYTES_MAX {
                 bytes = 0;
@@ -520,7 +521,7 @@ impl Shard {
 fn find<'a>(
     writers: &'a mut [Option<Box<Writer>>],
     slot: usize,
-    shared: &Arc<Shared>,
+    shared: &Arc<SharedPartition>,
 ) -> Option<&'a mut Writer> {
     let writer = writers.get_mut(slot)?.as_deref_mut()?;
     Arc::ptr_eq(&writer.shared, shared).then_some(writer)

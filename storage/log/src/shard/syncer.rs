@@ -29,7 +29,7 @@ const SYNC_CONCURRENCY: usize = 4;
 
 /// The point in a segment that a sync will make durable.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Mark {
+pub(crate) struct SyncMark {
     pub(crate) slot: usize,
     pub(crate) segment: SegmentId,
     /// The point as an offset. `position` is the same point in the file.
@@ -39,7 +39,7 @@ pub(crate) struct Mark {
 
 /// One file to sync.
 pub(crate) struct SyncJob {
-    pub(crate) mark: Mark,
+    pub(crate) mark: SyncMark,
     /// The position from which the synced bytes are dropped from the page cache. `None` keeps the
     /// pages.
     pub(crate) let_go_from: Option<u64>,

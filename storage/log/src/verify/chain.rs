@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The result of checking one segment's files.
-pub(super) struct Link {
+pub(super) struct ChainSegment {
     pub(super) files: SegmentFiles,
     /// The offset after the last record. `None` if that could not be determined.
     pub(super) end: Option<Offset>,
@@ -32,14 +32,14 @@ pub(super) struct Link {
 }
 
 /// The listings of a partition's files from before and after the segments were checked.
-struct Looks {
+struct ListingPair {
     before: Vec<SegmentFiles>,
     after: Vec<SegmentFiles>,
 }
 
-// === impl Looks ===
+// === impl ListingPair ===
 
-impl Looks {
+impl ListingPair {
     /// Returns true if both listings have the same segments with a base from `from` to `to`.
     fn agree(&self, from: Offset, to: Offset) -> bool {
         let between = |files: &[SegmentFiles]| -> BTreeSet<(Offset, SegmentId)> {
@@ -77,7 +77,7 @@ impl Checker<'_> {
         &mut self,
         partition: &PartitionDir,
         before: Vec<SegmentFiles>,
-        (links, synced): (Vec<Link>, Option<SyncedPoint>),
+        (links, synced): (Vec<ChainSegment>, Option<SyncedPoint>),
     ) {
         let after = match layout::list(self.fs, &partition.path) {
             Ok(listing) => listing.segments,
@@ -87,7 +87,7 @@ impl Checker<'_> {
                 return;
             }
         };
-        let looks = Looks { before, after };
+        let looks = ListingPair { before, after };
         self.holes(&partition.path, &links, &looks);
         // A journal keeps naming a segment that compaction has replaced.
         let is_replaced = |point: &SyncedPoint| {
@@ -98,7 +98,7 @@ impl Checker<'_> {
         self.synced_segments(partition, synced, &looks);
     }
 
-    fn holes(&mut self, dir: &Path, links: &[Link], looks: &Looks) {
+    fn holes(&mut self, dir: &Path, links: &[ChainSegment], looks: &ListingPair) {
         // A replica of a tiered partition does not copy missed segments.
         let resumed_at = base_state::saved_offset(self.fs, dir);
         // This is the segment with the highest end so far, and that end.
@@ -154,7 +154,7 @@ impl Checker<'_> {
         }
     }
 
-    fn torn_tail(&mut self, path: &Path, link: &Link) {
+    fn torn_tail(&mut self, path: &Path, link: &ChainSegment) {
         if let Some(Torn {
             position, bytes, ..
         }) = link.torn
@@ -169,7 +169,7 @@ impl Checker<'_> {
         &mut self,
         partition: &PartitionDir,
         synced: Option<SyncedPoint>,
-        looks: &Looks,
+        looks: &ListingPair,
     ) {
         let missing = synced.filter(|point| {
             // The next segment begins below the point if the records up to there were not committed.
@@ -198,7 +198,7 @@ impl Checker<'_> {
     }
 
     /// Returns true if the recovery point covers batches that are missing.
-    fn snapshot_lacks(&self, log: &Path, files: &SegmentFiles, looks: &Looks) -> bool {
+    fn snapshot_lacks(&self, log: &Path, files: &SegmentFiles, looks: &ListingPair) -> bool {
         let snapshot = log.with_extension(paths::SNAPSHOT);
         segment::index_file(self.fs, &snapshot).is_ok_and(|contents| {
             let header = &contents.header;

@@ -242,7 +242,7 @@ impl Problem {
     pub(super) fn unread(fs: &dyn Fs, path: &Path, error: &io::Error) -> Self {
         let reason = error.to_string();
         match error.kind() {
-            io::ErrorKind::NotFound if leads_nowhere(fs, path) => Self::NoFile {
+            io::ErrorKind::NotFound if is_dangling(fs, path) => Self::NoFile {
                 reason: "dangling symbolic link".to_owned(),
             },
             io::ErrorKind::NotFound => Self::Vanished,
@@ -255,7 +255,7 @@ impl Problem {
 }
 
 /// Returns true if the name is still listed but has no target, as with a dangling link.
-fn leads_nowhere(fs: &dyn Fs, path: &Path) -> bool {
+fn is_dangling(fs: &dyn Fs, path: &Path) -> bool {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
         return false;
     };

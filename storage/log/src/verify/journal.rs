@@ -18,8 +18,8 @@ use super::{Checker, Finding, Problem, layout};
 use crate::{
     directory::paths,
     error::LogError,
-    journal::{Piece, Plan, Target, look_at_ring},
-    recovery::checkpoint::{Points, SyncedPoint},
+    journal::{Piece, Plan, Target, plan_ring_replay},
+    recovery::checkpoint::{SyncedPoint, SyncedPoints},
 };
 
 /// The number of times that an inconsistent ring is read.
@@ -36,7 +36,7 @@ struct Overlay {
 
 impl Checker<'_> {
     /// Reads all rings, and raises the synced points to the points in the rings.
-    pub(super) fn journal(&mut self, dir: &Path, points: &mut Points) {
+    pub(super) fn journal(&mut self, dir: &Path, points: &mut SyncedPoints) {
         let journal = paths::journal(dir);
         let entries = match self.fs.read_dir(&journal) {
             Ok(entries) => entries,
@@ -107,7 +107,7 @@ impl Checker<'_> {
     }
 }
 
-fn raise(points: &mut Points, id: PartitionId, point: SyncedPoint) {
+fn raise(points: &mut SyncedPoints, id: PartitionId, point: SyncedPoint) {
     let known = points.entry(id).or_insert(point);
     if known.offset < point.offset {
         *known = point;
@@ -122,7 +122,7 @@ fn read_ring(fs: &dyn Fs, path: &Path) -> Result<Plan, Problem> {
             Err(error) => return Err(Problem::unread(fs, path, &error)),
         };
         let mut plan = Plan::default();
-        let problem = match look_at_ring(file, path, &mut plan) {
+        let problem = match plan_ring_replay(file, path, &mut plan) {
             Ok(_) => return Ok(plan),
             Err(LogError::Io { source, .. }) => Problem::unread(fs, path, &source),
             Err(error) => Problem::Journal {

@@ -31,7 +31,7 @@ use std::{
 use mainstem_env::Fs;
 use mainstem_record::{Offset, PartitionId, SegmentId};
 
-use chain::Link;
+use chain::ChainSegment;
 pub use dump::{DumpOptions, Item, Value, dump};
 pub use findings::{Finding, Problem, Severity, Summary};
 use layout::{Listing, PartitionDir};
@@ -41,8 +41,8 @@ use crate::{
     directory::{self, paths},
     error::LogError,
     journal::{Piece, Target},
-    recovery::checkpoint::{self, Saved, SyncedPoint},
-    segment::open_files::is_on_its_way,
+    recovery::checkpoint::{self, CheckpointContents, SyncedPoint},
+    segment::open_files::is_being_created_or_deleted,
 };
 
 /// One run over a log.
@@ -117,7 +117,7 @@ impl<'a> Checker<'a> {
         }
         // Read the checkpoint before the segments, so that the segments must hold at least the
         // recorded data, however much is appended meanwhile.
-        let Saved {
+        let CheckpointContents {
             mut points, rings, ..
         } = self.checkpoint(&paths::checkpoint(dir));
         self.rings_in_use(dir, &rings);
@@ -148,7 +148,7 @@ impl<'a> Checker<'a> {
             Err(_) => Some(again.checkpoint(&file)),
         };
         let is_known = saved.is_some();
-        let Saved {
+        let CheckpointContents {
             mut points,
             maybe_left,
             ..
@@ -165,7 +165,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    fn checkpoint(&mut self, path: &Path) -> Saved {
+    fn checkpoint(&mut self, path: &Path) -> CheckpointContents {
         let problem = match self.fs.read(path, checkpoint::FILE_BYTES_MAX) {
             Ok(bytes) => match checkpoint::decode(&bytes) {
                 Some(saved) => return saved,
@@ -175,7 +175,7 @@ impl<'a> Checker<'a> {
             Err(error) => Problem::unread(self.fs, path, &error),
         };
         self.found(Finding::new(path, problem));
-        Saved::default()
+        CheckpointContents::default()
     }
 
     fn partition(&mut self, partition: &PartitionDir, synced: Option<SyncedPoint>) {
@@ -192,7 +192,7 @@ impl<'a> Checker<'a> {
         let last = segments.iter().rev().find(|files| files.log).copied();
         let mut links = Vec::with_capacity(segments.len());
         for files in &segments {
-            let mut link = Link {
+            let mut link = ChainSegment {
                 files: *files,
                 end: None,
                 is_compacted: false,
@@ -230,7 +230,7 @@ impl<'a> Checker<'a> {
     /// of these two does. So these checks, in this order, report only the real loss of a file.
     fn without_batches(&self, path: &Path, told_by: &str) -> Problem {
         let is_there = |path: &Path| self.fs.exists(path).unwrap_or(false);
-        if is_on_its_way(self.fs, path).unwrap_or(false) {
+        if is_being_created_or_deleted(self.fs, path).unwrap_or(false) {
             Problem::Leftover
         } else if is_there(path) || !is_there(&path.with_extension(told_by)) {
             Problem::Vanished

@@ -281,7 +281,7 @@ impl Checker<'_> {
                     self.other_end((path, header.bytes), next, header.end);
                 }
                 let index_path = path.with_extension(paths::INDEX);
-                self.at_the_end(&index_path, contents, &compare);
+                self.compare_totals(&index_path, contents, &compare);
             }
             let found = self.digest(path, (file, contents), &damaged)?;
             if found.is_some() && parity.is_some() && found != parity {
@@ -304,7 +304,7 @@ impl Checker<'_> {
     }
 
     /// Runs the comparisons that need all batches that the index file covers.
-    fn at_the_end(&mut self, index_path: &Path, contents: &Contents, compare: &Compare<'_>) {
+    fn compare_totals(&mut self, index_path: &Path, contents: &Contents, compare: &Compare<'_>) {
         let header = &contents.header;
         if compare.entries.len() != compare.next_entry {
             self.found(Finding::new(index_path, Problem::IndexEntry));
@@ -484,7 +484,7 @@ impl Checker<'_> {
                     if next != header.end {
                         self.other_end((path, header.bytes), next, header.end);
                     }
-                    self.at_the_end(path, &contents, &compare);
+                    self.compare_totals(path, &contents, &compare);
                     return;
                 }
                 // The segment file continues, so the recovery point ends in the wrong place.

@@ -11,7 +11,7 @@ use crate::{
 impl Log {
     /// Checks that the files of all segments exist, and returns the number newly found missing.
     /// Each is logged, counted and reported as [`LogEvent::SegmentDamaged`].
-    pub(super) async fn look_for_files(&self) -> usize {
+    pub(super) async fn find_missing_files(&self) -> usize {
         let mut partitions = self.partitions();
         partitions.sort_unstable_by_key(Partition::id);
         let mut found = 0;
@@ -53,7 +53,7 @@ impl Log {
             end = end.0,
             "segment file is missing"
         );
-        self.tell(LogEvent::SegmentDamaged {
+        self.send_event(LogEvent::SegmentDamaged {
             partition: id,
             segment: segment.id,
             path: segment.path.clone(),

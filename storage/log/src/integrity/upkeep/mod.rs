@@ -48,13 +48,13 @@ fn pause(bytes: u64, per_second: u64) -> Duration {
 pub(crate) async fn run(env: Env, log: WeakLog) {
     // A scrub pass may take days, so the work on new segments runs concurrently.
     tokio::join!(
-        add_what_is_missing(&env, &log),
-        look_for_damage(&env, &log),
+        build_parities_and_dictionaries(&env, &log),
+        scrub_periodically(&env, &log),
         expire_caches(&env, &log)
     );
 }
 
-async fn add_what_is_missing(env: &Env, log: &WeakLog) {
+async fn build_parities_and_dictionaries(env: &Env, log: &WeakLog) {
     loop {
         env.sleep(SEALED_INTERVAL).await;
         let Some(log) = log.upgrade().filter(Log::is_open) else {
@@ -75,7 +75,7 @@ async fn expire_caches(env: &Env, log: &WeakLog) {
     }
 }
 
-async fn look_for_damage(env: &Env, log: &WeakLog) {
+async fn scrub_periodically(env: &Env, log: &WeakLog) {
     let mut looked = env.now();
     loop {
         env.sleep(DAMAGE_INTERVAL).await;
@@ -83,7 +83,7 @@ async fn look_for_damage(env: &Env, log: &WeakLog) {
             return;
         };
         if env.now().saturating_sub(looked) >= MISSING_INTERVAL {
-            log.look_for_files().await;
+            log.find_missing_files().await;
             looked = env.now();
         }
         if log.scrub_is_due() {

@@ -16,7 +16,7 @@ use crate::{
         parity::{Outcome, Parity, restore},
     },
     log::Log,
-    partition::{Tools, shared::Shared},
+    partition::{Tools, shared::SharedPartition},
     segment::{
         Redundancy, Segment,
         index_file::{self, INDEX_FILE_BYTES_MAX},
@@ -32,7 +32,7 @@ const SLICE_CHUNKS: u64 = 4;
 const REPAIRS_MAX: u32 = 100;
 
 /// The file of a sealed segment, with the size, chunk digests and parity from the index file.
-struct Source {
+struct SealedFile {
     file: Arc<dyn File>,
     bytes: u64,
     chunks: Vec<u128>,
@@ -40,9 +40,9 @@ struct Source {
 }
 
 /// The running computation of a segment's parity.
-struct Making {
+struct ParityBuilder {
     segment: Arc<Segment>,
-    source: Source,
+    source: SealedFile,
     parity: Parity,
     /// The number of the next chunk to read.
     next: u64,
@@ -100,7 +100,7 @@ impl Log {
 /// corrupt.
 async fn make(tools: &Tools, segment: &Arc<Segment>) -> io::Result<bool> {
     let (fs, of) = (tools.env.fs.clone(), segment.clone());
-    let Some(mut making) = blocking(tools, move || Making::open(&*fs, of)).await? else {
+    let Some(mut making) = blocking(tools, move || ParityBuilder::open(&*fs, of)).await? else {
         return Ok(false);
     };
     loop {
@@ -128,10 +128,10 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// Tries to restore one corrupt block of a sealed segment from parity. Returns true if the failed
-/// read is worth retrying. `repairs` is [`Shared::repairs`] from before that read.
+/// read is worth retrying. `repairs` is [`SharedPartition::repairs`] from before that read.
 pub(crate) async fn repair_segment(
     tools: &Tools,
-    shared: &Shared,
+    shared: &SharedPartition,
     segment: &Arc<Segment>,
     repairs: u32,
 ) -> bool {
@@ -194,10 +194,10 @@ fn repair_file(fs: &dyn Fs, segment: &Segment) -> io::Result<RepairOutcome> {
         let _names = segment.names.lock();
         match segment.is_dropped() {
             true => None,
-            false => Source::open(fs, segment, OpenMode::ReadWrite)?,
+            false => SealedFile::open(fs, segment, OpenMode::ReadWrite)?,
         }
     };
-    let Some(Source {
+    let Some(SealedFile {
         file,
         bytes,
         chunks,
@@ -221,9 +221,9 @@ fn repair_file(fs: &dyn Fs, segment: &Segment) -> io::Result<RepairOutcome> {
     Ok(RepairOutcome::Done)
 }
 
-// === impl Source ===
+// === impl SealedFile ===
 
-impl Source {
+impl SealedFile {
     /// Returns `None` if the index file is corrupt or belongs to another segment.
     fn open(fs: &dyn Fs, segment: &Segment, mode: OpenMode) -> io::Result<Option<Self>> {
         let path = segment.path.with_extension(paths::INDEX);
@@ -251,12 +251,12 @@ impl Source {
     }
 }
 
-// === impl Making ===
+// === impl ParityBuilder ===
 
-impl Making {
+impl ParityBuilder {
     /// Returns `None` if the parity exists already or cannot be created.
     fn open(fs: &dyn Fs, segment: Arc<Segment>) -> io::Result<Option<Self>> {
-        let Some(source) = Source::open(fs, &segment, OpenMode::Read)? else {
+        let Some(source) = SealedFile::open(fs, &segment, OpenMode::Read)? else {
             segment.set_redundancy(Redundancy::Unrepairable);
             return Ok(None);
         };
@@ -275,7 +275,7 @@ impl Making {
     /// Adds a few chunks to the parity. Returns `None` if a chunk is corrupt, which is left to
     /// readers to report.
     fn slice(mut self) -> io::Result<Option<Self>> {
-        let Source {
+        let SealedFile {
             file,
             bytes,
             chunks,

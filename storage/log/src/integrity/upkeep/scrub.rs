@@ -44,7 +44,7 @@ const SAVE_BYTES: u64 = 1 << 30;
 
 /// The progress of the scrub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Place {
+struct ScrubProgress {
     /// The time at which the last complete pass ended, or 0 if none has.
     passed_wall_ms: i64,
     /// The last segment that the current pass has checked. `None` between passes.
@@ -55,11 +55,11 @@ struct Place {
 #[derive(Debug)]
 pub(crate) struct ScrubState {
     path: PathBuf,
-    place: Mutex<Place>,
+    place: Mutex<ScrubProgress>,
 }
 
 /// One segment that is being checked.
-struct Check {
+struct SegmentScrub {
     segment: Arc<Segment>,
     file: Arc<dyn File>,
     contents: Contents,
@@ -90,7 +90,7 @@ impl ScrubState {
     }
 }
 
-fn encode(place: &Place) -> Vec<u8> {
+fn encode(place: &ScrubProgress) -> Vec<u8> {
     let nowhere = PartitionId {
         topic: TopicId(Uuid::nil()),
         index: PartitionIndex(-1),
@@ -108,7 +108,7 @@ fn encode(place: &Place) -> Vec<u8> {
     out
 }
 
-fn decode(file: &[u8]) -> Option<Place> {
+fn decode(file: &[u8]) -> Option<ScrubProgress> {
     let (body, crc) = file.split_last_chunk::<4>()?;
     let mut fields = Fields(body);
     let is_ours = crc32c::crc32c(body) == u32::from_le_bytes(*crc)
@@ -123,7 +123,7 @@ fn decode(file: &[u8]) -> Option<Place> {
         index: PartitionIndex(fields.i32()?),
     };
     let after = Some((id, Offset(fields.i64()?))).filter(|(_, base)| base.0 >= 0);
-    Some(Place {
+    Some(ScrubProgress {
         passed_wall_ms,
         after,
     })
@@ -151,7 +151,7 @@ impl Log {
         if !self.is_open() {
             return 0;
         }
-        let (mut damaged, mut unsaved) = (self.look_for_files().await, 0);
+        let (mut damaged, mut unsaved) = (self.find_missing_files().await, 0);
         let mut partitions = self.partitions();
         partitions.sort_unstable_by_key(|partition| partition.id());
         for partition in partitions {
@@ -180,7 +180,7 @@ impl Log {
                 }
             }
         }
-        *state.place.lock() = Place {
+        *state.place.lock() = ScrubProgress {
             passed_wall_ms: tools.env.wall_ms(),
             after: None,
         };
@@ -203,7 +203,7 @@ impl Log {
         let open = || {
             let (fs, segment) = (tools.env.fs.clone(), segment.clone());
             let interval = tools.options.index_interval_bytes;
-            let open = move || Check::open(&*fs, segment, interval);
+            let open = move || SegmentScrub::open(&*fs, segment, interval);
             tools.env.blocking("log-scrub", open)
         };
         let mut opened = open().await?;
@@ -270,7 +270,12 @@ impl Log {
     }
 
     /// Logs and reports the offsets of the corrupt batches in a corrupt chunk.
-    async fn report(&self, id: PartitionId, check: Check, number: usize) -> Option<Check> {
+    async fn report(
+        &self,
+        id: PartitionId,
+        check: SegmentScrub,
+        number: usize,
+    ) -> Option<SegmentScrub> {
         let tools = self.tools();
         let (check, found) = tools
             .env
@@ -294,7 +299,7 @@ impl Log {
         );
         tools.metrics.scrub_damaged.inc();
         tools.damages.note(id, segment, DamageKind::Damaged);
-        self.tell(LogEvent::SegmentDamaged {
+        self.send_event(LogEvent::SegmentDamaged {
             partition: id,
             segment: segment.id,
             path: segment.path.clone(),
@@ -305,9 +310,9 @@ impl Log {
     }
 }
 
-// === impl Check ===
+// === impl SegmentScrub ===
 
-impl Check {
+impl SegmentScrub {
     fn open(fs: &dyn Fs, segment: Arc<Segment>, interval: u32) -> Result<Self, LogError> {
         let io = LogError::io(&segment.path);
         let index_path = segment.path.with_extension(paths::INDEX);
@@ -362,7 +367,7 @@ mod tests {
             index: PartitionIndex(4),
         };
         for after in [None, Some((id, Offset(9)))] {
-            let place = Place {
+            let place = ScrubProgress {
                 passed_wall_ms: 77,
                 after,
             };

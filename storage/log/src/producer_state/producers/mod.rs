@@ -36,7 +36,7 @@ const SWEEP_AT_MIN: usize = 256;
 
 /// The sequences and offsets of an appended batch, or of several consecutive batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct BatchMark {
     pub(crate) first: Sequence,
     pub(crate) last: Sequence,
     pub(crate) base: Offset,
@@ -53,7 +53,7 @@ pub(crate) struct Producer {
     pub(crate) in_transaction: bool,
     pub(crate) last_marker: Option<LastMarker>,
     /// The recent batches, oldest first. Only the first `len` entries are valid.
-    marks: [Mark; MARKS_MAX],
+    marks: [BatchMark; MARKS_MAX],
     len: usize,
 }
 
@@ -71,7 +71,7 @@ pub(crate) enum Verdict {
     New,
     /// The batch was already appended. A mark without a base only gives an upper bound on the
     /// offsets.
-    Duplicate(Mark),
+    Duplicate(BatchMark),
 }
 
 /// The producers of one partition.
@@ -84,7 +84,7 @@ pub(crate) struct Producers {
     sweep_at: usize,
 }
 
-const NO_MARK: Mark = Mark {
+const NO_MARK: BatchMark = BatchMark {
     first: Sequence::NONE,
     last: Sequence::NONE,
     base: Offset(-1),
@@ -92,9 +92,9 @@ const NO_MARK: Mark = Mark {
     timestamp: TimestampMs::NONE,
 };
 
-// === impl Mark ===
+// === impl BatchMark ===
 
-impl Mark {
+impl BatchMark {
     /// Merges two marks. Returns only `next` if there is a gap, or the range would exceed
     /// [`BEHIND_MAX`].
     fn joined(&self, next: &Self) -> Self {
@@ -135,7 +135,7 @@ impl Producer {
         }
     }
 
-    pub(crate) fn marks(&self) -> &[Mark] {
+    pub(crate) fn marks(&self) -> &[BatchMark] {
         self.marks.get(..self.len).unwrap_or_default()
     }
 
@@ -148,7 +148,7 @@ impl Producer {
         !self.in_transaction && now_ms.saturating_sub(self.last_seen_ms) > expiry_ms
     }
 
-    fn push(&mut self, mark: Mark) {
+    fn push(&mut self, mark: BatchMark) {
         if self.len == MARKS_MAX {
             let [oldest, next, ..] = &mut self.marks;
             *next = oldest.joined(next);
@@ -249,7 +249,7 @@ impl Producers {
             Sequence(0)
         } else {
             let (first, last) = (header.base_sequence, header.last_sequence());
-            let same = |mark: &&Mark| mark.first == first && mark.last == last;
+            let same = |mark: &&BatchMark| mark.first == first && mark.last == last;
             if let Some(mark) = producer.marks().iter().rev().find(same) {
                 return Ok(Verdict::Duplicate(*mark));
             }
@@ -258,7 +258,7 @@ impl Producers {
                 .first()
                 .filter(|_| producer.len == MARKS_MAX);
             if let Some(mark) = before.filter(|mark| mark.covers(first, last)) {
-                return Ok(Verdict::Duplicate(Mark {
+                return Ok(Verdict::Duplicate(BatchMark {
                     base: NO_MARK.base,
                     timestamp: NO_MARK.timestamp,
                     ..*mark
@@ -302,7 +302,7 @@ impl Producers {
             || previous.is_some_and(|previous| previous.in_transaction);
         producer.last_marker = previous.and_then(|previous| previous.last_marker);
         if header.base_sequence != Sequence::NONE {
-            producer.push(Mark {
+            producer.push(BatchMark {
                 first: header.base_sequence,
                 last: header.last_sequence(),
                 base: header.base_offset,
@@ -383,7 +383,7 @@ impl Producers {
                 return None;
             }
             for _ in 0..marks {
-                producer.push(Mark {
+                producer.push(BatchMark {
                     first: Sequence(fields.i32()?),
                     last: Sequence(fields.i32()?),
                     base: Offset(fields.i64()?),

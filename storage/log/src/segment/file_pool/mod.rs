@@ -60,12 +60,12 @@ pub(crate) struct Pooled {
     path: PathBuf,
     /// True if the file was used since the last closing pass.
     used: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<PooledFileState>,
     /// Serialises syncs, since only one of two concurrent syncs would see an error.
     syncing: Mutex<()>,
 }
 
-struct State {
+struct PooledFileState {
     file: Option<Arc<dyn File>>,
     /// The number of changes in flight. The file is not closed until all have finished.
     changing: u32,
@@ -80,7 +80,7 @@ struct State {
 
 /// The files that one stage of a closing pass may close.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Effort {
+enum CloseEffort {
     /// Synced files that were not used recently.
     Idle,
     /// Any synced file, since reopening costs less than a sync.
@@ -143,18 +143,22 @@ impl Pool {
         let step = self.open_max.div_ceil(CLOSED_PART);
         let with_room = self.open_max.saturating_sub(step);
         let mut syncs_left = SYNCS_MAX;
-        for effort in [Effort::Idle, Effort::Synced, Effort::IdleUnsynced] {
+        for effort in [
+            CloseEffort::Idle,
+            CloseEffort::Synced,
+            CloseEffort::IdleUnsynced,
+        ] {
             // Headroom is made only where closing is cheap. A sync is spent only on files above the
             // limit.
             let enough = match effort {
-                Effort::Idle | Effort::Synced => with_room,
-                Effort::IdleUnsynced => self.open_max,
+                CloseEffort::Idle | CloseEffort::Synced => with_room,
+                CloseEffort::IdleUnsynced => self.open_max,
             };
             for (file, used) in &files {
                 if self.open.load(Ordering::Acquire) <= enough || syncs_left == 0 {
                     break;
                 }
-                if (effort == Effort::Synced || !used) && file.try_close(effort) {
+                if (effort == CloseEffort::Synced || !used) && file.try_close(effort) {
                     syncs_left -= 1;
                 }
             }
@@ -180,7 +184,7 @@ impl ShardPool {
             key,
             path: path.to_owned(),
             used: AtomicBool::new(true),
-            state: Mutex::new(State {
+            state: Mutex::new(PooledFileState {
                 file: Some(file),
                 changing: 0,
                 changes: 0,
@@ -206,7 +210,7 @@ impl Pooled {
 
     /// Returns the open file after calling `look` on the state. If the file cannot be opened,
     /// `look` is not called.
-    fn with_state(&self, look: impl FnOnce(&mut State)) -> io::Result<Arc<dyn File>> {
+    fn with_state(&self, look: impl FnOnce(&mut PooledFileState)) -> io::Result<Arc<dyn File>> {
         self.used.store(true, Ordering::Relaxed);
         {
             let mut state = self.state.lock();
@@ -274,7 +278,7 @@ impl Pooled {
     }
 
     /// Closes the file if `effort` allows. Returns true if a sync was needed.
-    fn try_close(&self, effort: Effort) -> bool {
+    fn try_close(&self, effort: CloseEffort) -> bool {
         let is_synced = {
             let state = self.state.lock();
             if state.file.is_none() || state.failed.is_some() || state.changing > 0 {
@@ -283,7 +287,7 @@ impl Pooled {
             state.is_synced()
         };
         if !is_synced {
-            if effort != Effort::IdleUnsynced {
+            if effort != CloseEffort::IdleUnsynced {
                 return false;
             }
             if let Err(error) = self.sync(|file| file.sync_data()) {
@@ -306,9 +310,9 @@ impl Pooled {
     }
 }
 
-// === impl State ===
+// === impl PooledFileState ===
 
-impl State {
+impl PooledFileState {
     fn is_synced(&self) -> bool {
         self.changes == self.synced_changes
     }

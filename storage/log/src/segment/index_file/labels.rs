@@ -55,7 +55,7 @@ pub(crate) struct TooMany;
 
 /// The batches of a segment that match a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Found {
+pub(crate) struct LabelMatches {
     /// The byte positions of the batches, in ascending order.
     pub(crate) positions: Vec<u32>,
     /// The total number of batches in the segment.
@@ -188,7 +188,7 @@ impl Dictionary {
     }
 
     /// The batches with a record whose label `matches`; `None` if the dictionary is malformed.
-    pub(crate) fn find(&self, mut matches: impl FnMut(&[u8]) -> bool) -> Option<Found> {
+    pub(crate) fn find(&self, mut matches: impl FnMut(&[u8]) -> bool) -> Option<LabelMatches> {
         let mut fields = self.body()?;
         let (batches, count) = (fields.u32()?, fields.u32()?);
         let mut positions = Vec::new();
@@ -203,12 +203,15 @@ impl Dictionary {
         }
         positions.sort_unstable();
         positions.dedup();
-        fields.0.is_empty().then_some(Found { positions, batches })
+        fields
+            .0
+            .is_empty()
+            .then_some(LabelMatches { positions, batches })
     }
 
     /// Returns the positions from [`Dictionary::find`], if few enough to be read one by one.
     pub(crate) fn find_few(&self, matches: impl FnMut(&[u8]) -> bool) -> Option<Vec<u32>> {
-        let Found { positions, batches } = self.find(matches)?;
+        let LabelMatches { positions, batches } = self.find(matches)?;
         let hits = positions.len();
         let are_few = hits <= HITS_MAX && hits.saturating_mul(NARROW_PART) <= batches as usize;
         are_few.then_some(positions)

@@ -18,7 +18,7 @@ use crate::{
     partition::{
         append::{Ack, Append, AppendTicket, Appended, Qos2Id, ReplicaAppend, TicketSender},
         append_chain::AppendChain,
-        shared::{Shared, Status},
+        shared::{SharedPartition, Status},
         spec::{Ends, PartitionSettings, Role},
     },
     producer_state::{Fencing, ProducerState},
@@ -61,7 +61,7 @@ pub(crate) struct Inbox {
 /// behind appends.
 #[derive(Default)]
 pub(crate) struct HighWatermarkUpdates {
-    partitions: Mutex<Vec<Arc<Shared>>>,
+    partitions: Mutex<Vec<Arc<SharedPartition>>>,
     notify: Notify,
 }
 
@@ -79,14 +79,14 @@ pub(crate) type FailureReports = mpsc::Receiver<ShardFailure>;
 /// A request to a shard.
 pub(crate) enum Message {
     Append(AppendMessage),
-    Control(Arc<Shared>, Control),
+    Control(Arc<SharedPartition>, Control),
     /// Drains the inbox, syncs everything, writes the files for a clean start, and ends the shard.
     Close(oneshot::Sender<Result<(), LogError>>),
 }
 
 /// An enqueued append.
 pub(crate) struct AppendMessage {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedPartition>,
     pub(crate) work: Work,
     pub(crate) ack: Ack,
     pub(crate) ticket: TicketSender,
@@ -342,7 +342,7 @@ impl ReplicaWork {
 
 impl HighWatermarkUpdates {
     /// Queues the partition for the shard's attention. Never waits.
-    pub(crate) fn push(&self, shared: &Arc<Shared>) {
+    pub(crate) fn push(&self, shared: &Arc<SharedPartition>) {
         self.partitions.lock().push(shared.clone());
         self.notify.notify_one();
     }
@@ -352,7 +352,7 @@ impl HighWatermarkUpdates {
         self.notify.notified().await;
     }
 
-    pub(crate) fn take(&self) -> Vec<Arc<Shared>> {
+    pub(crate) fn take(&self) -> Vec<Arc<SharedPartition>> {
         std::mem::take(&mut *self.partitions.lock())
     }
 }
@@ -394,7 +394,7 @@ impl Inbox {
     /// Enqueues a producer's append. Waits for room, and while the partition is paused.
     pub(crate) async fn append(
         &self,
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedPartition>,
         append: Append,
         chain: Option<&AppendChain>,
     ) -> Result<AppendTicket, AppendError> {
@@ -415,7 +415,7 @@ impl Inbox {
     /// the input. `copied` is as in [`ReplicaWork::copied`].
     pub(crate) async fn append_replica(
         &self,
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedPartition>,
         append: ReplicaAppend,
         copied: bool,
     ) -> Result<AppendTicket, AppendError> {
@@ -443,7 +443,7 @@ impl Inbox {
 
     async fn send(
         &self,
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedPartition>,
         work: Work,
         ack: Ack,
         permit: OwnedSemaphorePermit,
@@ -467,7 +467,7 @@ impl Inbox {
     /// Sends a command for a partition and waits for the reply.
     pub(crate) async fn ask<T>(
         &self,
-        shared: &Arc<Shared>,
+        shared: &Arc<SharedPartition>,
         control: impl FnOnce(oneshot::Sender<T>) -> Control,
     ) -> Result<T, PartitionError> {
         let (sender, receiver) = oneshot::channel();
@@ -493,7 +493,7 @@ impl Inbox {
         receiver.await.unwrap_or(Err(LogError::Closed))
     }
 
-    fn usable(&self, shared: &Shared) -> Result<(), AppendError> {
+    fn usable(&self, shared: &SharedPartition) -> Result<(), AppendError> {
         match shared.status() {
             Status::Removed => return Err(AppendError::Removed),
             Status::Failed => return Err(AppendError::PartitionFailed),

@@ -18,12 +18,12 @@ pub const ROLL_STALL_MAX: Duration = Duration::from_secs(15);
 /// A flag that makes producers wait before entering the shard's inbox.
 #[derive(Default)]
 pub(crate) struct Pause {
-    state: Mutex<State>,
+    state: Mutex<PauseState>,
     ended: Notify,
 }
 
 #[derive(Default)]
-struct State {
+struct PauseState {
     /// The time at which the pause began or last made progress. `None` without a pause.
     since: Option<Duration>,
     /// True once an append was rejected. All others are then rejected until there is progress,
@@ -42,7 +42,7 @@ impl Pause {
     /// Records that the gate was emptied, and ends the pause unless `goes_on`. Returns true if the
     /// pause had rejected an append.
     pub(crate) fn progress(&self, now: Duration, goes_on: bool) -> bool {
-        let next = State {
+        let next = PauseState {
             since: goes_on.then_some(now),
             is_stalled: false,
         };

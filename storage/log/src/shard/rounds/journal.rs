@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 use crate::{
     event::ShardFailure,
-    journal::{self, By, ENTRIES_MAX, Entry, Journal, RingFile, Round, RoundDone},
+    journal::{self, ENTRIES_MAX, Entry, Journal, RingFile, Round, RoundDone, WriteThread},
     shard::{Shard, syncer::SyncKind},
 };
 
@@ -16,7 +16,7 @@ const JOURNAL_RETRY: Duration = Duration::from_secs(60);
 
 /// The time after an append that waited for no sync during which the shard leaves syncs to the
 /// worker. The next such append must not wait behind a sync either.
-const HASTE: Duration = Duration::from_secs(1);
+const UNSYNCED_ACK_WINDOW: Duration = Duration::from_secs(1);
 
 /// The longest journal write for which the shard blocks. On a slower disk, a hand-off between
 /// threads is negligible.
@@ -156,8 +156,8 @@ impl Shard {
     }
 
     fn write_journal(&mut self, round: Round) {
-        let by = self.who_writes(&round);
-        if by == By::Shard {
+        let by = self.choose_write_thread(&round);
+        if by == WriteThread::Shard {
             // Deliver first, so that unrelated acknowledgements do not wait for this write.
             self.core.acks.deliver();
             self.core.env.tasks.will_block();
@@ -170,19 +170,19 @@ impl Shard {
 
     /// Chooses the thread that writes `round`. The shard writes if lone waiters follow each other:
     /// the shard is then otherwise idle, and a hand-off would be a large part of the wait.
-    fn who_writes(&mut self, round: &Round) -> By {
+    fn choose_write_thread(&mut self, round: &Round) -> WriteThread {
         let appends: usize = round.jobs.iter().map(|job| job.payload.len()).sum();
         let lone = appends == 1;
         let follows = std::mem::replace(&mut self.rounds.lone, lone);
         let core = &self.core;
         let hasty = core
-            .hasty_at
-            .is_some_and(|at| core.now.saturating_sub(at) < HASTE);
+            .unsynced_ack_at
+            .is_some_and(|at| core.now.saturating_sub(at) < UNSYNCED_ACK_WINDOW);
         let busy = self.rounds.in_place.is_some() || self.rounds.trim.is_some();
         if lone && follows && self.rounds.quick && !hasty && !busy && self.receiver.is_empty() {
-            By::Shard
+            WriteThread::Shard
         } else {
-            By::Worker
+            WriteThread::Worker
         }
     }
 

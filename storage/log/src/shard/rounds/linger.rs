@@ -16,11 +16,11 @@ pub(crate) struct Linger {
     /// The end of the current wait.
     until: Option<Duration>,
     /// The appends that have arrived since the last round started.
-    waiting: Waiting,
+    waiting: Urgency,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Waiting {
+enum Urgency {
     None,
     AllUnhurried,
     Urgent,
@@ -34,7 +34,7 @@ impl Linger {
         Self {
             period,
             until: None,
-            waiting: Waiting::None,
+            waiting: Urgency::None,
         }
     }
 
@@ -46,8 +46,8 @@ impl Linger {
     /// Records that an append has begun to wait for a sync.
     pub(crate) fn arrived(&mut self, ack: Ack) {
         self.waiting = self.waiting.max(match ack {
-            Ack::Unhurried | Ack::Deferrable => Waiting::AllUnhurried,
-            _ => Waiting::Urgent,
+            Ack::Unhurried | Ack::Deferrable => Urgency::AllUnhurried,
+            _ => Urgency::Urgent,
         });
     }
 
@@ -58,7 +58,7 @@ impl Linger {
 
     /// Returns true if a round may start. The waiting appends then count as part of that round.
     pub(super) fn may_start(&mut self, now: Duration) -> bool {
-        if self.waiting == Waiting::AllUnhurried && self.until.is_some_and(|until| now < until) {
+        if self.waiting == Urgency::AllUnhurried && self.until.is_some_and(|until| now < until) {
             return false;
         }
         *self = Self::new(self.period);

@@ -207,7 +207,7 @@ impl Shard {
             return;
         };
         let mut jobs = Vec::new();
-        for (sequence, slot) in journal.in_the_way(TRIM_SEGMENTS) {
+        for (sequence, slot) in journal.holders_to_trim(TRIM_SEGMENTS) {
             let writer = self.writers.get_mut(slot).and_then(Option::as_mut);
             match writer.and_then(|writer| writer.trim_job(sequence)) {
                 Some(_) if planted(Bug::TrimAhead) => journal.release(sequence, slot),
@@ -254,7 +254,7 @@ impl Shard {
             }
             if !self.rounds.is_idle(self.core.journal.as_ref()) {
                 let over = self.rounds.next(&mut self.core.journal).await;
-                self.core.look_at_clock();
+                self.core.refresh_time();
                 self.over(over);
                 self.core.acks.deliver();
                 continue;

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use mainstem_record::{BatchHeader, Offset};
 
-use super::{SPARE_PART, StagedTicket, WRITE_BYTES_MAX, Waiter, Waiting, Writer};
+use super::{SPARE_PART, StagedTicket, WRITE_BYTES_MAX, Waiter, WaiterKind, Writer};
 use crate::{
     error::AppendError,
     event::{LogEvent, PartitionFailure, RollReason},
@@ -24,7 +24,7 @@ use crate::{
         active::Active,
         index::{SEGMENT_ABORTED_MAX, SEGMENT_BYTES_MAX, SEGMENT_OFFSETS_MAX},
     },
-    shard::{Core, inbox::finish},
+    shard::{ShardCore, inbox::finish},
 };
 
 // === impl Writer ===
@@ -32,7 +32,7 @@ use crate::{
 impl Writer {
     /// Writes the staged batches, and completes the tickets that wait only for the write. Returns
     /// the bytes written.
-    pub(crate) fn commit(&mut self, core: &mut Core) -> usize {
+    pub(crate) fn commit(&mut self, core: &mut ShardCore) -> usize {
         self.touched = false;
         self.close_batch(core);
         if self.staged.tickets.is_empty() && self.staged.batches.is_empty() {
@@ -83,7 +83,7 @@ impl Writer {
     }
 
     /// Undoes a failed write: truncates the file, reverts the staged state and fails the tickets.
-    fn unwind(&mut self, core: &mut Core, error: &io::Error) {
+    fn unwind(&mut self, core: &mut ShardCore, error: &io::Error) {
         let kind = error.kind();
         tracing::error!(
             partition = %self.shared.name, %error,
@@ -119,7 +119,7 @@ impl Writer {
         }
     }
 
-    fn cut_back(&mut self, core: &mut Core) {
+    fn cut_back(&mut self, core: &mut ShardCore) {
         let active = self
             .active
             .as_ref()
@@ -137,14 +137,14 @@ impl Writer {
             "the partition has failed and is read-only"
         );
         self.shared.set_status(Status::Failed);
-        core.tell(LogEvent::PartitionFailed {
+        core.send_event(LogEvent::PartitionFailed {
             partition: self.shared.id,
             failure,
         });
     }
 
     /// Adds the transactions that were just aborted to the index, before the ends move.
-    fn index_aborted(&mut self, core: &mut Core) {
+    fn index_aborted(&mut self, core: &mut ShardCore) {
         let aborted = std::mem::take(&mut self.staged.aborted);
         let Some(active) = self.active.as_ref().filter(|_| !aborted.is_empty()) else {
             return;
@@ -162,7 +162,7 @@ impl Writer {
     }
 
     /// Makes the written batches visible: index and cache first, then the ends.
-    fn publish(&mut self, core: &mut Core) {
+    fn publish(&mut self, core: &mut ShardCore) {
         self.keep(core);
         let active = self
             .active
@@ -220,7 +220,7 @@ impl Writer {
 
     /// Completes the staged tickets, or queues each ticket to wait for a sync or for the high
     /// watermark.
-    fn settle(&mut self, core: &mut Core) {
+    fn settle(&mut self, core: &mut ShardCore) {
         let ends = self.shared.ends();
         let log_start = ends.log_start;
         let synced = self.active.as_ref().map_or(Offset::ZERO, |a| a.synced);
@@ -242,7 +242,7 @@ impl Writer {
             } = staged;
             appended.log_start = log_start;
             if matches!(ack, Ack::None | Ack::Written) || end <= durable {
-                core.hasty_at = Some(core.now);
+                core.unsynced_ack_at = Some(core.now);
                 core.acks.push(ticket, appended, permit);
                 continue;
             }
@@ -252,7 +252,7 @@ impl Writer {
             let waiter = Waiter {
                 end,
                 since: core.now,
-                what: Waiting::Append(ticket, appended, permit),
+                what: WaiterKind::Append(ticket, appended, permit),
             };
             match external {
                 true => self.committing.push_back(waiter),
@@ -263,7 +263,7 @@ impl Writer {
     }
 
     /// Requests a roll if the segment is large or old enough.
-    fn request_roll(&mut self, core: &mut Core) {
+    fn request_roll(&mut self, core: &mut ShardCore) {
         let asks = !self.roll_requested && matches!(self.role, Role::Leader(_));
         let Some(active) = self.active.as_ref().filter(|_| asks) else {
             return;
@@ -293,11 +293,11 @@ impl Writer {
     }
 
     /// Asks the owner for a roll, once per segment. Returns true if the owner has been asked.
-    pub(super) fn want_roll(&mut self, core: &mut Core, reason: RollReason) -> bool {
+    pub(super) fn want_roll(&mut self, core: &mut ShardCore, reason: RollReason) -> bool {
         let Some(active) = self.active.as_ref().filter(|_| !self.roll_requested) else {
             return self.roll_requested;
         };
-        self.roll_requested = core.tell(LogEvent::RollWanted {
+        self.roll_requested = core.send_event(LogEvent::RollWanted {
             partition: self.shared.id,
             segment: active.segment.id,
             reason,
@@ -309,8 +309,8 @@ impl Writer {
 /// Puts batches into the tail cache in runs of about one write, which are also the units of
 /// eviction.
 fn cache(
-    core: &mut Core,
-    shared: &Arc<crate::partition::shared::Shared>,
+    core: &mut ShardCore,
+    shared: &Arc<crate::partition::shared::SharedPartition>,
     batches: &[(BatchHeader, Bytes)],
 ) {
     let mut rest = batches;

@@ -3,14 +3,14 @@
 
 use tokio::sync::oneshot;
 
-use super::{Queued, Waiter, Waiting, Writer};
+use super::{Queued, Waiter, WaiterKind, Writer};
 use crate::{
     error::PartitionError,
     partition::spec::{Flush, PartitionSettings},
     planted::{Bug, planted},
     segment::active::Frozen,
     shard::{
-        Core,
+        ShardCore,
         inbox::{FlushSender, Install},
     },
 };
@@ -19,7 +19,7 @@ use crate::{
 
 impl Writer {
     /// Replies once every earlier append is synced.
-    pub(crate) fn flush(&mut self, core: &mut Core, reply: FlushSender) {
+    pub(crate) fn flush(&mut self, core: &mut ShardCore, reply: FlushSender) {
         if let Some(error) = self.rejection(core) {
             let _ = reply.send(Err(error));
             return;
@@ -32,7 +32,7 @@ impl Writer {
     }
 
     /// Replies once everything written is synced, ignoring appends that wait for the next segment.
-    pub(crate) fn sync(&mut self, core: &mut Core, reply: FlushSender) {
+    pub(crate) fn sync(&mut self, core: &mut ShardCore, reply: FlushSender) {
         if let Some(error) = self.rejection(core) {
             let _ = reply.send(Err(error));
             return;
@@ -40,7 +40,7 @@ impl Writer {
         match &self.active {
             Some(active) if active.is_dirty() => {
                 let end = active.next;
-                self.wait_for_sync(core, end, Waiting::Flush(reply));
+                self.wait_for_sync(core, end, WaiterKind::Flush(reply));
             }
             Some(active) => {
                 let _ = reply.send(Ok(active.synced));
@@ -55,7 +55,7 @@ impl Writer {
     /// repeatedly.
     pub(crate) fn freeze(
         &mut self,
-        core: &mut Core,
+        core: &mut ShardCore,
         reply: oneshot::Sender<Result<Frozen, PartitionError>>,
     ) {
         if let Some(error) = self.rejection(core) {
@@ -83,7 +83,7 @@ impl Writer {
     /// Continues with the next segment, and opens the gate if that segment is held here.
     pub(crate) fn install(
         &mut self,
-        core: &mut Core,
+        core: &mut ShardCore,
         install: Install,
     ) -> Result<(), PartitionError> {
         if let Some(error) = self.rejection(core) {
@@ -118,7 +118,7 @@ impl Writer {
             self.move_stable(ends);
         }
         self.release_committed(core);
-        self.let_go(core);
+        self.drop_journal_batches(core);
         match &active {
             Some(active) => core.note_synced(self.shared.id, active),
             None if self.active.is_some() => core.checkpoint.leave(self.shared.id, base),
@@ -136,13 +136,13 @@ impl Writer {
     /// Reopens the gate on the same segment. Until the roll, appends are admitted even beyond the
     /// segment's size. Otherwise a roll that is rejected for long, as without a metadata majority,
     /// would stop the partition.
-    pub(crate) fn thaw(&mut self, core: &mut Core) {
+    pub(crate) fn thaw(&mut self, core: &mut ShardCore) {
         self.gate.is_lenient = true;
         self.open_gate(core);
     }
 
     /// Opens the gate if there is an active segment, and admits the waiting appends.
-    fn open_gate(&mut self, core: &mut Core) {
+    fn open_gate(&mut self, core: &mut ShardCore) {
         if self.active.is_none() {
             return;
         }
@@ -162,7 +162,7 @@ impl Writer {
     }
 
     /// Applies new settings. Records that were acknowledged or readable stay so.
-    pub(crate) fn set_settings(&mut self, core: &mut Core, settings: PartitionSettings) {
+    pub(crate) fn set_settings(&mut self, core: &mut ShardCore, settings: PartitionSettings) {
         if self.settings.flush != settings.flush {
             // A timer of the old interval may be too late for the new one.
             self.interval_armed = false;
@@ -184,18 +184,23 @@ impl Writer {
     }
 
     /// Completes the appends that wait for a sync, because the flush policy no longer requires one.
-    pub(super) fn release_written(&mut self, core: &mut Core) {
+    pub(super) fn release_written(&mut self, core: &mut ShardCore) {
         for waiter in std::mem::take(&mut self.waiters) {
             match waiter.what {
-                Waiting::Append(ticket, appended, permit) => {
+                WaiterKind::Append(ticket, appended, permit) => {
                     core.acks.push(ticket, appended, permit);
                 }
-                Waiting::Flush(_) => self.waiters.push_back(waiter),
+                WaiterKind::Flush(_) => self.waiters.push_back(waiter),
             }
         }
     }
 
-    fn wait_for_sync(&mut self, core: &mut Core, end: mainstem_record::Offset, what: Waiting) {
+    fn wait_for_sync(
+        &mut self,
+        core: &mut ShardCore,
+        end: mainstem_record::Offset,
+        what: WaiterKind,
+    ) {
         let since = core.now;
         self.waiters.push_back(Waiter { end, since, what });
         self.want_sync(core);

@@ -11,7 +11,7 @@ use crate::{
     planted::{Bug, planted},
     recovery::Rebuilt,
     segment::active::Active,
-    shard::{Core, inbox::Cut, syncer::CutSender},
+    shard::{ShardCore, inbox::Cut, syncer::CutSender},
 };
 
 // === impl Writer ===
@@ -19,12 +19,12 @@ use crate::{
 impl Writer {
     /// Forgets the records above the cut, and asks the journal to record the cut. The partition
     /// must be frozen and synced in place, and the checkpoint must already be lowered to the cut.
-    pub(crate) fn cut(&mut self, core: &mut Core, cut: Cut, reply: CutSender) {
+    pub(crate) fn cut(&mut self, core: &mut ShardCore, cut: Cut, reply: CutSender) {
         if let Err(error) = self.check_cut(core, cut) {
             let _ = reply.send(Err(error));
             return;
         }
-        self.let_go(core);
+        self.drop_journal_batches(core);
         self.leave_journal(core);
         let Some(active) = self.active.take() else {
             return;
@@ -56,7 +56,7 @@ impl Writer {
         core.syncs.cuts.push((note, reply));
     }
 
-    fn check_cut(&self, core: &Core, cut: Cut) -> Result<(), PartitionError> {
+    fn check_cut(&self, core: &ShardCore, cut: Cut) -> Result<(), PartitionError> {
         if let Some(error) = self.rejection(core) {
             return Err(error);
         }
@@ -79,7 +79,7 @@ impl Writer {
     /// Resumes at the new end, once the file is truncated and synced.
     pub(crate) fn recut(
         &mut self,
-        core: &mut Core,
+        core: &mut ShardCore,
         rebuilt: Result<Box<Rebuilt>, PartitionFailure>,
     ) -> Result<(), PartitionError> {
         let cut = *self.cutting.take().ok_or(PartitionError::NotFrozen)?;
@@ -91,7 +91,7 @@ impl Writer {
                     "the partition has failed and is read-only"
                 );
                 self.shared.set_status(Status::Failed);
-                core.tell(LogEvent::PartitionFailed {
+                core.send_event(LogEvent::PartitionFailed {
                     partition: self.shared.id,
                     failure,
                 });

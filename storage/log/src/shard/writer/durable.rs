@@ -6,14 +6,14 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use mainstem_record::Offset;
 
-use super::{Waiter, Waiting, Writer};
+use super::{Waiter, WaiterKind, Writer};
 use crate::{
     journal::{ENTRY_PAYLOAD_BYTES_MAX, Entry, JournalJob},
     partition::spec::{Flush, Role},
     segment::active::Active,
     shard::{
-        Core,
-        syncer::{Mark, SyncJob, SyncKind},
+        ShardCore,
+        syncer::{SyncJob, SyncKind, SyncMark},
     },
 };
 
@@ -34,14 +34,14 @@ pub(super) enum Syncing {
 }
 
 /// All batches that were written since the last sync began.
-pub(super) struct Kept {
+pub(super) struct JournalBatches {
     /// The byte position of the first batch in the segment.
     from: u64,
     bytes: usize,
     batches: Vec<Bytes>,
 }
 
-impl Kept {
+impl JournalBatches {
     fn new(from: u64) -> Self {
         Self {
             from,
@@ -64,19 +64,20 @@ impl Writer {
 
     /// Retains the batches that were just written, if the journal will sync them. Must be called
     /// before the segment's position advances.
-    pub(super) fn keep(&mut self, core: &mut Core) {
+    pub(super) fn keep(&mut self, core: &mut ShardCore) {
         let bytes = self.staged.bytes;
         if self.settings.flush != Flush::Always {
-            return self.let_go(core);
+            return self.drop_journal_batches(core);
         }
         if core.journal.is_none() {
             core.journal_wanted = true;
-            return self.let_go(core);
+            return self.drop_journal_batches(core);
         }
         if let Some(active) = self.active.as_ref().filter(|active| !active.is_dirty()) {
             // With nothing unsynced, retention can resume after a period without.
             let position = active.position;
-            self.kept.get_or_insert_with(|| Kept::new(position));
+            self.kept
+                .get_or_insert_with(|| JournalBatches::new(position));
         }
         let room = core.kept_bytes + bytes <= KEPT_BYTES_MAX;
         match &mut self.kept {
@@ -86,19 +87,19 @@ impl Writer {
                 kept.bytes += bytes;
                 core.kept_bytes += bytes;
             }
-            _ => self.let_go(core),
+            _ => self.drop_journal_batches(core),
         }
     }
 
     /// Drops the retained batches. Nothing is retained until the next sync begins, which will be in
     /// place.
-    pub(super) fn let_go(&mut self, core: &mut Core) {
+    pub(super) fn drop_journal_batches(&mut self, core: &mut ShardCore) {
         if let Some(kept) = self.kept.take() {
             core.kept_bytes -= kept.bytes;
         }
     }
 
-    fn sync_kind(&self, core: &Core) -> SyncKind {
+    fn sync_kind(&self, core: &ShardCore) -> SyncKind {
         let in_journal = self.settings.flush == Flush::Always
             && core.journal.is_some()
             && self.kept.is_some()
@@ -110,7 +111,7 @@ impl Writer {
         }
     }
 
-    pub(super) fn want_sync(&mut self, core: &mut Core) {
+    pub(super) fn want_sync(&mut self, core: &mut ShardCore) {
         match self.sync_kind(core) {
             SyncKind::InPlace => self.want_in_place(core),
             SyncKind::Journal if self.syncing == Syncing::No => {
@@ -121,7 +122,7 @@ impl Writer {
         }
     }
 
-    pub(crate) fn want_in_place(&mut self, core: &mut Core) {
+    pub(crate) fn want_in_place(&mut self, core: &mut ShardCore) {
         match self.syncing {
             Syncing::Running | Syncing::Wanted(SyncKind::InPlace) => {}
             Syncing::No | Syncing::Picked | Syncing::Wanted(SyncKind::Journal) => {
@@ -132,7 +133,7 @@ impl Writer {
     }
 
     /// Requests a sync of the latest write, according to the flush policy.
-    pub(super) fn schedule_sync(&mut self, core: &mut Core) {
+    pub(super) fn schedule_sync(&mut self, core: &mut ShardCore) {
         let Some(active) = self.active.as_ref().filter(|active| active.is_dirty()) else {
             return;
         };
@@ -156,7 +157,7 @@ impl Writer {
     }
 
     /// The timer of [`Flush::Interval`] has run out.
-    pub(crate) fn interval_over(&mut self, core: &mut Core) {
+    pub(crate) fn interval_over(&mut self, core: &mut ShardCore) {
         self.interval_armed = false;
         if self.is_dirty() {
             self.want_sync(core);
@@ -165,8 +166,8 @@ impl Writer {
 
     // === jobs ===
 
-    fn mark(slot: usize, active: &Active) -> Mark {
-        Mark {
+    fn mark(slot: usize, active: &Active) -> SyncMark {
+        SyncMark {
             slot,
             segment: active.segment.id,
             upto: active.next,
@@ -187,24 +188,24 @@ impl Writer {
     }
 
     /// Returns this partition's job for the next round of in-place syncs.
-    pub(crate) fn sync_job(&mut self, core: &mut Core) -> Option<SyncJob> {
+    pub(crate) fn sync_job(&mut self, core: &mut ShardCore) -> Option<SyncJob> {
         if self.syncing != Syncing::Wanted(SyncKind::InPlace) {
             return None;
         }
         self.syncing = Syncing::No;
-        self.let_go(core);
+        self.drop_journal_batches(core);
         let active = self
             .active
             .as_ref()
             .filter(|active| !active.is_in_place())?;
         self.syncing = Syncing::Running;
-        self.kept = Some(Kept::new(active.position));
+        self.kept = Some(JournalBatches::new(active.position));
         Some(self.job(active))
     }
 
     /// Picks the partition for the next journal record, and returns the payload size. Returns
     /// `None` if the partition does not need the journal, or is already picked.
-    pub(crate) fn pick(&mut self, core: &mut Core) -> Option<usize> {
+    pub(crate) fn pick(&mut self, core: &mut ShardCore) -> Option<usize> {
         if self.syncing != Syncing::Wanted(SyncKind::Journal) {
             return None;
         }
@@ -225,11 +226,15 @@ impl Writer {
 
     /// Returns this partition's part of journal record `sequence`. The partition must have been
     /// picked.
-    pub(crate) fn journal_job(&mut self, core: &mut Core, sequence: u64) -> Option<JournalJob> {
+    pub(crate) fn journal_job(
+        &mut self,
+        core: &mut ShardCore,
+        sequence: u64,
+    ) -> Option<JournalJob> {
         debug_assert_eq!(self.syncing, Syncing::Picked);
         let active = self.active.as_mut()?;
         let kept = self.kept.take()?;
-        self.kept = Some(Kept::new(active.position));
+        self.kept = Some(JournalBatches::new(active.position));
         self.syncing = Syncing::Running;
         core.kept_bytes -= kept.bytes;
         // Replay must be able to find every acknowledged byte.
@@ -285,7 +290,7 @@ impl Writer {
         self.active.as_ref().map(|active| self.job(active))
     }
 
-    pub(crate) fn trimmed(&mut self, core: &mut Core, mark: &Mark) {
+    pub(crate) fn trimmed(&mut self, core: &mut ShardCore, mark: &SyncMark) {
         let active = self.active.as_mut();
         let active = active.filter(|active| active.segment.id == mark.segment);
         if let Some(before) = active.and_then(|active| active.journaled_before.take())
@@ -296,7 +301,7 @@ impl Writer {
     }
 
     /// Releases all journal records that the partition holds.
-    pub(crate) fn leave_journal(&mut self, core: &mut Core) {
+    pub(crate) fn leave_journal(&mut self, core: &mut ShardCore) {
         let (Some(active), Some(journal)) = (&mut self.active, &mut core.journal) else {
             return;
         };
@@ -309,7 +314,7 @@ impl Writer {
     // === after a sync ===
 
     /// Handles a successful sync of this partition.
-    pub(crate) fn synced(&mut self, core: &mut Core, mark: &Mark, kind: SyncKind) {
+    pub(crate) fn synced(&mut self, core: &mut ShardCore, mark: &SyncMark, kind: SyncKind) {
         // The slot may belong to another partition by this time.
         let active = self.active.as_mut();
         let Some(active) = active.filter(|active| active.segment.id == mark.segment) else {
@@ -324,7 +329,7 @@ impl Writer {
             active.synced = mark.upto;
             active.synced_position = mark.position;
             core.note_synced(self.shared.id, active);
-            self.tell_points(core);
+            self.report_synced_to_points(core);
         }
         if kind == SyncKind::InPlace {
             self.leave_journal(core);
@@ -341,7 +346,7 @@ impl Writer {
         }
     }
 
-    fn want_note(&mut self, core: &mut Core) {
+    fn want_note(&mut self, core: &mut ShardCore) {
         let wanted = self.settings.flush == Flush::Always && core.journal.is_some();
         if wanted && !self.note_wanted {
             self.note_wanted = true;
@@ -349,7 +354,7 @@ impl Writer {
         }
     }
 
-    fn publish_synced(&mut self, core: &mut Core, upto: Offset) {
+    fn publish_synced(&mut self, core: &mut ShardCore, upto: Offset) {
         let more_to_read = {
             let mut state = self.shared.state.write();
             state.ends.synced_end = upto;
@@ -365,14 +370,14 @@ impl Writer {
     }
 
     /// Completes the waiters whose data is synced, in order.
-    pub(super) fn release_waiters(&mut self, core: &mut Core) {
+    pub(super) fn release_waiters(&mut self, core: &mut ShardCore) {
         if let Some(active) = &self.active {
             release(&mut self.waiters, active.synced, core);
         }
     }
 
     /// Completes the appends that the committed end has passed, in order.
-    pub(super) fn release_committed(&mut self, core: &mut Core) {
+    pub(super) fn release_committed(&mut self, core: &mut ShardCore) {
         if !self.committing.is_empty() {
             let committed = self.shared.ends().committed_end;
             release(&mut self.committing, committed, core);
@@ -391,7 +396,7 @@ impl Writer {
 }
 
 /// Completes the waiters whose end is at most `upto`.
-fn release(waiters: &mut VecDeque<Waiter>, upto: Offset, core: &mut Core) {
+fn release(waiters: &mut VecDeque<Waiter>, upto: Offset, core: &mut ShardCore) {
     let mut observed = None;
     while waiters.front().is_some_and(|waiter| waiter.end <= upto) {
         let Some(waiter) = waiters.pop_front() else {
@@ -404,10 +409,10 @@ fn release(waiters: &mut VecDeque<Waiter>, upto: Offset, core: &mut Core) {
             core.metrics.durable_seconds.observe(seconds);
         }
         match waiter.what {
-            Waiting::Append(ticket, appended, permit) => {
+            WaiterKind::Append(ticket, appended, permit) => {
                 core.acks.push(ticket, appended, permit);
             }
-            Waiting::Flush(reply) => {
+            WaiterKind::Flush(reply) => {
                 let _ = reply.send(Ok(upto));
             }
         }

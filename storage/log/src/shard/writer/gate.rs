@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use super::Writer;
 use crate::shard::{
-    Core,
+    ShardCore,
     inbox::{AppendMessage, FlushSender},
 };
 
@@ -29,7 +29,7 @@ pub(super) struct Gate {
     /// roll.
     pub(super) is_lenient: bool,
     pub(super) queue: VecDeque<Queued>,
-    /// The queue's contribution to [`Core::held_bytes`].
+    /// The queue's contribution to [`ShardCore::held_bytes`].
     held_bytes: usize,
 }
 
@@ -60,7 +60,7 @@ impl Gate {
 
 impl Writer {
     /// Lets an append wait at the gate.
-    pub(super) fn hold_back(&mut self, core: &mut Core, mut message: AppendMessage) {
+    pub(super) fn hold_back(&mut self, core: &mut ShardCore, mut message: AppendMessage) {
         let cost = message.work.cost_bytes();
         self.gate.held_bytes += cost;
         core.held_bytes += cost;
@@ -77,8 +77,8 @@ impl Writer {
     /// Passes each waiting item to `handle` in order. `handle` may hold the item back again.
     pub(super) fn empty_gate(
         &mut self,
-        core: &mut Core,
-        mut handle: impl FnMut(&mut Self, &mut Core, Queued),
+        core: &mut ShardCore,
+        mut handle: impl FnMut(&mut Self, &mut ShardCore, Queued),
     ) {
         core.held_bytes -= std::mem::take(&mut self.gate.held_bytes);
         self.gate.full = false;
@@ -91,7 +91,7 @@ impl Writer {
         }
     }
 
-    fn holds_too_much(&self, core: &Core) -> bool {
+    fn holds_too_much(&self, core: &ShardCore) -> bool {
         let share = core.options.shard_inflight_bytes_max / PAUSE_DIVISOR;
         self.gate.held_bytes > 0 && core.held_bytes > share
     }

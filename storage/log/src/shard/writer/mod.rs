@@ -25,7 +25,7 @@ use bytes::Bytes;
 use mainstem_record::{BatchBuilder, BatchHeader, Offset};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
-use durable::{Kept, Syncing};
+use durable::{JournalBatches, Syncing};
 use gate::{Gate, Queued};
 use sequence_gaps::SequenceGapGuard;
 
@@ -33,13 +33,13 @@ use crate::{
     error::PartitionError,
     partition::{
         append::{Ack, Appended, TicketSender},
-        shared::{Shared, Status},
+        shared::{SharedPartition, Status},
         spec::{PartitionSettings, Role},
     },
     producer_state::{ProducerState, ProducerUndo, Qos2Undo, aborted::AbortedTransaction},
     segment::active::{Active, Frozen},
     shard::{
-        Core,
+        ShardCore,
         inbox::{FlushSender, finish},
     },
 };
@@ -61,7 +61,7 @@ const SPARE_CAPACITY_MAX: usize = 64;
 
 /// The writing side of one partition.
 pub(crate) struct Writer {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) shared: Arc<SharedPartition>,
     slot: usize,
     settings: PartitionSettings,
     role: Role,
@@ -83,7 +83,7 @@ pub(crate) struct Writer {
     freezing: Vec<oneshot::Sender<Result<Frozen, PartitionError>>>,
     syncing: Syncing,
     /// The batches retained for the journal. `None` if the next sync must be in place.
-    kept: Option<Kept>,
+    kept: Option<JournalBatches>,
     /// True if the partition is queued for a journal note.
     note_wanted: bool,
     /// True if a timer will request a sync.
@@ -127,10 +127,10 @@ struct Waiter {
     /// The offset that the sync or the committed end must reach.
     end: Offset,
     since: Duration,
-    what: Waiting,
+    what: WaiterKind,
 }
 
-enum Waiting {
+enum WaiterKind {
     /// An append, which keeps its inbox room: a slow disk slows producers, and never grows memory.
     Append(TicketSender, Appended, OwnedSemaphorePermit),
     Flush(FlushSender),
@@ -184,7 +184,7 @@ impl Staged {
 
 impl Writer {
     pub(crate) fn new(
-        shared: Arc<Shared>,
+        shared: Arc<SharedPartition>,
         slot: usize,
         (settings, role): (PartitionSettings, Role),
         active: Option<Active>,
@@ -220,7 +220,7 @@ impl Writer {
     }
 
     /// Returns the reason why nothing can be appended, if any.
-    fn rejection(&self, core: &Core) -> Option<PartitionError> {
+    fn rejection(&self, core: &ShardCore) -> Option<PartitionError> {
         if core.health.has_failed() {
             return Some(PartitionError::ShardFailed);
         }
@@ -245,13 +245,13 @@ impl Writer {
     }
 
     /// Fails every waiting append, flush and freeze.
-    pub(crate) fn fail_all(&mut self, core: &mut Core, error: PartitionError) {
+    pub(crate) fn fail_all(&mut self, core: &mut ShardCore, error: PartitionError) {
         let waiters = std::mem::take(&mut self.waiters);
         let committing = std::mem::take(&mut self.committing);
         for waiter in waiters.into_iter().chain(committing) {
             match waiter.what {
-                Waiting::Append(ticket, ..) => finish(ticket, Err(error.into())),
-                Waiting::Flush(reply) => {
+                WaiterKind::Append(ticket, ..) => finish(ticket, Err(error.into())),
+                WaiterKind::Flush(reply) => {
                     let _ = reply.send(Err(error));
                 }
             }
@@ -259,7 +259,7 @@ impl Writer {
         for reply in self.freezing.drain(..) {
             let _ = reply.send(Err(error));
         }
-        self.let_go(core);
+        self.drop_journal_batches(core);
         self.empty_gate(core, |_, _, queued| match queued {
             Queued::Append(message) => message.fail(error.into()),
             Queued::Flush(reply) => {

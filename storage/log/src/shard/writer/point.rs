@@ -9,17 +9,17 @@ use crate::{
         spec::{Commit, Role},
     },
     planted::{Bug, planted},
-    recovery::points::Draft,
-    shard::Core,
+    recovery::points::PointDraft,
+    shard::ShardCore,
 };
 
 // === impl Writer ===
 
 impl Writer {
     /// Begins a recovery point. Nothing may be staged.
-    pub(crate) fn begin_point(&mut self, core: &mut Core) {
+    pub(crate) fn begin_point(&mut self, core: &mut ShardCore) {
         let draft = match self.shared.status() {
-            Status::Open if self.put_off_point(core) => return,
+            Status::Open if self.postpone_point(core) => return,
             Status::Open => self.draft(),
             Status::Failed | Status::Removed => None,
         };
@@ -31,17 +31,17 @@ impl Writer {
         if self.is_dirty() {
             self.want_sync(core);
         } else {
-            self.tell_points(core);
+            self.report_synced_to_points(core);
         }
     }
 
-    fn put_off_point(&self, core: &mut Core) -> bool {
+    fn postpone_point(&self, core: &mut ShardCore) -> bool {
         let copied = self.shared.dedupe.lock().size_bytes();
-        core.points.put_off(self.slot, copied as u64)
+        core.points.postpone(self.slot, copied as u64)
     }
 
     /// Reports to the recovery point scheduler how far the active segment is synced.
-    pub(crate) fn tell_points(&self, core: &mut Core) {
+    pub(crate) fn report_synced_to_points(&self, core: &mut ShardCore) {
         if let Some(active) = &self.active {
             let interval = core.options.index_interval_bytes;
             let (segment, position) = (active.segment.id, active.synced_position);
@@ -53,7 +53,7 @@ impl Writer {
 
     /// Returns a draft of a recovery point at the current end. Returns `None` if nothing changed
     /// since the last point, or the end may still be truncated.
-    pub(crate) fn unsaved_draft(&self, core: &Core) -> Option<Draft> {
+    pub(crate) fn unsaved_draft(&self, core: &ShardCore) -> Option<PointDraft> {
         if core.points.unsaved(self.slot) == 0 {
             return None;
         }
@@ -71,14 +71,14 @@ impl Writer {
         }
     }
 
-    fn draft(&self) -> Option<Draft> {
+    fn draft(&self) -> Option<PointDraft> {
         let active = self.active.as_ref()?;
         let (entries, time_range) = {
             let state = active.segment.state.read();
             let (_, index) = state.open.as_ref()?;
             (index.entries().len(), index.time_range())
         };
-        Some(Draft {
+        Some(PointDraft {
             segment: active.segment.clone(),
             file: active.file.clone(),
             end: active.next,

@@ -5,7 +5,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use mainstem_record::{Marker, Offset};
 
-use super::{Queued, Waiting, Writer, stage::Caller};
+use super::{Queued, WaiterKind, Writer, stage::Caller};
 use crate::{
     error::{AppendError, PartitionError},
     partition::{
@@ -16,7 +16,7 @@ use crate::{
     producer_state::ProducerState,
     segment::active::{Active, Frozen},
     shard::{
-        Core,
+        ShardCore,
         inbox::{ReplicaWork, Work, finish},
     },
 };
@@ -43,7 +43,11 @@ impl Writer {
 
     /// Changes the role. Waiting appends of the old role fail with an error that leaves the outcome
     /// unknown.
-    pub(crate) fn set_role(&mut self, core: &mut Core, role: Role) -> Result<Ends, PartitionError> {
+    pub(crate) fn set_role(
+        &mut self,
+        core: &mut ShardCore,
+        role: Role,
+    ) -> Result<Ends, PartitionError> {
         if let Some(error) = self.rejection(core) {
             return Err(error);
         }
@@ -58,7 +62,7 @@ impl Writer {
             return Ok(self.shared.ends());
         }
         match (before, role) {
-            (Role::Leader(_), Role::Leader(_)) => self.wait_anew(core),
+            (Role::Leader(_), Role::Leader(_)) => self.requeue_waiters(core),
             (Role::Leader(_), _) => self.fail_appends(core, AppendError::NotLeader),
             (Role::Follower | Role::Fenced, _) => {
                 self.gap_guard.arm(core.now);
@@ -76,7 +80,7 @@ impl Writer {
 
     /// Moves the waiting appends between the sync queue and the commit queue, after the commit
     /// authority has changed.
-    fn wait_anew(&mut self, core: &mut Core) {
+    fn requeue_waiters(&mut self, core: &mut ShardCore) {
         let external = self.role == Role::Leader(Commit::External);
         let (from, to) = match external {
             true => (&mut self.waiters, &mut self.committing),
@@ -84,7 +88,7 @@ impl Writer {
         };
         let (appends, others) = std::mem::take(from)
             .into_iter()
-            .partition(|waiter| matches!(waiter.what, Waiting::Append(..)));
+            .partition(|waiter| matches!(waiter.what, WaiterKind::Append(..)));
         *from = others;
         to.append(&mut { appends });
         // The queue may also hold flushes, each of which waits for the log end at its arrival.
@@ -96,13 +100,13 @@ impl Writer {
     }
 
     /// Fails all appends that wait.
-    fn fail_appends(&mut self, core: &mut Core, error: AppendError) {
+    fn fail_appends(&mut self, core: &mut ShardCore, error: AppendError) {
         let waiters = std::mem::take(&mut self.waiters);
         let committing = std::mem::take(&mut self.committing);
         for waiter in waiters.into_iter().chain(committing) {
             match waiter.what {
-                Waiting::Append(ticket, ..) => finish(ticket, Err(error)),
-                Waiting::Flush(_) => self.waiters.push_back(waiter),
+                WaiterKind::Append(ticket, ..) => finish(ticket, Err(error)),
+                WaiterKind::Flush(_) => self.waiters.push_back(waiter),
             }
         }
         self.empty_gate(core, |writer, core, queued| match queued {
@@ -159,7 +163,7 @@ impl Writer {
     }
 
     /// Applies the latest high watermark.
-    pub(crate) fn look_at_high_watermark(&mut self, core: &mut Core) {
+    pub(crate) fn apply_high_watermark(&mut self, core: &mut ShardCore) {
         if self.shared.status() == crate::partition::shared::Status::Removed
             || core.health.has_failed()
         {
@@ -170,7 +174,7 @@ impl Writer {
         // already.
         self.release_committed(core);
         if moved {
-            self.tell_points(core);
+            self.report_synced_to_points(core);
             self.shared.wake_for_records();
         }
     }
@@ -179,7 +183,7 @@ impl Writer {
 
     /// Stages a leader's batches, if they continue at the log end, in the active segment and with
     /// that segment's epoch.
-    pub(super) fn stage_replica(&mut self, core: &Core, work: ReplicaWork, caller: Caller) {
+    pub(super) fn stage_replica(&mut self, core: &ShardCore, work: ReplicaWork, caller: Caller) {
         let Some(active) = &self.active else {
             return finish(caller.ticket, Err(AppendError::WrongSegment));
         };
@@ -220,7 +224,7 @@ impl Writer {
 
     fn update_producer_state(
         &mut self,
-        core: &Core,
+        core: &ShardCore,
         base: Offset,
         batches: &[(mainstem_record::BatchHeader, bytes::Bytes)],
         qos2: &[crate::partition::append::Qos2Id],

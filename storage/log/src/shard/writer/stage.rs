@@ -15,10 +15,10 @@ use crate::{
         spec::Role,
     },
     planted::{Bug, planted},
-    producer_state::{Fencing, Mark, Verdict},
+    producer_state::{BatchMark, Fencing, Verdict},
     segment::index::{SEGMENT_BYTES_MAX, SEGMENT_OFFSETS_MAX},
     shard::{
-        Core,
+        ShardCore,
         inbox::{AppendMessage, MqttRecords, MqttWork, Work, finish},
     },
 };
@@ -39,7 +39,7 @@ pub(super) struct Caller {
 
 impl Writer {
     /// Stages an append with offsets, holds the append at the gate, or rejects the append.
-    pub(crate) fn stage(&mut self, core: &mut Core, message: AppendMessage) {
+    pub(crate) fn stage(&mut self, core: &mut ShardCore, message: AppendMessage) {
         if let Some(error) = self.rejection(core) {
             message.fail(error.into());
             return;
@@ -99,7 +99,7 @@ impl Writer {
     /// far above the limit while the roll is in flight. An append waits only if the owner has been
     /// asked, since only the owner creates the next segment. An empty segment accepts any one
     /// append.
-    fn is_full_for(&mut self, core: &mut Core, message: &AppendMessage) -> bool {
+    fn is_full_for(&mut self, core: &mut ShardCore, message: &AppendMessage) -> bool {
         // The leader decides where a follower's segments end.
         let leads = matches!(self.role, Role::Leader(_));
         let Some(active) = self.active.as_ref().filter(|_| leads) else {
@@ -129,7 +129,7 @@ impl Writer {
     /// Classifies a producer's batch as new or duplicate, or rejects the batch.
     fn check_producer(
         &mut self,
-        core: &Core,
+        core: &ShardCore,
         header: &BatchHeader,
         marker: Option<Marker>,
         fencing: Fencing,
@@ -153,7 +153,7 @@ impl Writer {
 
     fn stage_batch(
         &mut self,
-        core: &Core,
+        core: &ShardCore,
         mut batch: BytesMut,
         mut header: BatchHeader,
         fencing: Fencing,
@@ -197,7 +197,7 @@ impl Writer {
 
     /// Stages the ticket of a duplicate. The original may be staged, written or synced, and the
     /// ticket waits as the original's would.
-    fn stage_duplicate(&mut self, mark: Mark, caller: Caller) {
+    fn stage_duplicate(&mut self, mark: BatchMark, caller: Caller) {
         let stamps = self.settings.timestamp_type == TimestampType::LogAppendTime;
         let appended = Appended {
             base_offset: mark.base,
@@ -222,7 +222,7 @@ impl Writer {
         self.push_ticket(caller, appended, end);
     }
 
-    fn stage_mqtt(&mut self, core: &Core, work: MqttWork, caller: Caller) {
+    fn stage_mqtt(&mut self, core: &ShardCore, work: MqttWork, caller: Caller) {
         if let MqttRecords::One(_, Some(id)) = &work.records {
             let end = self.staged_end();
             let mut dedupe = core.producer_expiry.lock(&self.shared.dedupe);
@@ -279,7 +279,7 @@ impl Writer {
     }
 
     /// Turns the waiting MQTT records into a batch.
-    pub(super) fn close_batch(&mut self, core: &Core) {
+    pub(super) fn close_batch(&mut self, core: &ShardCore) {
         let Some(open) = self.staged.open.take() else {
             return;
         };
@@ -302,7 +302,7 @@ impl Writer {
     /// Compresses a batch of MQTT records with the partition's codec. The records have already been
     /// accepted, so the batch stays uncompressed if compression would exceed a limit: the
     /// decompression limit, or the size against which a single large record was checked.
-    fn compressed(&self, core: &Core, plain: BytesMut) -> BytesMut {
+    fn compressed(&self, core: &ShardCore, plain: BytesMut) -> BytesMut {
         let mut target = self.settings.compression;
         target.level = target.level.min(COMPRESSION_LEVEL_MAX);
         if target.codec == Codec::None {
@@ -316,7 +316,7 @@ impl Writer {
 
     fn stamp_time(
         &self,
-        core: &Core,
+        core: &ShardCore,
         batch: &mut BytesMut,
         header: &mut BatchHeader,
     ) -> Option<TimestampMs> {

@@ -22,7 +22,7 @@ use crate::{
     directory::paths,
     error::LogError,
     integrity::digest::CHUNK_BYTES,
-    recovery::checkpoint::{self, Saved},
+    recovery::checkpoint::{self, CheckpointContents},
     segment::{
         index_file::{self, Contents, Labelled},
         scan::BatchRule,
@@ -136,7 +136,7 @@ impl Dumper<'_> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => return self.damage(&Finding::unread(self.fs, &path, &error)),
         };
-        let Some(Saved { points, .. }) = saved else {
+        let Some(CheckpointContents { points, .. }) = saved else {
             return self.damage(&Finding::new(path, Problem::Checkpoint));
         };
         for (id, point) in points {
